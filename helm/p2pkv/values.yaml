@@ -132,6 +132,10 @@ router:
   replicas: 0
   # The engines' headless Service and their port, such as vllm.llm.svc:8000. Other settings of it stand in config.router.
   engines: ""
+  pool:
+    # Labels of the engines' pods. Makes an InferencePool of them (Gateway API's inference extension has to be installed), for
+    # which the router picks.
+    selector: {}
   resources:
     requests: {cpu: "1", memory: 1Gi}
 

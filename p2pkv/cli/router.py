@@ -119,7 +119,7 @@ async def _processor(chooser: Chooser, settings: Settings, ready: Callable[[], b
         raise ConfigError("router.ext_proc needs gRPC", hint="pip install 'p2pkv[envoy]'") from error
     body_max = parse_size(settings.body_max, key="router.body_max")
     made = Processor(chooser, body_max=body_max, ready=ready)
-    await made.start(settings.ext_proc)
+    await made.start(settings.ext_proc, tls=settings.ext_proc_tls)
     return made
 
 

@@ -277,6 +277,8 @@ class Router(Section, frozen=True):
     """An `EndpointPickerConfig`. Empty: the engine with the soonest first token."""
     ext_proc: Annotated[str, text("host:port")] = ""
     """Address to answer Envoy on, as its external processor ([Envoy](router.md#behind-envoy)). Empty: nowhere."""
+    ext_proc_tls: bool = False
+    """There with TLS, by a certificate of its own that nobody can verify: gateways with an `InferencePool` want it."""
     body_max: Annotated[str, size(1 << 10, 1 << 32)] = "64MiB"
     """Larger requests are refused."""
     leave_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 5.0

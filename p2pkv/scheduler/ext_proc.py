@@ -27,6 +27,7 @@ from google.protobuf.struct_pb2 import Struct
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from p2pkv.errors import ConfigError
+from p2pkv.scheduler.certificate import self_signed
 from p2pkv.scheduler.choice import Chooser, Chosen
 from p2pkv.scheduler.endpoints import Endpoint
 from p2pkv.scheduler.plugins import Candidate
@@ -59,8 +60,8 @@ class Processor(ExternalProcessorServicer):  # type: ignore[misc]
         self._server: grpc.aio.Server | None = None
         self.port = 0
 
-    async def start(self, address: str) -> None:
-        """Listen on ``host:port``.
+    async def start(self, address: str, *, tls: bool = False) -> None:
+        """Listen on ``host:port``. ``tls``: with a certificate made now, which nobody can verify.
 
         Raises:
             ConfigError: that cannot be had.
@@ -69,7 +70,10 @@ class Processor(ExternalProcessorServicer):  # type: ignore[misc]
         add_ExternalProcessorServicer_to_server(self, server)
         health_pb2_grpc.add_HealthServicer_to_server(_Health(self._ready), server)
         try:
-            self.port = server.add_insecure_port(address)
+            if tls:
+                self.port = server.add_secure_port(address, grpc.ssl_server_credentials([self_signed()]))
+            else:
+                self.port = server.add_insecure_port(address)
         except RuntimeError as error:
             hint = "Set router.ext_proc to a free port of this host."
             raise ConfigError("cannot listen for Envoy", address=address, hint=hint) from error

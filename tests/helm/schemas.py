@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from kubernetes_validate import utils
 
-OTHERS = ("monitoring.coreos.com/", "cert-manager.io/")
+OTHERS = ("monitoring.coreos.com/", "cert-manager.io/", "inference.networking.k8s.io/")
 """Their schemas are not Kubernetes'."""
 
 

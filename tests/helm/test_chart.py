@@ -26,6 +26,7 @@ EVERYTHING = {
     "extraEnv": [{"name": "UCX_LOG_LEVEL", "value": "info"}], "extraVolumes": [{"name": "m", "emptyDir": {}}],
     "extraVolumeMounts": [{"name": "m", "mountPath": "/models"}], "podAnnotations": {"a/b": "c"},
     "networkPolicy.egress": [{"ports": [{"port": 443}]}], "networkPolicy.eventsFrom": [{"podSelector": {}}],
+    "router.replicas": 2, "router.engines": "vllm:8000", "router.pool.selector": {"app": "vllm"},
     "config.events": {"publish": "tcp://*:5557", "replay": "tcp://*:5558"}, "image.digest": "sha256:" + 64 * "0",
 }  # fmt: skip
 """Whatever is off by default."""
@@ -156,6 +157,21 @@ def test_the_router_finds_the_agents_and_the_engines() -> None:
     ) and any(each["podSelector"]["matchLabels"] == service["selector"] for each in policy["egress"][0]["to"])
     assert "name the headless Service of your engines" in refused({"router.replicas": 1})
     assert not [each for each in render() if each["kind"] == "Deployment"]
+
+
+def test_gateways_find_the_router_by_the_pool_of_engines() -> None:
+    values = {"router.replicas": 2, "router.engines": "vllm:8000", "router.pool.selector": {"app": "vllm"}}
+    objects = render(values)
+    pool = one(objects, "InferencePool")["spec"]
+    picker = pool.pop("endpointPickerRef")
+    assert pool == {"selector": {"matchLabels": {"app": "vllm"}}, "targetPorts": [{"number": 8000}]}
+    [port] = [each for each in one(objects, "Service", picker["name"])["spec"]["ports"] if each["port"] == 9002]
+    [router] = one(objects, "Deployment")["spec"]["template"]["spec"]["containers"]
+    assert picker["port"] == {"number": 9002} and port["targetPort"] in [each["name"] for each in router["ports"]]
+    said = {each["name"]: each.get("value") for each in router["env"]}
+    assert said["P2PKV_ROUTER_EXT_PROC"] == "0.0.0.0:9002" and said["P2PKV_ROUTER_EXT_PROC_TLS"] == "true"
+    there = one(render(values | {"config.peer.host": "::"}), "Deployment")["spec"]["template"]["spec"]["containers"][0]
+    assert {"name": "P2PKV_ROUTER_EXT_PROC", "value": "[::]:9002"} in there["env"]
 
 
 def test_a_large_arena_has_the_time_to_be_locked() -> None:

@@ -29,14 +29,16 @@ class EnvoyProcess:
         engines: ``host:port`` each.
     """
 
-    def __init__(self, pickers: Sequence[int], engines: Sequence[str], body_mode: str = BODY_MODES[0]) -> None:
+    def __init__(
+        self, pickers: Sequence[int], engines: Sequence[str], body_mode: str = BODY_MODES[0], *, tls: bool = False
+    ) -> None:
         if not ENVOY.exists():
             pytest.skip(f"NOT TESTED: no {ENVOY} here (make test)")
         ports = free_ports(2)
         self.url, self.plain = (f"http://127.0.0.1:{port}" for port in ports)
         self._directory = tempfile.TemporaryDirectory(prefix="p2pkv-test-")
         path = Path(self._directory.name) / "envoy.yaml"
-        path.write_text(yaml.safe_dump(configuration(pickers, engines, ports, body_mode)))
+        path.write_text(yaml.safe_dump(configuration(pickers, engines, ports, body_mode, tls)))
         self._command = [
             str(ENVOY), "--config-path", str(path), "--disable-hot-restart", "--concurrency", "1",
             "--log-level", "error",
@@ -90,7 +92,7 @@ def listener(port: int, *filters: dict[str, object]) -> dict[str, object]:
 
 
 def configuration(
-    pickers: Sequence[int], engines: Sequence[str], ports: Sequence[int], body_mode: str
+    pickers: Sequence[int], engines: Sequence[str], ports: Sequence[int], body_mode: str, tls: bool
 ) -> dict[str, object]:
     duplex = body_mode == "FULL_DUPLEX_STREAMED"
     ext_proc = {
@@ -118,6 +120,8 @@ def configuration(
         "@type": f"{TYPE}.extensions.upstreams.http.v3.HttpProtocolOptions",
         "explicit_http_config": {"http2_protocol_options": {}},
     }}  # fmt: skip
+    context = {"@type": f"{TYPE}.extensions.transport_sockets.tls.v3.UpstreamTlsContext"}  # it verifies nothing
+    encrypted = {"name": "envoy.transport_sockets.tls", "typed_config": context}
     health_check = {
         "timeout": "2s", "interval": "0.2s", "no_traffic_interval": "0.2s", "unhealthy_threshold": 1,
         "healthy_threshold": 1, "grpc_health_check": {},
@@ -127,7 +131,7 @@ def configuration(
         "clusters": [
             cluster(
                 "picker", *(f"127.0.0.1:{port}" for port in pickers), typed_extension_protocol_options=http2,
-                health_checks=[health_check],
+                health_checks=[health_check], **({"transport_socket": encrypted} if tls else {}),
             ),
             cluster("engines", *engines, load_balancing_policy=policy),
         ],

@@ -12,7 +12,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.cluster.agents import eventually
 from tests.router.conftest import Running
 from tests.router.envoy import BODY_MODES, EnvoyProcess
-from tests.router.process import ask
+from tests.router.process import RouterProcess, ask
 
 PROMPT = {"model": "m", "prompt": "y" * 200_000}
 
@@ -36,6 +36,17 @@ def test_envoy_sends_requests_where_the_router_says(router: Running, envoy: str)
     eventually(lambda: went() == {"b"})
     a.waiting, b.waiting = 0, 50
     eventually(lambda: went() == {"a"})
+
+
+def test_envoy_may_ask_over_tls(router: Running) -> None:
+    """As gateways do that have an InferencePool."""
+    engines = [each.address for each in router.engines]
+    with (
+        RouterProcess(engines, "router.ext_proc=127.0.0.1:0", "router.ext_proc_tls=true") as encrypted,
+        EnvoyProcess([encrypted.ext_proc], engines, tls=True) as envoy,
+    ):
+        status, _, headers = ask(f"{envoy.url}/v1/completions", PROMPT)
+    assert status == 200 and "ttft_ms=" in headers["x-p2pkv-why"]
 
 
 def test_envoy_is_told_what_is_wrong(router: Running, envoy: str) -> None:

@@ -48,9 +48,17 @@ spec:
             - {name: P2PKV_ROUTER_DNS, value: {{ .Values.router.engines | quote }}}
             - {name: P2PKV_ROUTER_HOST, value: {{ .Values.config.peer.host | quote }}}
             - {name: P2PKV_ROUTER_PORT, value: "7843"}
+            {{- if .Values.router.pool.selector }}
+            - {name: P2PKV_ROUTER_EXT_PROC, value: {{ printf (ternary "[%s]:9002" "%s:9002" (contains ":" .Values.config.peer.host)) .Values.config.peer.host | quote }}}
+            - {name: P2PKV_ROUTER_EXT_PROC_TLS, value: "true"}
+            {{- end }}
             - name: P2PKV_PEER_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-          ports: [{name: http, containerPort: 7843}]
+          ports:
+            - {name: http, containerPort: 7843}
+            {{- if .Values.router.pool.selector }}
+            - {name: ext-proc, containerPort: 9002}
+            {{- end }}
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
@@ -94,5 +102,30 @@ metadata:
 spec:
   selector:
     {{- include "p2pkv.routerSelector" . | nindent 4 }}
-  ports: [{name: http, port: 80, targetPort: http}]
+  ports:
+    - {name: http, port: 80, targetPort: http}
+    {{- if .Values.router.pool.selector }}
+    - {name: grpc-ext-proc, port: 9002, targetPort: ext-proc}
+    {{- end }}
+{{- with .Values.router.pool }}
+{{- if .selector }}
+---
+# Gateways whose HTTPRoutes name it ask the router where each request goes.
+apiVersion: inference.networking.k8s.io/v1
+kind: InferencePool
+metadata:
+  name: {{ include "p2pkv.fullname" $ }}
+  labels:
+    {{- include "p2pkv.routerLabels" $ | nindent 4 }}
+spec:
+  selector:
+    matchLabels:
+      {{- toYaml .selector | nindent 6 }}
+  targetPorts: [{number: {{ regexFind "[0-9]+$" $.Values.router.engines }}}]
+  endpointPickerRef:
+    name: {{ $name }}
+    port: {number: 9002}
+    failureMode: FailOpen
+{{- end }}
+{{- end }}
 {{- end }}
