@@ -132,6 +132,15 @@ router:
   replicas: 0
   # The engines' headless Service and their port, such as vllm.llm.svc:8000. Other settings of it stand in config.router.
   engines: ""
+  apiKey:
+    # The Secret with the key of engines that were started with one, and the entry of it.
+    secret: ""
+    key: api-key
+  # An EndpointPickerConfig, whole (docs/router.md). Empty: the engine with the soonest first token.
+  policy: {}
+  # Where routers run. They need no GPU.
+  nodeSelector: {}
+  tolerations: []
   pool:
     # Labels of the engines' pods. Makes an InferencePool of them (Gateway API's inference extension has to be installed), for
     # which the router picks.

@@ -36,12 +36,15 @@ class Tokenizers:
         for setting in settings:
             model, separator, path = setting.partition("=")
             if not (model and separator and path):
-                hint = "http.tokenizers: [my-model=/models/my-model]"
+                hint = "tokenizers: [my-model=/models/my-model]"
                 raise ConfigError("a tokenizer is named as model=path", value=setting, hint=hint)
             self._of[model] = _load(Path(path))
 
     def __len__(self) -> int:
         return len(self._of)
+
+    def __contains__(self, model: str) -> bool:
+        return model in self._of
 
     async def encode(self, model: str, text: str, gone: Callable[[], Awaitable[bool]] = still_there) -> list[int]:
         """Token ids of a prompt, special tokens and all, as an engine's completions endpoint makes them.

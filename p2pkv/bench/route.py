@@ -2,14 +2,16 @@
 
 A simulation: engines compute prompts one after another at one pace, keep what they have computed or pulled until it has
 to go (LRU), and pull from each other. The router's own policies choose by the router's own code; all know at once who
-holds what.
+holds what, or is about to. A block can be pulled once it has been computed. Generation is not simulated.
 """
 
 from __future__ import annotations
 
 import heapq
 import itertools
+import re
 import zlib
+from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -20,12 +22,13 @@ from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Claim, Report, Row, at_most
 from p2pkv.bench.trace import Request, read
 from p2pkv.errors import InvalidArgument
-from p2pkv.scheduler.choice import candidate_of
-from p2pkv.scheduler.endpoints import Endpoint
-from p2pkv.scheduler.observer import Outlook
+from p2pkv.scheduler.endpoint import Endpoint
+from p2pkv.scheduler.load import Load
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.plugins import Request as Asked
 from p2pkv.scheduler.policy import PickerConfig, Plugin, Policy, Profile, Reference
+from p2pkv.scheduler.predict import Outlook, predict
+from p2pkv.scheduler.reads import Rate, Reads
 
 OURS: Final = "ours"
 ALONE: Final = "ours, no pulls"
@@ -49,6 +52,7 @@ DEFAULT: Final = Engines()
 class Routed(Row, frozen=True, kw_only=True):
     """One policy at one load. ``computed``: of all tokens that were asked for."""
 
+    trace: str
     policy: str
     speed: float
     requests: int
@@ -62,7 +66,8 @@ class _Engine:
     def __init__(self, number: int, engines: Engines) -> None:
         self.endpoint = Endpoint(f"http://engine-{number}", number + 2)
         self.endpoint.pace.token_s = 1.0 / engines.tokens_per_s
-        self.cache: OrderedDict[int, None] = OrderedDict()
+        self.endpoint.reads = Reads(Rate(engines.link_gb_s * 1e9))
+        self.cache: OrderedDict[int, float] = OrderedDict()  # and from when on each is there
         self.free_at = 0.0
         self.waiting: deque[float] = deque()  # when each one's computing begins
         self.most = engines.cache_blocks
@@ -71,9 +76,13 @@ class _Engine:
         """Blocks from the beginning that are here."""
         return next((i for i, block in enumerate(chain) if block not in self.cache), len(chain))
 
-    def keep(self, chain: Sequence[int]) -> None:
+    def ready(self, chain: Sequence[int], held: int, now: float) -> int:
+        """Of these, the ones that have been computed."""
+        return bisect_right(chain, now, hi=held, key=self.cache.__getitem__)
+
+    def keep(self, chain: Sequence[int], at: float) -> None:
         for block in reversed(chain):  # ends go first
-            self.cache[block] = None
+            self.cache.setdefault(block, at)
             self.cache.move_to_end(block)
         while len(self.cache) > self.most:
             self.cache.popitem(last=False)
@@ -86,33 +95,48 @@ def run(
     *,
     traces: Sequence[Path],
     speeds: Sequence[float] = (1.0, 2.0, 4.0),
+    policies: Sequence[str] = (),
     engines: Engines = DEFAULT,
     quick: bool = False,
     progress: Progress | None = None,
 ) -> Report:
-    """Each policy at each speed of each trace.
+    """These policies, or all, at each speed of each trace.
 
     Raises:
-        InvalidArgument: there is no trace, or it cannot be read.
+        InvalidArgument: there is no trace, it cannot be read, or a policy is not known.
     """
     progress = progress or Progress()
     if not traces:
         raise InvalidArgument("there is no trace", hint="p2pkv record writes one; see docs/eviction.md.")
+    names = list(dict.fromkeys(map(_named, policies))) or list(CHOOSERS)
     rows: list[Routed] = []
     claims: list[Claim] = [route_pick.measure()]
     for trace in traces:
         requests = read(trace)[: 500 if quick else None]
-        for speed, name in itertools.product(speeds, CHOOSERS):
-            progress.step(f"{trace.name}, {speed:g} x, {name}", 0, 1)
-            rows.append(_row(name, speed, simulate(requests, speed, name, engines)))
+        title = trace.name.partition(".")[0]
         for speed in speeds:
-            these = {row.policy: row for row in rows[-len(speeds) * len(CHOOSERS) :] if row.speed == speed}
-            claims += _claims(trace.name.partition(".")[0], speed, these)
+            these = {}
+            for name in names:
+                progress.step(f"{trace.name}, {speed:g} x, {name}", 0, 1)
+                these[name] = _row(title, name, speed, simulate(requests, speed, name, engines))
+            rows += these.values()
+            claims += _claims(title, speed, these)
     return report.make_report("route", rows, claims, quick=quick)
+
+
+def _named(policy: str) -> str:
+    """As it is typed: ``round-robin``, ``ours-no-pulls``."""
+    typed = {re.sub(r"[\W_]+", "-", name): name for name in CHOOSERS}
+    found = typed.get(re.sub(r"[\W_]+", "-", policy.strip().lower()))
+    if found is None:
+        raise InvalidArgument("there is no such policy", policy=policy, hint=f"There are {', '.join(typed)}.")
+    return found
 
 
 def _claims(trace: str, speed: float, rows: dict[str, Routed]) -> list[Claim]:
     others = [row for name, row in rows.items() if name not in (OURS, ALONE)]
+    if OURS not in rows or not others:
+        return []
     claims = []
     for what in "mean", "p99":
         times = [float(getattr(row, f"{what}_s") or 0.0) for row in (rows[OURS], *others)]
@@ -148,34 +172,34 @@ def simulate(requests: Sequence[Request], speed: float, name: str, engines: Engi
         for engine in all_:
             while engine.waiting and engine.waiting[0] <= now:
                 engine.waiting.popleft()
-            engine.endpoint.waiting = len(engine.waiting)
-        reach = max(held) if pulls else 0
+            engine.endpoint.load = Load(waiting=len(engine.waiting))
+        reach = max(each.ready(request.chain, n, now) for each, n in zip(all_, held, strict=True)) if pulls else 0
         nodes = {engine.endpoint.node: (n, (0, n, 0, 0)) for engine, n in zip(all_, held, strict=True)}
-        outlook = Outlook(reach, len(request.chain), engines.block_tokens, engines.token_bytes, nodes)
+        outlook = Outlook(reach, request.chain, engines.block_tokens, engines.token_bytes, nodes)
         question = Asked("m", total, len(request.chain), now=now)
-        candidates = [candidate_of(engine.endpoint, question, outlook, 0.0, now) for engine in all_]
+        candidates = predict([engine.endpoint for engine in all_], question, outlook)
         number = choose(request, question, candidates, all_)
         picked, candidate = all_[number], candidates[number]
         # Whoever routes: agents pull where that is quicker.
-        there = (candidate.local + candidate.pulled) if pulls else candidate.local
-        pull_s = candidate.pulled * engines.token_bytes / (engines.link_gb_s * 1e9)
-        begins = max(picked.free_at, now + pull_s)
+        there = candidate.local + candidate.pulled
+        begins = max(picked.free_at, now + candidate.read_s)
         compute = max(total - there, engines.block_tokens)
         ends = begins + compute / engines.tokens_per_s
         picked.free_at = ends
         picked.waiting.append(begins)
         sent = picked.endpoint.pace.begin(now, compute / engines.tokens_per_s)
         heapq.heappush(firsts, (ends, number, sent, 0))
-        picked.keep(request.chain)
+        picked.keep(request.chain, ends)
         ttfts.append(ends - now)
         computed += compute
         asked += total
     return Played(ttfts, computed, asked)
 
 
-def _row(name: str, speed: float, played: Played) -> Routed:
+def _row(trace: str, name: str, speed: float, played: Played) -> Routed:
     ttfts = played.ttfts
     return Routed(
+        trace=trace,
         policy=name,
         speed=speed,
         requests=len(ttfts),
@@ -205,7 +229,7 @@ def _tokens_by_batch() -> Chooser:
 
     def choose(request: Request, asked: Asked, candidates: list[Candidate], engines: list[_Engine]) -> int:
         def cost(i: int) -> tuple[float, float]:
-            return (asked.tokens - candidates[i].local + 1) * (len(engines[i].waiting) + 1), engines[i].free_at
+            return (asked.tokens - candidates[i].local + 1) * (engines[i].endpoint.waiting + 1), engines[i].free_at
 
         return min(range(len(engines)), key=cost)
 
@@ -222,8 +246,8 @@ def _by(policy: Policy) -> Chooser:
 
 
 def weights() -> Policy:
-    """The cached prefix twice, the queue once, and what nobody has is spread."""
-    names = {"prefix-cache": 2.0, "queue-depth": 1.0, "no-hit-lru": 1.0, "max-score": 1.0}
+    """As llm-d weighs them: the cached prefix three times, the queue twice."""
+    names = {"prefix-cache": 3.0, "queue-depth": 2.0, "max-score": 1.0}
     profile = Profile("default", [Reference(name, weight) for name, weight in names.items()])
     return Policy(PickerConfig([Plugin(name) for name in names], "llm-d.ai/v1", "EndpointPickerConfig", [profile]))
 

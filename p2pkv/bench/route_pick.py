@@ -24,10 +24,12 @@ from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.vllm_hashes import pack_tokens
 from p2pkv.scheduler.choice import Chooser
-from p2pkv.scheduler.endpoints import Endpoint, Endpoints, Served
+from p2pkv.scheduler.endpoint import Endpoint, Served
 from p2pkv.scheduler.engine_client import EngineClient
+from p2pkv.scheduler.fleet import Fleet
 from p2pkv.scheduler.observer import Observer
 from p2pkv.scheduler.policy import Policy
+from p2pkv.scheduler.tokens import COMPLETIONS, Tokenizing
 from p2pkv.types import Layout, NodeId, Tier
 
 BLOCKS: Final = 512
@@ -53,7 +55,9 @@ class Cell(Observer):
         self.node = 1
         self.index = PrefixIndex()
         peers = [SimpleNamespace(alive=True, card=SimpleNamespace(layouts=[_LAYOUT]))]
-        network = SimpleNamespace(slot_node=lambda slot: NodeId(slot + 1), peers=lambda: peers, changes=1)
+        network = SimpleNamespace(
+            slot_node=lambda slot: NodeId(slot + 1), peers=lambda: peers, changes=1, load_of=lambda node: 0
+        )
         self.network = cast(PeerNetwork, network)
         self._layouts = KnownLayouts(self.store, self.network)
         [self.prompt] = of_tokens([(_LAYOUT,)], pack_tokens(tokens), Asked(model="m")).prompts
@@ -68,7 +72,7 @@ class _Tokenizer(EngineClient):
     def __init__(self, tokens: list[int]) -> None:
         self._answer = msgspec.json.encode({"count": len(tokens), "tokens": tokens})
 
-    async def ask(self, url: str, question: object, *, within_s: float) -> bytes:
+    async def ask(self, url: str, question: object, authorization: str, *, within_s: float) -> bytes:
         """Whatever is asked."""
         return self._answer
 
@@ -78,16 +82,16 @@ def measure() -> Claim:
     rng = random.Random(2)
     tokens = [rng.randrange(VOCABULARY) for _ in range(BLOCKS * BLOCK_TOKENS)]
     client = _Tokenizer(tokens)
-    endpoints = Endpoints([f"http://engine-{i}:8000={i + 2:x}" for i in range(ENGINES)], client)
-    for each in endpoints.all:
+    fleet = Fleet([f"http://engine-{i}:8000={i + 2:x}" for i in range(ENGINES)], client)
+    for each in fleet.all:
         _serve(each)
-    chooser = Chooser(Cell(tokens), endpoints, Policy(), client)
+    chooser = Chooser(Cell(tokens), fleet, Policy(), Tokenizing(client))
     body: dict[str, Any] = {"model": "m", "prompt": 4 * len(tokens) * "x"}
 
     async def picks() -> float:
         began = time.process_time()
         for _ in itertools.repeat(None, PICKS):
-            chosen = await chooser.choose(body)
+            chosen = await chooser.choose(COMPLETIONS, body, {}, fleet.usable("m"))
         assert chosen.request.blocks == BLOCKS and chosen.order[0].local
         return (time.process_time() - began) / PICKS
 

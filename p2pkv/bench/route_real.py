@@ -17,21 +17,23 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.agent.http_types import Asked
 from p2pkv.bench import report
 from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Claim, Report, Row, at_most
 from p2pkv.bench.route import OURS, WEIGHTS, Engines, simulate, weights
 from p2pkv.bench.trace import Request
-from p2pkv.config import Config
+from p2pkv.config import Config, Router
 from p2pkv.errors import Unavailable
 from p2pkv.index.vllm_hashes import pack_tokens
-from p2pkv.scheduler.choice import Chooser
-from p2pkv.scheduler.endpoints import Endpoint, Endpoints
+from p2pkv.scheduler.choice import Chooser, cache_of
+from p2pkv.scheduler.endpoint import Endpoint
 from p2pkv.scheduler.engine_client import FAILURES, EngineClient
-from p2pkv.scheduler.observer import Observer, Outlook
+from p2pkv.scheduler.fleet import Fleet
+from p2pkv.scheduler.observer import Observer
 from p2pkv.scheduler.policy import Policy
-from p2pkv.scheduler.router import Sent
+from p2pkv.scheduler.predict import NOTHING, Outlook
+from p2pkv.scheduler.tokens import COMPLETIONS, Tokenizing
+from p2pkv.scheduler.traffic import Passage, Traffic
 
 ROUND_ROBIN: Final = "round robin"
 POLICIES: Final = (ROUND_ROBIN, WEIGHTS, OURS)
@@ -98,13 +100,14 @@ def run(*, urls: Sequence[str], settings: Config, progress: Progress | None = No
 
 async def _run(urls: Sequence[str], settings: Config, progress: Progress) -> tuple[list[Row], list[Claim]]:
     async with EngineClient() as client:
-        endpoints, observer = Endpoints(urls, client), Observer(settings)
+        observer = Observer(settings)
+        fleet = Fleet(urls, client, vitals=observer.vitals)
         await observer.start()
-        endpoints.start()
+        fleet.start()
         try:
-            played = _Played(observer, endpoints, client)
+            played = _Played(observer, fleet, client)
             await played.chooser(Policy()).wait_informed()
-            if len(endpoints.usable("")) < max(2, len(urls)):
+            if len(fleet.usable("")) < max(2, len(urls)):
                 raise Unavailable("not all engines answer", engines=", ".join(urls), hint="Two are needed at least.")
             engines, calibrated = await played.calibrate()
             progress.say(f"{engines.tokens_per_s:,.0f} tokens a second each, pulls {engines.link_gb_s:.2f} GB/s")
@@ -118,7 +121,7 @@ async def _run(urls: Sequence[str], settings: Config, progress: Progress) -> tup
                 progress.say(f"{name}, round {turn + 1} of {ROUNDS}: {statistics.fmean(times):.2f} s")
                 real[name] += times
         finally:
-            await endpoints.stop()
+            await fleet.stop()
             await observer.stop()
     rows: list[Row] = [calibrated]
     for name in POLICIES:
@@ -151,20 +154,20 @@ def _order(one: float | None, other: float | None) -> int:
 
 
 class _Played:
-    def __init__(self, observer: Observer, endpoints: Endpoints, client: EngineClient) -> None:
-        self._observer, self._endpoints, self._client = observer, endpoints, client
+    def __init__(self, observer: Observer, fleet: Fleet, client: EngineClient) -> None:
+        self._observer, self._fleet, self._client = observer, fleet, client
         self._model = ""
         self._prompts = itertools.count(time.time_ns())  # nobody has seen them
 
     def chooser(self, policy: Policy) -> Chooser:
-        return Chooser(self._observer, self._endpoints, policy, self._client)
+        return Chooser(self._observer, self._fleet, policy, Tokenizing(self._client))
 
     async def calibrate(self) -> tuple[Engines, Calibrated]:
         """Each engine computes a prompt, and the next one pulls it."""
-        all_ = self._endpoints.usable("")
+        all_ = self._fleet.usable("")
         self._model = next(iter(all_[0].models))
         await asyncio.gather(*(self._ask(each, self._tokens([next(self._prompts)], 64)) for each in all_))
-        computed, pulled, outlook = [], [], Outlook(0, 0, 1, 0.0, {})
+        computed, pulled, outlook = [], [], NOTHING
         for i, engine in enumerate(all_):
             tokens = self._tokens([next(self._prompts)], CALIBRATED_TOKENS)
             computed.append(len(tokens) / await self._ask(engine, tokens))
@@ -187,7 +190,7 @@ class _Played:
 
     async def play(self, trace: Sequence[Request], speed: float, name: str, block_tokens: int) -> list[float]:
         """Seconds until the first token of each request."""
-        chooser = self.chooser(weights() if name == WEIGHTS else Policy())
+        traffic = Traffic(self.chooser(weights() if name == WEIGHTS else Policy()), Router())
         salt, turn, began = next(self._prompts), itertools.count(), time.monotonic()
 
         async def one(request: Request) -> float:
@@ -196,31 +199,35 @@ class _Played:
             tokens = [token for block in request.chain for token in self._tokens([salt, block], block_tokens)]
             tokens += self._tokens([salt, -1], 16)
             if name == ROUND_ROBIN:
-                all_ = self._endpoints.usable("")
+                all_ = self._fleet.usable("")
                 await self._ask(all_[next(turn) % len(all_)], tokens)
                 return time.monotonic() - asked_at
-            chosen = await chooser.choose({"model": self._model, "prompt": tokens, "stream": True})
-            first = chosen.order[0]
-            chooser.picked(chosen, first)
-            await self._ask(first.endpoint, tokens, Sent(chosen.request, first, time.monotonic, streams=True))
+            with Passage(traffic) as passage:
+                passage.add(self._body(tokens))
+                await passage.choose(COMPLETIONS, {})
+                passage.go_to(passage.order[0])
+                await self._ask(passage.order[0].endpoint, tokens, passage)
             return time.monotonic() - asked_at
 
         return await asyncio.gather(*map(one, trace))
 
-    async def _ask(self, engine: Endpoint, tokens: list[int], sent: Sent | None = None) -> float:
+    def _body(self, tokens: list[int]) -> bytes:
+        return msgspec.json.encode({"model": self._model, "prompt": tokens, "max_tokens": 1, "stream": True})
+
+    async def _ask(self, engine: Endpoint, tokens: list[int], passage: Passage | None = None) -> float:
         """Seconds until the first token."""
-        body = {"model": self._model, "prompt": tokens, "max_tokens": 2, "temperature": 0, "stream": True}
-        data, began = msgspec.json.encode(body), time.monotonic()
+        data, began = self._body(tokens), time.monotonic()
         try:
             answer = await self._client.send(
                 f"{engine.url}/v1/completions", data, [("content-type", "application/json")]
             )
             async with answer:
                 answer.raise_for_status()
-                await answer.content.readany()
+                first = await answer.content.readany()
                 took_s = time.monotonic() - began
-                if sent is not None:
-                    sent.came(answer.status)
+                if passage is not None:
+                    passage.answered(answer.status)
+                    passage.came(first)
                 await answer.read()
         except FAILURES as error:
             raise Unavailable("an engine does not answer", engine=engine.url, reason=str(error)) from error
@@ -228,10 +235,10 @@ class _Played:
 
     async def _known(self, engine: Endpoint, tokens: list[int]) -> Outlook:
         """Wait until the cell knows who has a prompt."""
-        served, until = engine.models[self._model], time.monotonic() + KNOWN_S
+        cache, until = cache_of([engine], {"model": self._model}), time.monotonic() + KNOWN_S
         while time.monotonic() < until:
-            found = self._observer.look(Asked(model=served.root), pack_tokens(tokens))
-            if found.blocks and found.reach == found.blocks:
+            found = self._observer.look(cache, pack_tokens(tokens))
+            if found.keys and found.reach == len(found.keys):
                 await asyncio.sleep(0.5)  # the agents hear it at the same time
                 return found
             await asyncio.sleep(0.05)

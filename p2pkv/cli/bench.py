@@ -125,6 +125,8 @@ def route(
     ] = None,
     speed: Annotated[list[float] | None, typer.Option(help="How much faster requests come than in it.")] = None,
     replicas: Annotated[int, typer.Option(min=1, help="Engines.")] = 8,
+    policy: Annotated[str, typer.Option(metavar="NAME,...", help="Only these, such as round-robin,ours.")] = "all",
+    plot: Annotated[typer.FileTextWrite | None, typer.Option(lazy=False, help="Write the times as SVG.")] = None,
     engines: Annotated[
         str, typer.Option(metavar="URL,...", help="Real ones, idle: a small trace on them and simulated.")
     ] = "",
@@ -145,13 +147,18 @@ def route(
             route_real.run(urls=engines.split(","), settings=config.load(None, overrides=given)), json=json, check=check
         )
     from p2pkv.bench import route as bench
+    from p2pkv.bench.route_plot import svg
 
-    simulated = bench.Engines(replicas=replicas)
-    finish(
-        bench.run(traces=trace or (), speeds=speed or (1.0, 2.0, 4.0), engines=simulated, quick=quick),
-        json=json,
-        check=check,
+    made = bench.run(
+        traces=trace or (),
+        speeds=speed or (1.0, 2.0, 4.0),
+        policies=() if policy == "all" else policy.split(","),
+        engines=bench.Engines(replicas=replicas),
+        quick=quick,
     )
+    if plot is not None:
+        plot.write(svg([row for row in made.rows if isinstance(row, bench.Routed)]))
+    finish(made, json=json, check=check)
 
 
 @app.command()

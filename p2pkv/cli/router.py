@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import json
 import os
+import resource
 import signal
 import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
 
 import typer
 
 from p2pkv import config as configuration
 from p2pkv.cli.agent import set_up_logging
 from p2pkv.cli.process import check_descriptor
-from p2pkv.config import Config, Given, parse_size
+from p2pkv.config import Config, Given
 from p2pkv.config import Router as Settings
 from p2pkv.errors import ConfigError
 
 if TYPE_CHECKING:
-    from p2pkv.scheduler.choice import Chooser
     from p2pkv.scheduler.ext_proc import Processor
+    from p2pkv.scheduler.traffic import Traffic
 
 
 def router(
@@ -52,6 +55,8 @@ def router(
     overrides = [*first, *configuration.pairs(set_), *(flag for flag in flags if flag.value is not None)]
     settings = configuration.load(config, overrides=overrides)
     set_up_logging(settings.log)
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a request takes two, and shells give 1,024
     import uvloop
 
     uvloop.run(_run(settings, ready_fd))
@@ -62,38 +67,41 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
         from p2pkv.scheduler.engine_client import EngineClient
     except ImportError as error:
         raise ConfigError("p2pkv router needs aiohttp", hint="pip install 'p2pkv[router]'") from error
+    from p2pkv.agent.tokenizers import Tokenizers
     from p2pkv.scheduler.choice import Chooser
-    from p2pkv.scheduler.endpoints import Endpoints
+    from p2pkv.scheduler.fleet import Fleet
     from p2pkv.scheduler.leaving import LeavingServer
     from p2pkv.scheduler.observer import Observer
     from p2pkv.scheduler.policy import Policy
-    from p2pkv.scheduler.router import READY, Router
+    from p2pkv.scheduler.proxy import READY, application
+    from p2pkv.scheduler.tokens import Tokenizing
+    from p2pkv.scheduler.traffic import Traffic
 
     own = settings.router
     policy = Policy.load(own.policy)
-    async with EngineClient() as client:
-        endpoints = Endpoints(own.endpoints, client, dns=own.dns)
+    async with EngineClient(key_file=own.api_key_file, silence_s=own.silence_s) as client:
         observer = Observer(settings)
-        chooser = Chooser(observer, endpoints, policy, client)
-        body_max = parse_size(own.body_max, key="router.body_max")
+        fleet = Fleet(own.endpoints, client, dns=own.dns, vitals=observer.vitals)
+        chooser = Chooser(observer, fleet, policy, Tokenizing(client, Tokenizers(own.tokenizers)))
+        traffic = Traffic(chooser, own)
 
         def state() -> str:
             if server.leaving:
                 return "leaving"
             if not chooser.informed:
                 return "starting"
-            return READY if endpoints.usable("") else "no engine answers"
+            return READY if fleet.usable() else fleet.why_none
 
         async def stop_processor(finish_s: float) -> None:
             if processor is not None:
                 await processor.stop(finish_s)
 
-        made = Router(endpoints, chooser, client, body_max=body_max, state=state)
-        server = LeavingServer(made.app, leave_s=own.leave_s, finish_s=own.finish_s, beside=stop_processor)
+        app = application(traffic, client, state)
+        server = LeavingServer(app, leave_s=own.leave_s, finish_s=own.finish_s, beside=stop_processor)
         listener = _listen(own.host, own.port)
         await observer.start()
-        endpoints.start()
-        processor = await _processor(chooser, own, lambda: state() == READY) if own.ext_proc else None
+        fleet.start()
+        processor = await _processor(traffic, own, lambda: state() == READY) if own.ext_proc else None
         if ready_fd is not None:
             line = {
                 "port": listener.getsockname()[1],
@@ -108,17 +116,22 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             await server.serve(sockets=[listener])
         finally:
             await stop_processor(0.0)
-            await endpoints.stop()
+            await fleet.stop()
             await asyncio.wait_for(observer.stop(), 5.0)
 
 
-async def _processor(chooser: Chooser, settings: Settings, ready: Callable[[], bool]) -> Processor:
+async def _processor(traffic: Traffic, settings: Settings, ready: Callable[[], bool]) -> Processor:
     try:
         from p2pkv.scheduler.ext_proc import Processor
     except ImportError as error:
         raise ConfigError("router.ext_proc needs gRPC", hint="pip install 'p2pkv[envoy]'") from error
-    body_max = parse_size(settings.body_max, key="router.body_max")
-    made = Processor(chooser, body_max=body_max, ready=ready)
+    for engine in traffic.chooser.fleet.all:
+        try:
+            ipaddress.ip_address(urlsplit(engine.url).hostname or "")
+        except ValueError:
+            hint = "Write its IP address, or put the name into router.dns."
+            raise ConfigError("Envoy cannot be sent to an engine's name", endpoint=engine.url, hint=hint) from None
+    made = Processor(traffic, ready=ready)
     await made.start(settings.ext_proc, tls=settings.ext_proc_tls)
     return made
 

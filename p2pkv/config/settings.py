@@ -273,6 +273,11 @@ class Router(Section, frozen=True):
     """The engines, as `http://host:port`. One that does not say at which agent it is takes its node's id behind `=`."""
     dns: Annotated[str, address(or_host=True)] = ""
     """A name, as of a headless service, and a port: every address behind it is an engine. Looked up every 5 s."""
+    api_key_file: Annotated[str, PATH] = ""
+    """Has the key of engines that were started with `--api-key`. The router lists their models with it; clients still
+    bring their own."""
+    tokenizers: Annotated[tuple[str, ...], named_path("model")] = ()
+    """As `http.tokenizers`, by the names that clients use: completions are tokenized without asking an engine."""
     policy: Annotated[str, PATH] = ""
     """An `EndpointPickerConfig`. Empty: the engine with the soonest first token."""
     ext_proc: Annotated[str, text("host:port")] = ""
@@ -280,7 +285,14 @@ class Router(Section, frozen=True):
     ext_proc_tls: bool = False
     """There with TLS, by a certificate of its own that nobody can verify: gateways with an `InferencePool` want it."""
     body_max: Annotated[str, size(1 << 10, 1 << 32)] = "64MiB"
-    """Larger requests are refused."""
+    """Larger requests are refused. All that wait for an answer take eight times as much at most."""
+    requests_max: Annotated[int, number(1, 1_000_000)] = 8_192
+    """Requests under way; more get a 429."""
+    queue_max_s: Annotated[float, number(0, 86_400, "s", whole=False)] = 0.0
+    """A request that would wait longer at every engine gets a 429. 0: it waits."""
+    silence_s: Annotated[float, number(1, 86_400, "s", whole=False)] = 3_600.0
+    """The proxy gives up an answer of which nothing comes for so long. One that is not streamed is silent until its
+    end."""
     leave_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 5.0
     """A router that gets SIGTERM says for so long that it is not ready, and still takes requests: others need time to
     learn of it."""

@@ -69,7 +69,8 @@ def definitions() -> dict[str, OffloadingMetricMetadata]:
         STORE_SECONDS: OffloadingHistogramMetadata("Duration of store jobs, in seconds.", buckets=_SECONDS),
         AGENT_CONNECTED: OffloadingGaugeMetadata("1 while the p2pkv agent is known to answer, else 0."),
         AGENT_NODE: OffloadingGaugeMetadata(
-            "1 for the node of the p2pkv agent that is used, 0 for those before.", ("node",)
+            "1 for the node of the p2pkv agent that is used, 0 for those before; with the names of the cache there.",
+            ("node", "cache", "tenant"),
         ),
     }
 
@@ -77,7 +78,8 @@ def definitions() -> dict[str, OffloadingMetricMetadata]:
 class TierStats:
     """Sums observations until vLLM takes them. For the scheduler's thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, cache: str, tenant: str) -> None:
+        self._names = (cache, tenant)
         self._stats = OffloadingConnectorStats()
         self._answers: bool | None = None  # whether the agent did when it was last asked
         self._node = 0
@@ -93,14 +95,14 @@ class TierStats:
 
     def agent_answers(self, answers: bool, node: int = 0) -> None:
         """The agent, on this node, has answered; or it has not."""
-        if answers == self._answers:
+        if answers == self._answers and (not answers or node == self._node):
             return
         self._answers = answers
         self._stats.set_gauge(AGENT_CONNECTED, float(answers), ())
         if answers and node != self._node:
             for number, used in (self._node, 0.0), (node, 1.0):
                 if number:
-                    self._stats.set_gauge(AGENT_NODE, used, (f"{number:016x}",))
+                    self._stats.set_gauge(AGENT_NODE, used, (f"{number:016x}", *self._names))
             self._node = node
 
     def refusal(self, error: P2PKVError) -> str:

@@ -153,7 +153,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         )
         self._hinted: dict[int, tuple[Cache, list[bytes]]] = {}  # questions about blocks that a router wants here
         self._prefetches: set[int] = set()
-        self._stats = metrics.TierStats()
+        self._stats = metrics.TierStats(next(iter(self._layouts.values())).model, self._options.tenant)
         self._transfers = Transfers(
             self._options, self._stats, block_bytes=self.block_size_bytes, on_loaded=self._loaded
         )

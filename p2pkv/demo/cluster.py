@@ -193,7 +193,7 @@ class Cluster:
             "--model", str(self.model), "--served-model-name", "demo", "--host", "127.0.0.1", "--port", str(port),
             "--dtype", "float32", "--enforce-eager", "--max-model-len", str(context_tokens(self.model)),
             "--max-num-batched-tokens", str(MODEL_TOKENS_MAX), "--max-num-seqs", "8",
-            "--enable-prompt-tokens-details", "--disable-uvicorn-access-log",
+            "--enable-prompt-tokens-details", "--disable-uvicorn-access-log", "--enable-scale-out",
         ]  # fmt: skip
         if agent is not None:
             config = kv_transfer_config(agent.socket, f"{self.directory.name}-{port}", gpu=bool(self._gpus))

@@ -20,7 +20,8 @@ log = logging.getLogger("p2pkv.gossip")
 class LimitedLog:
     """Each thing once a minute per whom; and :data:`LINES_MAX` lines at once, then one every :data:`LINE_EVERY_S`."""
 
-    def __init__(self) -> None:
+    def __init__(self, to: logging.Logger = log) -> None:
+        self._log = to
         self._said: dict[tuple[str, str], float] = {}
         self._lines = float(LINES_MAX)
         self._at = monotonic()
@@ -29,7 +30,7 @@ class LimitedLog:
     def say(self, what: str, whom: str, text: str, level: int) -> None:
         """Log ``text``, unless the same was said of them just now, or too much of all. It may quote a stranger."""
         now = monotonic()
-        if now - self._said.get((what, whom), float("-inf")) < AGAIN_S or not log.isEnabledFor(level):
+        if now - self._said.get((what, whom), float("-inf")) < AGAIN_S or not self._log.isEnabledFor(level):
             return
         self._lines = min(LINES_MAX, self._lines + (now - self._at) / LINE_EVERY_S)
         self._at = now
@@ -44,4 +45,4 @@ class LimitedLog:
         if self._left_out:
             text += f" ({self._left_out} more lines like it were left out)"
             self._left_out = 0
-        log.log(level, "%s", text)
+        self._log.log(level, "%s", text)

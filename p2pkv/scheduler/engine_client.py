@@ -6,7 +6,9 @@ No proxy, cookie or password of this host's environment gets into them, and answ
 from __future__ import annotations
 
 import io
+import socket
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Final
 
 import aiohttp
@@ -14,21 +16,54 @@ import msgspec
 from multidict import CIMultiDict
 from yarl import URL
 
+from p2pkv.errors import ConfigError
+
 CONNECT_S: Final = 2.0
 KEEP_S: Final = 3.0
 """An idle connection. Engines close theirs after 5 s (uvicorn), and a request must not meet that."""
+PROBE_S: Final = 5
+DEAD_S: Final = 30
+"""A host that acknowledges nothing for so long is gone, and so are its answers."""
 LARGE_BYTES: Final = 1 << 20
-FAILURES: Final = (aiohttp.ClientError, OSError, TimeoutError)
+ANSWER_BYTES_MAX: Final = 32 << 20
+"""Of answers to the router's own questions."""
+FAILURES: Final = (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError)
 """What a request to an engine that is not well ends with."""
 
 
+def status_of(error: Exception) -> int:
+    """The HTTP status behind one of :data:`FAILURES`; 0: there was no answer."""
+    return error.status if isinstance(error, aiohttp.ClientResponseError) else 0
+
+
+def reason(error: Exception) -> str:
+    """One of :data:`FAILURES` in a few words."""
+    return f"status {status_of(error)}" if status_of(error) else str(error) or type(error).__name__
+
+
 class EngineClient:
-    """A context manager. On the event loop's thread."""
+    """A context manager. On the event loop's thread.
+
+    Args:
+        key_file: has the engines' API key. Only :meth:`get` sends it: clients' requests bring their own.
+        silence_s: an engine that sends nothing of an answer for so long has failed.
+
+    Raises:
+        ConfigError: the file has no key.
+    """
+
+    def __init__(self, *, key_file: str = "", silence_s: float = 3_600.0) -> None:
+        self._key_file = key_file
+        self._silence_s = silence_s
+        try:
+            self._authorization()
+        except (OSError, ValueError) as error:
+            raise ConfigError("router.api_key_file cannot be read", reason=reason(error)) from error
 
     async def __aenter__(self) -> EngineClient:
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_S),
-            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S),  # an answer takes as long as it takes
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_S, socket_factory=_probed_socket),
+            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=self._silence_s),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=["accept", "accept-encoding", "content-type", "user-agent"],
@@ -38,35 +73,21 @@ class EngineClient:
     async def __aexit__(self, *_: object) -> None:
         await self._session.close()
 
-    async def get(self, url: str, *, within_s: float, bytes_max: int) -> bytes:
+    async def get(self, url: str, *, within_s: float) -> bytes:
         """The body of a 200.
 
         Raises:
             FAILURES: there is none.
-            ValueError: it is longer than ``bytes_max``.
         """
-        timeout = aiohttp.ClientTimeout(total=within_s)
-        async with self._session.get(URL(url, encoded=True), timeout=timeout, raise_for_status=True) as answer:
-            data = bytearray()
-            async for part in answer.content.iter_any():
-                data += part
-                if len(data) > bytes_max:
-                    raise ValueError("its answer has no end")
-        return bytes(data)
+        return await self._whole("GET", url, None, self._authorization(), within_s)
 
-    async def ask(self, url: str, question: object, *, within_s: float) -> bytes:
-        """The body of a 200 for a question in JSON.
+    async def ask(self, url: str, question: object, authorization: str, *, within_s: float) -> bytes:
+        """The body of a 200 for a question in JSON, asked in a client's name.
 
         Raises:
             FAILURES: there is none.
         """
-        data = msgspec.json.encode(question)
-        headers = {"content-type": "application/json"}
-        timeout = aiohttp.ClientTimeout(total=within_s)
-        async with self._session.post(
-            URL(url, encoded=True), data=_body(data), headers=headers, timeout=timeout, raise_for_status=True
-        ) as answer:
-            return await answer.read()
+        return await self._whole("POST", url, _body(msgspec.json.encode(question)), authorization, within_s)
 
     async def send(self, url: str, data: bytes, headers: Iterable[tuple[str, str]]) -> aiohttp.ClientResponse:
         """Pass a request on; the answer has begun. Who takes it reads it to its end, or closes it.
@@ -77,6 +98,39 @@ class EngineClient:
         return await self._session.post(
             URL(url, encoded=True), data=_body(data), headers=CIMultiDict(headers), allow_redirects=False
         )
+
+    async def _whole(
+        self, method: str, url: str, data: bytes | io.BytesIO | None, authorization: str, within_s: float
+    ) -> bytes:
+        headers = {"content-type": "application/json"} | ({"authorization": authorization} if authorization else {})
+        timeout = aiohttp.ClientTimeout(total=within_s)
+        async with self._session.request(
+            method, URL(url, encoded=True), data=data, headers=headers, timeout=timeout, raise_for_status=True
+        ) as answer:
+            body = bytearray()
+            async for part in answer.content.iter_any():
+                body += part
+                if len(body) > ANSWER_BYTES_MAX:
+                    raise ValueError("its answer has no end")
+        return bytes(body)
+
+    def _authorization(self) -> str:
+        """Read each time, so that the key can be rotated."""
+        if not self._key_file:
+            return ""
+        words = Path(self._key_file).read_text(encoding="utf-8-sig").split()
+        if len(words) != 1:
+            raise ValueError(f"{self._key_file} must hold the key and nothing else")
+        return f"Bearer {words[0]}"
+
+
+def _probed_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+    made = socket.socket(*address[:3])
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)
+    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_S)
+    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_S * 1000)
+    return made
 
 
 def _body(data: bytes) -> bytes | io.BytesIO:

@@ -9,13 +9,11 @@ upstream before it is seen, and load alone decides.
 
 from __future__ import annotations
 
-import logging
-import time
-from collections.abc import AsyncIterator, Callable, Sequence
+import itertools
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any, Final
 
 import grpc
-import msgspec
 from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
 from envoy.extensions.filters.http.ext_proc.v3.processing_mode_pb2 import ProcessingMode
 from envoy.service.ext_proc.v3 import external_processor_pb2 as ext
@@ -23,22 +21,17 @@ from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
     ExternalProcessorServicer,
     add_ExternalProcessorServicer_to_server,
 )
-from google.protobuf.struct_pb2 import Struct
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.certificate import self_signed
-from p2pkv.scheduler.choice import Chooser, Chosen
-from p2pkv.scheduler.endpoints import Endpoint
-from p2pkv.scheduler.plugins import Candidate
-from p2pkv.scheduler.router import PROMPTS, SESSION, TRIES, Sent, read, why
-
-log = logging.getLogger(__name__)
+from p2pkv.scheduler.traffic import Passage, Refused, Traffic
 
 DESTINATION: Final = "x-gateway-destination-endpoint"
 LB: Final = "envoy.lb"
 SUBSET: Final = "envoy.lb.subset_hint"
 SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
+DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
 CHUNK_BYTES: Final = 60_000
 """Of a body in one answer: Envoy's messages have 64 KiB at most."""
 
@@ -50,13 +43,9 @@ class Processor(ExternalProcessorServicer):  # type: ignore[misc]
         ready: whether it is to be asked now.
     """
 
-    def __init__(
-        self, chooser: Chooser, *, body_max: int, ready: Callable[[], bool], clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._chooser = chooser
-        self._body_max = body_max
+    def __init__(self, traffic: Traffic, *, ready: Callable[[], bool]) -> None:
+        self._traffic = traffic
         self._ready = ready
-        self._clock = clock
         self._server: grpc.aio.Server | None = None
         self.port = 0
 
@@ -66,7 +55,9 @@ class Processor(ExternalProcessorServicer):  # type: ignore[misc]
         Raises:
             ConfigError: that cannot be had.
         """
-        server = grpc.aio.server()
+        # A buffered body is one message. With SO_REUSEPORT a second router would share the port without a word.
+        longest = min(2 * self._traffic.body_max + (1 << 20), (1 << 31) - 1)
+        server = grpc.aio.server(options=[("grpc.max_receive_message_length", longest), ("grpc.so_reuseport", 0)])
         add_ExternalProcessorServicer_to_server(self, server)
         health_pb2_grpc.add_HealthServicer_to_server(_Health(self._ready), server)
         try:
@@ -89,124 +80,110 @@ class Processor(ExternalProcessorServicer):  # type: ignore[misc]
         self, request_iterator: AsyncIterator[ext.ProcessingRequest], context: object
     ) -> AsyncIterator[ext.ProcessingResponse]:
         """One request of Envoy's."""
-        stream = _Stream(self._chooser, self._body_max, self._clock)
-        try:
-            async for message in request_iterator:
-                async for answer in stream.take(message):
-                    yield answer
-        finally:
-            stream.end()
+        with Passage(self._traffic) as passage:
+            stream = _Stream(passage)
+            try:
+                async for message in request_iterator:
+                    for answer in await stream.take(message):
+                        yield answer
+            except Refused as refused:
+                immediate = ext.ImmediateResponse(body=refused.body, headers=_set(refused.headers.items()))
+                immediate.status.code = refused.status
+                yield ext.ProcessingResponse(immediate_response=immediate)
 
 
 class _Stream:
-    def __init__(self, chooser: Chooser, body_max: int, clock: Callable[[], float]) -> None:
-        self._chooser = chooser
-        self._body_max = body_max
-        self._clock = clock
+    """Envoy's messages about one request."""
+
+    def __init__(self, passage: Passage) -> None:
+        self._passage = passage
         self._headers: dict[str, str] = {}
         self._subset: frozenset[str] | None = None
-        self._body = bytearray()
-        self._duplex = False
-        self._duplex_back = False
-        self._good = False
-        self._chosen: Candidate | None = None
-        self._sent: Sent | None = None
+        # What the protocol prescribes, for a gateway that does not name its modes.
+        self._mode = self._mode_back = DUPLEX
 
-    async def take(self, message: ext.ProcessingRequest) -> AsyncIterator[ext.ProcessingResponse]:
-        """What to answer to one of Envoy's messages."""
-        kind = message.WhichOneof("request")
-        if kind == "request_headers":
+    async def take(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
+        """What to answer to a message.
+
+        Raises:
+            Refused: the request goes to no engine.
+        """
+        match message.WhichOneof("request"):
+            case "request_headers":
+                return await self._request_headers(message)
+            case "request_body":
+                return await self._request_body(message.request_body)
+            case "request_trailers":
+                body = await self._pass_body(ends=False) if self._mode == DUPLEX and not self._passage.order else []
+                return itertools.chain(body, [ext.ProcessingResponse(request_trailers=ext.TrailersResponse())])
+            case "response_headers":
+                return [ext.ProcessingResponse(response_headers=self._response_headers(message))]
+            case "response_body":
+                part = message.response_body
+                self._passage.came(part.body)
+                echo = _chunk(part.body, part.end_of_stream) if self._mode_back == DUPLEX else ext.BodyResponse()
+                return [ext.ProcessingResponse(response_body=echo)]
+            case "response_trailers":
+                return [ext.ProcessingResponse(response_trailers=ext.TrailersResponse())]
+        return []
+
+    async def _request_headers(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
+        if message.HasField("protocol_config"):
             modes = message.protocol_config
-            self._duplex = modes.request_body_mode == ProcessingMode.FULL_DUPLEX_STREAMED
-            self._duplex_back = modes.response_body_mode == ProcessingMode.FULL_DUPLEX_STREAMED
-            self._headers = {each.key.lower(): _text(each) for each in message.request_headers.headers.headers}
-            self._subset = _subset(message)
-            waits = not message.request_headers.end_of_stream and (
-                self._duplex or modes.request_body_mode == ProcessingMode.BUFFERED
-            )
-            if not waits:
-                yield await self._decide("request_headers")
-            elif not self._duplex:
-                yield ext.ProcessingResponse(request_headers=ext.HeadersResponse())
-        elif kind == "request_body":
-            async for answer in self._take_body(message.request_body):
-                yield answer
-        elif kind == "response_headers":
-            self._good = _status(message) == "200"
-            told = [("x-p2pkv-why", why(self._chosen))] if self._chosen is not None else []
-            yield ext.ProcessingResponse(response_headers=ext.HeadersResponse(response=_with(told)))
-        elif kind == "response_body":
-            if self._sent is not None and message.response_body.body:
-                self._sent.came(200 if self._good else 0)
-            yield ext.ProcessingResponse(response_body=_echo(message.response_body, self._duplex_back))
-        elif kind == "request_trailers":
-            if self._duplex and self._chosen is None:
-                async for answer in self._take_body(ext.HttpBody(end_of_stream=True), trailers=True):
-                    yield answer
-            yield ext.ProcessingResponse(request_trailers=ext.TrailersResponse())
-        elif kind == "response_trailers":
-            yield ext.ProcessingResponse(response_trailers=ext.TrailersResponse())
+            self._mode, self._mode_back = modes.request_body_mode, modes.response_body_mode
+        self._headers = _headers(message.request_headers)
+        self._subset = _subset(message)
+        self._passage.add(b"")  # a full router refuses it now
+        if message.request_headers.end_of_stream or self._mode not in (DUPLEX, ProcessingMode.BUFFERED):
+            return [await self._decide("request_headers")]
+        return [] if self._mode == DUPLEX else [ext.ProcessingResponse(request_headers=ext.HeadersResponse())]
 
-    async def _take_body(self, part: ext.HttpBody, *, trailers: bool = False) -> AsyncIterator[ext.ProcessingResponse]:
-        self._body += part.body
-        if len(self._body) > self._body_max:
-            yield _refuse(413, f"a request has {self._body_max} bytes at most")
-            return
-        if not part.end_of_stream:
-            return
-        if not self._duplex:
-            yield await self._decide("request_body")
-            return
+    async def _request_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
+        if self._passage.order:  # it is on its way already
+            return [ext.ProcessingResponse(request_body=ext.BodyResponse())]
+        self._passage.add(part.body)
+        if self._mode == DUPLEX:
+            return await self._pass_body(ends=True) if part.end_of_stream else []
+        decided = await self._decide("request_body")
+        self._passage.drop_body()
+        return [decided]
+
+    async def _pass_body(self, *, ends: bool) -> Iterable[ext.ProcessingResponse]:
+        """The engine, and then the body, which Envoy has not kept."""
         decided = await self._decide("request_headers")
-        yield decided
-        if decided.WhichOneof("response") == "immediate_response":
-            return
-        for at in range(0, max(1, len(self._body)), CHUNK_BYTES):
-            last = at + CHUNK_BYTES >= len(self._body) and not trailers
-            chunk = ext.StreamedBodyResponse(body=bytes(self._body[at : at + CHUNK_BYTES]), end_of_stream=last)
-            mutation = ext.BodyMutation(streamed_response=chunk)
-            yield ext.ProcessingResponse(
-                request_body=ext.BodyResponse(response=ext.CommonResponse(body_mutation=mutation))
-            )
 
-    async def _decide(self, where: str) -> ext.ProcessingResponse:
-        """The engine, as the answer to a request's headers or body."""
-        path = self._headers.get(":path", "").partition("?")[0]
-        body: dict[str, Any] = {}
-        if self._body:
-            try:
-                body = read(self._body)
-            except ValueError as error:
-                return _refuse(400, str(error))
-        session = next((self._headers[name] for name in SESSION if name in self._headers), "")
-        prompt = body if path in PROMPTS else {"model": body.get("model", "")}
-        chosen = await self._chooser.choose(prompt, session, only=self._allowed if self._subset is not None else None)
-        if not chosen.order:
-            return _refuse(503, "no engine answers now")
-        self._begin(chosen)
-        names = ",".join(each.endpoint.address for each in chosen.order[:TRIES])
-        common = _with([(DESTINATION, names)], clear_route_cache=True)
-        metadata = Struct()
-        metadata.update({LB: {DESTINATION: names}})
-        if where == "request_headers":
-            return ext.ProcessingResponse(
-                request_headers=ext.HeadersResponse(response=common), dynamic_metadata=metadata
-            )
-        return ext.ProcessingResponse(request_body=ext.BodyResponse(response=common), dynamic_metadata=metadata)
+        def answers() -> Iterator[ext.ProcessingResponse]:
+            yield decided
+            body = self._passage.body
+            for at in range(0, max(1, len(body)), CHUNK_BYTES):
+                last = ends and at + CHUNK_BYTES >= len(body)
+                yield ext.ProcessingResponse(request_body=_chunk(bytes(body[at : at + CHUNK_BYTES]), last))
+            self._passage.drop_body()
 
-    def _allowed(self, endpoint: Endpoint) -> bool:
-        return self._subset is not None and endpoint.address in self._subset
+        return answers()
 
-    def _begin(self, chosen: Chosen) -> None:
-        self._chosen = first = chosen.order[0]
-        self._chooser.picked(chosen, first)
-        streams = chosen.request.streams and self._duplex_back  # its headers come before anything is computed
-        self._sent = Sent(chosen.request, first, self._clock, streams=streams)
+    async def _decide(self, field: str) -> ext.ProcessingResponse:
+        """The engines, as the answer to a request's headers or body."""
+        passage, path = self._passage, self._headers.get(":path", "").partition("?")[0]
+        sees_answer = self._mode_back in (DUPLEX, ProcessingMode.STREAMED)
+        await passage.choose(path, self._headers, only=self._subset, sees_answer=sees_answer)
+        passage.go_to(passage.order[0])
+        names = ",".join(each.endpoint.address for each in passage.order)
+        common = ext.CommonResponse(header_mutation=_set([(DESTINATION, names)]), clear_route_cache=True)
+        answer = ext.ProcessingResponse(**{field: {"response": common}})
+        answer.dynamic_metadata.update({LB: {DESTINATION: names}})
+        return answer
 
-    def end(self) -> None:
-        """The request is over."""
-        if self._sent is not None:
-            self._sent.ended()
+    def _response_headers(self, message: ext.ProcessingRequest) -> ext.HeadersResponse:
+        passage = self._passage
+        served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
+        for fallback in passage.order[1:]:
+            if fallback.endpoint.address == served:
+                passage.not_taken()
+                passage.go_to(fallback)
+        status = _headers(message.response_headers).get(":status", "")
+        told = passage.answered(int(status) if status.isdecimal() else 0)
+        return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=_set(told)))
 
 
 class _Health(health.aio.HealthServicer):  # type: ignore[misc]
@@ -227,13 +204,8 @@ class _Health(health.aio.HealthServicer):  # type: ignore[misc]
         return answers(status=answers.SERVING if good else answers.NOT_SERVING)
 
 
-def _text(header: HeaderValue) -> str:
-    raw: bytes = header.raw_value or header.value.encode()
-    return raw.decode("utf-8", "replace")
-
-
-def _status(message: ext.ProcessingRequest) -> str:
-    return next((_text(each) for each in message.response_headers.headers.headers if each.key == ":status"), "")
+def _headers(of: ext.HttpHeaders) -> dict[str, str]:
+    return {each.key.lower(): each.raw_value.decode("latin-1") or each.value for each in of.headers.headers}
 
 
 def _subset(message: ext.ProcessingRequest) -> frozenset[str] | None:
@@ -246,28 +218,13 @@ def _subset(message: ext.ProcessingRequest) -> frozenset[str] | None:
     return frozenset(each.strip() for each in listed if each.strip())
 
 
-def _with(headers: Sequence[tuple[str, str]], *, clear_route_cache: bool = False) -> ext.CommonResponse:
-    options = [
-        HeaderValueOption(
-            header=HeaderValue(key=name, raw_value=value.encode()),
-            append_action=HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD,
-        )
-        for name, value in headers
-    ]
-    return ext.CommonResponse(
-        header_mutation=ext.HeaderMutation(set_headers=options), clear_route_cache=clear_route_cache
-    )
+def _set(headers: Iterable[tuple[str, str]]) -> ext.HeaderMutation:
+    """Whatever a client has sent under these names is replaced."""
+    action = HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD
+    values = [HeaderValue(key=name, raw_value=value.encode()) for name, value in headers]
+    return ext.HeaderMutation(set_headers=[HeaderValueOption(header=each, append_action=action) for each in values])
 
 
-def _echo(part: ext.HttpBody, duplex: bool) -> ext.BodyResponse:
-    if not duplex:
-        return ext.BodyResponse()
-    chunk = ext.StreamedBodyResponse(body=part.body, end_of_stream=part.end_of_stream)
+def _chunk(body: bytes, last: bool) -> ext.BodyResponse:
+    chunk = ext.StreamedBodyResponse(body=body, end_of_stream=last)
     return ext.BodyResponse(response=ext.CommonResponse(body_mutation=ext.BodyMutation(streamed_response=chunk)))
-
-
-def _refuse(status: int, message: str) -> ext.ProcessingResponse:
-    body = msgspec.json.encode({"error": {"message": message, "code": status}})
-    answer = ext.ImmediateResponse(body=body)
-    answer.status.code = status
-    return ext.ProcessingResponse(immediate_response=answer)

@@ -3,40 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, NamedTuple, cast
+import itertools
+from typing import Final, cast
 
+from p2pkv.agent.dashboard.vitals import CellVitals
 from p2pkv.agent.examine import OBSERVER
 from p2pkv.agent.http_types import Asked
 from p2pkv.agent.identity import Identity
 from p2pkv.agent.prompts import KnownLayouts, Prompt, of_tokens, select
-from p2pkv.agent.query import ROWS, ByTier, Cell, holdings, in_hbm
+from p2pkv.agent.query import ROWS, Cell, holdings, in_hbm
 from p2pkv.config import Config
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip.catch_up import caught_up
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.scheduler.predict import NOTHING, Held, Outlook
 from p2pkv.types import Layout
-from p2pkv.wire.peer import Address, Card
-
-Held = tuple[int, ByTier]
-"""What a node has of a prompt: blocks from its beginning, and in which tiers they lie."""
-
-
-class Outlook(NamedTuple):
-    """What the cell has of a prompt.
-
-    ``reach``: blocks from its beginning that the nodes have together, so that each could get them. ``blocks``: of the
-    whole prompt. ``nodes``: what each has, the longest first.
-    """
-
-    reach: int
-    blocks: int
-    block_tokens: int
-    token_bytes: float
-    nodes: dict[int, Held]
-
+from p2pkv.wire.peer import Address, Card, Vitals
 
 CATCH_UP_S: Final = 30.0
 """A router that has not heard all by then works with what it knows."""
@@ -44,7 +28,8 @@ HOLDERS_MAX: Final = 64
 """Nodes of which it is told what they have: of one prompt, those that have most."""
 _SHARED: Final = 5
 """Which word of a row counts blocks in shared storage."""
-NOTHING: Final = Outlook(0, 0, 1, 0.0, {})
+SOURCES: Final = 4
+"""Of the nodes that have most, so many are compared by what they are sending."""
 
 
 class _NoStore:
@@ -77,6 +62,7 @@ class Observer:
             renew=identity.renew,
         )
         self._layouts = KnownLayouts(self.store, self.network)
+        self._vitals = CellVitals(self.network, None)
 
     async def start(self) -> None:
         """Join the cell.
@@ -93,12 +79,23 @@ class Observer:
         """Leave it."""
         if self._catching_up is not None:
             self._catching_up.cancel()
+        await self._vitals.stop()
         await self.network.stop()
 
     @property
     def caught_up(self) -> bool:
         """It has heard what the agents hold. That stays so when one is lost: a router without it is still one."""
         return self._catching_up is not None and self._catching_up.done()
+
+    def vitals(self, node: int) -> Vitals | None:
+        """What an agent has said of itself, some seconds ago."""
+        known = self._vitals.now().get(node)
+        return known.vitals if known is not None else None
+
+    def age_s(self, node: int) -> float:
+        """Since the last news of a node's blocks; 0: none of them count."""
+        peer = self.network.peer(node) if node else None
+        return (peer.age_ms or 0.0) / 1e3 if peer is not None and peer.alive else 0.0
 
     def look(self, asked: Asked, tokens: bytes) -> Outlook:
         """Who has how much of a prompt. ``tokens``: packed."""
@@ -118,7 +115,11 @@ class Observer:
         lead, keys = prompt.lead
         nodes = self._held(prompt)
         token_bytes = sum(layout.block_bytes / layout.block_tokens for layout in prompt.groups)
-        return Outlook(self.index.reach(keys), len(keys) // KEY_BYTES, lead.block_tokens, token_bytes, nodes)
+        first = list(itertools.islice(nodes, SOURCES))
+        equals = [(self.network.load_of(node), node) for node in first if nodes[node] == nodes[first[0]]]
+        gives_bytes, holder = min(equals, default=(0, 0))
+        numbers = memoryview(keys).cast("Q")
+        return Outlook(self.index.reach(keys), numbers, lead.block_tokens, token_bytes, nodes, holder, gives_bytes)
 
     def _held(self, prompt: Prompt) -> dict[int, Held]:
         """By node, the longest first."""

@@ -4,7 +4,8 @@ The queue is what this scheduler has sent there and has had no first token of, a
 others have sent shows in the engine's own count of waiting requests.
 
 Only streamed answers show their first token. The others come when all has been generated, which says nothing of
-prefills: they are taken for computed when they should be.
+prefills: they are taken for computed when they should be. The pace is learnt from streamed answers that had the engine
+to themselves, and from the engine's own sums of prefill times.
 """
 
 from __future__ import annotations
@@ -12,11 +13,17 @@ from __future__ import annotations
 import itertools
 from typing import Final, NamedTuple
 
+from p2pkv.scheduler.load import Prefills
+
 START_S: Final = 1e-4
 """For a token, until one has been seen: 10,000 a second."""
 NEW: Final = 0.2
 """Weight of the latest request."""
-TOKENS_MIN: Final = 64
+ALIKE: Final = 2.0
+"""Paces within this factor of the usual one count as equal: lengths and batches make as much of a difference."""
+OLD_S: Final = 60.0
+"""An engine that was slow so long ago gets another chance."""
+TOKENS_MIN: Final = 256
 """Shorter prefills say little of the pace."""
 REST_TOKENS: Final = 16
 """A request computes the end of its prompt at least."""
@@ -39,10 +46,21 @@ class Pace:
         self._sent: dict[int, _Sent] = {}
         self._numbers = itertools.count()
         self._ended_at = float("-inf")
+        self._learnt_at = float("-inf")
+        self._told = Prefills()
 
-    def prefill_s(self, tokens: int, others_s: float) -> float:
-        """Seconds for so many tokens. ``others_s``: a token's at other engines, where nothing is known of this one."""
-        return max(tokens, REST_TOKENS) * (self.token_s or others_s or START_S)
+    def expected_s(self, usual_s: float, now: float) -> float:
+        """Seconds for a token's prefill. ``usual_s``: at most engines."""
+        quicker = 0.0 < self.token_s * ALIKE < usual_s
+        slower = self.token_s > usual_s * ALIKE and now - self._learnt_at < OLD_S
+        return self.token_s if quicker or slower else usual_s
+
+    def told(self, sums: Prefills, now: float) -> None:
+        """The engine's own sums are these now."""
+        requests, seconds, tokens = (new - old for new, old in zip(sums, self._told, strict=True))
+        self._told = sums
+        if requests > 0 and seconds > 0 and tokens >= requests * TOKENS_MIN:
+            self._learn(seconds / tokens, now)
 
     def queue_s(self, now: float) -> float:
         """Until what was sent there has been computed. What is late is expected to be as late again: an engine that
@@ -68,11 +86,16 @@ class Pace:
         sent = self._sent.get(number)
         if sent is None:
             return
+        alone = len(self._sent) == 1 and sent.at >= self._ended_at  # beside others it is not known who took how long
         self._forget(number, now)
-        if tokens < TOKENS_MIN or self._sent or sent.over_at != float("inf"):
-            return  # beside others it is not known who took how long
-        seen = (now - sent.at) / tokens
-        self.token_s = seen if not self.token_s else self.token_s + NEW * (seen - self.token_s)
+        if alone and tokens >= TOKENS_MIN and sent.over_at == float("inf"):
+            self._learn((now - sent.at) / tokens, now)
+
+    def _learn(self, token_s: float, now: float) -> None:
+        # Prompts of one batch each count its whole time, so a slow one says less than a quick one.
+        known_s = self.token_s or token_s
+        self.token_s = known_s + NEW * (min(token_s, ALIKE * known_s) - known_s)
+        self._learnt_at = now
 
     def _forget(self, number: int, now: float) -> None:
         del self._sent[number]

@@ -1,7 +1,4 @@
-"""What decides where a request goes: scorers, each from 0 (worst) to 1 (best), and pickers. Pure.
-
-Names as llm-d's endpoint picker has them work, too.
-"""
+"""What decides where a request goes: filters, scorers from 0 (worst) to 1 (best), and pickers. Pure."""
 
 from __future__ import annotations
 
@@ -10,22 +7,25 @@ import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakKeyDictionary
 
 from p2pkv.agent.query import WEIGHTS
-from p2pkv.errors import ConfigError
-from p2pkv.scheduler.endpoints import Endpoint
+from p2pkv.scheduler.endpoint import Endpoint
 
 SESSIONS_MAX: Final = 100_000
 BEHIND: Final = 2.0
 """Requests that wait for a prefill, for each one that waits at an engine now: it, and one that comes meanwhile."""
-QUEUE_BUSY: Final = 128
-"""Waiting requests from which on an engine has a score of 0."""
+RUNNING_SLACK: Final = 4
+"""An engine may generate for so many requests more than the idlest before its cache stops deciding alone."""
+RUNNING_TOKENS: Final = 32
+"""Each one beyond slows every step of an answer, and weighs as the prefill of so many tokens."""
+TIE_S: Final = 1e-6
 
 
 class Request(NamedTuple):
     """What is known of a request.
 
-    ``blocks``: of its prompt; 0: nothing is known of what is cached. ``streams``: its first token will be seen.
+    ``blocks``: of its prompt; 0: nothing is known of what is cached. ``session``: a hash of its id.
     """
 
     model: str
@@ -33,33 +33,40 @@ class Request(NamedTuple):
     blocks: int = 0
     session: str = ""
     now: float = 0.0
-    streams: bool = False
 
 
 class Candidate(NamedTuple):
     """An engine that could take it.
 
     ``local``: tokens of its prompt that are at its agent, and in which tiers the blocks lie. ``pulled``: tokens that
-    its agent would get from others, in ``pull_s``. ``ttft_s``: until its first token, with all that is before it.
+    its agent would get from others, and ``read_s``: the time for these and for its own disk. ``token_s``: of prefill.
     """
 
     endpoint: Endpoint
     local: int
     by_tier: tuple[int, int, int, int]
     pulled: int
-    pull_s: float
+    read_s: float
     queue_s: float
-    ttft_s: float
+    prefill_s: float
+    token_s: float
+
+    @property
+    def ttft_s(self) -> float:
+        """Until its first token."""
+        return self.queue_s + self.read_s + self.prefill_s
+
+
+class Filter(Protocol):
+    """Leaves engines out. One that leaves none has no effect on that request."""
+
+    def keep(self, request: Request, engines: Sequence[Endpoint]) -> Sequence[Endpoint]: ...
 
 
 class Scorer(Protocol):
-    """Gives each candidate 0 to 1."""
+    """Gives each candidate 0 to 1. If it has a method ``picked(request, candidate)``, it hears where requests go."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]: ...
-
-    def picked(self, request: Request, candidate: Candidate) -> None:
-        """The request goes there."""
-        ...
 
 
 class Picker(Protocol):
@@ -68,29 +75,36 @@ class Picker(Protocol):
     def order(self, candidates: Sequence[Candidate], scores: Sequence[float]) -> list[Candidate]: ...
 
 
-class _Stateless:
-    """Of scorers that remember nothing."""
+class DrainFilter:
+    """Leaves out engines whose agent is being drained: their node is about to go."""
 
-    def picked(self, request: Request, candidate: Candidate) -> None:
-        """Nothing is kept."""
+    def keep(self, request: Request, engines: Sequence[Endpoint]) -> Sequence[Endpoint]:
+        return [each for each in engines if not each.draining]
 
 
-class PredictedTtft(_Stateless):
+class PredictedTtft:
     """The sooner its first token, the better; and the less has to be computed, because others wait for that, too.
 
     So it is quick where engines are idle, and saves their time where they are not.
     """
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
-        waiting = sum(max(each.endpoint.pace.sent, each.endpoint.waiting) for each in candidates) / len(candidates)
-        behind = 1.0 + BEHIND * waiting
-        before = [each.queue_s + each.pull_s for each in candidates]  # pulls hold up nobody else
-        costs = [start_s + (each.ttft_s - start_s) * behind for start_s, each in zip(before, candidates, strict=True)]
+        behind = 1.0 + BEHIND * sum(each.endpoint.waiting for each in candidates) / len(candidates)
+        running = [each.endpoint.running for each in candidates]
+        free = min(running) + RUNNING_SLACK
+        costs = [
+            each.queue_s
+            + each.read_s  # holds up nobody else
+            + each.prefill_s * behind
+            + max(0.0, batch - free) * RUNNING_TOKENS * each.token_s
+            + batch * TIE_S
+            for each, batch in zip(candidates, running, strict=True)
+        ]
         best = min(costs)
         return [best / cost for cost in costs]
 
 
-class PrefixCache(_Stateless):
+class PrefixCache:
     """The share of the prompt that is there, by tier."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
@@ -98,37 +112,49 @@ class PrefixCache(_Stateless):
         return [sum(w * n for w, n in zip(WEIGHTS, each.by_tier, strict=True)) / blocks for each in candidates]
 
 
-class QueueDepth(_Stateless):
+class QueueDepth:
     """The fewer wait, the better."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
-        waiting = [max(each.endpoint.waiting, each.endpoint.pace.sent) for each in candidates]
-        return [max(0.0, 1.0 - each / QUEUE_BUSY) for each in waiting]
+        return _fewest_first([each.endpoint.waiting for each in candidates])
 
 
-class KvUtilisation(_Stateless):
+class RunningRequests:
+    """The fewer it has, running or waiting, the better."""
+
+    def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
+        return _fewest_first([each.endpoint.running + each.endpoint.waiting for each in candidates])
+
+
+def _fewest_first(counts: Sequence[float]) -> list[float]:
+    """1 for the least and 0 for the most, as llm-d scales them: its weights mean the same here."""
+    least, most = min(counts), max(counts)
+    return [1.0 - (each - least) / ((most - least) or 1.0) for each in counts]
+
+
+class KvUtilisation:
     """The emptier its KV cache, the better."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
-        return [max(0.0, 1.0 - each.endpoint.kv_usage) for each in candidates]
+        return [max(0.0, 1.0 - each.endpoint.load.kv_usage) for each in candidates]
 
 
 class NoHitLru:
     """A prompt that nobody has goes to whom such a one was sent least lately, so that new prefixes spread."""
 
     def __init__(self) -> None:
-        self._used: dict[str, float] = {}
+        self._used: WeakKeyDictionary[Endpoint, float] = WeakKeyDictionary()
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
         if len(candidates) < 2 or any(each.local for each in candidates):
             return [0.5] * len(candidates)
-        ranks = sorted(candidates, key=lambda each: self._used.get(each.endpoint.url, float("-inf")))
+        ranks = sorted(candidates, key=lambda each: self._used.get(each.endpoint, float("-inf")))
         place = {each.endpoint.url: i for i, each in enumerate(ranks)}
         return [1.0 - place[each.endpoint.url] / (len(ranks) - 1) for each in candidates]
 
     def picked(self, request: Request, candidate: Candidate) -> None:
         if not candidate.local:
-            self._used[candidate.endpoint.url] = request.now
+            self._used[candidate.endpoint] = request.now
 
 
 class SessionAffinity:
@@ -149,7 +175,7 @@ class SessionAffinity:
                 self._at.popitem(last=False)
 
 
-class LoraAffinity(_Stateless):
+class LoraAffinity:
     """Adapters are spread, each over the same few engines."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
@@ -186,9 +212,11 @@ class PowerOfTwo:
 
 
 PLUGINS: Final[dict[str, Callable[[], Any]]] = {
+    "drain-filter": DrainFilter,
     "predicted-ttft": PredictedTtft,
     "prefix-cache": PrefixCache,
     "queue-depth": QueueDepth,
+    "running-requests": RunningRequests,
     "kv-utilisation": KvUtilisation,
     "no-hit-lru": NoHitLru,
     "session-affinity": SessionAffinity,
@@ -197,40 +225,3 @@ PLUGINS: Final[dict[str, Callable[[], Any]]] = {
     "weighted-random": WeightedRandom,
     "power-of-two": PowerOfTwo,
 }
-ALIASES: Final = {
-    "precise-prefix-cache-scorer": "prefix-cache",
-    "prefix-cache-scorer": "prefix-cache",
-    "queue-scorer": "queue-depth",
-    "kv-cache-utilization-scorer": "kv-utilisation",
-    "kv-utilization": "kv-utilisation",
-    "no-hit-lru-scorer": "no-hit-lru",
-    "session-affinity-scorer": "session-affinity",
-    "lora-affinity-scorer": "lora-affinity",
-    "max-score-picker": "max-score",
-    "weighted-random-picker": "weighted-random",
-}
-
-
-def made(kind: str, parameters: dict[str, Any]) -> Any:
-    """A plugin by its type, or one's own as ``module:Class``.
-
-    Raises:
-        ConfigError: there is none, or it does not take these parameters.
-    """
-    import importlib
-
-    maker = PLUGINS.get(ALIASES.get(kind, kind))
-    if maker is None:
-        module, _, attribute = kind.partition(":")
-        if not attribute:
-            raise ConfigError(
-                "there is no such plugin", type=kind, hint=f"Known are {', '.join(PLUGINS)}; your own is module:Class."
-            )
-        try:
-            maker = getattr(importlib.import_module(module), attribute)
-        except (ImportError, AttributeError) as error:
-            raise ConfigError("cannot import the plugin", type=kind, reason=str(error)) from error
-    try:
-        return maker(**parameters)
-    except TypeError as error:
-        raise ConfigError("the plugin does not take these parameters", type=kind, reason=str(error)) from error

@@ -262,10 +262,19 @@ class PulledFrom(msgspec.Struct, frozen=True, array_like=True):
     bytes: U64
 
 
+class ReadRate(msgspec.Struct, frozen=True, array_like=True):
+    """What the sender expects of one source. ``node`` 0: its own disk; 1: shared storage."""
+
+    node: U64
+    tier: U32
+    first_byte_us: U64
+    bytes_per_s: U64
+
+
 class Vitals(msgspec.Struct, frozen=True, array_like=True):
     """Answer to HOW. Counters are since the start, ``uptime_ms`` ago; sizes are bytes of the arena.
 
-    ``pulls``: the sources that were asked last, the newest at the end.
+    ``pulls``: the sources that were asked last, the newest at the end. ``rates``: of these and of its own tiers.
     """
 
     version: Name
@@ -279,6 +288,9 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     miss: U64
     recompute: U64
     pulls: Annotated[list[PulledFrom], Meta(max_length=PULLS_MAX)]
+    draining: bool = False
+    link_bytes_per_s: U64 = 0
+    rates: Annotated[list[ReadRate], Meta(max_length=2 * PULLS_MAX + 2)] = []
 
 
 class Examine(msgspec.Struct, frozen=True, array_like=True):

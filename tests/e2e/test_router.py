@@ -77,3 +77,17 @@ def test_answers_are_streamed(pair: Pair, router: str) -> None:
         assert answer.headers["content-type"].startswith("text/event-stream")
         lines = [line for line in answer if line.startswith(b"data: ")]
     assert len(lines) >= 6 and lines[-1] == b"data: [DONE]\n"
+
+
+@pytest.mark.parametrize(("path", "field"), [("/v1/messages", "messages"), ("/v1/responses", "input")])
+def test_requests_of_other_apis_find_their_prefix(pair: Pair, router: str, path: str, field: str) -> None:
+    body = {field: [{"role": "user", "content": f"What is {path}? " * 70}], "max_output_tokens": 8}
+    _, at, why = ask(router, body, path)
+    assert why.startswith("local=0 pulled=0")
+    _, by, why = ask(router, body, path)
+    say(f"router, {path}: {why}")
+    assert by == at and not why.startswith("local=0")
+    metrics = scrape(router)
+    promised, came = (total(metrics, "p2pkv_router_cached_tokens_total", result=each) for each in ("promised", "came"))
+    assert came == promised > 0
+    eventually(lambda: total(scrape(router), "p2pkv_router_prefill_tokens_per_second", endpoint=at) > 0)

@@ -27,6 +27,7 @@ EVERYTHING = {
     "extraVolumeMounts": [{"name": "m", "mountPath": "/models"}], "podAnnotations": {"a/b": "c"},
     "networkPolicy.egress": [{"ports": [{"port": 443}]}], "networkPolicy.eventsFrom": [{"podSelector": {}}],
     "router.replicas": 2, "router.engines": "vllm:8000", "router.pool.selector": {"app": "vllm"},
+    "router.apiKey.secret": "vllm", "router.nodeSelector": {"a": "b"}, "router.tolerations": [{"operator": "Exists"}],
     "config.events": {"publish": "tcp://*:5557", "replay": "tcp://*:5558"}, "image.digest": "sha256:" + 64 * "0",
 }  # fmt: skip
 """Whatever is off by default."""
@@ -157,6 +158,23 @@ def test_the_router_finds_the_agents_and_the_engines() -> None:
     ) and any(each["podSelector"]["matchLabels"] == service["selector"] for each in policy["egress"][0]["to"])
     assert "name the headless Service of your engines" in refused({"router.replicas": 1})
     assert not [each for each in render() if each["kind"] == "Deployment"]
+
+
+def test_the_router_gets_its_policy_and_the_engines_key_and_is_scraped() -> None:
+    policy = {"apiVersion": "llm-d.ai/v1", "kind": "EndpointPickerConfig", "plugins": [{"type": "queue-scorer"}]}
+    objects = render(EVERYTHING | {"router.policy": policy})
+    pod = one(objects, "Deployment")["spec"]["template"]["spec"]
+    said = {each["name"]: each.get("value") for each in pod["containers"][0]["env"]}
+    mounted = {each["name"]: each["mountPath"] for each in pod["containers"][0]["volumeMounts"]}
+    volumes = {each["name"]: each for each in pod["volumes"]}
+    files = one(objects, "ConfigMap", volumes["config"]["configMap"]["name"])["data"]
+    assert yaml.safe_load(files[said["P2PKV_ROUTER_POLICY"].removeprefix(mounted["config"] + "/")]) == policy
+    secret = volumes["api-key"]["secret"]
+    assert secret["secretName"] == "vllm"
+    assert said["P2PKV_ROUTER_API_KEY_FILE"] == f"{mounted['api-key']}/{secret['items'][0]['path']}"
+    name = one(objects, "Deployment")["metadata"]["name"]
+    scraped = one(objects, "ServiceMonitor", name)["spec"]["selector"]["matchLabels"]
+    assert scraped.items() <= one(objects, "Service", name)["metadata"]["labels"].items()
 
 
 def test_gateways_find_the_router_by_the_pool_of_engines() -> None:

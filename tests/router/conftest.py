@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import pytest
 
+from p2pkv.demo.measure import scrape, total
+from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess
 
@@ -22,7 +24,7 @@ def _router() -> Iterator[Running]:
     with (
         Engine("a") as a,
         Engine("b") as b,
-        RouterProcess([a.address, b.address], "router.ext_proc=127.0.0.1:0", "router.body_max=2MiB") as router,
+        RouterProcess([a.address, b.address], "router.ext_proc=127.0.0.1:0", "router.body_max=6MiB") as router,
     ):
         yield Running(router.url, router.ext_proc, [a, b])
 
@@ -32,4 +34,5 @@ def router(_router: Running) -> Running:
     """With engines that are idle and well."""
     for engine in _router.engines:
         engine.reset()
+    eventually(lambda: total(scrape(_router.url), "p2pkv_router_engine_up") == 2)
     return _router

@@ -44,15 +44,26 @@ class Engine:
 
             def do_GET(self) -> None:
                 engine.tells.wait(30)
-                if self.path == "/metrics":
-                    self.answer(f"vllm:num_requests_waiting{{}} {engine.waiting}\n".encode())
+                if self.path != "/metrics":
+                    self.answer_guarded({"data": [{"id": name, "root": name} for name in engine.models]})
+                elif engine.metrics is None:
+                    self.answer(b"", 404)
                 else:
-                    self.answer(json.dumps({"data": [{"id": "m", "root": "m"}]}).encode())
+                    self.answer(f"vllm:num_requests_waiting{{}} {engine.waiting}\n{engine.metrics}\n".encode())
+
+            def answer_guarded(self, body: object, status: int = 200) -> None:
+                let_in = not engine.key or self.headers["authorization"] == f"Bearer {engine.key}"
+                self.answer(json.dumps(body if let_in else {}).encode(), status if let_in else 401)
 
             def do_POST(self) -> None:
-                body = json.loads(b"".join(self.parts()))
+                data = b"".join(self.parts())
+                body = {"prompt": data} if "/audio/" in self.path else json.loads(data)
+                if self.path.endswith("/render"):
+                    self.answer(b"{}", 403)
+                    return
                 if self.path == "/tokenize":
-                    self.answer(json.dumps({"tokens": list(range(len(body["prompt"])))}).encode())
+                    engine.tokenized.append(body)
+                    self.answer(json.dumps({"tokens": list(range(len(data) // 4))}).encode())
                     return
                 engine.asked.append(body)
                 if engine.holds:
@@ -62,7 +73,7 @@ class Engine:
                 if body.get("stream"):
                     self.stream(int(body["max_tokens"]))
                     return
-                self.answer(json.dumps({"by": engine.name, "got": len(body["prompt"])}).encode(), engine.status)
+                self.answer_guarded({"by": engine.name, "got": len(body.get("prompt", ""))}, engine.status)
 
             def parts(self) -> Iterator[bytes]:
                 if "content-length" in self.headers:
@@ -102,6 +113,10 @@ class Engine:
         self.waiting, self.status, self.dead, self.holds, self.hung_up = 0, 200, False, False, 0
         self.tells.set()
         self.asked.clear()
+        self.models, self.key = ["m"], ""
+        self.metrics: str | None = ""
+        """More lines of them; None: it has none."""
+        self.tokenized: list[dict[str, Any]] = []
 
     def __enter__(self) -> Engine:
         self._thread.start()

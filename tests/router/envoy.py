@@ -78,7 +78,8 @@ def cluster(name: str, *addresses: str, **more: object) -> dict[str, object]:
 
 
 def listener(port: int, *filters: dict[str, object]) -> dict[str, object]:
-    route = {"match": {"prefix": "/"}, "route": {"cluster": "engines", "timeout": "0s"}}
+    again = {"retry_on": "retriable-status-codes", "retriable_status_codes": [429]}
+    route = {"match": {"prefix": "/"}, "route": {"cluster": "engines", "timeout": "0s", "retry_policy": again}}
     router = {"@type": f"{TYPE}.extensions.filters.http.router.v3.Router"}
     manager = {
         "@type": f"{TYPE}.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
@@ -88,7 +89,12 @@ def listener(port: int, *filters: dict[str, object]) -> dict[str, object]:
     }
     chain = {"filters": [{"name": "envoy.filters.network.http_connection_manager", "typed_config": manager}]}
     address = {"socket_address": {"address": "127.0.0.1", "port_value": port}}
-    return {"name": f"port {port}", "address": address, "filter_chains": [chain]}
+    return {
+        "name": f"port {port}",
+        "address": address,
+        "filter_chains": [chain],
+        "per_connection_buffer_limit_bytes": 8 << 20,
+    }
 
 
 def configuration(
@@ -99,7 +105,7 @@ def configuration(
         "@type": f"{TYPE}.extensions.filters.http.ext_proc.v3.ExternalProcessor",
         "grpc_service": {"envoy_grpc": {"cluster_name": "picker"}},
         "message_timeout": "10s",
-        "metadata_options": {"receiving_namespaces": {"untyped": ["envoy.lb"]}},
+        "metadata_options": {f"{way}_namespaces": {"untyped": ["envoy.lb"]} for way in ("receiving", "forwarding")},
         "processing_mode": {
             "request_header_mode": "SEND", "response_header_mode": "SEND", "request_body_mode": body_mode,
             "response_body_mode": body_mode if duplex else "NONE",
@@ -110,6 +116,7 @@ def configuration(
     picked = {
         "@type": f"{TYPE}.extensions.load_balancing_policies.override_host.v3.OverrideHost",
         "override_host_sources": [{"header": DESTINATION}],
+        "selected_host_key": {"key": "envoy.lb", "path": [{"key": f"{DESTINATION}-served"}]},
         "fallback_policy": {"policies": [{"typed_extension_config": {
             "name": "envoy.load_balancing_policies.round_robin",
             "typed_config": {"@type": f"{TYPE}.extensions.load_balancing_policies.round_robin.v3.RoundRobin"},

@@ -51,7 +51,37 @@ def test_envoy_may_ask_over_tls(router: Running) -> None:
 
 def test_envoy_is_told_what_is_wrong(router: Running, envoy: str) -> None:
     assert ask(f"{envoy}/v1/completions", b"{")[0] == 400
-    assert ask(f"{envoy}/v1/completions", {"model": "other", "prompt": "x"})[0] == 503
+    assert ask(f"{envoy}/v1/completions", {"model": "other", "prompt": "x"})[0] == 404
+
+
+def test_a_body_larger_than_a_usual_grpc_message_arrives(router: Running, envoy: str) -> None:
+    assert ask(f"{envoy}/v1/embeddings", {"model": "m", "input": "y" * (5 << 20)})[0] == 200
+
+
+def test_the_engine_that_envoy_falls_back_to_is_the_one_that_counts(router: Running, envoy: str) -> None:
+    a, b = router.engines
+    a.status, b.waiting = 429, 50
+
+    def fell_back() -> bool:
+        status, _, headers = ask(f"{envoy}/v1/completions", {"model": "m", "prompt": "x"})
+        assert (status, headers["x-p2pkv-endpoint"]) == (200, f"http://{b.address}")
+        return bool(a.asked)
+
+    eventually(fell_back)
+
+
+def test_a_client_cannot_name_its_engine(router: Running, envoy: str) -> None:
+    a, b = router.engines
+    b.models.append("only-b")
+    named = {"x-gateway-destination-endpoint": a.address}
+    assert json.loads(ask(f"{envoy}/v1/completions", {"model": "only-b", "prompt": "x"}, named)[1])["by"] == "b"
+
+
+@pytest.mark.parametrize("mode", ["STREAMED", "NONE"])
+def test_bodies_that_envoy_does_not_hold_back_go_by_load(router: Running, mode: str) -> None:
+    with EnvoyProcess([router.ext_proc], [each.address for each in router.engines], mode) as envoy:
+        status, data, headers = ask(f"{envoy.url}/v1/completions", PROMPT)
+    assert (status, json.loads(data)["got"]) == (200, len(PROMPT["prompt"])) and "local=0" in headers["x-p2pkv-why"]
 
 
 def test_the_service_tells_its_health(router: Running) -> None:

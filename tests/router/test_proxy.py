@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import http.client
 import json
+import signal
+from pathlib import Path
 
 import pytest
+from tokenizers import Tokenizer, models
 
+from p2pkv.demo.measure import scrape, total
 from tests.cluster.agents import eventually
 from tests.router.conftest import Running
-from tests.router.process import ask
+from tests.router.engines import Engine
+from tests.router.process import RouterProcess, ask
 
 PROMPT = {"model": "m", "prompt": "x" * 2_000}
 
@@ -44,7 +49,7 @@ def test_an_engine_that_refuses_or_dies_costs_no_request(router: Running) -> Non
         (b"\xff\xfe", 400, "no JSON object"),
         (b'{"prompt": ' + 5_000 * b"[" + 5_000 * b"]" + b"}", 400, "no JSON object"),
         ({"model": "other", "prompt": "x"}, 404, "no engine serves"),
-        ({"model": "m", "prompt": "x" * (1 << 21)}, 413, "at most"),
+        ({"model": "m", "prompt": "x" * (7 << 20)}, 413, "at most"),
     ],
 )
 def test_bad_requests_are_refused_by_their_fault(router: Running, body: object, status: int, says: str) -> None:
@@ -65,6 +70,8 @@ def test_what_nobody_waits_for_any_more_is_not_computed(router: Running) -> None
     eventually(lambda: sum(len(engine.asked) for engine in router.engines) == 1)
     client.close()
     eventually(lambda: sum(engine.hung_up for engine in router.engines) == 1)
+    eventually(lambda: total(scrape(router.url), "p2pkv_router_open_requests") == 0)
+    assert total(scrape(router.url), "p2pkv_router_waiting") == 0
 
 
 def test_a_long_prompt_arrives_whole(router: Running) -> None:
@@ -84,3 +91,99 @@ def test_headers_pass_and_say_who_answered(router: Running) -> None:
     assert "ttft_ms=" in headers["x-p2pkv-why"]
     assert json.loads(ask(f"{router.url}/v1/models")[1])["data"][0]["id"] == "m"
     assert b"p2pkv_router_requests_total" in ask(f"{router.url}/metrics")[1]
+
+
+def went(router: Running) -> set[str]:
+    return {by(ask(f"{router.url}/v1/completions", PROMPT)) for _ in range(10)}
+
+
+def test_a_sleeping_engine_gets_no_requests(router: Running) -> None:
+    a, b = router.engines
+    a.metrics, b.waiting = 'vllm:engine_sleep_state{engine="0",sleep_state="awake"} 0.0', 50
+    eventually(lambda: total(scrape(router.url), "p2pkv_router_engine_up") == 1)
+    assert went(router) == {"b"}
+
+
+def test_an_engine_that_fails_at_once_does_not_draw_all_requests(router: Running) -> None:
+    a, b = router.engines
+    b.waiting = 50
+    eventually(lambda: went(router) == {"a"})
+    a.status = 500
+    eventually(lambda: ask(f"{router.url}/v1/completions", PROMPT)[0] == 200)
+
+
+def test_an_adapter_is_served_as_soon_as_an_engine_has_loaded_it(router: Running) -> None:
+    router.engines[1].models.append("adapter")
+    assert by(ask(f"{router.url}/v1/completions", PROMPT | {"model": "adapter"})) == "b"
+
+
+def test_uploads_go_to_an_engine_of_the_model_in_their_form(router: Running) -> None:
+    router.engines[0].models.append("whisper")
+    form = b'--x\r\nContent-Disposition: form-data; name="model"\r\n\r\nwhisper\r\n--x--\r\n'
+    headers = {"content-type": "multipart/form-data; boundary=x"}
+    assert {by(ask(f"{router.url}/v1/audio/transcriptions", form, headers)) for _ in range(8)} == {"a"}
+
+
+def test_of_a_chat_with_an_image_only_the_turns_before_are_tokenized(router: Running) -> None:
+    image = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:,picture"}}]}
+    chat = {"model": "m", "messages": [{"role": "system", "content": "x" * 2_000}, image]}
+    eventually(lambda: by(ask(f"{router.url}/v1/chat/completions", chat)) and router.engines[0].tokenized)
+    asked = router.engines[0].tokenized[0]
+    assert asked["messages"][0] == chat["messages"][0] and "picture" not in str(asked)
+    assert all(body == chat for engine in router.engines for body in engine.asked)
+
+
+def test_a_request_whose_tokens_nobody_tells_goes_by_load_and_is_counted(router: Running) -> None:
+    before = total(scrape(router.url), "p2pkv_router_tokenize_failures_total")
+    assert by(ask(f"{router.url}/v1/responses", {"model": "m", "input": "x" * 2_000}))
+    assert total(scrape(router.url), "p2pkv_router_tokenize_failures_total") == before + 1
+
+
+def test_engines_with_a_key_and_without_metrics_are_used(tmp_path: Path) -> None:
+    key = tmp_path / "key"
+    key.write_text("wrong")
+    with Engine("a") as a:
+        a.key, a.metrics = "right", None
+        router = RouterProcess([a.address], f"router.api_key_file={key}")
+        router.start()
+        try:
+            eventually(lambda: b"router.api_key_file" in ask(f"{router.url}/readyz")[1], 30.0)
+            key.write_text("right\r\n", encoding="utf-8-sig")
+            eventually(lambda: router.ready)
+            assert by(ask(f"{router.url}/v1/completions", PROMPT, {"authorization": "Bearer right"})) == "a"
+            status, _, headers = ask(f"{router.url}/v1/completions", PROMPT)
+            assert status == 401 and "x-p2pkv-why" not in headers, "the router's key is not lent to clients"
+        finally:
+            router.end(signal.SIGINT)
+
+
+def test_a_local_tokenizer_spares_the_engines(router: Running, tmp_path: Path) -> None:
+    Tokenizer(models.BPE({"x": 0}, [])).save(str(tmp_path / "tokenizer.json"))
+    with RouterProcess([each.address for each in router.engines], f"router.tokenizers=m={tmp_path}") as own:
+
+        def counted() -> float:
+            before = total(scrape(own.url), "p2pkv_router_prompt_tokens_total")
+            assert by(ask(f"{own.url}/v1/completions", PROMPT))
+            return total(scrape(own.url), "p2pkv_router_prompt_tokens_total") - before
+
+        eventually(lambda: counted() == len(PROMPT["prompt"]))
+    assert not any(each.tokenized for each in router.engines)
+
+
+def test_past_its_limits_the_router_refuses_and_names_the_setting() -> None:
+    limits = ("router.requests_max=1", "router.queue_max_s=10", "router.silence_s=2")
+    with Engine("a") as a, RouterProcess([a.address], *limits) as router:
+
+        def refusal() -> tuple[int, str]:
+            status, answer, _ = ask(f"{router.url}/v1/completions", PROMPT)
+            return status, answer.decode().rpartition("router.")[2].partition('"')[0].rstrip(")")
+
+        slow = http.client.HTTPConnection(router.url.removeprefix("http://"), timeout=30)
+        slow.request("POST", "/v1/completions", headers={"content-length": "9"})
+        eventually(lambda: total(scrape(router.url), "p2pkv_router_open_requests") == 1)
+        assert refusal() == (429, "requests_max")
+        slow.close()
+        a.waiting = 1_000
+        eventually(lambda: refusal() == (429, "queue_max_s"))
+        a.waiting, a.holds = 0, True
+        eventually(lambda: refusal() == (504, "silence_s"))

@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.cluster.agents import AgentProcess
-
 PAGE = Path(__file__).parents[2] / "docs/metrics.md"
 _ROW = re.compile(r"\| `(p2pkv_\w+)` \| (\w+) \| (.*?) \| (.*) \|")
 
@@ -29,10 +27,8 @@ def documented() -> dict[str, Shown]:
     return {name: Shown(kind, labels.strip(), text) for name, kind, labels, text in rows}
 
 
-def exposed(agent: AgentProcess) -> dict[str, Shown]:
+def exposed(text: bytes) -> dict[str, Shown]:
     """What ``/metrics`` shows, likewise."""
-    status, text = agent.http("/metrics")
-    assert status == 200
     found = {}
     for family in text_string_to_metric_families(text.decode()):
         labels = None

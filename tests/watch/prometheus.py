@@ -40,13 +40,13 @@ def alerts() -> list[dict[str, Any]]:
 class Prometheus:
     """A context manager. ``directory`` is for its data and configuration."""
 
-    def __init__(self, directory: Path, agents: Iterable[AgentProcess]) -> None:
+    def __init__(self, directory: Path, ports: Iterable[int]) -> None:
         rules = yaml.safe_load(RULES.read_text())
         for group in rules["groups"]:
             for rule in group["rules"]:
                 rule.pop("for", None)  # or a test would take as long as an operator waits
         (directory / "rules.yaml").write_text(yaml.safe_dump(rules))
-        targets = [f"127.0.0.1:{agent.http_port}" for agent in agents]
+        targets = [f"127.0.0.1:{port}" for port in ports]
         configuration = {
             "global": {"scrape_interval": EVERY, "scrape_timeout": EVERY, "evaluation_interval": EVERY},
             "rule_files": ["rules.yaml"],

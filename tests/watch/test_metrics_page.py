@@ -11,6 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from p2pkv.wire.engine_types import Pace
 from tests.cluster.agents import AgentProcess, Cluster, eventually, known_of, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.router.engines import Engine
+from tests.router.process import RouterProcess, ask
 from tests.watch.pages import PAGE, documented, exposed
 
 pytestmark = [pytest.mark.cluster]
@@ -39,7 +41,8 @@ def reader() -> Iterator[AgentProcess]:
 
 
 def test_the_page_has_every_metric_and_no_other(reader: AgentProcess) -> None:
-    page, agent = documented(), exposed(reader)
+    with Engine("a") as engine, RouterProcess([engine.address]) as router:
+        page, agent = documented(), exposed(reader.http("/metrics")[1] + ask(f"{router.url}/metrics")[1])
     rows = {name: f"| `{name}` | {shown.kind} | {shown.labels or ''} | {shown.text} |" for name, shown in agent.items()}
     missing = [rows[name] for name in agent.keys() - page.keys()]
     assert not missing, "not in docs/metrics.md:\n" + "\n".join(sorted(missing))

@@ -12,6 +12,8 @@ import pytest
 
 from tests.cluster.agents import Cluster, eventually, known_of
 from tests.cluster.blocks import blocks_of, new_keys
+from tests.router.engines import Engine
+from tests.router.process import RouterProcess
 from tests.watch.pages import PAGE, documented
 from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program
 
@@ -72,7 +74,11 @@ def test_prometheus_scrapes_a_cell_and_an_alert_fires_when_an_agent_is_killed(cl
     agents = cluster.start(3)
     cluster.connected()
     first, second, third = agents
-    with Prometheus(tmp_path, agents) as prometheus:
+    with (
+        Engine("a") as engine,
+        RouterProcess([engine.address]) as router,
+        Prometheus(tmp_path, [router.port, *(each.http_port for each in agents)]) as prometheus,
+    ):
         eventually(lambda: len(prometheus.query("p2pkv_ready == 1")) == 3, 30)
         keys = new_keys(2)
         assert all(second.open().put(keys, blocks_of(keys, 65_536)))

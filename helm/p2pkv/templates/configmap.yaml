@@ -7,3 +7,7 @@ metadata:
 data:
   p2pkv.yaml: |
     {{- include "p2pkv.config" . | nindent 4 }}
+  {{- with .Values.router.policy }}
+  policy.yaml: |
+    {{- toYaml . | nindent 4 }}
+  {{- end }}

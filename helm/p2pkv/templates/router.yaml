@@ -23,6 +23,7 @@ spec:
         {{- include "p2pkv.routerLabels" . | nindent 8 }}
       annotations:
         checksum/config: {{ include "p2pkv.config" . | sha256sum }}
+        checksum/policy: {{ toYaml .Values.router.policy | sha256sum }}
     spec:
       # Running answers may end.
       terminationGracePeriodSeconds: {{ $leaving }}
@@ -51,6 +52,12 @@ spec:
             {{- if .Values.router.pool.selector }}
             - {name: P2PKV_ROUTER_EXT_PROC, value: {{ printf (ternary "[%s]:9002" "%s:9002" (contains ":" .Values.config.peer.host)) .Values.config.peer.host | quote }}}
             - {name: P2PKV_ROUTER_EXT_PROC_TLS, value: "true"}
+            {{- end }}
+            {{- if .Values.router.policy }}
+            - {name: P2PKV_ROUTER_POLICY, value: /etc/p2pkv/config/policy.yaml}
+            {{- end }}
+            {{- if .Values.router.apiKey.secret }}
+            - {name: P2PKV_ROUTER_API_KEY_FILE, value: /etc/p2pkv/engines/api-key}
             {{- end }}
             - name: P2PKV_PEER_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -82,7 +89,25 @@ spec:
             {{- if include "p2pkv.tls" . }}
             - {name: tls, mountPath: /etc/p2pkv/tls, readOnly: true}
             {{- end }}
+            {{- if .Values.router.apiKey.secret }}
+            - {name: api-key, mountPath: /etc/p2pkv/engines, readOnly: true}
+            {{- end }}
+      {{- with .Values.router.nodeSelector }}
+      nodeSelector:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.router.tolerations }}
+      tolerations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       volumes:
+        {{- if .Values.router.apiKey.secret }}
+        - name: api-key
+          secret:
+            secretName: {{ .Values.router.apiKey.secret | quote }}
+            items: [{key: {{ .Values.router.apiKey.key | quote }}, path: api-key}]
+            defaultMode: 0440
+        {{- end }}
         - name: config
           configMap: {name: {{ include "p2pkv.fullname" . }}}
         - name: keys
@@ -107,6 +132,26 @@ spec:
     {{- if .Values.router.pool.selector }}
     - {name: grpc-ext-proc, port: 9002, targetPort: ext-proc}
     {{- end }}
+{{- if .Values.metrics.serviceMonitor.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "p2pkv.routerLabels" . | nindent 4 }}
+    {{- with .Values.metrics.serviceMonitor.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "p2pkv.routerSelector" . | nindent 6 }}
+  endpoints:
+    - port: http
+      interval: {{ .Values.metrics.serviceMonitor.interval }}
+      honorLabels: true # the operator has a label "endpoint" of its own
+{{- end }}
 {{- with .Values.router.pool }}
 {{- if .selector }}
 ---

@@ -19,11 +19,16 @@ import msgspec
 
 import p2pkv
 from p2pkv.agent.dashboard.history import got_of
+from p2pkv.agent.holders import IN_SHARED, ON_DISK
 from p2pkv.agent.pull_record import PullRecord
 from p2pkv.agent.service import CacheService
+from p2pkv.agent.sources import Sources
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.wire.peer import PULLS_MAX, How, PulledFrom, Vitals
+from p2pkv.transport.estimates import STALE_S
+from p2pkv.transport.plan import Source
+from p2pkv.types import Tier
+from p2pkv.wire.peer import PULLS_MAX, How, PulledFrom, ReadRate, Vitals
 
 log = logging.getLogger(__name__)
 
@@ -67,9 +72,10 @@ class OwnVitals:
         engines: how many are connected.
     """
 
-    def __init__(self, service: CacheService, record: PullRecord, engines: Callable[[], int]) -> None:
+    def __init__(self, service: CacheService, record: PullRecord, sources: Sources, engines: Callable[[], int]) -> None:
         self._service = service
         self._record = record
+        self._sources = sources
         self._engines = engines
         self._started_at = time.monotonic()
 
@@ -89,13 +95,27 @@ class OwnVitals:
             miss=got.miss,
             recompute=got.recompute,
             pulls=[PulledFrom(node, size) for node, size in last],
+            draining=self._service.draining,
+            link_bytes_per_s=int(self._sources.link_bytes_per_s),
+            rates=self._rates([node for node, _ in last]),
         )
+
+    def _rates(self, nodes: list[int]) -> list[ReadRate]:
+        """Of its own tiers, and what it has lately measured of these nodes: routers price pulls by them."""
+        peers, blocks = self._sources.peers, self._service.blocks
+        sources = [Source(node, tier) for node in nodes for tier in (Tier.DRAM, Tier.SSD)]
+        sources = [each for each in sources if peers.age_s(each) < STALE_S]
+        sources += [each for each, tier in ((ON_DISK, blocks.disk), (IN_SHARED, blocks.shared)) if tier is not None]
+        return [
+            ReadRate(source.node, source.tier, int(known.first_byte_s * 1e6), int(known.bytes_per_s))
+            for source, known in zip(sources, map(peers.estimate, sources), strict=True)
+        ]
 
 
 class CellVitals:
-    """On the event loop's thread."""
+    """On the event loop's thread. ``own``: None for a router, which only asks."""
 
-    def __init__(self, network: PeerNetwork, own: OwnVitals) -> None:
+    def __init__(self, network: PeerNetwork, own: OwnVitals | None) -> None:
         self._network = network
         self._own = own
         self._me = int(network.card.node)
@@ -103,7 +123,8 @@ class CellVitals:
         self._asked_at: dict[int, float] = {}
         self._wanted_at = 0.0
         self._asking: asyncio.Task[None] | None = None
-        network.on(How, lambda link, message: own.now())
+        if own is not None:
+            network.on(How, lambda link, message: own.now())
 
     def now(self) -> dict[int, Known]:
         """By node, this one included; of peers what they said last."""
@@ -111,7 +132,7 @@ class CellVitals:
         self._wanted_at = now
         if self._asking is None or self._asking.done():
             self._asking = asyncio.get_running_loop().create_task(self._ask_while_wanted())
-        if self._me not in self._known or now - self._known[self._me].at >= AGAIN_S:
+        if self._own is not None and (self._me not in self._known or now - self._known[self._me].at >= AGAIN_S):
             self._learn(self._me, self._own.now())
         return self._known
 

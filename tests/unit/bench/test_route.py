@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import random
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
+from typer.testing import CliRunner
 
 from p2pkv.bench import route
 from p2pkv.bench.route import ALONE, CHOOSERS, OURS, Engines, Routed
+from p2pkv.cli.bench import app
 from p2pkv.errors import InvalidArgument
 
 
@@ -49,3 +52,14 @@ def test_without_a_trace_there_is_a_hint() -> None:
     with pytest.raises(InvalidArgument) as refused:
         route.run(traces=[])
     assert "p2pkv record" in refused.value.hint
+
+
+def test_policies_are_chosen_as_they_are_typed_and_plotted(trace: Path, tmp_path: Path) -> None:
+    plot = tmp_path / "times.svg"
+    command = ["route", "--trace", str(trace), "--speed", "1", "--json", "--plot", str(plot), "--policy"]
+    done = CliRunner().invoke(app, [*command, "round-robin, Ours_no_pulls"])
+    assert [row["policy"] for row in json.loads(done.stdout)["rows"]] == ["round robin", ALONE]
+    assert len(ElementTree.parse(plot).findall("{*}circle")) == 2
+    with pytest.raises(InvalidArgument) as refused:
+        route.run(traces=[trace], policies=["fastest"])
+    assert "least-loaded" in refused.value.hint

@@ -9,7 +9,7 @@ from p2pkv.bench.route_pick import BLOCK_TOKENS, ENGINES, Cell
 from p2pkv.index.hashing import KEY_BYTES, hbm_keys
 from p2pkv.index.vllm_hashes import pack_tokens
 from p2pkv.scheduler.choice import ordered
-from p2pkv.scheduler.endpoints import Endpoint
+from p2pkv.scheduler.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.policy import Policy
 from p2pkv.types import Tier
@@ -31,7 +31,7 @@ def test_nodes_come_with_what_they_have_the_longest_first(cell: Cell) -> None:
         cell.index.apply(slot, keys[: KEY_BYTES * blocks], Tier.DRAM)
     cell.index.apply(3, keys[:KEY_BYTES], Tier.HBM)
     found = cell.look(ASKED, pack_tokens(TOKENS))
-    assert (found.reach, found.blocks, found.block_tokens) == (7, 64, BLOCK_TOKENS)
+    assert (found.reach, len(found.keys), found.block_tokens) == (7, 64, BLOCK_TOKENS)
     assert list(found.nodes.items()) == [(3, (7, (0, 7, 0, 0))), (4, (5, (1, 4, 0, 0))), (2, (3, (0, 3, 0, 0)))]
 
 
@@ -59,9 +59,9 @@ def test_requests_go_where_an_engine_has_them_in_hbm(cell: Cell) -> None:
     assert found.reach == 20
     assert list(found.nodes.items()) == [(8, (50, (40, 10, 0, 0))), (10, (20, (0, 20, 0, 0)))]
     engines = [Endpoint(f"http://engine-{node}:8000", node) for node in (8, 9, 10)]
-    order = ordered(Policy(), engines, Request("m", len(TOKENS), found.blocks), found)
+    order = ordered(Policy(), engines, Request("m", len(TOKENS), len(found.keys)), found)
     assert order[0].endpoint.node == 8 and order[0].local == 50 * BLOCK_TOKENS
 
 
 def test_of_an_unknown_model_nothing_is_known(cell: Cell) -> None:
-    assert cell.look(Asked(model="other"), pack_tokens(TOKENS)).blocks == 0
+    assert cell.look(Asked(model="other"), pack_tokens(TOKENS)).keys == ()

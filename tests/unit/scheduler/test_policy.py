@@ -7,12 +7,17 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import ConfigError
-from p2pkv.scheduler.choice import CONSIDERED, _length, candidate_of, ordered
-from p2pkv.scheduler.endpoints import Endpoint, Served
-from p2pkv.scheduler.observer import NOTHING, Outlook
-from p2pkv.scheduler.pace import Pace
+from p2pkv.scheduler.choice import CONSIDERED, cache_of, ordered
+from p2pkv.scheduler.coming import KEYS_MAX, Coming
+from p2pkv.scheduler.endpoint import Endpoint, Served
+from p2pkv.scheduler.load import Load, Prefills
+from p2pkv.scheduler.pace import OLD_S, Pace
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.scheduler.policy import Policy
+from p2pkv.scheduler.predict import NOTHING, Outlook, predict
+from p2pkv.scheduler.reads import Rate, Reads
+from p2pkv.scheduler.tokens import text_of
+from p2pkv.types import Tier
 
 LLM_D = """
 apiVersion: llm-d.ai/v1alpha1
@@ -21,10 +26,17 @@ plugins:
 - type: queue-scorer
 - type: prefix-cache-scorer
   name: prefix
+  parameters: {prefixMatchInfoProducerName: precise-prefix-cache-producer}
 - type: max-score-picker
+- type: single-profile-handler
+- type: decode-filter
+- type: precise-prefix-cache-producer
+  parameters:
+dataLayer: {sources: []}
 schedulingProfiles:
 - name: default
   plugins:
+  - pluginRef: decode-filter
   - pluginRef: queue-scorer
   - pluginRef: prefix
     weight: 2
@@ -33,22 +45,22 @@ schedulingProfiles:
 PICKERS = ("max-score", "weighted-random", "power-of-two")
 TOKENS = 4096
 BLOCKS = TOKENS // 16
+KEYS = range(BLOCKS)
 
 
-def engine(node: int, *, token_s: float = 1e-4, waiting: float = 0.0) -> Endpoint:
+def engine(node: int, *, token_s: float = 1e-4, **load: float) -> Endpoint:
     made = Endpoint(f"http://10.0.0.{node}:8000", node)
     made.models = {"m": Served("m", "")}
-    made.waiting, made.pace.token_s = waiting, token_s
+    made.load, made.pace.token_s = Load(**load), token_s
     return made
 
 
 def order(policy: Policy, endpoints: list[Endpoint], held: dict[int, int], *, token_bytes: float = 0.0) -> list[int]:
     """Nodes, the best first."""
     nodes = {node: (tokens // 16, (0, tokens // 16, 0, 0)) for node, tokens in held.items()}
-    outlook = Outlook(max(held.values(), default=0) // 16, BLOCKS, 16, token_bytes, nodes)
+    outlook = Outlook(max(held.values(), default=0) // 16, KEYS, 16, token_bytes, nodes, next(iter(held), 0))
     request = Request("m", TOKENS, BLOCKS)
-    candidates = [candidate_of(each, request, outlook, 0.0, 0.0) for each in endpoints]
-    return [each.endpoint.node for each in policy.order(request, candidates)]
+    return [each.endpoint.node for each in ordered(policy, endpoints, request, outlook)]
 
 
 def test_a_request_goes_where_its_prefix_is() -> None:
@@ -62,20 +74,21 @@ def test_it_goes_elsewhere_when_that_engine_has_a_queue_that_is_longer_than_a_pu
 
 
 def test_what_is_dearer_to_pull_than_to_compute_is_not_pulled() -> None:
-    outlook = Outlook(256, BLOCKS, 16, 1e6, {3: (256, (0, 256, 0, 0))})
-    found = candidate_of(engine(2), Request("m", TOKENS, BLOCKS), outlook, 0.0, 0.0)
+    outlook = Outlook(256, KEYS, 16, 1e6, {3: (256, (0, 256, 0, 0))})
+    [found] = predict([engine(2)], Request("m", TOKENS, BLOCKS), outlook)
     assert (found.pulled, found.local) == (0, 0) and found.ttft_s == pytest.approx(0.4096)
-    cheap = candidate_of(engine(2), Request("m", TOKENS, BLOCKS), outlook._replace(token_bytes=1e3), 0.0, 0.0)
+    [cheap] = predict([engine(2)], Request("m", TOKENS, BLOCKS), outlook._replace(token_bytes=1e3))
     assert cheap.pulled == 4096 and cheap.ttft_s < 0.01
 
 
-def test_a_policy_of_llm_d_is_read_as_it_stands(tmp_path: Path) -> None:
+def test_a_policy_of_llm_d_is_read_as_it_stands(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "epp.yaml"
     path.write_text(LLM_D)
     policy = Policy.load(str(path))
     assert [weight for _, weight in policy.scorers] == [1, 2]
+    assert "decode-filter" in caplog.text and "parameters of prefix-cache-scorer" in caplog.text
     assert order(policy, [engine(2), engine(3)], {3: 4096})[0] == 3
-    assert order(policy, [engine(2), engine(3, waiting=128)], {3: 1024})[0] == 2
+    assert order(policy, [engine(2), engine(3, waiting=3)], {3: 1024})[0] == 2
 
 
 @pytest.mark.parametrize(
@@ -101,6 +114,7 @@ def test_a_wrong_policy_names_its_fault(tmp_path: Path, change: tuple[str, str],
         "predicted-ttft",
         "prefix-cache",
         "queue-depth",
+        "running-requests",
         "kv-utilisation",
         "no-hit-lru",
         "session-affinity",
@@ -116,9 +130,9 @@ def test_every_scorer_gives_0_to_1_and_every_picker_orders_all(tmp_path: Path, n
     policy = Policy.load(str(path))
     engines = [engine(node, waiting=node * 100) for node in range(2, 7)]
     [(scorer, _)] = policy.scorers
-    candidates = [Candidate(each, 16, (0, 1, 0, 0), 0, 0.0, 0.0, 0.1 * each.node) for each in engines]
+    candidates = [Candidate(each, 16, (0, 1, 0, 0), 0, 0.0, 0.0, 0.1 * each.node, 1e-4) for each in engines]
     request = Request("m", TOKENS, BLOCKS, "s", 1.0)
-    scorer.picked(request, candidates[0])
+    policy.picked(request, candidates[0])
     assert all(0 <= score <= 1 for score in scorer.score(request, candidates))
     assert sorted(order(policy, engines, {3: 64})) == [2, 3, 4, 5, 6]
 
@@ -126,7 +140,7 @@ def test_every_scorer_gives_0_to_1_and_every_picker_orders_all(tmp_path: Path, n
 def test_a_session_stays_and_new_prefixes_spread() -> None:
     from p2pkv.scheduler.plugins import NoHitLru, SessionAffinity
 
-    candidates = [Candidate(engine(node), 0, (0, 0, 0, 0), 0, 0.0, 0.0, 1.0) for node in (2, 3, 4)]
+    candidates = [Candidate(engine(node), 0, (0, 0, 0, 0), 0, 0.0, 0.0, 1.0, 1e-4) for node in (2, 3, 4)]
     session, spread = SessionAffinity(), NoHitLru()
     session.picked(Request("m", 1, session="a"), candidates[1])
     assert session.score(Request("m", 1, session="a"), candidates) == [0, 1, 0]
@@ -143,7 +157,7 @@ def test_a_session_stays_and_new_prefixes_spread() -> None:
 
 def test_the_pace_of_prefills_is_learnt_and_what_was_sent_is_a_queue() -> None:
     pace = Pace()
-    assert pace.prefill_s(1000, 0.0) == pytest.approx(0.1) and pace.prefill_s(1000, 2e-3) == pytest.approx(2.0)
+    assert pace.expected_s(2e-3, 0.0) == 2e-3
     first = pace.begin(0.0, 1.0)
     second = pace.begin(0.1, 1.0)
     assert pace.queue_s(0.5) == pytest.approx(1.5)
@@ -152,7 +166,9 @@ def test_the_pace_of_prefills_is_learnt_and_what_was_sent_is_a_queue() -> None:
     assert pace.token_s == 0, "two at once say nothing"
     assert pace.queue_s(2.0) == pytest.approx(1.0), "the second begins now"
     pace.end(second, 2.1, 1000)
-    assert pace.token_s == pytest.approx(2e-3) and pace.queue_s(3.0) == 0 and pace.sent == 0
+    assert pace.token_s == 0, "it has waited for the first"
+    pace.end(pace.begin(3.0, 1.0), 5.0, 1000)
+    assert pace.token_s == pytest.approx(2e-3) and pace.queue_s(6.0) == 0 and pace.sent == 0
 
 
 def test_answers_that_come_whole_say_nothing_of_prefills_and_keep_no_engine_busy() -> None:
@@ -167,23 +183,23 @@ def test_answers_that_come_whole_say_nothing_of_prefills_and_keep_no_engine_busy
 
 
 @pytest.mark.parametrize(
-    ("body", "length"),
+    ("body", "text"),
     [
-        ({"prompt": "four"}, 4),
-        ({"prompt": ["four", "more"]}, 0),
-        ({"messages": [{"role": "user", "content": "four"}, {"content": [{"text": "more"}, {"image_url": "..."}]}]}, 8),
-        ({"messages": ["x", {"content": None}, {"content": ["x", {"text": 1}]}]}, 0),
-        ({"messages": 7}, 0),
+        ({"input": "four"}, (4, None)),
+        ({"input": [{"content": "four"}], "tools": [{"function": {"name": "tool"}}], "system": "more"}, (12, None)),
+        ({"input": [{"content": "four"}, {"content": [{"text": "more"}, {"type": "image_url", "url": "."}]}]}, (8, 1)),
+        ({"input": [1, {"content": None}, {"content": [{"type": ["image"], "text": 1}]}]}, (5, None)),
+        ({"input": 7}, (0, None)),
     ],
 )
-def test_the_length_of_a_prompt_is_that_of_its_texts(body: dict[str, object], length: int) -> None:
-    assert _length(body) == length
+def test_the_length_of_a_prompt_is_that_of_its_texts_and_tools(body: dict[str, object], text: object) -> None:
+    assert text_of(body, "input") == text
 
 
 def test_of_many_engines_the_holder_and_the_idle_ones_are_considered() -> None:
     engines = [engine(node, waiting=9) for node in range(2, 102)]
-    engines[70].waiting = 0
-    outlook = Outlook(256, BLOCKS, 16, 1e5, {55: (256, (0, 256, 0, 0))})
+    engines[70].load = Load()
+    outlook = Outlook(256, KEYS, 16, 1e5, {55: (256, (0, 256, 0, 0))})
     found = ordered(Policy(), engines, Request("m", TOKENS, BLOCKS), outlook)
     assert len(found) == CONSIDERED and {55, engines[70].node} <= {each.endpoint.node for each in found}
     assert found[0].endpoint is engines[70], "the holder has nine requests to go first"
@@ -194,3 +210,81 @@ def test_of_many_idle_engines_each_gets_new_prompts() -> None:
     request = Request("m", TOKENS)
     went = {ordered(Policy(), engines, request, NOTHING)[0].endpoint.node for _ in range(1_000)}
     assert len(went) > 90
+
+
+def test_of_many_engines_a_session_keeps_its_own(tmp_path: Path) -> None:
+    path = tmp_path / "epp.yaml"
+    path.write_text("{apiVersion: llm-d.ai/v1, kind: EndpointPickerConfig, plugins: [{type: session-affinity}]}")
+    policy, request = Policy.load(str(path)), Request("m", TOKENS, session="s")
+    engines = [engine(node) for node in range(2, 102)]
+    policy.picked(request, predict(engines[40:41], request, NOTHING)[0])
+    assert {ordered(policy, engines, request, NOTHING)[0].endpoint for _ in range(20)} == {engines[40]}
+
+
+def test_a_common_prefix_does_not_gather_all_requests_at_one_engine() -> None:
+    """Engines take hundreds of requests into a batch before one waits."""
+    assert order(Policy(), [engine(2), engine(3, running=4)], {3: 4096}, token_bytes=1e4)[0] == 3
+    assert order(Policy(), [engine(2), engine(3, running=40)], {3: 4096}, token_bytes=1e4)[0] == 2
+    assert order(Policy(), [engine(2, running=2), engine(3), engine(4, running=1)], {}) == [3, 4, 2]
+
+
+def test_pulls_cost_what_the_agent_has_measured_of_that_holder() -> None:
+    engines = [engine(2), engine(3, waiting=9), engine(4)]
+    engines[0].reads = Reads(Rate(4e10), measured={(3, Tier.DRAM): Rate(2e9)})
+    engines[2].reads = Reads(Rate(1e9), measured={(3, Tier.DRAM): Rate(2e10)})
+    assert order(Policy(), engines, {3: 4096}, token_bytes=1e5) == [4, 2, 3]
+
+
+def test_disks_shared_storage_and_busy_holders_have_their_own_cost() -> None:
+    size, request = TOKENS * 1e4, Request("m", TOKENS, BLOCKS)
+    here = engine(2)
+    here.reads = Reads(Rate(100 * size, 0), disk=Rate(10 * size, 0), shared=Rate(5 * size, 0))
+
+    def read_s(node: int, by_tier: tuple[int, int, int, int], gives: float = 0) -> object:
+        outlook = Outlook(BLOCKS, KEYS, 16, 1e4, {node: (sum(by_tier), by_tier)}, node, int(gives))
+        return pytest.approx(predict([here], request, outlook)[0].read_s)
+
+    assert [read_s(2, (0, BLOCKS, 0, 0)), read_s(2, (0, 0, BLOCKS, 0))] == [0, 0.1]
+    assert [read_s(3, (0, BLOCKS, 0, 0)), read_s(3, (0, 0, BLOCKS, 0)), read_s(3, (0, 0, 0, 0))] == [0.01, 0.1, 0.2]
+    assert read_s(3, (0, BLOCKS, 0, 0), gives=2 * size) == 0.03
+
+
+def test_engines_of_a_drained_node_get_requests_only_if_there_is_no_other() -> None:
+    engines = [engine(2), engine(3)]
+    engines[1].draining = True
+    assert order(Policy(), engines, {3: 4096}) == [2]
+    engines[0].draining = True
+    assert sorted(order(Policy(), engines, {3: 4096})) == [2, 3]
+
+
+def test_the_engines_own_sums_teach_its_pace_and_a_slow_one_gets_another_chance() -> None:
+    pace = Pace()
+    pace.told(Prefills(2, 4.0, 2_000), 0.0)
+    pace.told(Prefills(12, 9.0, 2_100), 1.0)  # nearly all was cached
+    pace.told(Prefills(), 2.0)  # it was restarted
+    assert pace.token_s == 2e-3
+    assert [pace.expected_s(usual_s, 3.0) for usual_s in (1e-4, 1.5e-3, 1e-2)] == [2e-3, 1.5e-3, 2e-3]
+    assert pace.expected_s(1e-4, OLD_S + 1) == 1e-4
+
+
+def test_a_prompt_that_is_being_computed_counts_at_its_engine() -> None:
+    coming, first = Coming(), engine(3)
+    note = coming.add(first, KEYS[:250], 0)
+    assert coming.longest(KEYS, 0, 1.0) == coming.longest(KEYS, 240, 1.0) == (first, 250)
+    assert coming.longest([*KEYS[:100], *range(1_000, 1_200)], 0, 1.0) == (first, 96)
+    assert coming.longest(KEYS, 250, 1.0) is None
+    outlook = Outlook(0, KEYS, 16, 1e4, {}, coming=(first, 250))
+    engines = [first, *map(engine, range(4, 100))]
+    assert ordered(Policy(), engines, Request("m", TOKENS, BLOCKS), outlook)[0].endpoint is first
+    note.until = 2.0
+    assert coming.longest(KEYS, 0, 2.0) is None
+    for key in range(1_000, 1_100 + 2 * KEYS_MAX, 8):
+        coming.add(first, range(key, key + 8), 0)
+    assert coming.longest(KEYS, 0, 1.0) is None, "old ones are forgotten"
+
+
+def test_blocks_are_looked_up_under_the_names_that_the_tier_gives_them() -> None:
+    engines = [engine(2), engine(3)]
+    engines[1].load = Load(cache="shared-name", tenant="team")
+    asked = cache_of(engines, {"model": "m"})
+    assert (asked.model, asked.tenant_id) == ("shared-name", "team")

@@ -1,0 +1,85 @@
+"""When an engine would give a request's first token: its queue, reads of what is cached, prefill of the rest. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from p2pkv.agent.query import ByTier
+from p2pkv.scheduler.endpoint import Endpoint
+from p2pkv.scheduler.pace import REST_TOKENS, START_S
+from p2pkv.scheduler.plugins import Candidate, Request
+from p2pkv.scheduler.reads import Reads
+from p2pkv.types import Tier
+
+Held = tuple[int, ByTier]
+"""What a node has of a prompt: blocks from its beginning, and in which tiers they lie."""
+_NOT_HELD: Final[Held] = (0, (0, 0, 0, 0))
+
+
+class Outlook(NamedTuple):
+    """What the cell has of a prompt."""
+
+    reach: int
+    """Blocks from its beginning that nodes and shared storage have together, so that each node could get them."""
+    keys: Sequence[int]
+    """Of all its blocks."""
+    block_tokens: int
+    token_bytes: float
+    nodes: dict[int, Held]
+    """The longest first."""
+    holder: int = 0
+    """The node that others would pull from."""
+    holder_gives_bytes: int = 0
+    """What that node is sending already."""
+    coming: tuple[Endpoint, int] | None = None
+    """An engine that computes more than ``reach`` now, and how many blocks."""
+
+
+NOTHING: Final = Outlook(0, (), 1, 0.0, {})
+
+
+def predict(endpoints: Sequence[Endpoint], request: Request, outlook: Outlook) -> list[Candidate]:
+    """A candidate for each engine."""
+    known = sorted(each.pace.token_s for each in endpoints if each.pace.token_s)
+    usual_s = known[(len(known) - 1) // 2] if known else START_S
+    return [_candidate(each, request, outlook, each.pace.expected_s(usual_s, request.now)) for each in endpoints]
+
+
+def _candidate(endpoint: Endpoint, request: Request, outlook: Outlook, token_s: float) -> Candidate:
+    blocks, by_tier = outlook.nodes.get(endpoint.node, _NOT_HELD)
+    if outlook.coming is not None and outlook.coming[0] is endpoint and outlook.coming[1] > blocks:
+        blocks, by_tier = outlook.coming[1], (outlook.coming[1], 0, 0, 0)
+    block_s = outlook.block_tokens * token_s
+    local, pulled, read_s = blocks, 0, 0.0
+    # Agents read only what they get sooner than the engine computes it.
+    if on_disk := by_tier[2]:
+        read_s = endpoint.reads.disk.seconds(on_disk * outlook.block_tokens * outlook.token_bytes)
+        if read_s >= on_disk * block_s:
+            local, read_s = blocks - on_disk, 0.0
+    if endpoint.node and outlook.reach > local:
+        pull_s = _pull_s(endpoint.reads, outlook, local)
+        if pull_s < (outlook.reach - local) * block_s:
+            pulled, read_s = outlook.reach - local, read_s + pull_s
+    local, pulled = local * outlook.block_tokens, pulled * outlook.block_tokens
+    queue_s = endpoint.pace.queue_s(request.now)
+    if (of_others := endpoint.load.waiting - endpoint.pace.sent) > 0:  # taken to be like this request
+        queue_s += of_others * max(request.tokens, REST_TOKENS) * token_s
+    prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
+    return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s)
+
+
+def _pull_s(reads: Reads, outlook: Outlook, first: int) -> float:
+    """For the blocks from ``first`` on: from the holder's memory, then its disk, then from elsewhere."""
+    held, by_tier = outlook.nodes.get(outlook.holder, _NOT_HELD)
+    size = outlook.block_tokens * outlook.token_bytes
+    there = max(0, min(held, outlook.reach) - first)
+    on_disk = min(there, by_tier[2])
+    seconds = 0.0
+    if there > on_disk:
+        seconds = reads.of(outlook.holder, Tier.DRAM).seconds((there - on_disk) * size + outlook.holder_gives_bytes)
+    if on_disk:
+        seconds += reads.of(outlook.holder, Tier.SSD).seconds(on_disk * size)
+    if rest := outlook.reach - first - there:
+        seconds += (reads.shared or reads.peers).seconds(rest * size)
+    return seconds
