@@ -97,7 +97,7 @@ def section_schema(section: type[Section], prefix: str = "") -> dict[str, Any]:
         elif key not in OF_THE_CHART:
             kind, several = kind_of(field.type)
             one = dict(kind.schema)
-            schema = {"type": "array", "items": one} if several else one
+            schema = {"type": ["array", "string"], "items": one} if several else one
             properties[field.name] = {"description": f"{told[field.name]} Takes {kind.allowed}."} | schema
     return {"type": "object", "additionalProperties": False, "properties": properties}
 

@@ -47,8 +47,8 @@ engines:
 # The node's identity, kept on the host: a restarted agent is the same node.
 stateDirectory: /var/lib/p2pkv
 
-# Where the blocks of the disk tier lie, if config.disk.path is set (docs/tiers.md). Empty: in that directory of the node, which
-# is best on an NVMe. Else a volume in Kubernetes' own words that each node has for itself, such as {ephemeral: {...}}.
+# Where the blocks of the disk tier lie, if config.disk.path is set (docs/tiers.md). Empty: in those directories of the node,
+# best on NVMes. Else a volume in Kubernetes' own words that each node has for itself, such as {ephemeral: {...}}.
 diskVolume: {}
 
 # If config.shared.url is a directory (docs/tiers.md): the volume that all nodes mount there, in Kubernetes' own words, such as
@@ -108,6 +108,8 @@ tls:
 
 # Only nodes on which the usual discovery (NVIDIA, AMD, GKE, AKS, EKS, Karpenter) has found a GPU. false: nodeSelector alone decides.
 gpuNodesOnly: true
+# Kubernetes' own, in place of gpuNodesOnly.
+affinity: {}
 nodeSelector: {}
 tolerations:
   - {key: nvidia.com/gpu, operator: Exists}
@@ -119,6 +121,9 @@ maxUnavailable: 1
 # So long may peers take over what only this node has, before its pod is stopped. 0: they take nothing.
 drainSeconds: 30
 
+serviceAccount:
+  # Give agents a role in your cloud, for a bucket: {eks.amazonaws.com/role-arn: ...}.
+  annotations: {}
 podAnnotations: {}
 podLabels: {}
 # More for the agent's container, in Kubernetes' own words: tokenizers for http.tokenizers, for example.

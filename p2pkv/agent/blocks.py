@@ -111,6 +111,12 @@ class OwnBlocks:
         """:meth:`reserve` for each of these: the slots, and a status per key, OK where there is one."""
         return self.store.reserve_all(namespace, keys, time.monotonic())
 
+    def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """An engine's blocks are committed."""
+        self.publish()
+        for each in self._below:
+            each.demotion.stored(namespace, keys)
+
     def committed(self) -> None:
         """Pulled blocks are proven: they are ours now."""
         self.publish()

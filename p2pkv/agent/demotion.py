@@ -32,6 +32,7 @@ COLD_SHARE: Final = 0.25
 WAITING_MAX: Final = 4_096
 """Blocks that wait to be written; more are left to go."""
 THREADS: Final = 4
+"""For each device."""
 GONE_MAX: Final = 1_000_000
 """Blocks that went lately are remembered until there are so many, and then for as many again: some 17 bytes each."""
 DAY_S: Final = 86_400.0
@@ -69,7 +70,8 @@ class Demotion:
     """To one tier. On the event loop's thread; writes in threads of its own.
 
     Args:
-        write: "reused": see the module's docstring; "all": whatever goes; "none": nothing.
+        write: "reused": see the module's docstring; "all": whatever goes; "through": that, and what engines store at
+            once; "none": nothing.
         write_max: bytes a day; 0: no limit.
         stop_s: an agent that stops writes what is in memory, the hottest first, for so long.
     """
@@ -81,9 +83,10 @@ class Demotion:
         tier: LowerTier[Any],
         lately_gone: LatelyGone,
         *,
-        write: Literal["reused", "all", "none"],
+        write: Literal["reused", "all", "through", "none"],
         write_max: int = 0,
         stop_s: float,
+        devices: int = 1,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._store = store
@@ -93,7 +96,8 @@ class Demotion:
         self._write_max = write_max
         self._stop_s = stop_s
         self._clock = clock
-        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="p2pkv-demote")
+        self._writing_max = THREADS * devices
+        self._threads = ThreadPoolExecutor(self._writing_max, thread_name_prefix="p2pkv-demote")
         self._waiting: deque[Block] = deque()
         self._writing = 0
         self._day_began = clock()
@@ -108,6 +112,11 @@ class Demotion:
         """Blocks that are being written, or wait for it."""
         return self._writing + len(self._waiting)
 
+    def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """An engine has stored these."""
+        if self._which == "through":
+            self.offer({namespace: [block for key in keys if (block := self._store.lookup(namespace, key))]})
+
     def offer(self, next_to_go: Mapping[int, Sequence[Block]]) -> None:
         """These blocks go next; or some time has passed."""
         if self._stopping or self._which == "none":
@@ -117,7 +126,7 @@ class Demotion:
             there = self._tier.present(namespace, keys)
             again = self._lately_gone.has(index_keys(namespace, keys))
             for block, is_there, came_again in zip(blocks, there, again, strict=True):
-                if is_there or not (self._which == "all" or block.uses or came_again):
+                if is_there or not (self._which != "reused" or block.uses or came_again):
                     continue
                 if len(self._waiting) < WAITING_MAX:
                     self._waiting.append(block)
@@ -126,7 +135,7 @@ class Demotion:
         self._write_some()
 
     def _write_some(self) -> None:
-        while self._waiting and self._writing < THREADS and self._takes() and self._may_write():
+        while self._waiting and self._writing < self._writing_max and self._takes() and self._may_write():
             block = self._waiting.popleft()
             if not self._is_here(block):
                 self.missed_blocks += 1

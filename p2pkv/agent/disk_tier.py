@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from array import array
 from collections.abc import Callable, Sequence
 
-from p2pkv._native import Block
 from p2pkv.agent.demotion import Demotion, LatelyGone
 from p2pkv.agent.quotas import Quotas
 from p2pkv.agent.tier_reads import TierTransport
@@ -14,7 +12,7 @@ from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.arena import Arena
-from p2pkv.store.disk import DiskStore
+from p2pkv.store.disks import Disks, OnDisk
 from p2pkv.store.dram import Changes, DramStore
 from p2pkv.transport.io import IoWorkers
 from p2pkv.types import Tier
@@ -27,7 +25,7 @@ class DiskTier:
 
     tier = Tier.SSD
 
-    def __init__(self, disk: DiskStore, transport: TierTransport[Block], demotion: Demotion, quotas: Quotas) -> None:
+    def __init__(self, disk: Disks, transport: TierTransport[OnDisk], demotion: Demotion, quotas: Quotas) -> None:
         self.store = disk
         self.transport = transport
         self.demotion = demotion
@@ -46,14 +44,14 @@ class DiskTier:
         lately_gone: LatelyGone,
         on_clear: Callable[[tuple[str, int]], None],
     ) -> DiskTier:
-        """Open the directory, with what is in it.
+        """Open the directories, with what is in them.
 
         Raises:
             ConfigError: it cannot be used, and why.
         """
         capacity = parse_size(settings.capacity, key="disk.capacity")
-        disk = await asyncio.to_thread(DiskStore.open, settings.path, capacity)
-        transport = TierTransport("disk", disk, io, arena, threads=settings.threads, on_clear=on_clear)
+        disk = await asyncio.to_thread(Disks, settings.path, capacity)
+        transport = TierTransport("disk", disk, io, arena, threads=settings.threads * len(disk.all), on_clear=on_clear)
         demotion = Demotion(
             store,
             arena,
@@ -62,8 +60,9 @@ class DiskTier:
             write=settings.write,
             write_max=parse_size(settings.write_max_per_day or "0", key="disk.write_max_per_day"),
             stop_s=settings.stop_s,
+            devices=len(disk.all),
         )
-        return cls(disk, transport, demotion, Quotas(settings.quotas, capacity, key="disk.quotas"))
+        return cls(disk, transport, demotion, Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas"))
 
     def has(self, keys: bytes) -> Sequence[int]:
         """For each packed index key whether it is on the disk."""
@@ -72,8 +71,6 @@ class DiskTier:
     def take_changes(self) -> Changes:
         """Index keys that are not on the disk any more, and that are new there, since the last call."""
         changes = self.store.take_changes()
-        if changes is None:
-            return Changes(array("Q"), array("Q"), array("Q"))
         self._keys.apply(_SELF, changes.gone, Tier.GONE)
         self._keys.apply(_SELF, changes.dram, Tier.SSD)
         return changes

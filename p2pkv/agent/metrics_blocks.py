@@ -119,7 +119,7 @@ def disk(tier: DiskTier | None) -> Iterator[Metric]:
         "p2pkv_disk_bad_blocks", "Blocks whose bytes had changed on the disk. No engine got them.", done.bad_blocks
     )
     yield counter(
-        "p2pkv_disk_errors", "Reads and writes that the disk refused.", 0 if tier is None else tier.store.rest.errors
+        "p2pkv_disk_errors", "Reads and writes that the disk refused.", 0 if tier is None else tier.store.errors
     )
     yield gauge("p2pkv_disk_waiting_blocks", "Blocks that are being written, or wait for it.", waiting)
     text = "Blocks worth writing that had to leave memory before they were written."

@@ -92,5 +92,5 @@ async def _store_some(
     finally:
         for _, place in places[committed:]:
             service.store.abort(place)
-        service.blocks.publish()
+        service.blocks.stored(namespace, [keys[i] for i, _ in places])
     return statuses

@@ -30,6 +30,7 @@ from p2pkv.errors import ConfigError, P2PKVError
 GONE: Final = "[removed]"
 SECRET_NAME: Final = re.compile(r"SECRET|TOKEN|PASSWORD|PASSWD|CREDENTIAL|API_?KEY|ACCESS_?KEY|PRIVATE", re.IGNORECASE)
 SECRET_FORMS: Final = (
+    (re.compile(r"(?<=password=)[^&\s\"']+"), GONE),
     (re.compile(r"://[^/\s@]+@"), f"://{GONE}@"),
     (re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL), GONE),
     (re.compile(r"(bearer\s+)[\w.~+/=-]{8,}", re.IGNORECASE), rf"\1{GONE}"),

@@ -93,19 +93,20 @@ class Store(Section, frozen=True):
 class Disk(Section, frozen=True):
     """The disk tier: what leaves memory and is worth keeping, also over a restart ([tiers](tiers.md))."""
 
-    path: Annotated[str, PATH] = ""
-    """A directory of its own on a local disk, best an NVMe. Empty: there is no disk tier."""
+    path: Annotated[tuple[str, ...], PATH] = ()
+    """A directory of its own on a local disk, best an NVMe, or one on each of several. Empty: there is no disk tier."""
     capacity: Annotated[str, size(4 << 20, 1 << 60)] = "100GiB"
-    """Of all that is in the directory. It is taken at the start."""
-    write: Literal["reused", "all"] = "reused"
+    """Of all that is in each directory. It is taken at the start."""
+    write: Literal["reused", "all", "through"] = "reused"
     """What is written when it has to leave memory. `reused`: blocks that were used since they came, or that had to go
-    before and came again; what is asked for once does not wear the disk. `all`: everything."""
+    before and came again; what is asked for once does not wear the disk. `all`: everything. `through`:
+    everything, as soon as an engine has stored it, so that it outlives a crash."""
     quotas: Annotated[tuple[str, ...], pair("tenant", "size")] = ()
     """As `store.quotas`, of the disk."""
     write_max_per_day: Annotated[str, size(1, 1 << 60, word="")] = ""
     """Bytes that may be written in a day, for disks that wear out. Empty: no limit."""
     threads: Annotated[int, number(1, 256)] = 16
-    """Reads at once."""
+    """Reads at once, for each directory."""
     stop_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 5.0
     """An agent that stops writes what is in memory for so long, the hottest blocks first."""
 
@@ -120,7 +121,7 @@ class Shared(Section, frozen=True):
     """Of all that is in it: what was not used for longest is deleted. Empty: no limit."""
     keep_hours: Annotated[int, number(0, 1_000_000)] = 0
     """What was not used for so long is deleted. 0: nothing is for its age."""
-    write: Literal["reused", "all", "none"] = "reused"
+    write: Literal["reused", "all", "through", "none"] = "reused"
     """What this node writes to it: see `disk.write`. `none`: it only reads."""
     threads: Annotated[int, number(1, 256)] = 16
     """Reads at once."""

@@ -121,12 +121,12 @@ def text(what: str = "text", *, empty: bool = True) -> Kind:
 
 
 def expand(path: str) -> str:
-    """A path with ``~`` and ``$NAME`` filled in.
+    """A path with ``~`` and ``$NAME`` filled in; ``file:///x`` is ``/x``.
 
     Raises:
         ConfigError: there is no such home or variable: a directory called ``~`` or ``$NAME`` is never meant.
     """
-    filled = os.path.expandvars(os.path.expanduser(path))
+    filled = os.path.expandvars(os.path.expanduser(re.sub(r"^file://(?=/)", "", path)))
     left = re.search(r"^~[\w.-]*|\$(\w+|\{[^}]*\})", filled)
     if left:
         raise ConfigError(f"{left[0]} in a path stands for nothing here", path=path, hint="Write the path in full.")

@@ -1,6 +1,6 @@
-"""The SSD tier's blocks: one file of slots, the books over it, and a journal from which these are made again.
+"""The SSD tier's blocks: one file of slots, their metadata, and a journal from which that is made again.
 
-The books are those of the DRAM tier (``store/core``): extents, eviction, leases, one writer per block. Only the bytes
+The metadata is that of the DRAM tier (``store/core``): extents, eviction, leases, one writer per block. Only the bytes
 lie elsewhere. A block is written down once its bytes are, and every read is checksummed by whoever asked for it. So
 after a crash, a torn write or a flipped bit a block is whole, or it is a miss. docs/disk-format.md describes the files.
 
@@ -162,7 +162,12 @@ class DiskStore:
             if layout.namespace not in self._layouts:
                 if len(self._layouts) >= NAMESPACES_MAX or not self._open_layout(layout):
                     return False
-                self._save_layouts()
+                try:
+                    self._save_layouts()
+                except OSError as error:
+                    self._core.drop(self._layouts.pop(layout.namespace).namespace)
+                    self.rest.failed("write to", error, write=True)
+                    return False
         return True
 
     def layouts(self) -> list[Layout]:
@@ -194,8 +199,8 @@ class DiskStore:
 
     @property
     def full(self) -> bool:
-        """Never: what was not used for longest makes room."""
-        return False
+        """Only while it refuses writes: what was not used for longest makes room."""
+        return self.rest.from_writes
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """One byte per key: 1 = here."""
@@ -227,7 +232,7 @@ class DiskStore:
         return None if changes is None else Changes(*(array("Q", each) for each in changes))
 
     def stats(self) -> StoreStats:
-        """The books in figures."""
+        """The store in figures."""
         return StoreStats(**self._core.stats())
 
     # ---- reading and writing, in threads
@@ -260,6 +265,8 @@ class DiskStore:
         """Write a block, out of whole pages, and then write down that it is here.
 
         ``still_good``: asked once its bytes have been read; if it says no, nothing was written. False: nothing was."""
+        if namespace not in self._layouts:
+            return False
         now = time.monotonic()
         slot = self._core.reserve(namespace, key, now)
         if isinstance(slot, int):
@@ -270,13 +277,13 @@ class DiskStore:
                 done += os.pwritev(self._fd, [data[done:]], slot.offset + done)
         except OSError as error:
             self._core.abort(slot)
-            self.rest.failed("write to", error)
+            self.rest.failed("write to", error, write=True)
             return False
         if not still_good():
             self._core.abort(slot)
             return False
         self._core.commit(slot, checksum, now)
-        self.rest.good()
+        self.rest.good(write=True)
         with self._counting:
             self.counters.written_blocks += 1
             self.counters.written_bytes += len(data)
@@ -307,7 +314,7 @@ class DiskStore:
                 finally:
                     self._writing_anew.release()
         except OSError as error:
-            self.rest.failed("write the journal of", error)
+            self.rest.failed("write the journal of", error, write=True)
 
     def close(self) -> None:
         """Have the journal on the device, and let others have the directory. No thread may be reading or writing."""

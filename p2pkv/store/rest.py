@@ -1,4 +1,7 @@
-"""A device or a service that fails several times in a row is left alone for a while."""
+"""A device or a service that fails several times in a row is left alone for a while.
+
+One that only refuses writes, being full or read-only, is still read.
+"""
 
 from __future__ import annotations
 
@@ -19,24 +22,30 @@ class Rest:
     def __init__(self, what: str) -> None:
         self._what = what
         self._lock = threading.Lock()
-        self._in_a_row = 0
-        self._until = 0.0
+        self._in_a_row = {False: 0, True: 0}  # by whether they were writes
+        self._until = {False: 0.0, True: 0.0}
         self.errors = 0
         """Since the start."""
 
     def __bool__(self) -> bool:
-        return time.monotonic() < self._until
+        return time.monotonic() < self._until[False]
 
-    def good(self) -> None:
+    @property
+    def from_writes(self) -> bool:
+        """It is not to be written to."""
+        return time.monotonic() < self._until[True]
+
+    def good(self, *, write: bool = False) -> None:
         """It did what it was asked for."""
-        self._in_a_row = 0
+        self._in_a_row[write] = 0
 
-    def failed(self, did: str, error: object) -> None:
+    def failed(self, did: str, error: object, *, write: bool = False) -> None:
         """It did not."""
         with self._lock:
             self.errors += 1
-            self._in_a_row += 1
-            if self._in_a_row < ERRORS_IN_A_ROW or self:
+            self._in_a_row[write] += 1
+            if self._in_a_row[write] < ERRORS_IN_A_ROW or time.monotonic() < self._until[write]:
                 return
-            self._until = time.monotonic() + PAUSE_S
-        log.error("cannot %s %s: %s. It rests for %.0f s.", did, self._what, error, PAUSE_S)
+            self._until[write] = time.monotonic() + PAUSE_S
+        pause = "Nothing is written to it" if write else "It rests"
+        log.error("cannot %s %s: %s. %s for %.0f s.", did, self._what, error, pause, PAUSE_S)

@@ -116,3 +116,17 @@ def test_what_is_asked_for_once_is_not_written(cluster: Cluster, tmp_path: Path)
         eventually(lambda: agent.metric("p2pkv_disk_waiting_blocks") == 0)
     assert cache.match(hot).anywhere == len(hot)
     assert agent.metric("p2pkv_disk_written_blocks_total") <= 8 + 7, "the hot ones, and a twentieth of the scan"
+
+
+def test_blocks_written_through_to_two_disks_outlive_a_crash_and_a_third_disk(cluster: Cluster, tmp_path: Path) -> None:
+    def on(*names: str) -> AgentProcess:
+        paths = ",".join((tmp_path / name).as_uri() for name in names)
+        return start(cluster, tmp_path, **{"disk.path": paths, "disk.write": "through"})
+
+    agent, keys = on("a", "b"), new_keys(12)  # memory has room for all
+    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=10_000))
+    written(agent, len(keys))
+    agent.kill()
+    agent = on("c", "b", "a")
+    assert read(agent.open(LAYOUT), keys) == len(keys)
+    assert agent.metric("p2pkv_disk_bytes") == 3 * (256 << 20) and (tmp_path / "c" / "blocks").exists()

@@ -119,13 +119,21 @@ def test_the_disk_tier_lies_on_the_node_or_in_the_volume_that_is_named() -> None
         pod = next(each for each in render(values) if each["kind"] == "DaemonSet")["spec"]["template"]["spec"]
         volumes = {volume.pop("name"): volume for volume in pod["volumes"]}
         containers = [*pod["containers"], *pod["initContainers"]]
-        mounts = [mount for each in containers for mount in each["volumeMounts"] if mount["name"] == "disk"]
-        return volumes.get("disk", {}), [mount["mountPath"] for mount in mounts]
+        mounts = [mount for each in containers for mount in each["volumeMounts"] if "disk" in mount["name"]]
+        return volumes.get("disk-0", {}), [mount["mountPath"] for mount in mounts]
 
     nvme = {"config.disk": {"path": "/nvme/p2pkv", "capacity": "1TiB"}}
     assert of() == ({}, [])
+    assert of(**{"config.disk.path": ["/a/p2pkv", "/b/p2pkv"]})[1] == ["/a/p2pkv", "/b/p2pkv"] * 2
     assert of(**nvme) == ({"hostPath": {"path": "/nvme/p2pkv", "type": "DirectoryOrCreate"}}, ["/nvme/p2pkv"] * 2)
     assert of(**nvme, diskVolume={"emptyDir": {}}) == ({"emptyDir": {}}, ["/nvme/p2pkv"] * 2)
+
+
+def test_a_platforms_own_role_affinity_and_umbrella_chart_fit() -> None:
+    role, near = {"eks.amazonaws.com/role-arn": "arn"}, {"podAntiAffinity": {}}
+    objects = render({"serviceAccount.annotations": role, "affinity": near, "enabled": True, "global": {"a": 1}})
+    assert one(objects, "ServiceAccount")["metadata"]["annotations"] == role
+    assert one(objects, "DaemonSet")["spec"]["template"]["spec"]["affinity"] == near
 
 
 def test_a_shared_directory_is_mounted_from_the_volume_that_is_named() -> None:

@@ -32,7 +32,9 @@ def test_a_router_hears_how_fast_an_agent_pulls_and_that_it_is_drained(cluster: 
     with (
         Engine("a") as a,
         Engine("b") as b,
-        RouterProcess([f"{a.address}={reader.node}", f"{b.address}={owner.node}"], f"peer.seeds={owner.address}") as router,
+        RouterProcess(
+            [f"{a.address}={reader.node}", f"{b.address}={owner.node}"], f"peer.seeds={owner.address}"
+        ) as router,
     ):
 
         def pace(engine: Engine) -> float:

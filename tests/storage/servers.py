@@ -52,17 +52,18 @@ def s3_server(port: int = 0) -> Iterator[dict[str, str]]:
         server.wait(30)
 
 
+def redis_program() -> str:
+    return shutil.which("redis-server") or pytest.skip("NOT TESTED: no redis-server (apt-get install redis-server)")
+
+
 class RedisServer:
     """A context manager; its URL is a socket in ``directory``."""
 
     def __init__(self, directory: Path) -> None:
-        program = shutil.which("redis-server")
-        if program is None:
-            pytest.skip("NOT TESTED: no redis-server here (apt-get install redis-server)")
         self.socket = directory / "redis.sock"
         self.url = f"unix://{self.socket}"
         self._command = [
-            program,
+            redis_program(),
             "--port",
             "0",
             "--unixsocket",

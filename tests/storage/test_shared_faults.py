@@ -119,6 +119,7 @@ def test_a_url_that_names_nothing_is_refused_with_the_right_ones(url: str, says:
 def test_people_do_not_see_the_password() -> None:
     assert without_password("redis://kv:s3cret@10.0.0.7:6379/0") == "redis://kv:***@10.0.0.7:6379/0"
     assert without_password("rediss://:s3cret@kv") == "rediss://:***@kv"
+    assert without_password("unix:///kv.sock?password=s3cret&db=1") == "unix:///kv.sock?password=***&db=1"
     assert without_password("s3://bucket/a@b") == "s3://bucket/a@b"
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.cluster.agents import AgentProcess, eventually
+from tests.cluster.agents import eventually
 
 FILES = Path(__file__).parents[2] / "helm/p2pkv/files"
 RULES = FILES / "alerts.yaml"

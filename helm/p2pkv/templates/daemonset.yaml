@@ -1,8 +1,11 @@
 {{- $user := include "p2pkv.user" . | int64 }}
-{{- $disk := dig "disk" "path" "" .Values.config }}
-{{- $shared := dig "shared" "url" "" .Values.config }}
+{{- $disks := dig "disk" "path" "" .Values.config | join "," | nospace | replace "file://" "" | splitList "," | compact | uniq }}
+{{- if and .Values.diskVolume (gt (len $disks) 1) }}
+{{- fail "diskVolume: is one volume, and config.disk.path names several directories" }}
+{{- end }}
+{{- $shared := dig "shared" "url" "" .Values.config | trimPrefix "file://" }}
 {{- $writing := add
-      ($disk | empty | ternary 0 (dig "disk" "stop_s" 5 .Values.config | float64 | ceil | int64))
+      ($disks | empty | ternary 0 (dig "disk" "stop_s" 5 .Values.config | float64 | ceil | int64))
       ($shared | empty | ternary 0 (dig "shared" "stop_s" 5 .Values.config | float64 | ceil | int64)) }}
 {{- $sharedPath := hasPrefix "/" $shared | ternary $shared "" }}
 {{- if and $sharedPath (not .Values.sharedVolume) }}
@@ -10,8 +13,8 @@
 {{- end }}
 {{- if .Values.prepareDirectories }}
 {{- $own := dict "engines.directory" .Values.engines.directory "stateDirectory" .Values.stateDirectory }}
-{{- if and $disk (not .Values.diskVolume) }}
-{{- $own = set $own "config.disk.path" $disk }}
+{{- range $i, $path := .Values.diskVolume | empty | ternary $disks list }}
+{{- $own = set $own (printf "config.disk.path[%d]" $i) $path }}
 {{- end }}
 {{- range $field, $path := $own }}
 {{- if not (regexMatch "^/[^/]+/.*p2pkv" $path) }}
@@ -68,7 +71,10 @@ spec:
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if .Values.gpuNodesOnly }}
+      {{- if .Values.affinity }}
+      affinity:
+        {{- toYaml .Values.affinity | nindent 8 }}
+      {{- else if .Values.gpuNodesOnly }}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -100,11 +106,7 @@ spec:
           command:
             - sh
             - -euc
-            {{- if $disk }}
-            - 'for each in "$@" {{ $disk }} {{ $disk }}/*; do [ ! -e "$each" ] || chown -h "$0" "$each"; done'
-            {{- else }}
-            - 'for each; do [ ! -e "$each" ] || chown -h "$0" "$each"; done'
-            {{- end }}
+            - 'for each in "$@"{{ range $disks }} {{ . }} {{ . }}/*{{ end }}; do [ ! -e "$each" ] || chown -h "$0" "$each"; done'
             - "{{ $user }}:{{ .Values.user }}"
             - {{ .Values.engines.directory | quote }}
             - {{ .Values.stateDirectory | quote }}
@@ -123,8 +125,8 @@ spec:
           volumeMounts:
             - {name: engines, mountPath: {{ .Values.engines.directory | quote }}}
             - {name: state, mountPath: {{ .Values.stateDirectory | quote }}}
-            {{- if $disk }}
-            - {name: disk, mountPath: {{ $disk | quote }}}
+            {{- range $i, $disk := $disks }}
+            - {name: disk-{{ $i }}, mountPath: {{ $disk | quote }}}
             {{- end }}
       {{- end }}
       containers:
@@ -182,8 +184,8 @@ spec:
           volumeMounts:
             - {name: engines, mountPath: {{ .Values.engines.directory | quote }}}
             - {name: state, mountPath: {{ .Values.stateDirectory | quote }}}
-            {{- if $disk }}
-            - {name: disk, mountPath: {{ $disk | quote }}}
+            {{- range $i, $disk := $disks }}
+            - {name: disk-{{ $i }}, mountPath: {{ $disk | quote }}}
             {{- end }}
             {{- if $sharedPath }}
             - {name: shared, mountPath: {{ $sharedPath | quote }}}
@@ -206,9 +208,9 @@ spec:
           hostPath: {path: {{ .Values.engines.directory | quote }}, type: DirectoryOrCreate}
         - name: state
           hostPath: {path: {{ .Values.stateDirectory | quote }}, type: DirectoryOrCreate}
-        {{- if $disk }}
-        - name: disk
-          {{- default (dict "hostPath" (dict "path" $disk "type" "DirectoryOrCreate")) .Values.diskVolume | toYaml | nindent 10 }}
+        {{- range $i, $disk := $disks }}
+        - name: disk-{{ $i }}
+          {{- default (dict "hostPath" (dict "path" $disk "type" "DirectoryOrCreate")) $.Values.diskVolume | toYaml | nindent 10 }}
         {{- end }}
         {{- if $sharedPath }}
         - name: shared

@@ -5,4 +5,8 @@ metadata:
   name: {{ include "p2pkv.fullname" . }}
   labels:
     {{- include "p2pkv.labels" . | nindent 4 }}
+  {{- with .Values.serviceAccount.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 automountServiceAccountToken: false

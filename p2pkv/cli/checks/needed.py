@@ -72,8 +72,9 @@ def check_disk(settings: Disk, *, running: bool = False) -> Check:
     """The disk tier can be opened; P2PKVError says why not."""
     if not settings.path:
         return ok("none")
-    DiskStore.check(settings.path, parse_size(settings.capacity, key="disk.capacity"), running=running)
-    return ok(f"{settings.capacity} in {settings.path}")
+    for path in settings.path:
+        DiskStore.check(path, parse_size(settings.capacity, key="disk.capacity"), running=running)
+    return ok(f"{settings.capacity} in {' and in '.join(settings.path)}")
 
 
 def check_shared(settings: Shared, *, ask: bool = False) -> Check:

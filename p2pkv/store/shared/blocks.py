@@ -109,7 +109,7 @@ class SharedStore:
 
     @property
     def full(self) -> bool:
-        return self._room is not None and self._room.full
+        return self.rest.from_writes or (self._room is not None and self._room.full)
 
     def register(self, layout: Layout) -> bool:
         """Write down, for people, whose blocks these are."""
@@ -121,7 +121,7 @@ class SharedStore:
             if not self.objects.exists(name):
                 self.objects.write(name, b"", memoryview(text), lambda: True)
         except OSError as error:
-            self.rest.failed("write to", error)
+            self.rest.failed("write to", error, write=True)
             return False
         self._layouts.add(layout.namespace)
         return True
@@ -168,9 +168,9 @@ class SharedStore:
             written = not self.objects.exists(name)
             if written and not self._write(name, make_head(block, checksum), data[: block.length], still_good):
                 return False
-            self.rest.good()
+            self.rest.good(write=True)
         except OSError as error:
-            self.rest.failed("write to", error)
+            self.rest.failed("write to", error, write=True)
             return False
         self._on_written(namespace, [key])
         if written:
@@ -201,7 +201,7 @@ class SharedStore:
             there = [key for key in keys if self.objects.exists(name_of(namespace, key))]
             self.objects.delete([name_of(namespace, key) for key in there])
         except OSError as error:
-            self.rest.failed("delete from", error)
+            self.rest.failed("delete from", error, write=True)
             return []
         self._on_deleted(namespace, there)
         return there

@@ -58,6 +58,7 @@ class Objects(Protocol):
 
 def without_password(url: str) -> str:
     """The URL as people may see it."""
+    url = re.sub(r"(?<=password=)[^&]+", "***", url)
     user, at, _ = urlsplit(url).netloc.rpartition("@")
     return url.replace(f"{user}@", f"{user.partition(':')[0]}:***@", 1) if at else url
 
@@ -89,7 +90,7 @@ def open_objects(url: str) -> Objects:
 
         return Directory(url if not scheme else urlsplit(url).path)
     try:
-        if scheme in ("redis", "rediss", "valkey", "valkeys", "unix"):
+        if scheme.startswith(("redis", "valkey", "unix")):
             from p2pkv.store.shared.redis import Redis
 
             return Redis(url)

@@ -1,11 +1,16 @@
-"""Shared blocks in Redis or Valkey, a string each. The server knows itself when each was used last."""
+"""Shared blocks in Redis or Valkey, a string each. The server knows itself when each was used last.
+
+A URL may name a single server, any node of a cluster, or sentinels.
+"""
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 import redis
 from redis.backoff import ExponentialBackoff
@@ -16,6 +21,7 @@ from p2pkv.store.shared.objects import Entry
 
 PREFIX: Final = "p2pkv:"
 TIMEOUT_S: Final = 10.0
+SENTINEL_PORT: Final = 26379
 RETRIES: Final = 2
 SCAN_COUNT: Final = 1_000
 COPY_BYTES: Final = 1 << 20
@@ -28,16 +34,30 @@ class Redis:
     renew_s = float("inf")
 
     def __init__(self, url: str) -> None:
-        url = url.replace("valkey", "redis", 1) if url.startswith("valkey") else url
+        self._url = url.replace("valkey", "redis", 1) if url.startswith("valkey") else url
+        self._options: dict[str, Any] = {
+            "socket_timeout": TIMEOUT_S,
+            "socket_connect_timeout": TIMEOUT_S,
+            "retry": Retry(ExponentialBackoff(), RETRIES),
+        }
+        self._found: Any = None
         try:
-            self._client: Any = redis.Redis.from_url(
-                url,
-                socket_timeout=TIMEOUT_S,
-                socket_connect_timeout=TIMEOUT_S,
-                retry=Retry(ExponentialBackoff(), RETRIES),
-            )
+            connect = _through_sentinels if "sentinel" in urlsplit(url).scheme else redis.Redis.from_url
+            self._named: Any = connect(self._url, **self._options)
         except ValueError as error:
-            raise ConfigError("shared.url names no Redis", reason=str(error), hint="redis://host:6379/0") from error
+            hint = "redis://host:6379/0, or redis-sentinel://host1:26379,host2:26379/mymaster"
+            raise ConfigError("shared.url names no Redis", reason=str(error), hint=hint) from error
+
+    @property
+    def _client(self) -> Any:
+        """The named server, or its cluster if it says that it has one."""
+        if self._found is None:
+            try:
+                clustered = self._named.info("cluster").get("cluster_enabled")
+            except redis.ResponseError:  # a proxy, or a user who may not ask
+                clustered = False
+            self._found = redis.RedisCluster.from_url(self._url, **self._options) if clustered else self._named
+        return self._found
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
         with _as_os_errors():
@@ -77,14 +97,14 @@ class Redis:
 
     def entries(self) -> Iterator[Entry]:
         with _as_os_errors():
-            cursor = 0
-            while True:
-                cursor, keys = self._client.scan(cursor, match=f"{PREFIX}*", count=SCAN_COUNT)
-                asked = self._client.pipeline(transaction=False)
+            client = self._client
+            servers = [client] if client is self._named else map(client.get_redis_connection, client.get_primaries())
+            for server, keys in ((server, keys) for server in servers for keys in _scan(server)):
+                asked = server.pipeline(transaction=False)
                 for key in keys:
                     asked.strlen(key)
                     asked.object("IDLETIME", key)
-                answers = asked.execute(raise_on_error=False) if keys else []
+                answers = asked.execute(raise_on_error=False)
                 now = time.time()
                 for i, key in enumerate(keys):
                     size, idle_s = answers[2 * i : 2 * i + 2]
@@ -92,16 +112,36 @@ class Redis:
                         # A server that evicts by frequency does not know the time; it evicts by itself.
                         used_at = now - idle_s if isinstance(idle_s, int) else now
                         yield Entry(key.decode("utf-8", "replace").removeprefix(PREFIX), size, used_at)
-                if not cursor:
-                    return
 
     def close(self) -> None:
-        self._client.close()
+        self._named.close()
+        if self._found is not None:
+            self._found.close()
+
+
+def _scan(server: Any) -> Iterator[list[bytes]]:
+    keys = server.scan_iter(match=f"{PREFIX}*", count=SCAN_COUNT)
+    while some := list(itertools.islice(keys, SCAN_COUNT)):
+        yield some
+
+
+def _through_sentinels(url: str, **options: Any) -> Any:
+    """The primary of ``redis-sentinel://[user:password@]host[:port],.../name[/db][?sentinel_password=...]``."""
+    parts = urlsplit(url)
+    hosts = [urlsplit(f"//{each}") for each in parts.netloc.rpartition("@")[2].split(",")]
+    name, _, db = parts.path.strip("/").partition("/")
+    options["ssl"] = parts.scheme.startswith("rediss")
+    sentinels: Any = redis.Sentinel(  # type: ignore[no-untyped-call]
+        [(each.hostname, each.port or SENTINEL_PORT) for each in hosts],
+        sentinel_kwargs=options | {"password": dict(parse_qsl(parts.query)).get("sentinel_password")},
+    )
+    user, password = (unquote(each or "") or None for each in (parts.username, parts.password))
+    return sentinels.master_for(name or "mymaster", db=int(db or 0), username=user, password=password, **options)
 
 
 @contextmanager
 def _as_os_errors() -> Iterator[None]:
     try:
         yield
-    except redis.RedisError as error:
+    except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
         raise OSError(f"{type(error).__name__}: {error}") from error

@@ -6,7 +6,9 @@ import errno
 import mmap
 import os
 import random
+import zipfile
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -16,6 +18,7 @@ import xxhash
 from p2pkv.errors import ConfigError
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.disk import BLOCKS, FORMAT, MANIFEST, DiskStore
+from p2pkv.store.disks import Disks
 from p2pkv.store.journal import RECORD_BYTES
 from p2pkv.store.rest import ERRORS_IN_A_ROW
 from p2pkv.types import Layout
@@ -37,21 +40,21 @@ def content(i: int, size: int = SIZE) -> bytes:
     return random.Random(i).randbytes(size)
 
 
-def put(disk: DiskStore, namespace: int, key: bytes, data: bytes) -> bool:
+def put(disk: DiskStore | Disks, namespace: int, key: bytes, data: bytes) -> bool:
     return disk.write(namespace, key, memory(data), xxhash.xxh3_128_digest(data), lambda: True)
 
 
-def get(disk: DiskStore, namespace: int, key: bytes, size: int = SIZE) -> bytes | None:
+def get(disk: DiskStore | Disks, namespace: int, key: bytes, size: int = SIZE) -> bytes | None:
     """What a reader makes of it: the bytes, if they are those that were written."""
     pinned = disk.pin(namespace, [key], 1.0)
     [block] = pinned.blocks
     if block is None:
         return None
     pages = memory(bytes(size))
-    good = disk.read(block, pages)
+    checksum = disk.read(block, pages)
     disk.release(pinned.lease_id)
     data = bytes(pages[:size])
-    return data if good and xxhash.xxh3_128_digest(data) == block.checksum else b""
+    return data if xxhash.xxh3_128_digest(data) == checksum else b""
 
 
 def test_blocks_are_there_again_after_a_restart(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
@@ -164,21 +167,64 @@ def test_more_than_the_disk_has_is_refused_at_the_start(tmp_path: Path) -> None:
         DiskStore.check(tmp_path / "new" / "one", 16 * MIB)
 
 
-def test_a_device_that_fails_rests(
-    tmp_path: Path, layout: MakeLayout, key: Key, monkeypatch: pytest.MonkeyPatch
+def failing(number: int) -> Callable[..., int]:
+    def fail(*args: object) -> int:
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EIO], ids=errno.errorcode.get)
+def test_a_device_that_takes_no_writes_is_still_read(
+    tmp_path: Path, layout: MakeLayout, key: Key, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     ours = layout(SIZE)
     disk = DiskStore.open(tmp_path, 16 * MIB)
-    disk.register(ours)
-
-    def fail(*args: object) -> int:
-        raise OSError(errno.EIO, "Input/output error")
-
-    monkeypatch.setattr(os, "pwritev", fail)
+    assert disk.register(ours) and put(disk, ours.namespace, key(9), content(9))
+    monkeypatch.setattr(os, "pwritev", failing(number))
+    monkeypatch.setattr(os, "replace", failing(number))
     for i in range(ERRORS_IN_A_ROW):
-        assert not disk.rests
+        assert not disk.full
         assert not put(disk, ours.namespace, key(i), content(i))
-    assert disk.rests and disk.stats().blocks_writing == 0
+    assert disk.full and not disk.rests and disk.stats().blocks_writing == 0
+    assert not disk.register(layout(2 * SIZE)) and disk.layouts() == [ours]
+    assert get(disk, ours.namespace, key(9)) == content(9)
+
+
+def test_the_other_devices_go_on_when_one_is_gone(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours = layout(SIZE)
+    disks = Disks([str(tmp_path / name) for name in "ab"], 16 * MIB)
+    assert disks.register(ours) and all(put(disks, ours.namespace, key(i), content(i)) for i in range(40))
+    os.truncate(tmp_path / "a" / BLOCKS, 0)
+    found = sum(get(disks, ours.namespace, key(i)) == content(i) for i in range(40))
+    assert 10 <= found == disks.all[1].count(ours.namespace) <= 30
+    assert [each.rests for each in (*disks.all, disks)] == [True, False, False] and disks.errors == ERRORS_IN_A_ROW
+    assert all(put(disks, ours.namespace, key(i), content(i)) for i in range(40, 60))
+    assert all(get(disks, ours.namespace, key(i)) == content(i) for i in range(40, 60))
+    assert (disks.stats().blocks_live, disks.stats().leases) == (60, 0)
+
+
+def test_a_journal_cut_at_every_byte_keeps_its_whole_records(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours = layout(1_000)
+    with closing(DiskStore.open(tmp_path, 4 * MIB)) as disk:
+        assert disk.register(ours) and all(put(disk, ours.namespace, key(i), content(i, 1_000)) for i in range(2))
+    whole = next(tmp_path.glob("journal-*")).read_bytes()
+    for length in range(len(whole), RECORD_BYTES - 2, -1):
+        next(tmp_path.glob("journal-*")).write_bytes(whole[:length])
+        with closing(DiskStore.open(tmp_path, 4 * MIB)) as disk:
+            kept = [content(i, 1_000) if i < length // RECORD_BYTES else None for i in range(2)]
+            assert [get(disk, ours.namespace, key(i), 1_000) for i in range(2)] == kept
+
+
+@pytest.mark.parametrize("version", range(1, FORMAT + 1))
+def test_a_directory_of_every_format_opens(tmp_path: Path, version: int) -> None:
+    """Each archive was written by its version: blocks a, b and c, of which b was deleted."""
+    with zipfile.ZipFile(Path(__file__).with_name(f"disk-format-{version}.zip")) as archive:
+        archive.extractall(tmp_path)
+    with closing(DiskStore.open(tmp_path, 4 * MIB)) as disk:
+        [ours] = disk.layouts()
+        found = [get(disk, ours.namespace, 32 * name, 1_000) for name in (b"a", b"b", b"c")]
+    assert found == [1_000 * b"a", None, 1_000 * b"c"]
 
 
 def test_the_journal_is_written_anew_when_most_of_it_is_old(tmp_path: Path, layout: MakeLayout, key: Key) -> None:

@@ -1,0 +1,153 @@
+"""The SSD tier over one device or several: a store of its own on each, and blocks spread by their hash.
+
+A block is looked for on all of them, so devices can be added, removed and reordered: only a removed one's blocks go.
+A device that fails is left alone while the others go on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import zlib
+from array import array
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from p2pkv._native import Block
+from p2pkv.store.base import Pinned, StoreStats
+from p2pkv.store.disk import DiskStats, DiskStore
+from p2pkv.store.dram import Changes
+from p2pkv.types import Layout
+
+_Figures = TypeVar("_Figures", DiskStats, StoreStats)
+
+
+class OnDisk(NamedTuple):
+    """A pinned block."""
+
+    disk: DiskStore
+    block: Block
+    length: int
+
+
+class Disks:
+    """A :class:`~p2pkv.store.tier.LowerTier`; :class:`DiskStore` describes the other methods. Thread-safe.
+
+    Args:
+        capacity_bytes: of each directory.
+
+    Raises:
+        ConfigError: a directory cannot be used, and why.
+    """
+
+    def __init__(self, paths: Sequence[str], capacity_bytes: int) -> None:
+        with contextlib.ExitStack() as opened:
+            self.all = [
+                opened.enter_context(contextlib.closing(DiskStore.open(path, capacity_bytes)))
+                for path in dict.fromkeys(paths)
+            ]
+            self.close = opened.pop_all().close
+        self.capacity_bytes = capacity_bytes * len(self.all)
+        self._leases: dict[int, list[tuple[DiskStore, int]]] = {}
+        self._lease_ids = itertools.count(1)
+        self._reading: dict[object, DiskStore] = {}  # the oldest read first
+
+    @property
+    def rests(self) -> bool:
+        return all(disk.rests for disk in self.all)
+
+    @property
+    def full(self) -> bool:
+        return not self._writable()
+
+    def _writable(self) -> list[DiskStore]:
+        return [disk for disk in self.all if not disk.rests and not disk.full]
+
+    def register(self, layout: Layout) -> bool:
+        return sum(disk.register(layout) for disk in self._writable()) > 0
+
+    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        return bytes(map(any, zip(*(disk.present(namespace, keys) for disk in self.all), strict=True)))
+
+    def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[OnDisk]:
+        pins = {disk: disk.pin(namespace, keys, ttl_s) for disk in self.all if not disk.rests}
+        blocks: list[OnDisk | None] = [None] * len(keys)
+        for disk, pinned in pins.items():
+            for i, block in enumerate(pinned.blocks):
+                if block is not None:
+                    blocks[i] = OnDisk(disk, block, block.length)
+        lease_id = next(self._lease_ids)
+        self._leases[lease_id] = [(disk, pinned.lease_id) for disk, pinned in pins.items()]
+        expires_at = min((pinned.expires_at for pinned in pins.values() if pinned.lease_id), default=0.0)
+        return Pinned(lease_id, ttl_s, expires_at, blocks, len(keys))
+
+    def release(self, lease_id: int) -> None:
+        for disk, own_id in self._leases.pop(lease_id, ()):
+            disk.release(own_id)
+
+    def read(self, block: OnDisk, into: memoryview) -> bytes:
+        self._reading[read := object()] = block.disk
+        try:
+            return block.disk.read(block.block, into)
+        finally:
+            del self._reading[read]
+
+    def late(self) -> None:
+        """The device with the oldest read is the one that hangs."""
+        for disk in list(self._reading.values())[:1]:
+            disk.late()
+
+    def bad(self, namespace: int, key: bytes) -> None:
+        for disk in self.all:
+            if any(disk.present(namespace, [key])):
+                disk.bad(namespace, key)
+
+    def write(
+        self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
+    ) -> bool:
+        disks = self._writable()
+        if not disks or any(self.present(namespace, [key])):
+            return False
+        return disks[zlib.crc32(key) % len(disks)].write(namespace, key, data, checksum, still_good)
+
+    def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        return [key for disk in self.all for key in disk.delete(namespace, keys)]
+
+    def layouts(self) -> list[Layout]:
+        return list({layout.namespace: layout for disk in self.all for layout in disk.layouts()}.values())
+
+    def keys(self, namespace: int, limit: int | None = None) -> list[bytes]:
+        return [key for disk in self.all for key in disk.keys(namespace, limit)][:limit]
+
+    def count(self, namespace: int) -> int:
+        return sum(disk.count(namespace) for disk in self.all)
+
+    def coldest(self, namespace: int, most: int) -> Sequence[bytes]:
+        in_turn = itertools.zip_longest(*(disk.coldest(namespace, most) for disk in self.all))
+        return [place for places in in_turn for place in places if place][:most]
+
+    def take_changes(self) -> Changes:
+        total = Changes(array("Q"), array("Q"), array("Q"))
+        for disk in self.all:
+            for keys, more in zip(total, disk.take_changes() or (), strict=False):
+                keys.extend(more)
+        return total
+
+    def stats(self) -> StoreStats:
+        return _total([disk.stats() for disk in self.all])
+
+    @property
+    def counters(self) -> DiskStats:
+        return _total([disk.counters for disk in self.all])
+
+    @property
+    def errors(self) -> int:
+        """Reads and writes that a device refused."""
+        return sum(disk.rest.errors for disk in self.all)
+
+
+def _total(figures: Sequence[_Figures]) -> _Figures:
+    sums = {name: sum(getattr(each, name) for each in figures) for name in figures[0].__struct_fields__}
+    return msgspec.structs.replace(figures[0], **sums)
