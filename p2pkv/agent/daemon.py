@@ -11,34 +11,32 @@ import contextlib
 import gc
 import logging
 import math
-import socket
 import time
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from p2pkv.agent.asked import Asked
 from p2pkv.agent.blocks import SELF_SLOT, OwnBlocks
+from p2pkv.agent.corruption import CorruptionReports
+from p2pkv.agent.cost_model import CostModel
 from p2pkv.agent.dashboard.history import History
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
-from p2pkv.agent.dashboard.vitals import FEATURE as VITALS
 from p2pkv.agent.dashboard.vitals import CellVitals, OwnVitals
 from p2pkv.agent.disk_tier import DiskTier
 from p2pkv.agent.drain import Drain
 from p2pkv.agent.engine_tenants import Tenants
-from p2pkv.agent.eviction import NONE, Eviction
-from p2pkv.agent.examine import FEATURE as EXAMINE
+from p2pkv.agent.eviction import Eviction
 from p2pkv.agent.examine import Examiner
 from p2pkv.agent.findings import faults, own_findings, state_of
 from p2pkv.agent.holders import KnownHolders
-from p2pkv.agent.hot import FEATURE as HOT
 from p2pkv.agent.hot import HotAnswers
 from p2pkv.agent.identity import Identity
 from p2pkv.agent.ipc import EngineServer
 from p2pkv.agent.kept_estimates import KeptEstimates
 from p2pkv.agent.kv_events.thread import KvEvents
+from p2pkv.agent.parts import first_card, make_memory
 from p2pkv.agent.peer_disks import Preparer
 from p2pkv.agent.populate import Populator
 from p2pkv.agent.pull_record import PullRecord
@@ -46,16 +44,11 @@ from p2pkv.agent.quotas import Quotas
 from p2pkv.agent.recent_log import RecentLog
 from p2pkv.agent.recordings import Recordings
 from p2pkv.agent.service import CacheService
-from p2pkv.agent.shared_tier import FEATURE as SHARED
 from p2pkv.agent.shared_tier import SharedTier, Sharing, sharing
 from p2pkv.agent.sources import Sources
-from p2pkv.agent.suspicion import FEATURE as SUSPECT
-from p2pkv.agent.suspicion import Suspicion
 from p2pkv.agent.tokenizers import Tokenizers
-from p2pkv.agent.topology import BITS, why_no_rdma
 from p2pkv.agent.transports import Transports, known_link_bytes_per_s
 from p2pkv.agent.warm import Ahead
-from p2pkv.agent.worth import Worth
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.addresses import at
 from p2pkv.gossip.catch_up import caught_up
@@ -63,14 +56,10 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView, State
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.store.arena import Arena
-from p2pkv.store.base import LeaseLimits
 from p2pkv.store.directory import DirectoryFiles
-from p2pkv.store.dram import DramStore
-from p2pkv.store.memory import available_memory
 from p2pkv.transport.fetch import Fetcher
 from p2pkv.transport.io import IoWorkers
-from p2pkv.wire.peer import Address, Card
+from p2pkv.wire.peer import Address
 
 if TYPE_CHECKING:
     from p2pkv.agent.http import HttpServer
@@ -84,15 +73,6 @@ CATCH_UP_S: Final = 5.0
 """How long a new agent waits at most for its peers' blocks before it says that it is ready."""
 DRAIN_S: Final = 5.0
 """How long a stopping agent waits for leases of peers and jobs of engines before it goes anyway."""
-
-
-def host_id() -> str:
-    """Equal for two agents that share a kernel and a network namespace: the boot id and the namespace's inode."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot}/{Path('/proc/self/ns/net').stat().st_ino}"
-    except OSError:
-        return socket.gethostname()
 
 
 class Agent:
@@ -147,26 +127,23 @@ class Agent:
         self.identity = self._identity or Identity.load(config.state_dir)
         exits.callback(self.identity.close)
         self.node = int(self.identity.node)
+        self._start_memory()
+        await self._start_tiers()
+        self._start_reads()
+        await self._start_serving()
+        self.http_port = 0
+        if http_server is not None:
+            http = http_server(self)
+            await http.start()
+            exits.push_async_callback(http.stop)
+            self.http_port = http.port
+        self._tell_card()
+        for work in (self._tick(), self._become_ready()):
+            exits.callback(asyncio.get_running_loop().create_task(work).cancel)
 
-        capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
-        self.arena = Arena.create(capacity, huge=config.store.huge_pages)
-        if config.store.lock_memory:
-            self.arena.lock()
-        extent = None if config.store.extent == "auto" else parse_size(config.store.extent, key="store.extent")
-        lease_ttl_s = config.store.lease_ttl_ms / 1000
-        self.store = DramStore(
-            self.arena.capacity_bytes,
-            extent_bytes=extent,
-            evict=config.store.eviction != NONE,
-            leases=LeaseLimits(
-                ttl_max_s=lease_ttl_s,
-                leases_max=config.store.leases_max,
-                bytes_per_holder_max=self.arena.capacity_bytes // 2,
-            ),
-            quarantine_bytes_max=parse_size(
-                config.transport.quarantine, key="transport.quarantine", percent_of=self.arena.capacity_bytes
-            ),
-        )
+    def _start_memory(self) -> None:
+        config, exits = self.config, self._exits
+        self.arena, self.store = make_memory(config)
         self.eviction = Eviction(self.store, config.store.eviction)
         self.directory: DirectoryFiles | None = None
         if config.engine.directory:
@@ -201,21 +178,13 @@ class Agent:
             )
             exits.push_async_callback(asyncio.to_thread, self.events.stop)
             self.blocks.on_told = self.events.news if config.events.publish else None
+
+    async def _start_tiers(self) -> None:
+        config, exits = self.config, self._exits
         self.network = PeerNetwork(
             settings=config.peer,
             cell=config.peer.cell,
-            card=Card(
-                self.node,
-                self.identity.epoch,
-                Address("", 0),
-                "",
-                host_id(),
-                [],
-                ["tcp"],
-                features=[SUSPECT, HOT, EXAMINE, VITALS] + [SHARED] * bool(config.shared.url),
-                rack=config.peer.rack,
-                link_mbps=int(known_link_bytes_per_s(config.peer.host, not why_no_rdma()) * BITS / 1e6),
-            ),
+            card=first_card(config, self.identity),
             log=self.ownership,
             index=self.index,
             renew=self.identity.renew,
@@ -243,6 +212,9 @@ class Agent:
                 on_clear=self.blocks.clear_quarantine,
             )
             exits.push_async_callback(self.blocks.shared.stop)
+
+    def _start_reads(self) -> None:
+        config, exits, lease_ttl_s = self.config, self._exits, self.config.store.lease_ttl_ms / 1000
         self.transports = Transports(
             settings=config.transport,
             node=self.node,
@@ -263,7 +235,7 @@ class Agent:
         self.sources = Sources(self.network, self.transports, config.peer.host)
         self.kept_estimates = KeptEstimates(self.identity.directory, self.sources.peers)
         self.kept_estimates.load()
-        self.suspicion = Suspicion(
+        self.corruption = CorruptionReports(
             store=self.store,
             arena=self.arena,
             io=self.io,
@@ -271,7 +243,7 @@ class Agent:
             on_dropped=self.blocks.publish,
             lease_ttl_s=lease_ttl_s,
         )
-        exits.push_async_callback(self.suspicion.stop)
+        exits.push_async_callback(self.corruption.stop)
         self.pull_record = PullRecord(self.network)
         holders = KnownHolders(self.index, self.store, self.network.slot_node, shared=self.blocks.shared is not None)
         self.fetcher = Fetcher(
@@ -284,8 +256,8 @@ class Agent:
             ),
             silent_s=config.transport.stall_ms / 1000,
             lost_s=config.peer.silence_ms / 1000,
-            distrust=self.suspicion.distrust,
-            on_rejected=self.suspicion.rejected,
+            exclusions=self.corruption.exclusions,
+            on_rejected=self.corruption.rejected,
             on_pulled=self.pull_record.add,
             salt=self.node,
         )
@@ -294,7 +266,7 @@ class Agent:
             preparer = Preparer(self.network, self.blocks, self.blocks.disk.transport, self.sources.peers)
             exits.push_async_callback(preparer.stop)
         exits.push_async_callback(self.sources.stop)
-        worth = Worth(
+        cost_model = CostModel(
             self.sources.peers,
             link_bytes_per_s=known_link_bytes_per_s(config.peer.host, self.transports.rdma) or math.inf,
             salt=self.node,
@@ -307,10 +279,13 @@ class Agent:
             index=self.index,
             holders=holders,
             fetcher=self.fetcher,
-            worth=worth,
+            cost_model=cost_model,
             io=self.io,
             lease_ttl_s=lease_ttl_s,
         )
+
+    async def _start_serving(self) -> None:
+        config, exits = self.config, self._exits
         self.prefixes = HotPrefixes()
         self.recordings = Recordings()
         self.service.on_match = Asked(self.prefixes, self.eviction, self.recordings)
@@ -350,21 +325,11 @@ class Agent:
         self.drain = Drain(self)
         exits.push_async_callback(self.drain.stop)
 
-        self.http_port = 0
-        if http_server is not None:
-            http = http_server(self)
-            await http.start()
-            exits.push_async_callback(http.stop)
-            self.http_port = http.port
-        self._tell_card()
-        for work in (self._tick(), self._become_ready()):
-            exits.callback(asyncio.get_running_loop().create_task(work).cancel)
-
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
             for tick in (
-                self.blocks.tick, self.suspicion.tick, self.kept_estimates.tick, self.history.tick, self.prefixes.tick,
+                self.blocks.tick, self.corruption.tick, self.kept_estimates.tick, self.history.tick, self.prefixes.tick,
                 self.recordings.tick,
             ):  # fmt: skip
                 try:

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from p2pkv.agent.blocks import SELF_SLOT
+from p2pkv.agent.cost_model import PLAN_BLOCKS_MAX
 from p2pkv.agent.holders import HERE
 from p2pkv.agent.http_types import PlanAnswer, PlanRun, PlanSource
 from p2pkv.agent.prompts import Prompt
 from p2pkv.agent.service import CacheService
 from p2pkv.agent.sources import Sources
-from p2pkv.agent.worth import PLAN_BLOCKS_MAX
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.transport.plan import SHARED_NODE, Limit, Plan, Prefill, Source
@@ -42,7 +42,7 @@ def _explain(planner: Planner, layout: Layout, keys: bytes, prefill_ms: float | 
     here = planner.index.presence(planned_keys).get(SELF_SLOT, 0)
     holders = service.holders.of(planned_keys)
     sources = [[HERE] if here >> i & 1 else there for i, there in enumerate(holders)]
-    planned = service.worth.plan(sources, block_bytes=layout.block_bytes, prefill=prefill, deadline_s=math.inf)
+    planned = service.cost_model.plan(sources, block_bytes=layout.block_bytes, prefill=prefill, deadline_s=math.inf)
     blocks = len(keys) // KEY_BYTES
     return PlanAnswer(
         namespace=f"{layout.namespace:016x}",
@@ -73,8 +73,8 @@ def _explain(planner: Planner, layout: Layout, keys: bytes, prefill_ms: float | 
 
 
 def _source(planner: Planner, source: Source, blocks: int) -> PlanSource:
-    peers, worth = planner.sources.peers, planner.service.worth
-    known = worth.estimate(source)
+    peers, cost_model = planner.sources.peers, planner.service.cost_model
+    known = cost_model.estimate(source)
     age_s = 0.0 if source.node == 0 else peers.age_s(source)
     return PlanSource(
         node=_name(planner, source),

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv.agent.admin_types import Finding
+from p2pkv.agent.corruption import CorruptionReports
 from p2pkv.agent.dashboard.history import STEP_S, STEPS_MAX, History
 from p2pkv.agent.ipc import EngineServer
 from p2pkv.agent.pull_record import PullRecord
 from p2pkv.agent.service import CacheService
 from p2pkv.agent.sources import Sources
-from p2pkv.agent.suspicion import Suspicion
 from p2pkv.agent.transports import Transports
 from p2pkv.config import Config
 from p2pkv.gossip.addresses import at
@@ -58,7 +58,7 @@ class Known(Protocol):
     network: PeerNetwork
     sources: Sources
     service: CacheService
-    suspicion: Suspicion
+    corruption: CorruptionReports
     pull_record: PullRecord
     engines: EngineServer
     events: KvEvents | None
@@ -174,7 +174,7 @@ def faults(agent: Known) -> Counter[str]:
     found = Counter({f"{FAILED}{why.name.lower()}": count for why, count in failed if why not in no_faults})
     found["came"] = sum(agent.pull_record.blocks.values())
     found["rejected"] = agent.service.fetcher.stats.blocks_rejected
-    found["gone bad"] = agent.suspicion.told_bad
+    found["gone bad"] = agent.corruption.told_bad
     found["evicted"], found["no space"] = stats.evictions_total, stats.no_space_total
     return found
 

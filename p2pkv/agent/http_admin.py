@@ -34,7 +34,7 @@ from p2pkv.agent.tokens import DRAIN, EVICT, RECORD, SUPPORT, NotAllowed, Tokens
 from p2pkv.config import Config
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip.limited_log import LimitedLog
-from p2pkv.store.shared.objects import without_password
+from p2pkv.store.shared.urls import without_password
 from p2pkv.types import Layout
 
 log = logging.getLogger(__name__)

@@ -181,7 +181,7 @@ class EngineServer:
                 sock.send(CODEC.encode(EngineError("busy", text, []), 0), socket.MSG_NOSIGNAL)
             sock.close()
             return
-        connection = EngineConnection(self, sock)
+        connection = EngineConnection(self, sock, self.connections.discard)
         self.connections.add(connection)
         connection.start()
 

@@ -7,9 +7,9 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from p2pkv.agent.cost_model import Race, Runner, race_s
 from p2pkv.agent.regions import MappedRegion
 from p2pkv.agent.service import CacheService, Ready
-from p2pkv.agent.worth import Race, Runner, race_s
 from p2pkv.transport.fetch import ended
 from p2pkv.transport.io import Work
 from p2pkv.transport.landing import Fetched

@@ -14,13 +14,13 @@ from prometheus_client.registry import Collector
 import p2pkv
 from p2pkv import _native
 from p2pkv.agent import metrics_blocks
+from p2pkv.agent.corruption import CorruptionReports
 from p2pkv.agent.identity import Identity
 from p2pkv.agent.ipc import EngineServer
 from p2pkv.agent.metric_families import counter, gauge, unknown
 from p2pkv.agent.pull_record import PullRecord
 from p2pkv.agent.service import CacheService
 from p2pkv.agent.sources import Sources
-from p2pkv.agent.suspicion import Suspicion
 from p2pkv.agent.transports import Transports
 from p2pkv.agent.warm import Ahead
 from p2pkv.gossip.driver import PeerNetwork
@@ -49,7 +49,7 @@ class Measured(Protocol):
     sources: Sources
     pull_record: PullRecord
     service: CacheService
-    suspicion: Suspicion
+    corruption: CorruptionReports
     ahead: Ahead
     engines: EngineServer
     events: KvEvents | None
@@ -70,7 +70,7 @@ class AgentCollector(Collector):
         yield from metrics_blocks.tenants(agent.store, agent.service.blocks.disk)
         yield from metrics_blocks.disk(agent.service.blocks.disk)
         yield from metrics_blocks.shared(agent.service.blocks.shared)
-        yield from metrics_blocks.pulls(agent.service, agent.pull_record, agent.sources, agent.suspicion)
+        yield from metrics_blocks.pulls(agent.service, agent.pull_record, agent.sources, agent.corruption)
         yield from metrics_blocks.ahead(agent.ahead)
         yield from metrics_blocks.served(agent.transports)
         yield from _events(agent.events)

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from prometheus_client.core import Metric
 
+from p2pkv.agent.corruption import CorruptionReports
 from p2pkv.agent.dashboard.history import got_of
 from p2pkv.agent.disk_tier import DiskTier
 from p2pkv.agent.engine_tenants import DEFAULT
@@ -17,7 +18,6 @@ from p2pkv.agent.quotas import used_by_tenant
 from p2pkv.agent.service import CacheService
 from p2pkv.agent.shared_tier import SharedTier
 from p2pkv.agent.sources import Sources
-from p2pkv.agent.suspicion import Suspicion
 from p2pkv.agent.transports import Transports
 from p2pkv.agent.warm import Ahead
 from p2pkv.store.disk import DiskStats
@@ -151,9 +151,11 @@ def shared(tier: SharedTier | None) -> Iterator[Metric]:
     yield counter("p2pkv_shared_missed_blocks", text, missed)
 
 
-def pulls(service: CacheService, record: PullRecord, sources: Sources, suspicion: Suspicion) -> Iterator[Metric]:
+def pulls(
+    service: CacheService, record: PullRecord, sources: Sources, corruption: CorruptionReports
+) -> Iterator[Metric]:
     """What peers gave this node, and what they did not."""
-    fetcher, worth = service.fetcher, service.worth
+    fetcher, cost_model = service.fetcher, service.cost_model
     stats = fetcher.stats
     yield counter("p2pkv_pulled_blocks", "Blocks pulled from peers and proven.", stats.blocks_pulled)
     yield counter("p2pkv_pulled_bytes", "Bytes pulled from peers and proven.", stats.bytes_pulled)
@@ -170,18 +172,18 @@ def pulls(service: CacheService, record: PullRecord, sources: Sources, suspicion
     yield counter("p2pkv_pulls_taken_over", text, stats.pulls_taken_over)
     text = "Blocks given up because the engine computes them sooner."
     yield counter("p2pkv_overtaken_blocks", text, stats.blocks_overtaken)
-    yield counter("p2pkv_refused_blocks", "Blocks of peers that were not worth pulling.", worth.refused_blocks)
-    yield from _recorded(record, suspicion, service)
+    yield counter("p2pkv_refused_blocks", "Blocks of peers that were not worth pulling.", cost_model.refused_blocks)
+    yield from _recorded(record, corruption, service)
     admission = fetcher.admission
     yield gauge("p2pkv_pulls_admitted_bytes", "Bytes that pulls may have on their way.", admission.used_bytes)
     yield gauge("p2pkv_pulls_waiting", "Requests that wait for their turn to pull.", admission.waiting)
     yield gauge("p2pkv_pulls_in_flight_blocks", "Blocks being pulled now.", fetcher.in_flight)
     yield gauge("p2pkv_peers_not_asked", "Peers whose circuit breaker is open.", sources.not_asked)
-    yield gauge("p2pkv_distrusted_blocks", "Blocks not asked of an owner again.", len(suspicion.distrust))
-    yield counter("p2pkv_bad_blocks", "Own blocks that had gone bad when a peer asked.", suspicion.told_bad)
+    yield gauge("p2pkv_distrusted_blocks", "Blocks not asked of an owner again.", len(corruption.exclusions))
+    yield counter("p2pkv_bad_blocks", "Own blocks that had gone bad when a peer asked.", corruption.told_bad)
 
 
-def _recorded(record: PullRecord, suspicion: Suspicion, service: CacheService) -> Iterator[Metric]:
+def _recorded(record: PullRecord, corruption: CorruptionReports, service: CacheService) -> Iterator[Metric]:
     place = ("transport", "place")
     text = "How long one request to one peer took. place: the nearest that both share, host, rack or cell."
     yield histogram("p2pkv_pull_seconds", text, list(record.times.items()), by=place)
@@ -202,7 +204,7 @@ def _recorded(record: PullRecord, suspicion: Suspicion, service: CacheService) -
     yield counter("p2pkv_index_promised_blocks", text, promised, by="result")
     rejected = {
         "checksum": why["checksum"],
-        "bad_in_memory": suspicion.told_bad,
+        "bad_in_memory": corruption.told_bad,
         "put_too_late": service.stats.stores_discarded,
     }
     text = "Blocks discarded because their bytes were wrong, or not known to be right."

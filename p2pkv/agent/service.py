@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv.agent.blocks import SELF_SLOT, OwnBlocks
+from p2pkv.agent.cost_model import PLAN_BLOCKS_MAX, CostModel
 from p2pkv.agent.holders import KnownHolders
 from p2pkv.agent.savings import Savings
-from p2pkv.agent.worth import PLAN_BLOCKS_MAX, Worth
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.base import Reservation
@@ -78,7 +78,7 @@ class CacheService:
 
     Args:
         fetcher: brings what peers have.
-        worth: says how far that pays.
+        cost_model: says how far that pays.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class CacheService:
         index: PrefixIndex,
         holders: KnownHolders,
         fetcher: Fetcher[Reservation],
-        worth: Worth,
+        cost_model: CostModel,
         io: IoWorkers,
         lease_ttl_s: float,
     ) -> None:
@@ -98,7 +98,7 @@ class CacheService:
         self.store = blocks.store
         self.holders = holders
         self.fetcher = fetcher
-        self.worth = worth
+        self.cost_model = cost_model
         self.io = io
         self.lease_ttl_s = lease_ttl_s
         self.paces: dict[int, Prefill] = {}  # by namespace, what an engine has said last of what computing takes
@@ -113,7 +113,7 @@ class CacheService:
         self, namespace: int, hashes: Sequence[bytes], prefill: Prefill | None, deadline_s: float = math.inf
     ) -> Plan:
         """How a chain would be pulled now, and, where the engine's pace is known, how far that pays."""
-        return self.worth.plan(
+        return self.cost_model.plan(
             self.holders.anywhere(namespace, hashes),
             block_bytes=self.store.block_bytes(namespace),
             prefill=prefill,
@@ -164,11 +164,11 @@ class CacheService:
     def _worth_pulling(self, namespace: int, hashes: Sequence[bytes], present: bytes, prefill: Prefill) -> bytes:
         """``present`` without the blocks of peers that are sooner computed."""
         sources = self.holders.anywhere(namespace, hashes[:PLAN_BLOCKS_MAX])
-        planned = self.worth.plan(
+        planned = self.cost_model.plan(
             sources, block_bytes=self.store.block_bytes(namespace), prefill=prefill, deadline_s=math.inf
         )
-        self.worth.promise(planned)
-        self.worth.refuse(planned, namespace, hashes, sources)
+        self.cost_model.promise(planned)
+        self.cost_model.refuse(planned, namespace, hashes, sources)
         if planned.limit is Limit.COMPLETE:
             return present  # of a longer chain what is behind the plan, too: pulling pays as far as was looked
         behind = bytes(Source.NONE if source == Source.PEER else source for source in present[planned.stop :])

@@ -24,7 +24,7 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.arena import Arena
 from p2pkv.store.dram import DramStore
 from p2pkv.store.shared.blocks import Found, SharedBlock, SharedStore
-from p2pkv.store.shared.objects import open_objects
+from p2pkv.store.shared.urls import open_objects
 from p2pkv.transport.io import IoWorkers
 from p2pkv.types import Tier
 

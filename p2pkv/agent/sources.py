@@ -16,9 +16,9 @@ from p2pkv.agent.topology import BITS
 from p2pkv.agent.transports import Transports, link_bytes_per_s
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.transport.base import CallOff, PullRequest
+from p2pkv.transport.default_estimates import Place, expected
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import SHARED_NODE, Estimate, Source
-from p2pkv.transport.strangers import Place, expected
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ import typer
 from typer.core import TyperGroup
 
 import p2pkv
-from p2pkv.cli import COMMANDS
+from p2pkv.cli.commands import COMMANDS
 
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 

@@ -20,8 +20,8 @@ import typer
 import p2pkv
 from p2pkv.cli.checks import host, memory, network, transport
 from p2pkv.cli.checks.base import Check, Group, Status, run_checks
-from p2pkv.cli.checks.cluster import examine_cluster
 from p2pkv.cli.checks.needed import needed
+from p2pkv.cli.doctor_cluster import examine_cluster
 from p2pkv.cli.endpoint import SYSTEM_FILE, AgentOption, settings
 from p2pkv.cli.status import show
 from p2pkv.config import Config, pairs

@@ -47,7 +47,7 @@ class AgentClient(Link):
         answer = self.connection(deadline).request(request, Opened, deadline=deadline)
         with self._lock:
             cache = self._caches.get(answer.namespace)
-            if cache is None:
+            if not isinstance(cache, Cache):
                 cache = self._caches[answer.namespace] = Cache(self, layout, answer.namespace)
             return cache
 

@@ -12,7 +12,7 @@ import select
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Protocol, Self
 
 import msgspec
 
@@ -21,10 +21,6 @@ from p2pkv.client.jobs import JobKind, JobResult, Jobs
 from p2pkv.errors import AgentUnavailable, InvalidArgument, P2PKVError
 from p2pkv.paths import find_socket
 from p2pkv.wire.limits import NAME_CHARS_MAX
-
-if TYPE_CHECKING:
-    from p2pkv.client.cache import Cache
-    from p2pkv.client.region import Region, Staging
 
 DEADLINE_MS: Final = 2_000
 CONNECT_MS: Final = 2_000
@@ -46,6 +42,22 @@ slots, and a slot that the engine has reused would be overwritten. An agent that
 that it had begun until it is continued or killed; nothing else waits for it."""
 
 
+class Announced(Protocol):
+    """What an agent that was started again is told of."""
+
+    def announce(self, connection: Connection, deadline: float) -> None: ...
+
+
+class Held(Protocol):
+    """Memory that goes with the link."""
+
+    def forget(self) -> None: ...
+
+
+class Mapped(Announced, Held, Protocol):
+    """A region."""
+
+
 class Link:
     """The connection to one agent, whichever process that is now. Thread-safe."""
 
@@ -53,8 +65,8 @@ class Link:
         self._given_path = os.fspath(socket_path) if socket_path is not None else None
         self._path = self._given_path or find_socket()
         self._name = str(name)[:NAME_CHARS_MAX]
-        self._caches: weakref.WeakValueDictionary[int, Cache] = weakref.WeakValueDictionary()
-        self._regions: dict[int, Region] = {}
+        self._caches: weakref.WeakValueDictionary[int, Announced] = weakref.WeakValueDictionary()
+        self._regions: dict[int, Mapped] = {}
         self._next_region = 1
         self._closed = False
         self._begin()
@@ -67,7 +79,7 @@ class Link:
         self._retry_at = 0.0
         self._backoff_s = BACKOFF_S[0]
         self._connecting: threading.Thread | None = None
-        self.staging: dict[int, Staging] = {}
+        self.staging: dict[int, Held] = {}
         """What blocks are put through, by the size of its slots."""
         self.jobs = Jobs()
         self._job_deadlines: dict[int, float] = {}
@@ -231,7 +243,7 @@ class Link:
         if not self._loads:
             connection.close(reason)
 
-    def add_region(self, region: Region) -> int:
+    def add_region(self, region: Mapped) -> int:
         """Number a region and remember it for reconnects."""
         with self._lock:
             number = self._next_region

@@ -8,7 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 from p2pkv import _native
 from p2pkv.client.arguments import milliseconds
@@ -84,7 +84,8 @@ class Staging:
     @classmethod
     def of(cls, client: Link, slot_bytes: int) -> Staging:
         """The client's own for blocks of this size."""
-        return client.staging.get(slot_bytes) or client.staging.setdefault(slot_bytes, cls(client, slot_bytes))
+        found = client.staging.get(slot_bytes) or client.staging.setdefault(slot_bytes, cls(client, slot_bytes))
+        return cast(Staging, found)
 
     def put(self, namespace: int, keys: Sequence[bytes], views: Sequence[memoryview], deadline: float) -> list[bool]:
         """Have the agent store at most :attr:`slots` blocks; True where one is there afterwards."""

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 import msgspec
 
@@ -52,9 +53,6 @@ from p2pkv.wire.peer import (
     Vitals,
 )
 
-if TYPE_CHECKING:
-    from p2pkv.gossip.control import Control
-
 IN_FLIGHT_MAX: Final = 256
 """Unanswered requests per connection; an owner answers within a deadline, so this many waiting means it is stuck."""
 GOODBYE_S: Final = 1.0
@@ -73,6 +71,17 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # all requ
 }
 
 
+class Owner(Protocol):
+    """Hears what happens on a connection."""
+
+    @property
+    def on_request(self) -> Callable[[PeerLink, int, msgspec.Struct], None]: ...
+    def on_made(self, link: PeerLink) -> None: ...
+    def on_message(self, link: PeerLink, payload: bytes) -> None: ...
+    def on_malformed(self, link: PeerLink, error: RemoteProtocolError) -> None: ...
+    def on_end(self, link: PeerLink, reason: str, *, broken: bool) -> None: ...
+
+
 class PeerLink(asyncio.Protocol):
     """``dialed``: we are the reader and ask; otherwise the peer reads us and we answer.
 
@@ -83,7 +92,7 @@ class PeerLink(asyncio.Protocol):
     """
 
     def __init__(
-        self, incarnation: Incarnation, address: str, owner: Control, *, dialed: bool, queue_bytes_max: int,
+        self, incarnation: Incarnation, address: str, owner: Owner, *, dialed: bool, queue_bytes_max: int,
         counters: Counter[str],
     ) -> None:  # fmt: skip
         self.incarnation = incarnation

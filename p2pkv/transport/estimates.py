@@ -22,7 +22,7 @@ SOURCES_MAX: Final = 8_192
 WEIGHT_BYTES: Final = 4 << 20
 """A transfer of so many bytes moves an estimate by ``1 - 1/e`` of the way."""
 FIRST_BYTE_WEIGHT: Final = 0.2
-STRANGER_SPREAD: Final = 0.5
+DEFAULT_SPREAD: Final = 0.5
 """Of a source that nothing was pulled from for long, or ever."""
 STALE_S: Final = 300.0
 """After so long without a transfer an estimate is as unsure as a stranger's."""
@@ -69,7 +69,7 @@ class _Known:
     def __init__(self, first_byte_s: float, pace: float, at: float) -> None:
         self.first_byte_s = first_byte_s
         self.pace = pace
-        self.variance = (STRANGER_SPREAD * pace) ** 2
+        self.variance = (DEFAULT_SPREAD * pace) ** 2
         self.at = at
         self.failing = 0.0  # of the blocks asked of it, at `answered_at`
         self.answered_at = at
@@ -109,7 +109,7 @@ class Estimates:
             first_byte_s=known.first_byte_s,
             bytes_per_s=1.0 / known.pace,
             busy_s=known.in_flight * known.pace,
-            spread=sure + stale * max(0.0, STRANGER_SPREAD - sure),
+            spread=sure + stale * max(0.0, DEFAULT_SPREAD - sure),
             failing=min(FAILING_MAX, known.failing_at(now)),
         )
 

@@ -1,6 +1,6 @@
 """From whom each block of a chain comes, how far it pays to pull, and why. Pure.
 
-Blocks are dealt out in the order of the chain, each to the source that is expected to have it here first (list
+Blocks are assigned in the order of the chain, each to the source that is expected to have it here first (list
 scheduling, Graham 1966): four equal holders get every fourth block, one of a hundredth of their speed gets none, and
 whatever arrives, arrives in about the order in which the engine can use it. A source is asked once, for all of its
 blocks; what it takes until its first byte counts once.
@@ -136,15 +136,15 @@ def plan(
         link_bytes_per_s: what this node can receive, of all sources together.
         salt: of this node, so that not all nodes ask the same few of many equal holders.
     """
-    dealt = _deal(sources, _Sources(estimate, block_bytes, salt), block_bytes / link_bytes_per_s, deadline_s)
-    stop, limit = len(dealt.ends_s), dealt.limit
+    assigned = _schedule(sources, _Sources(estimate, block_bytes, salt), block_bytes / link_bytes_per_s, deadline_s)
+    stop, limit = len(assigned.ends_s), assigned.limit
     blocks = len(sources)
     without_s = float("inf")
     if prefill is not None:
         without_s = prefill.of(0, blocks)
 
         def with_s(k: int) -> float:
-            return prefill.of(k, blocks) + (prefill.overhead_s + dealt.ends_s[k - 1] if k else 0.0)
+            return prefill.of(k, blocks) + (prefill.overhead_s + assigned.ends_s[k - 1] if k else 0.0)
 
         best = min(range(stop + 1), key=lambda k: (with_s(k), -k))
         if best and with_s(best) > without_s * (1.0 - SAVING_MIN):
@@ -153,20 +153,20 @@ def plan(
             stop, limit = best, Limit.RECOMPUTE
     runs: dict[Source, list[int]] = {}
     for position in range(stop):
-        runs.setdefault(dealt.chosen[position], []).append(position)
+        runs.setdefault(assigned.chosen[position], []).append(position)
     return Plan(
-        runs=[Run(source, positions, dealt.own_end_s[positions[-1]]) for source, positions in runs.items()],
+        runs=[Run(source, positions, assigned.own_end_s[positions[-1]]) for source, positions in runs.items()],
         stop=stop,
         limit=limit,
-        pull_s=dealt.ends_s[stop - 1] if stop else 0.0,
+        pull_s=assigned.ends_s[stop - 1] if stop else 0.0,
         rest_s=prefill.of(stop, blocks) if prefill is not None else 0.0,
         without_s=without_s,
-        ends_s=dealt.ends_s[:stop],
+        ends_s=assigned.ends_s[:stop],
     )
 
 
 class _Sources:
-    """Estimates as the dealing needs them, each asked once."""
+    """Estimates as the assigning needs them, each asked once."""
 
     def __init__(self, estimate: Callable[[Source], Estimate], block_bytes: int, salt: int) -> None:
         self._estimate = estimate
@@ -197,20 +197,22 @@ class _Sources:
         return best
 
 
-class _Dealt(NamedTuple):
+class _Assigned(NamedTuple):
     chosen: list[Source]
     own_end_s: list[float]  # when this block is here
     ends_s: list[float]  # when it and all before it are
     limit: Limit
 
 
-def _deal(sources: Sequence[Sequence[Source]], known: _Sources, link_block_s: float, deadline_s: float) -> _Dealt:
-    dealt = _Dealt([], [], [], Limit.COMPLETE)
+def _schedule(
+    sources: Sequence[Sequence[Source]], known: _Sources, link_block_s: float, deadline_s: float
+) -> _Assigned:
+    assigned = _Assigned([], [], [], Limit.COMPLETE)
     free_at: dict[Source, float] = {}
     latest = received = 0.0
     for holders in sources:
         if not holders:
-            return dealt._replace(limit=Limit.NOBODY)
+            return assigned._replace(limit=Limit.NOBODY)
         end_s, chosen = float("inf"), None
         ask_s = ASK_S if free_at else 0.0
         for source in known.best(holders):
@@ -219,14 +221,14 @@ def _deal(sources: Sequence[Sequence[Source]], known: _Sources, link_block_s: fl
             if at < end_s:
                 end_s, chosen = at, source
         if chosen is None:
-            return dealt._replace(limit=Limit.DEADLINE)
+            return assigned._replace(limit=Limit.DEADLINE)
         if chosen.node != 0:
             received += link_block_s
         if max(latest, end_s, received) > deadline_s:
-            return dealt._replace(limit=Limit.DEADLINE)
+            return assigned._replace(limit=Limit.DEADLINE)
         latest = max(latest, end_s, received)
         free_at[chosen] = end_s
-        dealt.chosen.append(chosen)
-        dealt.own_end_s.append(max(end_s, received))
-        dealt.ends_s.append(latest)
-    return dealt
+        assigned.chosen.append(chosen)
+        assigned.own_end_s.append(max(end_s, received))
+        assigned.ends_s.append(latest)
+    return assigned

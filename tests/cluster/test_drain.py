@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import AgentUnavailable, Busy, DeadlineExceeded
-from p2pkv.transport.deal import UNSURE_BYTES
+from p2pkv.transport.schedule import UNSURE_BYTES
 from p2pkv.wire import engine
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys

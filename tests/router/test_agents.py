@@ -21,7 +21,7 @@ TOKEN = 40 * "t"
 
 def test_a_router_hears_how_fast_an_agent_pulls_and_that_it_is_drained(cluster: Cluster) -> None:
     tokens = cluster.directory / "tokens"
-    tokens.write_text(f"admin {TOKEN}\n")
+    tokens.write_text(f"operator test {TOKEN}\n")
     tokens.chmod(0o600)
     reader, owner = cluster.start(2, settings={"http.tokens": tokens})
     cluster.connected()

@@ -13,7 +13,7 @@ import redis
 from p2pkv.demo.processes import free_ports
 from p2pkv.store.rest import ERRORS_IN_A_ROW
 from p2pkv.store.shared.blocks import SharedStore
-from p2pkv.store.shared.objects import open_objects
+from p2pkv.store.shared.urls import open_objects
 from tests.cluster.agents import eventually
 from tests.storage.servers import redis_program
 from tests.storage.test_shared_store import SIZE, get, put

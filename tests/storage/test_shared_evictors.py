@@ -19,7 +19,7 @@ _WORK = """
 import mmap, os, random, sys
 import xxhash
 from p2pkv.store.shared.blocks import SharedStore
-from p2pkv.store.shared.objects import open_objects
+from p2pkv.store.shared.urls import open_objects
 
 role, url = sys.argv[1:3]
 size, capacity, times, seed = map(int, sys.argv[3:])

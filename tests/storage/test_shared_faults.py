@@ -15,7 +15,7 @@ from p2pkv.config import Shared
 from p2pkv.errors import ConfigError
 from p2pkv.store.rest import ERRORS_IN_A_ROW
 from p2pkv.store.shared.blocks import name_of
-from p2pkv.store.shared.objects import open_objects, without_password
+from p2pkv.store.shared.urls import open_objects, without_password
 from p2pkv.types import Status
 from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
@@ -39,7 +39,7 @@ def test_a_storage_that_refuses_is_a_miss_and_soon_left_alone(
     store = made(url)
     for i in range(ERRORS_IN_A_ROW):
         assert get(store, i) is None and not put(store, i)
-    assert store.rests and "It rests for" in caplog.text
+    assert store.full and "Nothing is written to it for" in caplog.text
     assert len(caplog.text) < 1_000, "what the library says of its inner life is left out"
 
 

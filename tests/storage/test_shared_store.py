@@ -16,7 +16,7 @@ import xxhash
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.shared.blocks import HEAD_BYTES, SharedStore, name_of
-from p2pkv.store.shared.objects import open_objects
+from p2pkv.store.shared.urls import open_objects
 from tests.cluster.agents import eventually
 
 SIZE = 100_000

@@ -10,7 +10,7 @@ import pytest
 
 from p2pkv.client import Cache
 from p2pkv.store.shared.blocks import NOTE
-from p2pkv.store.shared.objects import open_objects
+from p2pkv.store.shared.urls import open_objects
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys

@@ -14,7 +14,7 @@ from p2pkv.config import Config, Disk, Shared, parse_size
 from p2pkv.errors import ConfigError
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.memory import available_memory
-from p2pkv.store.shared.objects import open_objects, without_password
+from p2pkv.store.shared.urls import open_objects, without_password
 
 
 def needed(config: Config, *, running: str = "", ask: bool = False) -> list[Listed]:

@@ -99,7 +99,7 @@ class Redis:
         with _as_os_errors():
             client = self._client
             servers = [client] if client is self._named else map(client.get_redis_connection, client.get_primaries())
-            for server, keys in ((server, keys) for server in servers for keys in _scan(server)):
+            for server, keys in ((each, keys) for each in servers for keys in _scan(each)):
                 asked = server.pipeline(transaction=False)
                 for key in keys:
                     asked.strlen(key)
@@ -131,8 +131,8 @@ def _through_sentinels(url: str, **options: Any) -> Any:
     hosts = [urlsplit(f"//{each}") for each in parts.netloc.rpartition("@")[2].split(",")]
     name, _, db = parts.path.strip("/").partition("/")
     options["ssl"] = parts.scheme.startswith("rediss")
-    sentinels: Any = redis.Sentinel(  # type: ignore[no-untyped-call]
-        [(each.hostname, each.port or SENTINEL_PORT) for each in hosts],
+    sentinels: Any = redis.Sentinel(
+        [(each.hostname or "", each.port or SENTINEL_PORT) for each in hosts],
         sentinel_kwargs=options | {"password": dict(parse_qsl(parts.query)).get("sentinel_password")},
     )
     user, password = (unquote(each or "") or None for each in (parts.username, parts.password))

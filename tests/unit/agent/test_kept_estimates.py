@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from p2pkv.agent.kept_estimates import AGE_MAX_S, BYTES_MAX, FILE, SAVE_S, KeptEstimates
-from p2pkv.transport.estimates import STRANGER_SPREAD, Moved
+from p2pkv.transport.estimates import DEFAULT_SPREAD, Moved
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Source
 from p2pkv.types import Tier
 
 MIB = 1 << 20
 A = Source(1, Tier.DRAM)
-STRANGER = Estimate(0.001, 1e9, spread=STRANGER_SPREAD)
+STRANGER = Estimate(0.001, 1e9, spread=DEFAULT_SPREAD)
 
 
 def make_peers() -> Peers:

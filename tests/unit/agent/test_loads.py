@@ -12,12 +12,12 @@ import pytest
 import xxhash
 
 from p2pkv.agent.blocks import OwnBlocks
+from p2pkv.agent.cost_model import Race
 from p2pkv.agent.holders import KnownHolders
 from p2pkv.agent.loads import load_blocks
 from p2pkv.agent.regions import MappedRegion
 from p2pkv.agent.service import CacheService
 from p2pkv.agent.stores import SLICE_BLOCKS, store_blocks
-from p2pkv.agent.worth import Race
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
@@ -86,7 +86,7 @@ class Bench:
             index=index,
             holders=KnownHolders(index, self.store, lambda slot: None),
             fetcher=cast(Any, self.fetcher),
-            worth=cast(Any, None),
+            cost_model=cast(Any, None),
             io=self.io,
             lease_ttl_s=10.0,
         )

@@ -12,6 +12,7 @@ import typer
 
 import p2pkv
 from p2pkv import cli
+from p2pkv.cli.commands import COMMANDS
 from p2pkv.errors import ConfigError
 
 
@@ -26,7 +27,7 @@ def toy(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     """A subcommand ``toy`` whose module is made up here."""
     module = ModuleType("p2pkv.cli.toy")
     monkeypatch.setitem(sys.modules, "p2pkv.cli.toy", module)
-    monkeypatch.setitem(cli.COMMANDS, "toy", "A command of this test.")
+    monkeypatch.setitem(COMMANDS, "toy", "A command of this test.")
     return module
 
 
@@ -38,12 +39,12 @@ def test_help_lists_every_command_without_importing_any() -> None:
         "    cli.main(['--help'])\n"
         "except SystemExit as end:\n"
         "    assert not end.code\n"
-        "loaded = [name for name in cli.COMMANDS if f'p2pkv.cli.{name}' in sys.modules]\n"
+        "loaded = [name for name in cli.commands.COMMANDS if f'p2pkv.cli.{name}' in sys.modules]\n"
         "assert not loaded, loaded\n"
     )
     shown = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert shown.returncode == 0, shown.stderr
-    for name, text in cli.COMMANDS.items():
+    for name, text in COMMANDS.items():
         assert f"  {name} " in shown.stdout
         assert text in shown.stdout
 
@@ -64,7 +65,7 @@ def test_help_imports_nothing_heavy() -> None:
 
 
 def test_every_listed_command_can_be_loaded_and_documents_itself() -> None:
-    for name in cli.COMMANDS:
+    for name in COMMANDS:
         shown = run(name, "--help")
         assert shown.returncode == 0, shown.stderr
         assert shown.stdout.startswith(f"Usage: p2pkv {name} ")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.cli import COMMANDS
+from p2pkv.cli.commands import COMMANDS
 from tests.unit.docs.fences import blocks
 
 ROOT = Path(__file__).resolve().parents[3]

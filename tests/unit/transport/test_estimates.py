@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv.transport import estimates as module
-from p2pkv.transport.estimates import STALE_S, STRANGER_SPREAD, Estimates, Kept, Moved
+from p2pkv.transport.estimates import DEFAULT_SPREAD, STALE_S, Estimates, Kept, Moved
 from p2pkv.transport.plan import Estimate, Source
 from p2pkv.types import Tier
 
 MIB = 1 << 20
-STRANGER = Estimate(0.001, 1e9, spread=STRANGER_SPREAD)
+STRANGER = Estimate(0.001, 1e9, spread=DEFAULT_SPREAD)
 A = Source(1, Tier.DRAM)
 
 
@@ -148,7 +148,7 @@ def test_an_old_opinion_is_less_sure() -> None:
     for _ in range(50):
         pull(known, A, 4 * MIB, 2e8, 0.0)
     spreads = [known.of(A, age).spread for age in (0.0, STALE_S / 2, STALE_S, 10 * STALE_S)]
-    assert spreads == sorted(spreads) and spreads[-1] == pytest.approx(STRANGER_SPREAD)
+    assert spreads == sorted(spreads) and spreads[-1] == pytest.approx(DEFAULT_SPREAD)
     assert known.of(A, STALE_S).bytes_per_s == pytest.approx(2e8, rel=0.01)
 
 

@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.breaker import Fault
-from p2pkv.transport.deal import BUSY_PAUSE_S, HORIZON_BLOCKS, TRIES_MAX
-from p2pkv.transport.distrust import Distrust
 from p2pkv.transport.estimates import Estimates
+from p2pkv.transport.exclusions import Exclusions
 from p2pkv.transport.fetch import Fetcher
 from p2pkv.transport.landing import Fetched, OnFetched
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Source
+from p2pkv.transport.schedule import BUSY_PAUSE_S, HORIZON_BLOCKS, TRIES_MAX
 from p2pkv.types import Status, Tier
 
 NS = 7
@@ -173,14 +173,14 @@ class Bench:
         self.known = Peers(expected, heard_at=lambda node: float("-inf"))
         self.peers = {node: Peer(behaviour) for node, behaviour in enumerate(behaviours, start=1)}
         self.held = held
-        self.distrust = Distrust()
+        self.exclusions = Exclusions()
         self.fetcher: Fetcher[Slot] = Fetcher(
             landing=self.landing,
             holders=self._holders,
             transport=lambda source: self.peers[source.node],
             peers=self.known,
             in_flight_bytes=in_flight_bytes,
-            distrust=self.distrust,
+            exclusions=self.exclusions,
         )
 
     def _holders(self, namespace: int, hashes: Sequence[bytes]) -> list[list[Source]]:
@@ -333,7 +333,7 @@ async def test_who_sends_nothing_but_wrong_bytes_is_not_asked_again() -> None:
 async def test_a_holder_is_not_asked_for_blocks_that_it_is_distrusted_for() -> None:
     bench = Bench(gives(), gives(), held={KEYS[0]: [1], KEYS[1]: [1, 2], KEYS[2]: [1, 2]})
     for key in KEYS[:2]:
-        bench.distrust.add(1, NS, key, 0.0)
+        bench.exclusions.add(1, NS, key, 0.0)
     assert await bench.fetch(KEYS[:3]) == [Status.MISS, Status.OK, Status.OK]
     assert [peer.asked for peer in bench.peers.values()] == [[[KEYS[2]]], [[KEYS[1]]]]
 
@@ -570,7 +570,7 @@ async def test_stopping_ends_what_is_under_way_long_before_its_deadline() -> Non
 
 
 async def test_a_long_chain_none_of_which_finds_a_slot_is_told_so_at_once() -> None:
-    """Longer than what is dealt out at once (HORIZON_BLOCKS)."""
+    """Longer than what is assigned at once (HORIZON_BLOCKS)."""
     bench = Bench(gives(), room=0)
     keys = [i.to_bytes(8, "big") for i in range(HORIZON_BLOCKS + 80)]
     assert set(await asyncio.wait_for(bench.fetch(keys, deadline_s=60.0), 5.0)) == {Status.NO_SPACE}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pkv.transport.breaker import Fault
-from p2pkv.transport.deal import TRIES_MAX
+from p2pkv.transport.schedule import TRIES_MAX
 from p2pkv.types import Status
 from tests.unit.transport.test_fetch import KEYS, Bench, Peer, gives
 

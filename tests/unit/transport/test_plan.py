@@ -143,8 +143,8 @@ def test_what_a_plan_says_follows_from_its_runs(
     sources: list[list[Source]], paces: dict[Source, Estimate], block_s: float, deadline_s: float
 ) -> None:
     found = planned(sources, paces, deadline_s, prefill=Prefill(block_s))
-    dealt = sorted(position for run in found.runs for position in run.positions)
-    assert dealt == list(range(found.stop))
+    assigned = sorted(position for run in found.runs for position in run.positions)
+    assert assigned == list(range(found.stop))
     for i, run in enumerate(found.runs):
         assert run.positions == sorted(run.positions)
         assert all(run.source in sources[position] for position in run.positions)

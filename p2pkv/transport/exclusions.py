@@ -15,7 +15,7 @@ TTL_S: Final = 60.0
 BLOCKS_MAX: Final = 4_096
 
 
-class Distrust:
+class Exclusions:
     """One per agent."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Distrust:
         return (node, namespace, key) in self._until
 
     def lift(self, node: int, namespace: int, key: bytes) -> None:
-        """The owner has looked: its block is good. Nothing happens if it was not distrusted."""
+        """The owner has looked: its block is good. Nothing happens if it was not excluded."""
         self._until.pop((node, namespace, key), None)
 
     def expire(self, now: float) -> None:

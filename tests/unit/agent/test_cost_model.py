@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
+from p2pkv.agent.cost_model import LAG_SHARE, TRY_AGAIN_S, CostModel, Race, Runner, race_s
 from p2pkv.agent.holders import HERE
-from p2pkv.agent.worth import LAG_SHARE, TRY_AGAIN_S, Race, Runner, Worth, race_s
 from p2pkv.transport.estimates import Moved
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Limit, Prefill, Source
@@ -30,7 +30,7 @@ class Scene:
             clock=lambda: self.now,
             setup_s=lambda node: self.setup_s,
         )
-        self.worth = Worth(
+        self.cost_model = CostModel(
             self.peers, link_bytes_per_s=1e10, salt=1,
             try_one=lambda namespace, key: self.tried.append((namespace, key)),
             prepare=self.prepared.append, clock=lambda: self.now,
@@ -42,8 +42,8 @@ class Scene:
             self.peers.ended(PEER, 16 * MIB, Moved(0.001, 0.001 + 16 * MIB / bytes_per_s, 16 * MIB))
 
     def plan(self, sources: list[list[Source]], prefill: Prefill | None = PREFILL) -> object:
-        planned = self.worth.plan(sources, block_bytes=MIB, prefill=prefill, deadline_s=60.0)
-        self.worth.refuse(planned, 3, [bytes([i]) * 16 for i in range(len(sources))], sources)
+        planned = self.cost_model.plan(sources, block_bytes=MIB, prefill=prefill, deadline_s=60.0)
+        self.cost_model.refuse(planned, 3, [bytes([i]) * 16 for i in range(len(sources))], sources)
         return planned
 
 
@@ -54,7 +54,7 @@ def test_a_fast_peer_is_worth_it_and_a_slow_one_is_not() -> None:
     scene.learn(1e6)
     planned = scene.plan([[PEER]] * 8)
     assert (planned.stop, planned.limit) == (0, Limit.RECOMPUTE)  # type: ignore[attr-defined]
-    assert scene.worth.refused_blocks == 8
+    assert scene.cost_model.refused_blocks == 8
 
 
 def test_what_is_here_is_taken_even_where_the_peers_blocks_behind_it_are_not_worth_it() -> None:
@@ -75,12 +75,12 @@ def test_who_is_about_to_be_asked_is_connected_to_and_nobody_else() -> None:
     scene = Scene()
     other = Source(8, Tier.DRAM)
     planned = scene.plan([[HERE], [PEER], [PEER, other]])
-    scene.worth.promise(planned)  # type: ignore[arg-type]
+    scene.cost_model.promise(planned)  # type: ignore[arg-type]
     assert set(scene.prepared) == {run.source.node for run in planned.runs} - {0}  # type: ignore[attr-defined]
     assert scene.prepared
     scene.prepared.clear()
     scene.learn(1e6)
-    scene.worth.promise(scene.plan([[PEER]] * 8))  # type: ignore[arg-type]
+    scene.cost_model.promise(scene.plan([[PEER]] * 8))  # type: ignore[arg-type]
     assert scene.prepared == []
 
 
@@ -136,7 +136,7 @@ def test_a_peer_that_does_not_answer_is_not_planned_with() -> None:
 
 def test_a_pull_may_lag_a_twentieth_behind_the_prefill_that_it_replaces() -> None:
     scene = Scene()
-    planned = scene.worth.plan([[PEER]] * 10, block_bytes=MIB, prefill=Prefill(1.0), deadline_s=60.0)
+    planned = scene.cost_model.plan([[PEER]] * 10, block_bytes=MIB, prefill=Prefill(1.0), deadline_s=60.0)
     until = race_s(planned, 10, Prefill(1.0))
     assert until[0] == pytest.approx(LAG_SHARE * 10)
     assert [b - a for a, b in itertools.pairwise(until)] == pytest.approx([1.0] * 9)
@@ -145,7 +145,7 @@ def test_a_pull_may_lag_a_twentieth_behind_the_prefill_that_it_replaces() -> Non
 def test_it_may_be_half_as_late_again_as_planned() -> None:
     scene = Scene()
     scene.learn(2e7)
-    planned = scene.worth.plan([[PEER]] * 10, block_bytes=MIB, prefill=PREFILL, deadline_s=60.0)
+    planned = scene.cost_model.plan([[PEER]] * 10, block_bytes=MIB, prefill=PREFILL, deadline_s=60.0)
     until = race_s(planned, 10, PREFILL)
     assert planned.stop == 10 and all(late > 1.4 * end for late, end in zip(until, planned.ends_s, strict=True))
 

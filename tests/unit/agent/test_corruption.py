@@ -6,20 +6,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.agent.suspicion import Suspicion
-from p2pkv.transport import distrust
-from p2pkv.transport.distrust import TTL_S
+from p2pkv.agent.corruption import CorruptionReports
+from p2pkv.transport import exclusions
+from p2pkv.transport.exclusions import TTL_S
 
 NS = 7
 KEYS = [bytes([i]) * 16 for i in range(10)]
 
 
 class Reader:
-    """A Suspicion with a clock, whose network reaches nobody."""
+    """A CorruptionReports with a clock, whose network reaches nobody."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.suspicion = Suspicion(
+        self.corruption = CorruptionReports(
             store=None,  # type: ignore[arg-type]
             arena=None,  # type: ignore[arg-type]
             io=None,  # type: ignore[arg-type]
@@ -29,24 +29,24 @@ class Reader:
             clock=lambda: self.now,
         )
 
-    def distrusted(self, node: int) -> list[bytes]:
-        return [key for key in KEYS if self.suspicion.distrust.has(node, NS, key)]
+    def excluded(self, node: int) -> list[bytes]:
+        return [key for key in KEYS if self.corruption.exclusions.has(node, NS, key)]
 
 
 @pytest.fixture
 def reader(monkeypatch: pytest.MonkeyPatch) -> Reader:
-    monkeypatch.setattr(distrust, "BLOCKS_MAX", 4)
+    monkeypatch.setattr(exclusions, "BLOCKS_MAX", 4)
     return Reader()
 
 
 def test_bad_blocks_are_not_asked_of_their_sender_until_the_time_is_over(reader: Reader) -> None:
-    reader.suspicion.rejected(1, NS, KEYS[:3])
-    assert reader.distrusted(1) == KEYS[:3] and reader.distrusted(2) == []
+    reader.corruption.rejected(1, NS, KEYS[:3])
+    assert reader.excluded(1) == KEYS[:3] and reader.excluded(2) == []
     reader.now = TTL_S
-    reader.suspicion.tick()
-    assert reader.distrusted(1) == []
+    reader.corruption.tick()
+    assert reader.excluded(1) == []
 
 
 def test_the_oldest_are_forgotten_when_there_are_too_many(reader: Reader) -> None:
-    reader.suspicion.rejected(1, NS, KEYS)
-    assert reader.distrusted(1) == KEYS[-4:]
+    reader.corruption.rejected(1, NS, KEYS)
+    assert reader.excluded(1) == KEYS[-4:]

@@ -78,7 +78,7 @@ async def test_all_addresses_behind_a_name_are_engines_while_they_are_there(monk
     async def look_up(name: str, port: int, **_: object) -> list[tuple[object, ...]]:
         return [(0, 0, 0, "", (address, port)) for address in there]
 
-    monkeypatch.setattr("p2pkv.scheduler.endpoints.DNS_S", 0.01)
+    monkeypatch.setattr("p2pkv.scheduler.fleet.DNS_S", 0.01)
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
     async with Silent() as client:
         endpoints = Fleet(["http://10.0.0.9:1"], client, dns="vllm.llm.svc:8000")

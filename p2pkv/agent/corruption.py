@@ -1,7 +1,7 @@
 """What failed its checksum: not asked of that owner again, and the owner is told, who looks for itself.
 
-Reader's half: :meth:`Suspicion.rejected`. Owner's half: the handler of SUSPECT, which reads its copy once more; a block
-that has gone bad in this node's memory is dropped, and with that the cell hears that it is gone.
+Reader's half: :meth:`CorruptionReports.rejected`. Owner's half: the handler of SUSPECT, which reads its copy
+once more; a block that has gone bad in this node's memory is dropped, and with that the cell hears that it is gone.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.store.arena import Arena
 from p2pkv.store.dram import DramStore
-from p2pkv.transport.distrust import Distrust
+from p2pkv.transport.exclusions import Exclusions
 from p2pkv.transport.io import IoWorkers, Work
 from p2pkv.types import NodeId, Status
 from p2pkv.wire.peer import SUSPECTS_MAX, Suspect, Suspected
@@ -37,7 +37,7 @@ HOLDER: Final = (1 << 64) - 1
 """Whom the leases of our own looking belong to: no node and no connection has this number."""
 
 
-class Suspicion:
+class CorruptionReports:
     """See the module's docstring. On the event loop's thread.
 
     Args:
@@ -55,7 +55,7 @@ class Suspicion:
         lease_ttl_s: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.distrust = Distrust()
+        self.exclusions = Exclusions()
         self.told_bad = 0
         """Blocks of ours that were bad when a reader had us look."""
         self._store = store
@@ -77,7 +77,7 @@ class Suspicion:
 
     def tick(self) -> None:
         """Now and then: forget what is old."""
-        self.distrust.expire(self._clock())
+        self.exclusions.expire(self._clock())
 
     # --- reader
 
@@ -85,7 +85,7 @@ class Suspicion:
         """What a node sent for these failed the checksum."""
         now = self._clock()
         for key in keys:
-            self.distrust.add(node, namespace, key, now)
+            self.exclusions.add(node, namespace, key, now)
         peer = self._network.peer(node)
         if peer is None or FEATURE not in peer.card.features or len(self._telling) >= TELLING_MAX:
             return
@@ -110,7 +110,7 @@ class Suspicion:
             return
         good = [key for key, status in zip(suspect.hashes, answer.statuses, strict=True) if status == Status.OK]
         for key in good:
-            self.distrust.lift(node, suspect.namespace, key)
+            self.exclusions.lift(node, suspect.namespace, key)
         if good:
             log.warning("%d block(s) of %s are good there: they were spoilt on the way", len(good), NodeId(node))
 
@@ -119,7 +119,7 @@ class Suspicion:
     async def _on_suspect(self, asker: object, suspect: msgspec.Struct) -> Suspected:
         assert isinstance(suspect, Suspect)
         if self._looking:
-            raise Busy("another peer's suspicion is being looked into")
+            raise Busy("another peer's corruption report is being looked into")
         self._looking = True
         try:
             return Suspected(bytes(await self._look(suspect)))
@@ -139,7 +139,7 @@ class Suspicion:
             bad = 0
             for n, (i, block) in enumerate(here):
                 if not hashed.ok[n]:
-                    continue  # no time: it stays, and stays distrusted there
+                    continue  # no time: it stays, and stays excluded there
                 if hashed.digest(n) == block.checksum:
                     statuses[i] = Status.OK
                 else:

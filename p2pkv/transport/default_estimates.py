@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from p2pkv.transport.estimates import STRANGER_SPREAD
+from p2pkv.transport.estimates import DEFAULT_SPREAD
 from p2pkv.transport.plan import Estimate
 
 SAME_HOST_BYTES_PER_S: Final = 3e9
@@ -30,7 +30,7 @@ class Place(NamedTuple):
 def expected(ours: Place, theirs: Place | None, *, rtt_s: float) -> Estimate:
     """Of a stranger. ``theirs`` None: it is not known at all. ``rtt_s`` 0: not measured. Our own link must be known."""
     if theirs is not None and theirs.host_id == ours.host_id:
-        return Estimate(SAME_HOST_FIRST_BYTE_S, SAME_HOST_BYTES_PER_S, spread=STRANGER_SPREAD)
+        return Estimate(SAME_HOST_FIRST_BYTE_S, SAME_HOST_BYTES_PER_S, spread=DEFAULT_SPREAD)
     bytes_per_s, first_byte_s = ours.bytes_per_s, ELSEWHERE_FIRST_BYTE_S
     if theirs is not None:
         bytes_per_s = min(bytes_per_s, theirs.bytes_per_s or bytes_per_s)
@@ -39,4 +39,4 @@ def expected(ours: Place, theirs: Place | None, *, rtt_s: float) -> Estimate:
                 first_byte_s = SAME_RACK_FIRST_BYTE_S
             else:
                 bytes_per_s /= OVERSUBSCRIBED
-    return Estimate(max(first_byte_s, 2.0 * rtt_s), bytes_per_s, spread=STRANGER_SPREAD)
+    return Estimate(max(first_byte_s, 2.0 * rtt_s), bytes_per_s, spread=DEFAULT_SPREAD)

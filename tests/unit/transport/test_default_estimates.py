@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pkv.transport.strangers import OVERSUBSCRIBED, SAME_HOST_BYTES_PER_S, Place, expected
+from p2pkv.transport.default_estimates import OVERSUBSCRIBED, SAME_HOST_BYTES_PER_S, Place, expected
 
 OURS = Place("here", "r1", 1.25e9)
 

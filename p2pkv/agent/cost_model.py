@@ -2,7 +2,7 @@
 
 Two questions, both answered from this node's own index and estimates, without any network:
 
-* Before: how far does it pay to pull? (:meth:`Worth.plan`) Pulling a prompt's blocks is compared with its own prefill,
+* Before: how far does it pay to pull? (:meth:`CostModel.plan`) A prompt's pull is compared with its own prefill,
   whatever else this node pulls: prompts that wait for each other's blocks would wait for each other's prefills, too. So
   each that is quicker to pull than to compute makes all behind it quicker. The engine does not hear of blocks beyond.
 * Meanwhile: until when may the first block that is still missing come? (:class:`Race`) A pull races against the
@@ -97,7 +97,7 @@ class Runner:
         return self._begun + self._own_s[position] + others_s
 
 
-class Worth:
+class CostModel:
     """See the module's docstring. On the event loop's thread.
 
     Args:

@@ -1,10 +1,10 @@
 """One fetch as it goes: who is asked for which blocks next, and when somebody else would be quicker. Pure.
 
-The plan (:mod:`.plan`) deals all blocks out by what is expected of each source. What is expected turns out wrong, so a
+The plan (:mod:`.plan`) assigns all blocks by what is expected of each source. What is expected turns out wrong, so a
 source is asked for one *piece* of its share at a time, a tenth of a second's worth; and when a source has nothing
-more to do while blocks are left, what nobody has been asked for is dealt out anew, by what has been learnt meanwhile.
+more to do while blocks are left, what nobody has been asked for is assigned anew, by what has been learnt meanwhile.
 In the end, when all has been asked for, whoever is idle takes over from whoever is late: the piece is called off and
-its blocks are dealt out again ("backup tasks" of MapReduce, Dean and Ghemawat 2004, but moved, not doubled: a block's
+its blocks are assigned again ("backup tasks" of MapReduce, Dean and Ghemawat 2004, but moved, not doubled: a block's
 slot can have one writer).
 
 Per block, a source that failed or was late is not asked again; per fetch, one that broke off or was silent. A source
@@ -28,7 +28,7 @@ UNSURE_SPREAD: Final = 0.4
 UNSURE_BYTES: Final = 8 << 20
 """A source that is little known shows itself on a small piece first."""
 HORIZON_BLOCKS: Final = 1024
-"""Blocks that are dealt out at once, the first of the chain: dealing costs a microsecond or two for each."""
+"""Blocks that are assigned at once, the first of the chain: assigning costs a microsecond or two for each."""
 TRIES_MAX: Final = 4
 """Times that a block is asked for and not given, each time by another source or after another pause."""
 CALLED_OFF_MAX: Final = 3
@@ -69,7 +69,7 @@ class _Node:
         return not self.down and not self.paused and self.not_before <= now
 
 
-class Deal:
+class Schedule:
     """See the module's docstring.
 
     Args:
@@ -99,9 +99,9 @@ class Deal:
         self._called_off: dict[int, int] = {}
         self._nodes: dict[int, _Node] = {}
         self._flying: dict[Source, Piece] = {}
-        self._runs: dict[Source, list[int]] = {}  # dealt out, not asked for; the next block last
+        self._runs: dict[Source, list[int]] = {}  # assigned, not asked for; the next block last
         self._offered: set[Source] = set()  # that are not down
-        self._stale = True  # there is news that dealing out anew could make something of
+        self._stale = True  # there is news that assigning anew could make something of
 
     def offer(self, positions: Collection[int], sources: Iterable[Source]) -> None:
         """Blocks are wanted, and these have them."""
@@ -166,7 +166,7 @@ class Deal:
                 positions = self._take(source)
                 if positions:
                     return Piece(source, positions, now)
-            if attempt or not self._deal_out(now):
+            if attempt or not self._assign(now):
                 break
         return None
 
@@ -276,7 +276,7 @@ class Deal:
         next_s = expected_s - begun_s if begun_s <= expected_s else begun_s - expected_s
         return next_s + (len(piece.left) - 1) * max(block_s, begun_s - expected_s)
 
-    # --- dealing
+    # --- assigning
 
     def _node(self, node: int) -> _Node:
         found = self._nodes.get(node)
@@ -298,8 +298,8 @@ class Deal:
             del run[-blocks:]
         return positions
 
-    def _deal_out(self, now: float) -> bool:
-        """Deal out what nobody has been asked for, if that can bring anything new."""
+    def _assign(self, now: float) -> bool:
+        """Assign what nobody has been asked for, if that can bring anything new."""
         if not self._stale:
             return False
         self._stale = False
@@ -317,8 +317,8 @@ class Deal:
             self._runs[all_ready.pop()] = positions[::-1]
             return True
         sources = [ready[id(self._sources[position])] for position in positions]
-        dealt = plan(sources, self._estimate, block_bytes=self._block_bytes, deadline_s=math.inf, salt=self._salt)
-        for run in dealt.runs:
+        assigned = plan(sources, self._estimate, block_bytes=self._block_bytes, deadline_s=math.inf, salt=self._salt)
+        for run in assigned.runs:
             self._runs[run.source] = [positions[i] for i in reversed(run.positions)]
         return True
 

@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pkv.transport.deal import BUSY_PAUSE_MAX_S, CALLED_OFF_MAX, TRIES_MAX, Deal, Piece
-from p2pkv.transport.estimates import STRANGER_SPREAD, Estimates, Moved
+from p2pkv.transport.estimates import DEFAULT_SPREAD, Estimates, Moved
 from p2pkv.transport.plan import Estimate, Source
+from p2pkv.transport.schedule import BUSY_PAUSE_MAX_S, CALLED_OFF_MAX, TRIES_MAX, Piece, Schedule
 from p2pkv.types import Tier
 
 MIB = 1 << 20
 GIGABIT = 125e6
 A, B, C, D = (Source(node, Tier.DRAM) for node in (1, 2, 3, 4))
 FIRST_BYTE_S = 0.001
-STRANGER = Estimate(0.001, 1.25e9, spread=STRANGER_SPREAD)  # ten times what the links here give
+STRANGER = Estimate(0.001, 1.25e9, spread=DEFAULT_SPREAD)  # ten times what the links here give
 
 
 class Link:
@@ -32,13 +32,13 @@ class Link:
 
 
 class Run:
-    """Runs a deal to its end; ``asked`` names every piece, ``landed_at`` when each block came."""
+    """Runs a schedule to its end; ``asked`` names every piece, ``landed_at`` when each block came."""
 
     def __init__(self, links: dict[Source, Link], holders: list[list[Source]], block_bytes: int = MIB) -> None:
         self.links = links
         self.estimates = Estimates(lambda source: STRANGER)
         self.now = 0.0
-        self.deal = Deal(
+        self.schedule = Schedule(
             lambda source: self.estimates.of(source, self.now),
             block_bytes=block_bytes,
             piece_bytes_max=lambda: 256 * MIB,
@@ -52,13 +52,13 @@ class Run:
         self._count = itertools.count()
         self._over: set[Piece] = set()
         for position, sources in enumerate(holders):
-            self.deal.offer([position], sources)
+            self.schedule.offer([position], sources)
 
     def _at(self, when: float, what: str, piece: Piece, position: int = -1) -> None:
         heapq.heappush(self._events, (when, next(self._count), what, piece, position))
 
     def _ask(self, piece: Piece) -> None:
-        self.deal.asked(piece)
+        self.schedule.asked(piece)
         self.asked.append((piece.source, list(piece.positions)))
         self.estimates.begin(piece.source, len(piece.positions) * self.block_bytes, self.now)
         link = self.links[piece.source]
@@ -76,36 +76,36 @@ class Run:
         moved = (len(piece.positions) - len(piece.left)) * self.block_bytes
         left = len(piece.left) * self.block_bytes
         for position in list(piece.left):
-            (self.deal.called_off if called_off else self.deal.failed)(piece, position)
-        self.deal.ended(piece)
+            (self.schedule.called_off if called_off else self.schedule.failed)(piece, position)
+        self.schedule.ended(piece)
         if down:
-            self.deal.exclude(piece.source.node)
+            self.schedule.exclude(piece.source.node)
         took = self.now - piece.asked_at
         self.estimates.end(piece.source, left, Moved(FIRST_BYTE_S, took, moved or self.block_bytes // 2), self.now)
 
     def to_end(self) -> float:
         for _ in range(100_000):
-            for position in self.deal.hopeless():
+            for position in self.schedule.hopeless():
                 self.hopeless.add(position)
-                self.deal.withdraw([position])
-            while (piece := self.deal.next(self.now)) is not None:
+                self.schedule.withdraw([position])
+            while (piece := self.schedule.next(self.now)) is not None:
                 self._ask(piece)
-            for piece in self.deal.late(self.now):
+            for piece in self.schedule.late(self.now):
                 self._end(piece, called_off=True)
-            while (piece := self.deal.next(self.now)) is not None:
+            while (piece := self.schedule.next(self.now)) is not None:
                 self._ask(piece)
             if len(self.landed_at) + len(self.hopeless) == len(self.holders):
                 return max(self.landed_at.values(), default=0.0)
             while self._events and self._events[0][3] in self._over:
                 heapq.heappop(self._events)
-            wake = self.deal.wake_at(self.now)
+            wake = self.schedule.wake_at(self.now)
             if self._events and self._events[0][0] <= wake:
                 self.now, _, what, piece, position = heapq.heappop(self._events)
                 if what == "landed":
                     assert position not in self.landed_at, "a block has one writer"
                     self.landed_at[position] = self.now
                     self.estimates.landed(piece.source, self.block_bytes)
-                    self.deal.landed(piece, [position], self.now)
+                    self.schedule.landed(piece, [position], self.now)
                 else:
                     self._end(piece, down=what == "broke")
             else:
@@ -197,25 +197,25 @@ def test_being_slow_is_no_failure_and_whoever_is_slow_is_asked_again_when_nobody
 
 def test_a_source_that_is_busy_between_two_blocks_is_asked_until_all_are_here() -> None:
     """It may be busy with what it gives to us: transport.serve_max."""
-    deal = Deal(lambda source: STRANGER, block_bytes=MIB, piece_bytes_max=lambda: MIB)
+    schedule = Schedule(lambda source: STRANGER, block_bytes=MIB, piece_bytes_max=lambda: MIB)
     now, waited = 0.0, []
     for position in range(20):
-        deal.offer([position], [A])
+        schedule.offer([position], [A])
     for answers in [*[["busy"] * 3 + ["here"]] * 19, ["busy"] * 12 + ["here"]]:
         for answer in answers:
-            piece = deal.next(now)
+            piece = schedule.next(now)
             assert piece is not None
-            deal.asked(piece)
+            schedule.asked(piece)
             [position] = piece.positions
             if answer == "busy":
-                deal.busy(piece, position, now)
+                schedule.busy(piece, position, now)
             else:
-                deal.landed(piece, [position], now)
-            deal.ended(piece)
-            assert not deal.hopeless()
+                schedule.landed(piece, [position], now)
+            schedule.ended(piece)
+            assert not schedule.hopeless()
             if answer == "busy":
-                waited.append(deal.wake_at(now) - now)
-                now = deal.wake_at(now)
+                waited.append(schedule.wake_at(now) - now)
+                now = schedule.wake_at(now)
     assert waited[:57] == pytest.approx([0.01, 0.02, 0.04] * 19)
     assert max(waited) == pytest.approx(BUSY_PAUSE_MAX_S)
 

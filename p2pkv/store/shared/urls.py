@@ -1,0 +1,59 @@
+"""From ``shared.url`` to its storage."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from urllib.parse import urlsplit
+
+from p2pkv.errors import ConfigError
+from p2pkv.store.shared.objects import Objects
+
+_SERVER: Final = re.compile(r"[\w.-]+:\d{2,5}")
+
+
+def without_password(url: str) -> str:
+    """The URL as people may see it."""
+    url = re.sub(r"(?<=password=)[^&]+", "***", url)
+    user, at, _ = urlsplit(url).netloc.rpartition("@")
+    return url.replace(f"{user}@", f"{user.partition(':')[0]}:***@", 1) if at else url
+
+
+def _refuse_slips(url: str) -> None:
+    """What would be taken for something else than was meant."""
+    scheme, host, path, *_ = urlsplit(url)
+    host, meant = host.rpartition("@")[2], ""
+    if _SERVER.fullmatch(url.rsplit("/", 1)[-1]) and "://" not in url:  # a bare host:port, made an absolute path
+        meant = f"redis://{url.rsplit('/', 1)[-1]}"
+    elif scheme == "file" and host not in ("", "localhost"):
+        meant = f"file:///{host}{path}"
+    elif scheme == "s3" and ":" in host:
+        meant = f"s3:/{path} and AWS_ENDPOINT_URL=http://{host} in the environment"
+    if meant:
+        raise ConfigError("shared.url names no storage", url=without_password(url), hint=f"Perhaps {meant} is meant.")
+
+
+def open_objects(url: str) -> Objects:
+    """The storage that a URL names, or the directory of a path. Asks nothing of it yet.
+
+    Raises:
+        ConfigError: this is no such URL, or its library is missing.
+    """
+    _refuse_slips(url)
+    scheme = urlsplit(url).scheme
+    if not scheme or scheme == "file":
+        from p2pkv.store.shared.directory import Directory
+
+        return Directory(url if not scheme else urlsplit(url).path)
+    try:
+        if scheme.startswith(("redis", "valkey", "unix")):
+            from p2pkv.store.shared.redis import Redis
+
+            return Redis(url)
+        from p2pkv.store.shared.cloud import Cloud
+
+        return Cloud(url)
+    except ImportError as error:
+        raise ConfigError(
+            "the library for this storage is missing", scheme=scheme, hint="pip install 'p2pkv[shared]'"
+        ) from error
