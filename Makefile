@@ -16,7 +16,7 @@ VENV_ENVOY ?= .venv-envoy
 VLLM_PYTHON ?= .venv-vllm/bin/python
 CXX := $(if $(filter default undefined,$(origin CXX)),g++,$(CXX))
 JOBS ?= $(shell nproc)
-TEST_JOBS ?= $(shell expr $(JOBS) + 1)  # some of them wait
+TEST_JOBS ?= $(shell expr $(JOBS) + 2)  # some of them wait
 PYTEST_ARGS ?=
 DEMO_ARGS ?=
 SIM_SEEDS ?= 1000
@@ -71,7 +71,7 @@ $(VENV)/.stamp-native: $(NATIVE_SOURCES) $(VENV)/.stamp-tools
 	@$(BIN)/cmake -S . -B $(VENV)/native -G Ninja --log-level=WARNING -DCMAKE_BUILD_TYPE=Release \
 	  -DCMAKE_CXX_COMPILER="$(CXX)" -DCMAKE_MAKE_PROGRAM="$(abspath $(BIN))/ninja" \
 	  -DPython_EXECUTABLE="$(abspath $(BIN))/python" >/dev/null
-	@$(BIN)/cmake --build $(VENV)/native | grep -v -E '^\[[0-9]+/[0-9]+\] |^ninja: ' || [ $${PIPESTATUS[0]} -eq 0 ]
+	@MAKEFLAGS= $(BIN)/cmake --build $(VENV)/native | grep -v -E '^\[[0-9]+/[0-9]+\] |^ninja: ' || [ $${PIPESTATUS[0]} -eq 0 ]
 	@$(BIN)/cmake --install $(VENV)/native --prefix . >/dev/null
 	@touch $@
 

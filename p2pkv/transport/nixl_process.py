@@ -312,7 +312,8 @@ def spawn(
     with theirs:
         process = subprocess.Popen(
             command,
-            env={**QUIET, **os.environ, **ucx, "PYTHONPATH": os.pathsep.join(paths)},
+            # NIXL imports numpy, whose BLAS would start a spinning thread for each processor.
+            env={**QUIET, **os.environ, **ucx, "OPENBLAS_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)},
             pass_fds=[arena_fd],
             stdin=theirs.fileno(),
             stdout=subprocess.DEVNULL,

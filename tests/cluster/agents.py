@@ -31,24 +31,28 @@ import p2pkv
 from p2pkv.client import AgentClient, Layout
 from p2pkv.client.cache import Cache
 from p2pkv.types import Tier
+from tests.cluster.forked import Forked
 
 READY_S = 60.0
 """A start takes 1 s alone and 5 s (NIXL: 10 s) on a machine whose cores are all busy."""
 EXIT_S = 20.0
 POLL_S = 0.005
+POLL_S_MAX = 0.1
+COMMAND = ["-m", "p2pkv.cli", "agent"]
+"""As ``program``: an interpreter of its own, where others are forked."""
 
 T = TypeVar("T")
 
 
 def eventually(what: Callable[[], T], deadline_s: float = 10.0, *, why: str = "") -> T:
     """Call ``what`` until it returns something true, and return that; fails after ``deadline_s``."""
-    deadline = time.monotonic() + deadline_s
+    began = time.monotonic()
     while True:
         if found := what():
             return found
-        if time.monotonic() > deadline:
+        if (waited_s := time.monotonic() - began) > deadline_s:
             raise AssertionError(f"not within {deadline_s} s: {why or what} (last answer: {found!r})")
-        time.sleep(POLL_S)
+        time.sleep(min(POLL_S + waited_s / 10, POLL_S_MAX))  # asking takes the processor from who is waited for
 
 
 def make_layout(block_bytes: int = 65_536, **changes: Any) -> Layout:
@@ -77,7 +81,7 @@ class AgentProcess:
         self.http_port = 0
         self.transports: list[str] = []
         self._prefix = prefix or []  # of the command; it must execute the rest in its place
-        self._program = program or ["-m", "p2pkv.cli", "agent"]
+        self._program = program
         self._clients: list[AgentClient] = []
         self._ready = -1
         self.launch()
@@ -90,12 +94,17 @@ class AgentProcess:
         root = str(Path(p2pkv.__file__).parents[1])
         environment["PYTHONPATH"] = os.pathsep.join([root, *filter(None, [os.environ.get("PYTHONPATH")])])
         self._ready, write_end = os.pipe()
-        command = [*self._prefix, sys.executable, *self._program, "--socket", self.socket, "--ready-fd", str(write_end)]
-        with open(self.log_path, "ab") as log:
-            self.process = subprocess.Popen(
-                command + self.arguments, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                pass_fds=(write_end,),
-            )  # fmt: skip
+        arguments = ["--socket", self.socket, *self.arguments]
+        self.process: Forked | subprocess.Popen[bytes]
+        if self._program or self._prefix or "LD_PRELOAD" in environment:
+            command = [*self._prefix, sys.executable, *(self._program or COMMAND), "--ready-fd", str(write_end)]
+            with open(self.log_path, "ab") as log:
+                self.process = subprocess.Popen(
+                    command + arguments, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                    pass_fds=(write_end,),
+                )  # fmt: skip
+        else:
+            self.process = Forked(["agent", *arguments], environment, self.log_path, write_end)
         os.close(write_end)
 
     def ready(self) -> AgentProcess:

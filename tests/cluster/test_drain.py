@@ -13,7 +13,7 @@ import pytest
 from p2pkv.errors import AgentUnavailable, Busy, DeadlineExceeded
 from p2pkv.transport.schedule import UNSURE_BYTES
 from p2pkv.wire import engine
-from tests.cluster.agents import Cluster, eventually, make_layout, visible
+from tests.cluster.agents import COMMAND, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
 from tests.cluster.raw import engine_connection
@@ -33,7 +33,7 @@ BOUND_S = 12.0
 def test_an_idle_agent_leaves_at_once_and_takes_everything_along(
     cluster: Cluster, kind: str, number: signal.Signals
 ) -> None:
-    [agent] = cluster.start(1, **options(kind))
+    [agent] = cluster.start(1, program=COMMAND, **options(kind))
     client = agent.client()
     client.open(SMALL)
     children = agent.children()

@@ -17,7 +17,7 @@ from p2pkv.store.rest import ERRORS_IN_A_ROW
 from p2pkv.store.shared.blocks import name_of
 from p2pkv.store.shared.urls import open_objects, without_password
 from p2pkv.types import Status
-from tests.cluster.agents import Cluster, eventually, visible
+from tests.cluster.agents import COMMAND, Cluster, eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.storage.servers import BUCKET, RedisServer, s3_server
 from tests.storage.test_shared_store import get, made, put
@@ -84,7 +84,7 @@ def test_agents_go_on_while_their_storage_is_away(cluster: Cluster, tmp_path: Pa
 def test_a_file_system_that_hangs_costs_misses_and_does_not_keep_an_agent_from_stopping(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    agent = start(cluster, str(tmp_path / "kv"), **{"shared.stop_s": 0})
+    agent = cluster.launch(program=COMMAND, settings={"shared.url": tmp_path / "kv", "shared.stop_s": 0}).ready()
     cache, keys = agent.open(LAYOUT), new_keys(3)
     for key in keys:
         path = tmp_path / "kv" / name_of(LAYOUT.namespace, key)

@@ -1,0 +1,69 @@
+"""``p2pkv`` commands in processes that are forked from one which has imported them already.
+
+Imports are four fifths of an agent's start, and the tests start many hundreds. Such a process ends without the
+interpreter's clean-up, and inherits nothing of a test but its environment and directory: tests of starts and ends
+run the real command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import signal
+import subprocess
+from collections.abc import Mapping
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+_CONTEXT = multiprocessing.get_context("forkserver")
+_CONTEXT.set_forkserver_preload(["tests.cluster.preloaded"])
+
+
+def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready: Connection) -> None:
+    from p2pkv.cli import main
+
+    os.environ.clear()
+    os.environ.update(environment)
+    with log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    with ready:
+        descriptor = os.dup(ready.fileno())
+    main([*arguments, "--ready-fd", str(descriptor)])
+
+
+class Forked:
+    """As much of :class:`subprocess.Popen` as tests use. ``ready_fd`` stays the caller's."""
+
+    def __init__(self, arguments: list[str], environment: Mapping[str, str], log: Path, ready_fd: int) -> None:
+        log.touch()
+        with Connection(os.dup(ready_fd), readable=False) as ready:
+            self._process = _CONTEXT.Process(target=_run, args=(arguments, environment, log, ready), daemon=True)
+            self._process.start()
+        self.pid: int = self._process.pid
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        if self.returncode is None and self._process.exitcode is not None:
+            self.returncode = self._process.exitcode
+            self._process.close()
+        return self.returncode
+
+    def wait(self, timeout: float) -> int:
+        if self.returncode is None:
+            self._process.join(timeout)
+        if (code := self.poll()) is None:
+            raise subprocess.TimeoutExpired(f"p2pkv (pid {self.pid})", timeout)
+        return code
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
