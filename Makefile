@@ -18,6 +18,7 @@ CXX := $(if $(filter default undefined,$(origin CXX)),g++,$(CXX))
 JOBS ?= $(shell nproc)
 TEST_JOBS ?= $(shell expr $(JOBS) + 2)  # some of them wait
 PYTEST_ARGS ?=
+RUNS ?= 10
 DEMO_ARGS ?=
 SIM_SEEDS ?= 1000
 SIM_ARGS ?=
@@ -123,6 +124,11 @@ ELSEWHERE := --ignore=tests/e2e --ignore=tests/netns --ignore=tests/sim --ignore
 .PHONY: test
 test: setup nixl-if-there $(VENV_S3)/.stamp $(VENV_ENVOY)/.stamp ## set up everything and run all tests but real engines, simulations, sanitizers
 	$(call run_pytest,tests $(ELSEWHERE) $(PARALLEL) -m "not e2e" --durations=10)
+
+.PHONY: test-busy
+test-busy: ## make test RUNS times in a row, beside a spinning process for each processor
+	@trap 'kill $$(jobs -p)' EXIT; for _ in $$(seq $(JOBS)); do while :; do :; done & done; \
+	for run in $$(seq $(RUNS)); do echo "run $$run of $(RUNS)"; $(MAKE) --no-print-directory test; done
 
 # A server that speaks S3, for the tests of shared storage.
 $(VENV_S3)/.stamp: requirements/s3.txt

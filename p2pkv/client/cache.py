@@ -23,7 +23,7 @@ from p2pkv.client.arguments import (
     whole,
 )
 from p2pkv.client.connection import Connection
-from p2pkv.client.gets import ask_for
+from p2pkv.client.gets import GET_KEYS, ask_for
 from p2pkv.client.jobs import SOURCE_NAMES
 from p2pkv.client.link import DEADLINE_MS, Link
 from p2pkv.client.region import Region, Staging
@@ -144,9 +144,10 @@ class Cache:
             here = connection.directory.copy_here(self.namespace, keys, views, self._block_bytes)
         statuses = [Status.OK] * len(keys)
         rest = [i for i, copied in enumerate(here or [False] * len(keys)) if not copied]
-        if rest:
-            answers = ask_for(connection, self.namespace, [keys[i] for i in rest], [views[i] for i in rest], deadline)
-            for i, status in zip(rest, answers, strict=True):
+        for first in range(0, len(rest), GET_KEYS):
+            some = rest[first : first + GET_KEYS]
+            answers = ask_for(connection, self.namespace, [keys[i] for i in some], [views[i] for i in some], deadline)
+            for i, status in zip(some, answers, strict=True):
                 statuses[i] = Status(status)
         return statuses
 

@@ -16,6 +16,8 @@ from p2pkv.types import Status
 from p2pkv.wire.engine import Get, Got
 
 STATUS_MAX: Final = max(Status)
+GET_KEYS: Final = 4_096
+"""Asked for at once: some 5 ms of the agent's event loop, in which no other engine is served."""
 
 
 def ask_for(

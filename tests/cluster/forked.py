@@ -12,12 +12,15 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import threading
+import time
 from collections.abc import Mapping
 from multiprocessing.connection import Connection
 from pathlib import Path
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["tests.cluster.preloaded"])
+_LOCK = threading.Lock()  # an exit status can be read only once, and starts read those of others
 
 
 def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready: Connection) -> None:
@@ -38,23 +41,25 @@ class Forked:
 
     def __init__(self, arguments: list[str], environment: Mapping[str, str], log: Path, ready_fd: int) -> None:
         log.touch()
-        with Connection(os.dup(ready_fd), readable=False) as ready:
+        with _LOCK, Connection(os.dup(ready_fd), readable=False) as ready:
             self._process = _CONTEXT.Process(target=_run, args=(arguments, environment, log, ready), daemon=True)
             self._process.start()
         self.pid: int = self._process.pid
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        if self.returncode is None and self._process.exitcode is not None:
-            self.returncode = self._process.exitcode
-            self._process.close()
-        return self.returncode
+        with _LOCK:
+            if self.returncode is None and self._process.exitcode is not None:
+                self.returncode = self._process.exitcode
+                self._process.close()
+            return self.returncode
 
     def wait(self, timeout: float) -> int:
-        if self.returncode is None:
-            self._process.join(timeout)
-        if (code := self.poll()) is None:
-            raise subprocess.TimeoutExpired(f"p2pkv (pid {self.pid})", timeout)
+        deadline = time.monotonic() + timeout
+        while (code := self.poll()) is None:
+            if time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired(f"p2pkv (pid {self.pid})", timeout)
+            time.sleep(0.002)
         return code
 
     def send_signal(self, number: int) -> None:

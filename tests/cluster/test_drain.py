@@ -119,7 +119,7 @@ def test_a_pull_from_a_peer_that_stands_still_does_not_keep_the_agent(cluster: C
 
 
 def test_a_second_signal_changes_nothing(cluster: Cluster) -> None:
-    [agent] = cluster.start(1)
+    [agent] = cluster.start(1, program=COMMAND)
     stop = threading.Event()
 
     def nag() -> None:

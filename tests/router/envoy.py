@@ -30,7 +30,13 @@ class EnvoyProcess:
     """
 
     def __init__(
-        self, pickers: Sequence[int], engines: Sequence[str], body_mode: str = BODY_MODES[0], *, tls: bool = False
+        self,
+        pickers: Sequence[int],
+        engines: Sequence[str],
+        body_mode: str = BODY_MODES[0],
+        *,
+        tls: bool = False,
+        fail_open: bool = False,
     ) -> None:
         if not ENVOY.exists():
             pytest.skip(f"NOT TESTED: no {ENVOY} here (make test)")
@@ -38,7 +44,7 @@ class EnvoyProcess:
         self.url, self.plain = (f"http://127.0.0.1:{port}" for port in ports)
         self._directory = tempfile.TemporaryDirectory(prefix="p2pkv-test-")
         path = Path(self._directory.name) / "envoy.yaml"
-        path.write_text(yaml.safe_dump(configuration(pickers, engines, ports, body_mode, tls)))
+        path.write_text(yaml.safe_dump(configuration(pickers, engines, ports, body_mode, tls, fail_open)))
         self._command = [
             str(ENVOY), "--config-path", str(path), "--disable-hot-restart", "--concurrency", "1",
             "--log-level", "error",
@@ -98,12 +104,13 @@ def listener(port: int, *filters: dict[str, object]) -> dict[str, object]:
 
 
 def configuration(
-    pickers: Sequence[int], engines: Sequence[str], ports: Sequence[int], body_mode: str, tls: bool
+    pickers: Sequence[int], engines: Sequence[str], ports: Sequence[int], body_mode: str, tls: bool, fail_open: bool
 ) -> dict[str, object]:
     duplex = body_mode == "FULL_DUPLEX_STREAMED"
     ext_proc = {
         "@type": f"{TYPE}.extensions.filters.http.ext_proc.v3.ExternalProcessor",
         "grpc_service": {"envoy_grpc": {"cluster_name": "picker"}},
+        "failure_mode_allow": fail_open,
         "message_timeout": "10s",
         "metadata_options": {f"{way}_namespaces": {"untyped": ["envoy.lb"]} for way in ("receiving", "forwarding")},
         "processing_mode": {

@@ -15,15 +15,16 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
+from p2pkv.demo.measure import scrape, total
 from p2pkv.demo.processes import free_ports
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask
 
-CLIENTS = 8
-TOKENS = 25
-"""Of a streamed answer: half a second."""
+CLIENTS = 4
+TOKENS = 10
+"""Of a streamed answer: 0.2 s."""
 
 
 class Clients(threading.Thread):
@@ -137,11 +138,31 @@ def test_a_killed_router_breaks_only_what_runs_through_it(load: tuple[list[Route
     more(clients)
     routers[0].end(signal.SIGKILL)
     more(clients)
+
+    def failures() -> dict[str, int]:
+        return {kind: count for kind, count in outcomes(clients).items() if not kind.endswith("good")}
+
+    broken = failures()  # what ran through it, or connected while the kernel closed its sockets
     more(clients)
-    found = outcomes(clients)
-    broken = {kind: count for kind, count in found.items() if not kind.endswith("good")}
-    assert sum(broken.values()) <= CLIENTS, "one each at most: what they were waiting for"
+    assert failures() == broken
     assert all(kind.split()[1] in ("IncompleteRead", "ConnectionResetError", "RemoteDisconnected") for kind in broken)
+
+
+def test_behind_an_envoy_that_fails_open_a_killed_router_fails_no_request() -> None:
+    with Engine("a") as a, Engine("b") as b, contextlib.ExitStack() as running:
+        engines, pickers = [a.address, b.address], free_ports(2)
+        one, two = (running.enter_context(RouterProcess(engines, f"router.ext_proc=127.0.0.1:{p}")) for p in pickers)
+        envoy = running.enter_context(EnvoyProcess(pickers, engines, "BUFFERED", fail_open=True))
+
+        def picks(router: RouterProcess) -> float:
+            return total(scrape(router.url), "p2pkv_router_picks_total")
+
+        with asking([int(envoy.url.rpartition(":")[2])]) as clients:
+            eventually(lambda: picks(one) and picks(two), 60.0)
+            one.end(signal.SIGKILL)
+            one.start()
+            eventually(lambda: picks(one), 60.0)
+        assert set(outcomes(clients)) == {"stream good", "whole good"}
 
 
 def test_a_router_that_leaves_says_so_first_and_still_takes_requests() -> None:

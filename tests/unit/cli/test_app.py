@@ -64,11 +64,11 @@ def test_help_imports_nothing_heavy() -> None:
     assert shown.returncode == 0, shown.stderr
 
 
-def test_every_listed_command_can_be_loaded_and_documents_itself() -> None:
+def test_every_listed_command_can_be_loaded_and_documents_itself(capsys: pytest.CaptureFixture[str]) -> None:
     for name in COMMANDS:
-        shown = run(name, "--help")
-        assert shown.returncode == 0, shown.stderr
-        assert shown.stdout.startswith(f"Usage: p2pkv {name} ")
+        with pytest.raises(SystemExit, match=r"^0$"):
+            cli.main([name, "--help"])
+        assert capsys.readouterr().out.startswith(f"Usage: p2pkv {name} ")
 
 
 def test_version_is_printed() -> None:
