@@ -146,6 +146,12 @@ router:
   # Where routers run. They need no GPU.
   nodeSelector: {}
   tolerations: []
+  # As for the agents, above: for tokenizers, or plugins of your own.
+  podAnnotations: {}
+  podLabels: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
   pool:
     # Labels of the engines' pods. Makes an InferencePool of them (Gateway API's inference extension has to be installed), for
     # which the router picks.

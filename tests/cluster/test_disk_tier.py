@@ -108,14 +108,15 @@ def test_a_killed_agent_finds_what_was_on_its_disk(cluster: Cluster, tmp_path: P
 
 def test_what_is_asked_for_once_is_not_written(cluster: Cluster, tmp_path: Path) -> None:
     agent = start(cluster, tmp_path, **{"disk.write": "reused", "disk.stop_s": 0})
-    cache, hot, scan = agent.open(LAYOUT), new_keys(8), new_keys(150)
+    cache, hot, scan = agent.open(LAYOUT), new_keys(8), new_keys(320)  # ten times the memory
     cache.put(hot, blocks_of(hot, BLOCK))
     assert read(cache, hot) == 8
-    for key in scan:
-        assert cache.put([key], blocks_of([key], BLOCK)) == [True]
+    for first in range(0, len(scan), 4):
+        keys = scan[first : first + 4]
+        assert all(cache.put(keys, blocks_of(keys, BLOCK), deadline_ms=10_000))
         eventually(lambda: agent.metric("p2pkv_disk_waiting_blocks") == 0)
-    assert cache.match(hot).anywhere == len(hot)
-    assert agent.metric("p2pkv_disk_written_blocks_total") <= 8 + 7, "the hot ones, and a twentieth of the scan"
+    assert read(cache, hot) == len(hot)
+    assert agent.metric("p2pkv_disk_written_blocks_total") <= 8 + 16, "the hot ones, and a twentieth of the scan"
 
 
 def test_blocks_written_through_to_two_disks_outlive_a_crash_and_a_third_disk(cluster: Cluster, tmp_path: Path) -> None:

@@ -23,6 +23,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 ORACLE = Path(__file__).with_name("vllm_hbm_oracle.py")
 NAME = f"events-{os.getpid()}"
+REQUESTS = int(os.environ.get("E2E_REQUESTS", "0"))
+"""More of them: parts of the same prompts, half of them with new ends."""
 BLOCKS = 40
 """Of the engine's memory: fewer than the prompts have together."""
 
@@ -144,6 +146,9 @@ def test_the_index_has_what_the_engine_has(cluster: Cluster, vllm_python: Path, 
             with ended(engine):
                 check(engine.does(prompts[:3]))
                 check(engine.does(prompts[3:12]))
+                for _ in range(REQUESTS // 100):
+                    parts = [rng.choice(prompts[:4])[: rng.randrange(20, 600)] for _ in range(100)]
+                    check(engine.does([each + rng.choices(shared, k=rng.choice((0, 40))) for each in parts]))
                 relay.losing = True
                 engine.does(prompts[12:15])
                 eventually(lambda: relay.lost)

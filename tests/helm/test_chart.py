@@ -28,6 +28,9 @@ EVERYTHING = {
     "networkPolicy.egress": [{"ports": [{"port": 443}]}], "networkPolicy.eventsFrom": [{"podSelector": {}}],
     "router.replicas": 2, "router.engines": "vllm:8000", "router.pool.selector": {"app": "vllm"},
     "router.apiKey.secret": "vllm", "router.nodeSelector": {"a": "b"}, "router.tolerations": [{"operator": "Exists"}],
+    "router.podLabels": {"a": "b"}, "router.podAnnotations": {"a/b": "c"}, "router.extraEnv": [{"name": "A"}],
+    "router.extraVolumes": [{"name": "m", "emptyDir": {}}],
+    "router.extraVolumeMounts": [{"name": "m", "mountPath": "/models"}],
     "config.events": {"publish": "tcp://*:5557", "replay": "tcp://*:5558"}, "image.digest": "sha256:" + 64 * "0",
 }  # fmt: skip
 """Whatever is off by default."""

@@ -43,6 +43,16 @@ def test_a_storage_that_refuses_is_a_miss_and_soon_left_alone(
     assert len(caplog.text) < 1_000, "what the library says of its inner life is left out"
 
 
+def test_a_directory_that_is_gone_and_back_has_its_blocks(tmp_path: Path) -> None:
+    (mount := tmp_path / "mount").mkdir()
+    store = made(str(mount / "kv"))
+    assert put(store, 1)
+    away = mount.rename(tmp_path / "away")
+    assert get(store, 1) is None and not put(store, 2) and not mount.exists()
+    away.rename(mount)
+    assert get(store, 1) and put(store, 2)
+
+
 def test_a_server_that_comes_back_is_used_again(monkeypatch: pytest.MonkeyPatch) -> None:
     with s3_server() as environment:
         for name, value in environment.items():

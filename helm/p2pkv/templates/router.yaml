@@ -21,7 +21,13 @@ spec:
     metadata:
       labels:
         {{- include "p2pkv.routerLabels" . | nindent 8 }}
+        {{- with .Values.router.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
+        {{- with .Values.router.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         checksum/config: {{ include "p2pkv.config" . | sha256sum }}
         checksum/policy: {{ toYaml .Values.router.policy | sha256sum }}
     spec:
@@ -61,6 +67,9 @@ spec:
             {{- end }}
             - name: P2PKV_PEER_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- with .Values.router.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - {name: http, containerPort: 7843}
             {{- if .Values.router.pool.selector }}
@@ -84,6 +93,9 @@ spec:
             {{- toYaml . | nindent 12 }}
           {{- end }}
           volumeMounts:
+            {{- with .Values.router.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
             - {name: config, mountPath: /etc/p2pkv/config, readOnly: true}
             - {name: keys, mountPath: /etc/p2pkv/keys, readOnly: true}
             {{- if include "p2pkv.tls" . }}
@@ -101,6 +113,9 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       volumes:
+        {{- with .Values.router.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         {{- if .Values.router.apiKey.secret }}
         - name: api-key
           secret:
