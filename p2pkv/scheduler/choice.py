@@ -110,7 +110,7 @@ def ordered(policy: Policy, engines: Sequence[Endpoint], request: Request, outlo
     """Engines by a policy, the best first; those that have just failed come last."""
     engines = policy.keep(request, engines)
     if len(engines) > CONSIDERED and policy.by_cache_and_load:
-        engines = _considered(engines, outlook)
+        engines = _considered([each for each in engines if each.paused_until <= request.now] or engines, outlook)
     order = policy.order(request, predict(engines, request, outlook))
     return sorted(order, key=lambda each: request.now < each.endpoint.paused_until)
 

@@ -15,6 +15,8 @@ from p2pkv.scheduler.endpoint import Endpoint
 SESSIONS_MAX: Final = 100_000
 BEHIND: Final = 2.0
 """Requests that wait for a prefill, for each one that waits at an engine now: it, and one that comes meanwhile."""
+DISPLACED: Final = 0.1
+"""A pull makes a second copy, which pushes other blocks out; this share of them has to be computed again."""
 RUNNING_SLACK: Final = 4
 """An engine may generate for so many requests more than the idlest before its cache stops deciding alone."""
 RUNNING_TOKENS: Final = 32
@@ -96,6 +98,7 @@ class PredictedTtft:
             each.queue_s
             + each.read_s  # holds up nobody else
             + each.prefill_s * behind
+            + each.pulled * each.token_s * DISPLACED * (behind - 1.0)
             + max(0.0, batch - free) * RUNNING_TOKENS * each.token_s
             + batch * TIE_S
             for each, batch in zip(candidates, running, strict=True)

@@ -107,7 +107,7 @@ def test_while_their_replica_is_busy_another_one_pulls_them(pair: Pair, gateway:
     assert ask(f"{busy.url}/pause?mode=keep", {})[0] == 200
     with ThreadPoolExecutor(1) as pool:
         try:
-            first = pool.submit(chat, gateway.url, messages)
+            first = pool.submit(chat, gateway.url, talk("Busy", "And why? " * 100))
             eventually(lambda: waiting(scrape(gateway.router)) == 1, 30.0)
             found, why = chat(gateway.url, messages)
         finally:
@@ -116,4 +116,5 @@ def test_while_their_replica_is_busy_another_one_pulls_them(pair: Pair, gateway:
         assert f"local=0 pulled={tokens} " in why
         grown = [agent_metric(agent, "p2pkv_get_blocks_total", source="peer") for agent in pair.cluster.agents]
         assert sum(grown) - sum(pulled) == tokens // CHUNK_TOKENS
-        assert found == first.result()[0] == expected, "whoever computes it"
+        assert found == expected, "whoever computes it"
+        assert first.result()

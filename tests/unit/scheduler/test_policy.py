@@ -288,3 +288,10 @@ def test_blocks_are_looked_up_under_the_names_that_the_tier_gives_them() -> None
     engines[1].load = Load(cache="shared-name", tenant="team")
     asked = cache_of(engines, {"model": "m"})
     assert (asked.model, asked.tenant_id) == ("shared-name", "team")
+
+
+def test_many_engines_that_have_just_died_do_not_hide_the_busy_ones() -> None:
+    dead = [engine(node) for node in range(3, 50)]
+    for each in dead:
+        each.failed(0.0)
+    assert order(Policy(), [*dead, engine(2, waiting=5)], {})[0] == 2
