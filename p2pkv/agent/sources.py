@@ -17,6 +17,7 @@ from p2pkv.agent.transports import Transports, link_bytes_per_s
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.transport.base import CallOff, PullRequest
 from p2pkv.transport.default_estimates import Place, expected
+from p2pkv.transport.estimates import DEFAULT_SPREAD
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import SHARED_NODE, Estimate, Source
 
@@ -25,10 +26,11 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 0.1
 """How often it is looked whether a peer is worth a probe; only while one is not asked."""
 PROBE_S: Final = 0.5
-DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=1e9)
+DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=1e9, spread=DEFAULT_SPREAD)
 """Of this node's disk, until it has been read."""
-SHARED_ESTIMATE: Final = Estimate(first_byte_s=0.02, bytes_per_s=5e8)
-"""Of shared storage, until it has been read."""
+SHARED_ESTIMATE: Final = Estimate(first_byte_s=0.02, bytes_per_s=5e8, spread=DEFAULT_SPREAD)
+"""Of shared storage, likewise. Being unsure keeps the first read small: blocks that are read side by side come
+together, and a load whose first block is late is given up."""
 
 
 class Sources:

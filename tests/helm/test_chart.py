@@ -275,7 +275,7 @@ def test_values_and_schema_name_the_same_fields() -> None:
             each for name in value for each in differ(value[name], said["properties"][name], f"{path}.{name}")
         ]
 
-    assert differ(values, schema, "") == [".global"]  # Helm's own
+    assert sorted(differ(values, schema, "")) == [".enabled", ".global"]  # of charts that include this one
 
 
 def test_the_example_fits_the_charts_defaults() -> None:

@@ -217,3 +217,15 @@ def test_a_block_that_is_in_use_stays_young(url: str, monkeypatch: pytest.Monkey
     eventually(lambda: next(iter(made(url).objects.entries())).used_at > before + 0.5)
     store.objects.close()
     assert get(made(url), 1) == content(1)
+
+
+@pytest.mark.parametrize("size", [1_000, 1_001, 3_000, 3_500])
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_an_object_that_is_read_in_ranges_is_whole(url: str, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.store.shared.cloud.RANGE_BYTES", 1_000)
+    objects, data = open_objects(url), random.Random(size).randbytes(size)
+    head, body = memoryview(bytearray(4)), memoryview(bytearray(size))
+    assert objects.read("ranges", head, body) is None
+    assert objects.write("ranges", b"head", memoryview(data), lambda: True)
+    assert objects.read("ranges", head, body) and (head, body) == (b"head", data)
+    assert objects.read("ranges", head, memoryview(bytearray(9_000))) is None

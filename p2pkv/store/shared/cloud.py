@@ -11,9 +11,10 @@ import mmap
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from datetime import timedelta
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, cast
 
 from obstore.exceptions import BaseError
@@ -24,10 +25,14 @@ from p2pkv.errors import ConfigError
 from p2pkv.store.shared.objects import Entry
 
 if TYPE_CHECKING:
+    from obstore import GetResult
     from obstore.store import ObjectStore
 
 CHUNK_BYTES: Final = 1 << 20
 """Copied at once: more would keep other threads waiting."""
+RANGE_BYTES: Final = 4 << 20
+"""Larger blocks are read in ranges, side by side: one connection to an object store is much slower than the link."""
+RANGE_THREADS: Final = 32
 TIMEOUT_S: Final = 10.0
 RETRIES: Final = 3
 LIST_CHUNK: Final = 1_000
@@ -43,6 +48,7 @@ class Cloud:
     def __init__(self, url: str) -> None:
         self._may_renew = threading.Semaphore(RENEWING_MAX)
         self._renewing = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-renew")
+        self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="p2pkv-range")
         endpoints = [os.environ.get(name, "") for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3")]
         try:
             self._store: ObjectStore = from_url(
@@ -60,25 +66,26 @@ class Cloud:
             raise ConfigError("shared.url names no storage", reason=_short(error), hint=hint) from error
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
-        with _as_os_errors():
+        size = len(head) + len(body)
+        first, *others = pairwise([0, *range(len(head) + RANGE_BYTES, size, RANGE_BYTES), size])
+
+        def read_range(span: tuple[int, int]) -> bool:
+            return _fill(
+                self._store.get(name, options={"range": span}), body[span[0] - len(head) : span[1] - len(head)]
+            )
+
+        with _as_os_errors(), contextlib.suppress(FileNotFoundError):
+            found = self._store.get(name, options={"range": first} if others else None)
+            if found.meta["size"] != size:
+                return None
+            reads = [self._ranges.submit(read_range, span) for span in others]
             try:
-                found = self._store.get(name)
-            except FileNotFoundError:
-                return None
-            if found.meta["size"] != len(head) + len(body):
-                return None
-            done = 0
-            for chunk in found.stream(min_chunk_size=CHUNK_BYTES):
-                data = memoryview(chunk)
-                if done < len(head):
-                    first = min(len(data), len(head) - done)
-                    head[done : done + first] = data[:first]
-                    done, data = done + first, data[first:]
-                for start in range(0, len(data), CHUNK_BYTES):
-                    part = data[start : start + CHUNK_BYTES]
-                    body[done - len(head) : done - len(head) + len(part)] = part
-                    done += len(part)
-            return found.meta["last_modified"].timestamp() if done == len(head) + len(body) else None
+                whole = _fill(found, head, body[:RANGE_BYTES])
+            finally:
+                wait(reads)  # they write into the caller's memory
+            if whole and all(each.result() for each in reads):
+                return found.meta["last_modified"].timestamp()
+        return None
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
         parts = [memoryview(head)] + [body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)]
@@ -126,6 +133,21 @@ class Cloud:
 
     def close(self) -> None:
         self._renewing.shutdown(wait=False, cancel_futures=True)
+        self._ranges.shutdown(wait=False)
+
+
+def _fill(found: GetResult, *places: memoryview) -> bool:
+    """Write an answer into these, one after another. Returns whether it fills them."""
+    left = [place for place in reversed(places) if place]
+    for chunk in found.stream(min_chunk_size=CHUNK_BYTES):
+        data = memoryview(chunk)
+        while data and left:
+            place = left.pop()
+            length = min(len(data), len(place), CHUNK_BYTES)
+            place[:length], data = data[:length], data[length:]
+            if length < len(place):
+                left.append(place[length:])
+    return not left
 
 
 @contextmanager

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pkv.agent.sources import DISK_ESTIMATE, SHARED_ESTIMATE
 from p2pkv.transport.estimates import DEFAULT_SPREAD, Estimates, Moved
 from p2pkv.transport.plan import Estimate, Source
 from p2pkv.transport.schedule import BUSY_PAUSE_MAX_S, CALLED_OFF_MAX, TRIES_MAX, Piece, Schedule
@@ -243,3 +244,11 @@ def test_whatever_links_do_every_block_lands_once_or_is_given_up_after_its_tries
         assert len(asked.get(position, [])) <= TRIES_MAX + CALLED_OFF_MAX
         if any(links[source].stops_at == math.inf for source in sources):
             assert position in done.landed_at
+
+
+def test_the_first_read_of_a_lower_tier_is_small() -> None:
+    """Its blocks are read side by side, so the first comes with the last, and would be given up as late."""
+    for estimate in DISK_ESTIMATE, SHARED_ESTIMATE:
+        schedule = Schedule(lambda source, known=estimate: known, block_bytes=4 << 20, piece_bytes_max=lambda: 1 << 30)
+        schedule.offer(list(range(16)), [Source(1, Tier.SHARED)])
+        assert schedule.next(0.0).positions == [0, 1]
