@@ -21,6 +21,8 @@ NEW: Final = 0.2
 """Weight of the latest request."""
 ALIKE: Final = 2.0
 """Paces within this factor of the usual one count as equal: lengths and batches make as much of a difference."""
+SAMPLES_MIN: Final = 10
+"""An engine is taken for a usual one until so many prefills have shown otherwise."""
 OLD_S: Final = 60.0
 """An engine that was slow so long ago gets another chance."""
 TOKENS_MIN: Final = 256
@@ -47,13 +49,14 @@ class Pace:
         self._numbers = itertools.count()
         self._ended_at = float("-inf")
         self._learnt_at = float("-inf")
+        self._samples = 0
         self._told = Prefills()
 
     def expected_s(self, usual_s: float, now: float) -> float:
         """Seconds for a token's prefill. ``usual_s``: at most engines."""
         quicker = 0.0 < self.token_s * ALIKE < usual_s
         slower = self.token_s > usual_s * ALIKE and now - self._learnt_at < OLD_S
-        return self.token_s if quicker or slower else usual_s
+        return self.token_s if self._samples >= SAMPLES_MIN and (quicker or slower) else usual_s
 
     def told(self, sums: Prefills, now: float) -> None:
         """The engine's own sums are these now."""
@@ -96,6 +99,7 @@ class Pace:
         known_s = self.token_s or token_s
         self.token_s = known_s + NEW * (min(token_s, ALIKE * known_s) - known_s)
         self._learnt_at = now
+        self._samples += 1
 
     def _forget(self, number: int, now: float) -> None:
         del self._sent[number]

@@ -11,7 +11,7 @@ from p2pkv.scheduler.choice import CONSIDERED, cache_of, ordered
 from p2pkv.scheduler.coming import KEYS_MAX, Coming
 from p2pkv.scheduler.endpoint import Endpoint, Served
 from p2pkv.scheduler.load import Load, Prefills
-from p2pkv.scheduler.pace import OLD_S, Pace
+from p2pkv.scheduler.pace import OLD_S, SAMPLES_MIN, Pace
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.scheduler.policy import Policy
 from p2pkv.scheduler.predict import NOTHING, Outlook, predict
@@ -262,9 +262,11 @@ def test_the_engines_own_sums_teach_its_pace_and_a_slow_one_gets_another_chance(
     pace.told(Prefills(2, 4.0, 2_000), 0.0)
     pace.told(Prefills(12, 9.0, 2_100), 1.0)  # nearly all was cached
     pace.told(Prefills(), 2.0)  # it was restarted
-    assert pace.token_s == 2e-3
+    assert pace.token_s == 2e-3 and pace.expected_s(1e-4, 3.0) == 1e-4, "it may have had a long prompt"
+    for n in range(1, SAMPLES_MIN):
+        pace.told(Prefills(n, 2.0 * n, 1_000 * n), 2.0)
     assert [pace.expected_s(usual_s, 3.0) for usual_s in (1e-4, 1.5e-3, 1e-2)] == [2e-3, 1.5e-3, 2e-3]
-    assert pace.expected_s(1e-4, OLD_S + 1) == 1e-4
+    assert pace.expected_s(1e-4, OLD_S + 3) == 1e-4
 
 
 def test_a_prompt_that_is_being_computed_counts_at_its_engine() -> None:
