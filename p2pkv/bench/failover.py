@@ -53,8 +53,8 @@ FULL_BYTES: Final = 1 << 30
 FILL_KEYS: Final = 256
 DEADLINE_MS: Final = 2_000
 P99_RATIO_MAX: Final = 1.1
-MISS_MS_MAX: Final = {"killed": 100.0, "stopped": DEADLINE_MS + 50.0}  # the only holder is waited for
-"""A peer that stands still is waited for as long as a living one may (p2pkv/transport/patience.py)."""
+MISS_MS_MAX: Final = {"killed": 100.0, "stopped": DEADLINE_MS + 50.0}
+"""A peer that stands still, and alone has the block, is waited for until the deadline."""
 THEN_MS_MAX: Final = 1.0
 """None, as far as one can tell from one get."""
 

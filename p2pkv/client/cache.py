@@ -146,7 +146,10 @@ class Cache:
         rest = [i for i, copied in enumerate(here or [False] * len(keys)) if not copied]
         for first in range(0, len(rest), GET_KEYS):
             some = rest[first : first + GET_KEYS]
-            answers = ask_for(connection, self.namespace, [keys[i] for i in some], [views[i] for i in some], deadline)
+            answers: list[int] = [Status.TIMEOUT] * len(some)
+            if not first or time.monotonic() < deadline:
+                wanted, places = [keys[i] for i in some], [views[i] for i in some]
+                answers = ask_for(connection, self.namespace, wanted, places, deadline)
             for i, status in zip(some, answers, strict=True):
                 statuses[i] = Status(status)
         return statuses

@@ -23,13 +23,13 @@ from hypothesis import strategies as st
 from p2pkv import _native
 from p2pkv.client import Status
 from p2pkv.client.channel import IN_FLIGHT_MAX
+from p2pkv.client.gets import GET_KEYS
 from p2pkv.errors import InvalidArgument
 from p2pkv.types import MASK64
 from p2pkv.wire.engine import CODEC, EngineError, Got, Ok, ReleaseLease
 from p2pkv.wire.engine_types import EngineType
 from p2pkv.wire.fields import Extent
 from p2pkv.wire.frame import encode as encode_frame
-from p2pkv.wire.limits import KEYS_MAX
 from tests.unit.client.directories import Held
 from tests.unit.client.scripted import BLOCK, KEY, LAYOUT, LONG_S, SLOTS, Agent, content, got
 
@@ -79,12 +79,12 @@ def test_an_answer_may_come_byte_by_byte(agent: Agent) -> None:
 
 
 def test_the_largest_lawful_answer_is_read(agent: Agent) -> None:
-    asked, _ = agent.ask(KEYS_MAX)
+    asked, _ = agent.ask(GET_KEYS)
     request_id, _ = agent.asked()
-    missed = bytes([Status.MISS]) * KEYS_MAX
-    extents = [Extent(MASK64, MASK64)] * KEYS_MAX
-    agent.say(request_id, Got(MASK64, 0xFFFFFFFF, list(range(KEYS_MAX)), missed, bytes(KEYS_MAX), extents, False))
-    assert asked.result() == [Status.MISS] * KEYS_MAX
+    missed = bytes([Status.MISS]) * GET_KEYS
+    extents = [Extent(MASK64, MASK64)] * GET_KEYS
+    agent.say(request_id, Got(MASK64, 0xFFFFFFFF, list(range(GET_KEYS)), missed, bytes(GET_KEYS), extents, False))
+    assert asked.result() == [Status.MISS] * GET_KEYS
 
 
 def test_many_threads_get_their_own_blocks_whatever_the_order(agent: Agent) -> None:
@@ -310,8 +310,19 @@ def test_so_many_may_be_unanswered_and_no_more(agent: Agent) -> None:
     assert [each.result() for each in asked] == [[Status.OK]] * IN_FLIGHT_MAX
 
 
-LARGE = [bytes(64)] * KEYS_MAX
-"""A get of these is a megabyte: more than the socket takes."""
+LARGE = [bytes(64)] * GET_KEYS
+"""A get of these is 264 KiB: more than the socket takes."""
+
+
+def test_a_long_get_is_asked_in_parts_until_its_deadline(agent: Agent) -> None:
+    asked, _ = agent.ask(GET_KEYS + 1)
+    for count in GET_KEYS, 1:
+        request_id, get = agent.asked()
+        assert len(get.keys) == count
+        missed = bytes([Status.MISS]) * count
+        agent.say(request_id, Got(0, 0, list(range(count)), missed, bytes(count), [Extent(0, 0)] * count, False))
+    assert asked.result() == [Status.MISS] * (GET_KEYS + 1)
+    assert set(agent.ask(keys=3 * LARGE, seconds=0.01)[0].result()) == {Status.TIMEOUT}
 
 
 def test_a_get_that_the_agent_has_read_by_half_is_finished_later(agent: Agent) -> None:
