@@ -103,6 +103,7 @@ class Transports:
             streams=settings.streams or max(STREAMS_MIN, threads_here()),
             stream_bytes=parse_size(settings.stream_bytes, key="transport.stream_bytes"),
             idle_connections=settings.idle_connections,
+            allow_bbr=settings.allow_bbr,
             lease_ttl_s=lease_ttl_s,
         )
         self.ucx = ucx = dict[str, str]()

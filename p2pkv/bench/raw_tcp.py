@@ -19,6 +19,7 @@ from typing import Final
 from p2pkv.bench.child import Child, answer, process_seconds, requests
 from p2pkv.bench.hosts import Hosts
 from p2pkv.errors import Unavailable
+from p2pkv.transport.congestion import avoid_bbr
 
 REQUEST: Final = struct.Struct("<Q")
 """How many bytes are wanted."""
@@ -67,6 +68,7 @@ class RawTcp:
 def serve(connection: socket.socket, data: bytes) -> None:
     """Answer requests until the reader goes."""
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    avoid_bbr(connection)  # as an agent does
     view = memoryview(data)
     while request := connection.recv(REQUEST.size, socket.MSG_WAITALL):
         connection.sendall(view[: REQUEST.unpack(request)[0]])

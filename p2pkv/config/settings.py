@@ -209,6 +209,9 @@ class Transport(Section, frozen=True):
     """A pull uses one more TCP connection for each so many bytes."""
     idle_connections: Annotated[int, number(1, 1_024)] = 8
     """Connections kept open for each peer."""
+    allow_bbr: bool = False
+    """Blocks are sent with the host's congestion control, but with CUBIC or Reno in place of BBR, which stalls on
+    bursts. Allow it for long links that lose packets."""
     nixl_devices: Annotated[str, text("as UCX_NET_DEVICES")] = ""
     """Network devices for NIXL, such as `mlx5_0:1`. Empty: [the rails](hbm.md#rdma); `lo` on loopback."""
     nixl_tls: Annotated[str, text("as UCX_TLS")] = ""

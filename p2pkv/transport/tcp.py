@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from p2pkv import _native
 from p2pkv.errors import Busy, P2PKVError, PeerUnavailable, RemoteProtocolError
 from p2pkv.transport.base import STATUSES, CallOff, PullRequest, PullResult, is_silence
+from p2pkv.transport.congestion import avoid_bbr
 from p2pkv.transport.io import Code, IoWorkers, Moved
 from p2pkv.transport.setup_time import SetupTime
 from p2pkv.types import Status
@@ -70,6 +71,7 @@ class TcpTransport:
         open_data: dials a peer's data connection.
         streams, stream_bytes: a pull uses one connection for each ``stream_bytes``, at most ``streams``.
         idle_connections: kept per peer.
+        allow_bbr: see :mod:`p2pkv.transport.congestion`.
     """
 
     name = "tcp"
@@ -84,6 +86,7 @@ class TcpTransport:
         stream_bytes: int = 8 << 20,
         idle_connections: int = 8,
         lease_ttl_s: float = 10.0,
+        allow_bbr: bool = False,
     ) -> None:
         self._io = io
         self._server = server
@@ -92,6 +95,7 @@ class TcpTransport:
         self._stream_bytes = stream_bytes
         self._idle_connections = idle_connections
         self._lease_ttl_s = lease_ttl_s
+        self._allow_bbr = allow_bbr
         self._setup = SetupTime(DIAL_S)
         self._idle: dict[int, deque[_Idle]] = {}  # by node, the warmest last
         self._closing: asyncio.TimerHandle | None = None  # of those that idle for too long
@@ -297,6 +301,8 @@ class TcpTransport:
 
     def accept(self, sock: socket.socket, node: int) -> None:
         """Have a data connection that ``node`` opened served; takes the non-blocking socket over."""
+        if not self._allow_bbr:
+            avoid_bbr(sock)
         now = time.monotonic()
         if not self._server.add(sock.detach(), node) and now - self._said_full_at >= SAY_FULL_S:
             self._said_full_at = now

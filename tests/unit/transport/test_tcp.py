@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from types import SimpleNamespace
 
@@ -95,3 +96,19 @@ async def test_a_dial_can_be_called_off_just_as_it_runs_out_of_time() -> None:
 
     request = PullRequest(1, 7, [b"k" * 16], [SimpleNamespace(slot=SimpleNamespace(length=1))], 0.01, print, call_off)  # type: ignore[list-item]
     assert (await transport(open_data).pull(request)).statuses == [Status.TIMEOUT]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "allowed", "sent_with"),
+    [(b"bbr", False, {b"cubic", b"reno"}), (b"bbr", True, {b"bbr"}), (b"reno", False, {b"reno"})],
+)
+def test_blocks_are_sent_with_the_hosts_congestion_control_unless_that_is_bbr(hosts, allowed, sent_with) -> None:
+    option = socket.IPPROTO_TCP, socket.TCP_CONGESTION
+    with socket.socket() as sock:
+        try:
+            sock.setsockopt(*option, hosts)
+        except OSError:
+            pytest.skip(f"this kernel has no {hosts.decode()} for this user")
+        server = SimpleNamespace(add=lambda fd, node: os.close(fd) is None)
+        TcpTransport(io=None, server=server, open_data=None, allow_bbr=allowed).accept(sock.dup(), 1)
+        assert sock.getsockopt(*option, 16).rstrip(b"\0") in sent_with
