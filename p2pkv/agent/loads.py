@@ -52,7 +52,8 @@ async def load_blocks(
             if runner is not None:
                 for each in settled:
                     if each.status is Status.OK:
-                        runner.came(each.position)
+                        for position in each.positions:
+                            runner.came(position)
 
         try:
             if missing and prefill is not None:
@@ -64,7 +65,7 @@ async def load_blocks(
                 missing,
                 deadline_s,
                 on_fetched,
-                load.on_nobody,
+                load.failed,
                 places=load.addresses,
                 until=None if runner is None else runner.until,
             )
@@ -127,23 +128,20 @@ class _Load:
     def on_fetched(self, settled: Sequence[Fetched]) -> None:
         """Blocks are in their slots of the region, or in the arena alone (others had them brought), or nowhere."""
         here: list[int] = []
-        done: tuple[list[int], list[int]] = [], []  # from peers, and from this node's disk
-        for position, status, placed, own in settled:
+        for positions, status, placed, own in settled:
             if placed:
-                done[own].append(position)
+                self._done(positions, Source.LOCAL if own else Source.PEER)
+                self.from_disk += own * len(positions)
             elif status in (Status.OK, Status.BUSY):
-                here.append(position)
+                here += positions
             else:
-                self.statuses[position] = status
-        for positions, source in zip(done, (Source.PEER, Source.LOCAL), strict=True):
-            self._done(positions, source)
-        self.from_disk += len(done[True])
+                self.failed(positions, status)
         self.copy(here, Source.PEER)
 
-    def on_nobody(self, positions: list[int]) -> None:
-        """Of blocks that nobody has."""
+    def failed(self, positions: Sequence[int], status: Status = Status.MISS) -> None:
+        """Of blocks that do not come; without a status: since nobody has them."""
         for position in positions:
-            self.statuses[position] = Status.MISS
+            self.statuses[position] = status
 
     def copy(self, positions: list[int], source: Source) -> None:
         """Copy blocks that are in the arena, in the background. They are held from now on: what is pulled for the same
@@ -165,9 +163,9 @@ class _Load:
             copy.result()
 
     def _done(self, positions: Sequence[int], source: Source) -> None:
+        statuses, sources, ok = self.statuses, self.sources, Status.OK
         for position in positions:
-            self.statuses[position] = Status.OK
-            self.sources[position] = source
+            statuses[position], sources[position] = ok, source
         self.moved[source] += len(positions) * self._block_bytes
 
     async def _copy(self, waiting: list[int], held: Ready, source: Source) -> None:

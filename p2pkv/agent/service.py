@@ -238,7 +238,7 @@ class CacheService:
 
         def on_fetched(settled: Sequence[Fetched]) -> None:
             nonlocal left
-            left -= len(settled)
+            left -= sum(len(each.positions) for each in settled)
             if still_wanted():
                 on_ready(self._settle(namespace, keys, settled, holder, more=left > 0))
 
@@ -286,10 +286,11 @@ class CacheService:
         self, namespace: int, keys: Sequence[bytes], settled: Sequence[Fetched], holder: int, *, more: bool
     ) -> Ready:
         """Hold what has come; what became of the rest."""
-        held = self.hold(namespace, [keys[each.position] for each in settled if each.status is Status.OK], holder)
+        blocks = [(position, each.status, each.own) for each in settled for position in each.positions]
+        held = self.hold(namespace, [keys[position] for position, status, _ in blocks if status is Status.OK], holder)
         extents = dict(zip(held.indices, held.extents, strict=True))
         ready, came, given = Ready(held.lease, [], [], [], [], more), 0, []
-        for position, status, _, own in settled:
+        for position, status, own in blocks:
             extent = NOWHERE
             if status is Status.OK:
                 extent, came = extents.get(came, NOWHERE), came + 1

@@ -109,7 +109,7 @@ class Stager:
         came: list[bytes] = []
 
         def on_fetched(settled: Sequence[Fetched]) -> None:
-            came.extend(missing[each.position] for each in settled if each.status is Status.OK)
+            came.extend(missing[i] for each in settled if each.status is Status.OK for i in each.positions)
 
         if missing:
             await ended(self.fetcher.fetch(namespace, missing, deadline_s, on_fetched, background=background))

@@ -149,7 +149,8 @@ class Ahead:
 
             def on_fetched(settled: Sequence[Fetched]) -> None:
                 for each in settled:
-                    statuses[each.position] = each.status
+                    for position in each.positions:
+                        statuses[position] = each.status
 
             fetching = self._service.fetcher.fetch(namespace, keys, deadline_s, on_fetched, background=True)
             await ended(fetching)

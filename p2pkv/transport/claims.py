@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from itertools import groupby, islice
 from typing import Final, Generic
 
 from p2pkv.transport.fetches import Fetches, Flight
@@ -49,7 +50,7 @@ class Claims(Generic[P]):
         for i in positions:
             if (twin := first.setdefault(hashes[i], i)) != i:
                 self._twins.setdefault(twin, []).append(i)
-        self.left = dict.fromkeys(first.values())  # not reported yet; an ordered set
+        self.left = dict.fromkeys(first.values(), True)  # not reported yet; an ordered set
         self.new = list(self.left)  # to be claimed: nobody is known to be bringing them
         self._awaited: set[int] = set()  # others are bringing them
         self._watchers: dict[bytes, list[Callable[[Status], None]]] = {}  # whom to tell of ours
@@ -70,12 +71,11 @@ class Claims(Generic[P]):
 
     def report(self, positions: Collection[int], status: Status, placed: bool = False, *, own: bool = False) -> None:
         """Note what has become of blocks, of those that are not reported yet; :meth:`tell` passes it on."""
-        for position in positions:
-            if position in self.left:
-                del self.left[position]
-                self._untold.append(Fetched(position, status, placed, own))
-                if position in self._twins:
-                    self._untold += [Fetched(twin, status, False, own) for twin in self._twins[position]]
+        left = self.left
+        if new := [position for position in positions if left.pop(position, False)]:
+            self._untold.append(Fetched(new, status, placed, own))
+        if self._twins and (twins := [twin for position in new for twin in self._twins.get(position, ())]):
+            self._untold.append(Fetched(twins, status, False, own))
 
     def tell(self) -> None:
         """Pass on what has been settled since the last time."""
@@ -127,8 +127,10 @@ class Claims(Generic[P]):
             return
         usable, exclusions = fetcher.peers.usable, fetcher.exclusions
         groups: dict[int, tuple[Sequence[Source], list[int]]] = {}  # by the identity of the list: most share one
-        for position, sources in zip(mine, fetcher.holders(self._namespace, keys), strict=True):
-            groups.setdefault(id(sources), (sources, []))[1].append(position)
+        in_turn = iter(mine)
+        for identity, run in groupby(fetcher.holders(self._namespace, keys), id):
+            same = list(run)
+            groups.setdefault(identity, (same[0], []))[1].extend(islice(in_turn, len(same)))
         for sources, positions in groups.values():
             some = [source for source in sources if usable(source.node)]
             if not exclusions:

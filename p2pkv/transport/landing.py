@@ -11,13 +11,13 @@ from p2pkv.types import Status
 
 
 class Fetched(NamedTuple):
-    """What became of one of the asked hashes, by its position. OK: the block is in the local store now; ``placed``: and
-    in its place."""
+    """What became of some of the asked hashes, by their positions. OK: the blocks are in the local store now;
+    ``placed``: and in their places."""
 
-    position: int
+    positions: Sequence[int]
     status: Status
     placed: bool
-    own: bool = False  # it came from this node's own disk
+    own: bool = False  # they came from this node's own disk
 
 
 P = TypeVar("P", bound=Slot)

@@ -20,6 +20,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from itertools import repeat
 from typing import Final, NamedTuple
 
 from p2pkv import _native
@@ -163,7 +164,7 @@ class TcpTransport:
             news = range(run.start + first, run.start + first + len(settled))
             told, came[stream] = news.stop, moved
             request.on_news(news, settled, placed, sum(came))
-            statuses[news.start : news.stop] = [STATUSES.get(status, Status.INVALID) for status in settled]
+            statuses[news.start : news.stop] = map(STATUSES.get, settled, repeat(Status.INVALID))
 
         moved, setup_s = Moved(Code.CLOSED, 0, b""), 0.0
         for fresh in (False, True):

@@ -83,7 +83,7 @@ class Scene:
         statuses: dict[int, Status] = {}
 
         def on_fetched(settled: Sequence[Fetched]) -> None:
-            statuses.update((each.position, each.status) for each in settled)
+            statuses.update((i, each.status) for each in settled for i in each.positions)
 
         async def run() -> list[Status]:
             await self.fetcher.fetch(MIB.namespace, self.keys, DEADLINE_S, on_fetched)

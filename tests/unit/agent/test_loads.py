@@ -160,7 +160,7 @@ async def test_a_region_stays_until_the_last_of_its_copies_has_ended(
     load = bench.load(KEYS[:2])
     await bench.fetcher.asked.wait()
     bench.put(KEYS[1])
-    bench.fetcher.on_fetched([Fetched(1, Status.OK, False)])
+    bench.fetcher.on_fetched([Fetched([1], Status.OK, False)])
     bench.fetcher.end.set()
     await asyncio.wait([load], timeout=0.05)
     assert len(copies) == 2
@@ -205,8 +205,8 @@ async def test_what_is_here_is_copied_and_the_rest_is_placed_as_it_comes(bench: 
     assert bench.fetcher.keys == [KEYS[0], *KEYS[2:]]
     base = bench.region.addresses([0])[0]
     assert bench.fetcher.places == [base, base + 2 * SIZE, base + 3 * SIZE]
-    bench.fetcher.on_fetched([Fetched(0, Status.OK, True), Fetched(2, Status.MISS, False)])
-    bench.fetcher.on_fetched([Fetched(3, Status.UNREACHABLE, False)])
+    bench.fetcher.on_fetched([Fetched([0], Status.OK, True), Fetched([2], Status.MISS, False)])
+    bench.fetcher.on_fetched([Fetched([3], Status.UNREACHABLE, False)])
     bench.fetcher.end.set()
     done = await load
     assert list(done.statuses) == [Status.OK, Status.OK, Status.MISS, Status.UNREACHABLE]
@@ -219,7 +219,7 @@ async def test_what_another_load_had_brought_is_copied_from_the_arena(bench: Ben
     load = bench.load(KEYS[:2])
     await bench.fetcher.asked.wait()
     contents = [bench.put(key) for key in KEYS[:2]]
-    bench.fetcher.on_fetched([Fetched(i, Status.OK, False) for i in range(2)])
+    bench.fetcher.on_fetched([Fetched([i], Status.OK, False) for i in range(2)])
     bench.fetcher.end.set()
     done = await load
     assert list(done.statuses) == [Status.OK] * 2 and list(done.sources) == [Source.PEER] * 2
@@ -232,7 +232,7 @@ async def test_a_region_that_was_cut_off_is_said_to_be_invalid_and_the_blocks_st
     await bench.fetcher.asked.wait()
     for key in KEYS[:2]:
         bench.put(key)
-    bench.fetcher.on_fetched([Fetched(0, Status.OK, True), Fetched(1, Status.OK, False)])
+    bench.fetcher.on_fetched([Fetched([0], Status.OK, True), Fetched([1], Status.OK, False)])
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK, Status.INVALID]
     assert bench.store.lookup(bench.namespace, KEYS[1]) is not None
@@ -243,7 +243,7 @@ async def test_what_comes_when_there_is_no_time_left_is_a_timeout_and_stays_in_t
     await bench.fetcher.asked.wait()
     await asyncio.sleep(0.02)  # the deadline passes
     bench.put(KEYS[0])
-    bench.fetcher.on_fetched([Fetched(0, Status.OK, False)])
+    bench.fetcher.on_fetched([Fetched([0], Status.OK, False)])
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.TIMEOUT]
     assert bench.slot(0) == bytes(SIZE)
@@ -259,7 +259,7 @@ async def test_a_key_that_is_named_twice_fills_both_slots(bench: Bench) -> None:
     load = bench.load([KEYS[0], KEYS[0]])
     await bench.fetcher.asked.wait()
     content = bench.put(KEYS[0])
-    bench.fetcher.on_fetched([Fetched(0, Status.OK, False), Fetched(1, Status.OK, False)])
+    bench.fetcher.on_fetched([Fetched([0], Status.OK, False), Fetched([1], Status.OK, False)])
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK] * 2
     assert bench.slot(0) == bench.slot(1) == content

@@ -151,7 +151,7 @@ def nobody_waits(settled: Sequence[Fetched]) -> None:
 
 def noted(reported: dict[int, Status]) -> OnFetched:
     """Writes down what becomes of each position."""
-    return lambda settled: reported.update((each.position, each.status) for each in settled)
+    return lambda settled: reported.update((i, each.status) for each in settled for i in each.positions)
 
 
 def expected(source: Source) -> Estimate:
@@ -191,7 +191,7 @@ class Bench:
         reported: dict[int, Status] = {}
 
         def on_fetched(settled: Sequence[Fetched]) -> None:
-            for i, status, *_ in settled:
+            for i, status in [(i, each.status) for each in settled for i in each.positions]:
                 assert i not in reported, "reported twice"
                 reported[i] = status
 
@@ -242,7 +242,11 @@ async def test_being_slow_to_connect_is_not_taken_for_being_slow(connecting: boo
     reported: list[Status] = []
     until = time.monotonic() + 0.3
     await bench.fetcher.fetch(
-        NS, KEYS[:1], 5.0, lambda settled: reported.extend(each.status for each in settled), until=lambda _: until
+        NS,
+        KEYS[:1],
+        5.0,
+        lambda settled: reported.extend(each.status for each in settled for _ in each.positions),
+        until=lambda _: until,
     )
     assert reported == [Status.RECOMPUTE] and bench.tidy()
     after = bench.known.estimate(Source(1, Tier.DRAM)).bytes_per_s
@@ -468,7 +472,9 @@ async def test_a_transport_with_a_bug_loses_no_slot_and_no_report() -> None:
 
     bench = Bench(broken)
     reported: list[Status] = []
-    task = bench.fetcher.fetch(NS, KEYS, 1.0, lambda settled: reported.extend(each.status for each in settled))
+    task = bench.fetcher.fetch(
+        NS, KEYS, 1.0, lambda settled: reported.extend(each.status for each in settled for _ in each.positions)
+    )
     await asyncio.wait([task])
     assert len(reported) == 6 and Status.OK not in reported
     assert bench.tidy()
@@ -790,9 +796,12 @@ async def test_every_block_is_put_where_its_position_is_wanted() -> None:
     await asyncio.sleep(0)
     reported: dict[int, Fetched] = {}
     await bench.fetcher.fetch(
-        NS, [*KEYS, KEYS[3]], 5.0, lambda settled: reported.update((each.position, each) for each in settled),
+        NS,
+        [*KEYS, KEYS[3]],
+        5.0,
+        lambda settled: reported.update((i, each) for each in settled for i in each.positions),
         places=range(100, 107),
-    )  # fmt: skip
+    )
     assert await other == [Status.OK]
     assert seen == {KEYS[0]: 0} | {key: 100 + i for i, key in enumerate(KEYS) if i}
     assert [reported[i].status for i in range(7)] == [Status.OK] * 7
