@@ -292,6 +292,15 @@ bench: setup nixl-if-there ## measure everything that can run here; BENCHES="fet
 	[ $$into != results ] || $(BIN)/python scripts/write_benchmarks.py; \
 	printf '%b' "$$left" >&2
 
+.PHONY: bench-rivals
+bench-rivals: rivals environments $(ENGINES)/.stamp ## reads beside five other systems, in one run (needs libibverbs1, librdmacm1)
+	@mkdir -p results
+	@P2PKV_VLLM_PYTHON=$(VLLM_PYTHON) PYTHONPATH=$(ENGINES) $(BIN)/p2pkv bench fetch --json \
+	  --rival mooncake,peercache,kvcr,lmcache,vllm > results/rivals.json.part
+	@mv results/rivals.json.part results/rivals.json
+	@$(BIN)/python scripts/write_benchmarks.py
+	@sed -n '/^<!-- measured/,/^<!-- .measured/p' docs/comparison.md | grep -v '^<!--'
+
 .PHONY: screenshots
 screenshots: setup ## pictures of the dashboard in results/screenshots, to be looked at (needs chromium)
 	@$(BIN)/python -m tests.watch.screenshots results/screenshots

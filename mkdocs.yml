@@ -45,6 +45,7 @@ nav:
       - Dependencies: dependencies.md
   - What is promised: compatibility.md
   - Benchmarks: benchmarks.md
+  - Beside other systems: comparison.md
   - On a GPU: gpu.md
 
 theme:

@@ -1,4 +1,4 @@
-"""Writes docs/benchmarks.md, tables of docs/prefix-index.md and docs/pulls.md, and a plot, from results/*.json.
+"""Writes docs/benchmarks.md, tables of other pages, and a plot, from results/*.json.
 
 The files are what `make bench` keeps of `p2pkv bench NAME --json`. A section for which there is no file stays as it is.
 Quick runs are refused: their figures are of too few samples.
@@ -18,9 +18,17 @@ RESULTS = ROOT / "results"
 PAGE = ROOT / "docs" / "benchmarks.md"
 INDEX_PAGE = ROOT / "docs" / "prefix-index.md"
 PULLS_PAGE = ROOT / "docs" / "pulls.md"
+COMPARISON_PAGE = ROOT / "docs" / "comparison.md"
 TTFT_PLOT = ROOT / "docs" / "ttft.svg"
 MEASURED = "<!-- measured: written by scripts/write_benchmarks.py -->"
 MEASURED_END = "<!-- /measured -->"
+RIVAL_NAMES = {
+    "mooncake": "Mooncake Store",
+    "peercache": "PeerCache",
+    "kvcr": "KVCR",
+    "lmcache": "LMCache",
+    "vllm": "vLLM's `p2p` tier",
+}
 INTRO = """# Benchmarks
 
 `make bench` writes this page from what `p2pkv bench NAME --json` prints; what each bench does is in
@@ -31,24 +39,7 @@ INTRO = """# Benchmarks
 * Every figure is taken beside its limit (raw TCP, raw NIXL, memcpy), **interleaved in the same run**, because machines
   differ, and shared machines differ from minute to minute. Compare ratios, and microseconds only within one table.
 
-## Beside others
-
-`fetch` can run another system's get in the same rounds as its own single gets, where its wheel is installed:
-
-```console
-$ make rivals                                # into .venv: the versions of requirements/rivals.txt
-$ sudo apt-get install libibverbs1           # Mooncake's wheel loads it, for tcp too
-$ sudo .venv/bin/p2pkv bench fetch --transport tcp --rival mooncake
-$ sudo .venv/bin/p2pkv bench fetch --transport nixl --rival kvcr
-```
-
-A rival is a holder and a reader, in processes of their own on the same two hosts, with blocks of the same size, checked
-the same way; its row is named after it, and our rows say in `over` what they are of it. In such a run each read that
-counts, theirs and ours, follows one that does not. `mooncake` is Mooncake Store's `get_into` over TCP, as its wheel
-comes; ours is not to be behind it. `kvcr` is KVCR's `deliver` from a holder's DRAM tier over NIXL, its router's hint
-given before. KVCR's processes keep a core busy while they wait, so they stand still between their turns. For ours
-against the limits, take a run without rivals. Over loopback both listen on every interface while they run: not for a
-host that strangers can reach.
+[Beside others](comparison.md) has the same reads next to five other systems.
 """
 
 
@@ -165,6 +156,21 @@ def ttft_table(result: dict[str, Any]) -> str:
     return "\n\n".join([table(head, lines), words, *after])
 
 
+def rivals_table(result: dict[str, Any]) -> str:
+    """Others' reads beside ours: a row per case and system."""
+    ours = {(row["case"], row["transport"]): row for row in result["rows"] if row["over"]}
+    lines = []
+    for row in result["rows"]:
+        if row["way"] in RIVAL_NAMES:
+            our = ours[row["case"], row["transport"]]
+            share = our["over"][row["way"]]
+            times = (f"{shown(each['p50_us'] / 1e3)} ({shown(each['p90_us'] / 1e3)})" for each in (row, our))
+            verdict = f"{share:.2f}" if share <= 1 else f"**{share:.2f}**"
+            lines.append([row["transport"], row["case"], RIVAL_NAMES[row["way"]], *times, verdict])
+    head = ["over", "blocks", "system", "its ms (p90)", "p2pkv's ms (p90)", "p2pkv's time over its"]
+    return f"{table(head, lines)}\n\np2pkv {result['version']}, {result['when']}, {result['cpu']}."
+
+
 def write_measured(page: Path, measured: str) -> None:
     """Put a table where it is explained."""
     text = page.read_text()
@@ -177,8 +183,7 @@ def sections(page: str) -> dict[str, str]:
     found: dict[str, str] = {}
     for part in f"\n{page}".split("\n## ")[1:]:
         heading = part.splitlines()[0]
-        if f"## {heading}" not in INTRO.splitlines():
-            found[heading] = "\n\n".join(filter(None, [found.get(heading), f"## {part.strip()}"]))
+        found[heading] = "\n\n".join(filter(None, [found.get(heading), f"## {part.strip()}"]))
     return found
 
 
@@ -193,6 +198,8 @@ def main() -> int:
         print(f"error: quick runs are not published: {', '.join(quick)} in {RESULTS}", file=sys.stderr)
         print("hint: measure without --quick, or remove the file: its section stays as it is then.", file=sys.stderr)
         return 1
+    if rivals := results.pop("rivals", None):
+        write_measured(COMPARISON_PAGE, rivals_table(rivals))
     kept = sections(PAGE.read_text()) if PAGE.exists() else {}
     for name in results.keys() | {result["bench"] for result in results.values()}:
         kept.pop(name, None)  # the bench's own name, too: a file for each transport takes its place

@@ -39,10 +39,17 @@ class Child:
     ``prefix``: in front of the command, to run it on another host.
     """
 
-    def __init__(self, module: str, *arguments: str, env: Mapping[str, str] = {}, prefix: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        module: str,
+        *arguments: str,
+        env: Mapping[str, str] = {},
+        prefix: Sequence[str] = (),
+        python: str = sys.executable,
+    ) -> None:
         self._name = module
         self._process = subprocess.Popen(
-            [*prefix, sys.executable, "-m", f"p2pkv.bench.{module}", *arguments],
+            [*prefix, python, "-m", f"p2pkv.bench.{module}", *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env=environment(env),

@@ -26,7 +26,7 @@ from typing import Final, Literal, NamedTuple
 
 import xxhash
 
-from p2pkv.bench import raw_nixl, report, rivals
+from p2pkv.bench import raw_nixl, report, rival_pair, rivals
 from p2pkv.bench.agents import Fleet, fleet, layout_of, put_all, wait_remote
 from p2pkv.bench.child import process_seconds
 from p2pkv.bench.hosts import Hosts, two_hosts
@@ -56,7 +56,7 @@ class Case(NamedTuple):
     """So many blocks in one call of ``way``, and what is promised of it.
 
     ``claim``: "share" of the raw transport's rate at least, "times" what it takes at most, or "cpu": milliseconds of
-    CPU time at most, of blocks so small that moving them costs next to nothing.
+    CPU time at most, of blocks so small that moving them costs next to nothing. ``rivals``: they are measured at it.
     """
 
     transport: str
@@ -65,6 +65,7 @@ class Case(NamedTuple):
     block_bytes: int
     claim: Literal["share", "times", "cpu"]
     limit: float
+    rivals: bool = False
 
     @property
     def name(self) -> str:
@@ -93,14 +94,14 @@ class Case(NamedTuple):
 
 
 CASES: Final = (
-    Case("tcp", "load", 32, 8 * MIB, "share", 0.85),
+    Case("tcp", "load", 32, 8 * MIB, "share", 0.85, rivals=True),
     Case("tcp", "load", 8, 32 * MIB, "share", 0.85),
     Case("tcp", "load", 64, MIB, "share", 0.8),
-    Case("tcp", "get_into", 1, MIB, "times", 2.2),
-    Case("tcp", "get_into", 1, 4 * MIB, "times", 1.5),
+    Case("tcp", "get_into", 1, MIB, "times", 2.2, rivals=True),
+    Case("tcp", "get_into", 1, 4 * MIB, "times", 1.5, rivals=True),
     Case("tcp", "load", 1, 4 * KIB, "cpu", 0.6),
     Case("tcp", "load", 64, 4 * KIB, "cpu", 1.2),
-    Case("nixl", "load", 32, 8 * MIB, "share", 0.8),
+    Case("nixl", "load", 32, 8 * MIB, "share", 0.8, rivals=True),
 )
 
 
@@ -202,7 +203,7 @@ def again(way: Way) -> Taken | None:
     return way()
 
 
-def measure(pair: Pair, rounds: int, progress: Progress, beside: Sequence[str] = ()) -> list[Times]:
+def measure(pair: Pair, rounds: int, progress: Progress, beside: Sequence[rival_pair.Rival] = ()) -> list[Times]:
     """A case and what it is compared with, interleaved; ``beside``: the rivals that run here.
 
     ``rounds``: of large reads; small ones are quicker and vary more, and take ten times as many.
@@ -217,11 +218,10 @@ def measure(pair: Pair, rounds: int, progress: Progress, beside: Sequence[str] =
         else:
             tcp = exits.enter_context(RawTcp(case.read_bytes, pair.hosts))
             ways["raw_tcp"] = lambda: counted(lambda: tcp.read(ring.buffers), tcp.cpu)
-        if case.claim == "times" or case.transport == "nixl":
+        for rival in (rival for rival in beside if case.rivals and rival.transport == case.transport):
             shape = Shape(case.block_bytes, 2 * case.blocks, case.blocks)
-            for name in (name for name in beside if RIVALS[name].transport == case.transport):
-                rival = exits.enter_context(RIVALS[name].start(shape, pair.hosts))
-                ways[name] = functools.partial(counted, functools.partial(rival.read, case.blocks), dict)
+            theirs = exits.enter_context(rival_pair.Pair(rival, shape, pair.hosts))
+            ways[rival.name] = functools.partial(counted, functools.partial(theirs.read, case.blocks), dict)
         if ways.keys() & RIVALS.keys():
             ways = {name: way if name in RIVALS else functools.partial(again, way) for name, way in ways.items()}
         for _ in range(case.ring_reads):

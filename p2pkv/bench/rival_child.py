@@ -1,10 +1,10 @@
 """What the processes of rivals have in common: the blocks, and how a reader is asked.
 
-A block is made from its number, so that reader and holder need to tell each other nothing. A reader goes through the
-ring once, says ``ready``, and then answers each line, a number of blocks, with ``ok SECONDS``, ``failed`` or
-``wrong``. Each get that counts follows one of one block that does not, as ours do then: its processes have slept
-while others were measured, and whatever is said over a rival is said over one that is awake. A process that cannot
-start says ``cannot WHY``.
+A block is made from its number, so that reader and holder need to tell each other nothing. A holder says where it is
+found. A reader goes through the ring once, says ``ready``, and then answers each line, a number of blocks, with ``ok
+SECONDS``, ``failed`` or ``wrong``. Each get that counts follows one of one block that does not, as ours do then: its
+processes have slept while others were measured, and whatever is said over a rival is said over one that is awake. A
+process that cannot start says ``cannot WHY``.
 """
 
 from __future__ import annotations
@@ -15,17 +15,27 @@ import importlib
 import mmap
 import os
 import random
+import socket
+import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import xxhash
 
 from p2pkv.bench.child import Child, answer, requests
-from p2pkv.errors import IntegrityError, Unavailable
+from p2pkv.errors import DeadlineExceeded, IntegrityError, Unavailable
 
 CANNOT: Final = "cannot "
 WARM_SINGLES: Final = 8
+START_S: Final = 300.0
+"""Some import torch, and the reader goes through the ring."""
+GET_S: Final = 30.0
+LOOK_S: Final = 20e-6
+"""Between two looks for a result; without a pause the looks keep the interpreter's lock from a rival's threads."""
+T = TypeVar("T")
+Read = Callable[[Sequence[int]], bool]
+HandOver = Callable[[Sequence[int]], None]
 
 
 class Shape(NamedTuple):
@@ -52,7 +62,7 @@ def first_line(rival: str, child: Child, needs: str) -> str:
     Raises:
         Unavailable: it says that it cannot run here.
     """
-    line = child.line()
+    line = child.line(START_S)
     if line.startswith(CANNOT):
         raise Unavailable("the rival cannot run here", rival=rival, why=line.removeprefix(CANNOT), hint=needs)
     return line
@@ -103,10 +113,11 @@ class Ring:
     """In a reader: gets of the ring's blocks, one after the other, timed and checked.
 
     ``read`` is given numbers of blocks; it puts these to the front of ``memory``, in their order, and says whether all
-    of them came.
+    of them came. Where the rival chooses their places, ``hand_over`` copies them from there, outside the timed part.
     """
 
-    def __init__(self, shape: Shape, memory: memoryview, read: Callable[[Sequence[int]], bool]) -> None:
+    def __init__(self, shape: Shape, memory: memoryview, read: Read, hand_over: HandOver | None = None) -> None:
+        self._hand_over = hand_over
         self._shape = shape
         self._memory = memory
         self._read = read
@@ -121,6 +132,8 @@ class Ring:
         began = time.perf_counter()
         came = self._read(numbers)
         took = time.perf_counter() - began
+        if self._hand_over:
+            self._hand_over(numbers)
         if not came:
             return "failed"
         for i, number in enumerate(numbers):
@@ -129,9 +142,9 @@ class Ring:
         return f"ok {took!r}"
 
 
-def serve(shape: Shape, memory: Memory, read: Callable[[Sequence[int]], bool]) -> None:
+def serve(shape: Shape, memory: Memory, read: Read, hand_over: HandOver | None = None) -> None:
     """In a reader: get blocks as asked, until the input ends."""
-    ring = Ring(shape, memory.view, read)
+    ring = Ring(shape, memory.view, read, hand_over)
     batches = -(-shape.ring_blocks // shape.batch)
     for blocks in [shape.batch] * batches + [1] * WARM_SINGLES:
         if not (said := ring.get(blocks)).startswith("ok "):
@@ -142,4 +155,33 @@ def serve(shape: Shape, memory: Memory, read: Callable[[Sequence[int]], bool]) -
     for line in requests():
         said = ring.get(1)
         answer(said if said == "wrong" else ring.get(int(line)))
-    os._exit(0)
+
+
+def until(look: Callable[[], T]) -> T:
+    """In a child: look until something is there."""
+    deadline = time.monotonic() + GET_S
+    while not (found := look()):
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded("an operation of a rival does not end", seconds=GET_S)
+        time.sleep(LOOK_S)
+    return found
+
+
+def free_port(host: str) -> int:
+    """A port that is free now: rivals take a number only."""
+    with socket.socket() as probe:
+        probe.bind((host, 0))
+        return int(probe.getsockname()[1])
+
+
+def main(module: str, holder: Callable[[str, Shape], None], reader: Callable[[str, Shape, str], None]) -> None:
+    """A rival's program: ``probe``; ``holder`` with its host and a shape; ``reader`` with what the holder said, too."""
+    role, *rest = sys.argv[1:]
+    load(module)
+    if role == "probe":
+        answer("ready")
+    elif role == "holder":
+        holder(rest[0], Shape.of(rest[1:]))
+    else:
+        reader(rest[0], Shape.of(rest[1:-1]), rest[-1])
+    os._exit(0)  # whatever threads it has left

@@ -5,78 +5,29 @@ is a registered buffer of the reader. The router's hint, without which KVCR gets
 the reader looks for the result as often as it can without keeping the interpreter's lock from KVCR's own thread. Timed
 is ``deliver`` until ``poll_completed`` has its result. It runs over the NIXL that is installed, with KVCR's options.
 
-Both processes keep most of a core busy while they wait (NIXL's progress thread), which would be measured in everything
-else. So they are stopped between gets.
-
 NIXL's metadata listener, which KVCR switches on, listens on every interface while this runs.
 """
 
 from __future__ import annotations
 
-import os
 import select
-import signal
 import socket
 import sys
-import time
 from collections.abc import Mapping, Sequence
-from types import TracebackType
 from typing import Any, Final
 
-from p2pkv.bench.child import Child, answer
-from p2pkv.bench.hosts import Host, Hosts
+from p2pkv.bench.child import answer
 from p2pkv.bench.raw_nixl import NETWORK
-from p2pkv.bench.rival_child import Memory, Shape, block, cannot, first_line, load, seconds_of, serve
-from p2pkv.errors import DeadlineExceeded
+from p2pkv.bench.rival_child import Memory, Shape, block, cannot, free_port, load, main, serve, until
+from p2pkv.bench.rival_pair import Rival
 
-NAME: Final = "kvcr"
-NEEDS: Final = "It needs NIXL and pyzmq, which `make rivals` installs too."
-OPERATION_MS: Final = 30_000
+RIVAL: Final = Rival(
+    "kvcr", "kvcr", "nixl", "It needs NIXL and pyzmq, which `make rivals` installs too.", env=NETWORK, spins=True
+)
+OPERATION_MS: Final = 25_000
 """A source that makes no progress for so long refuses everything from then on, and ours stands still between gets."""
-LOOK_S: Final = 20e-6
-"""Between two looks for a result; without a pause the looks keep the interpreter's lock from KVCR's thread."""
 HOLDER_LOOK_S: Final = 0.001
 HINTED: Final = "bench"
-
-
-class Kvcr:
-    """The two processes, stopped unless they are asked."""
-
-    def __init__(self, shape: Shape, hosts: Hosts) -> None:
-        self._children: list[Child] = []
-        try:
-            holder = self._start(hosts.owner, "holder", *shape.arguments())
-            endpoint = first_line(NAME, holder, NEEDS)
-            first_line(NAME, self._start(hosts.reader, "reader", *shape.arguments(), endpoint), NEEDS)
-            self._signal(signal.SIGSTOP)
-        except BaseException:
-            self.__exit__(None, None, None)
-            raise
-
-    def _start(self, host: Host, role: str, *arguments: str) -> Child:
-        child = Child("rival_kvcr", role, host.address, *arguments, env=NETWORK, prefix=host.prefix)
-        self._children.append(child)
-        return child
-
-    def _signal(self, number: int) -> None:
-        for child in self._children:
-            child.signal(number)
-
-    def read(self, blocks: int) -> float | None:
-        """See :class:`p2pkv.bench.rivals.Rival`."""
-        self._signal(signal.SIGCONT)
-        try:
-            return seconds_of(NAME, self._children[-1].ask(str(blocks)))
-        finally:
-            self._signal(signal.SIGSTOP)
-
-    def __enter__(self) -> Kvcr:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        for child in reversed(self._children):
-            child.signal(signal.SIGCONT)
-            child.__exit__(kind, error, at)
 
 
 class Agent:
@@ -100,7 +51,7 @@ class Agent:
                 pool_layouts=[("", shape.block_bytes)],
                 operation_timeout_ms=OPERATION_MS,
                 abandon_timeout_ms=2 * OPERATION_MS,
-                nixl_listen_port=_free_port(),
+                nixl_listen_port=free_port(""),
             ),
             api.KVCRBindings(
                 request_pin=lambda keys: 0,
@@ -117,13 +68,8 @@ class Agent:
 
     def wait(self, operation: int) -> bool:
         """Look until an operation has ended; whether all of it went well."""
-        deadline = time.monotonic() + OPERATION_MS / 1000 + 5.0
-        while time.monotonic() < deadline:
-            for handle, entries in self.kvcr.poll_completed():
-                if handle == operation:
-                    return all(entry.success for entry in entries.values())
-            time.sleep(LOOK_S)
-        raise DeadlineExceeded("an operation of KVCR does not end")
+        [entries] = until(lambda: [entries for handle, entries in self.kvcr.poll_completed() if handle == operation])
+        return all(entry.success for entry in entries.values())
 
 
 def holder(host: str, shape: Shape) -> None:
@@ -136,7 +82,6 @@ def holder(host: str, shape: Shape) -> None:
     answer(agent.endpoint)
     while not select.select([sys.stdin], [], [], HOLDER_LOOK_S)[0]:
         list(agent.kvcr.poll_completed())
-    os._exit(0)
 
 
 def reader(host: str, shape: Shape, endpoint: str) -> None:
@@ -171,26 +116,5 @@ def key_of(number: int) -> bytes:
     return number.to_bytes(8, "big")
 
 
-def _free_port() -> int:
-    """A port that is free now: KVCR takes a number only."""
-    with socket.socket() as probe:
-        probe.bind(("", 0))
-        return int(probe.getsockname()[1])
-
-
-def main() -> None:
-    """``probe``, or ``holder`` with a host and a shape, or ``reader`` with the holder's endpoint, too."""
-    role, *rest = sys.argv[1:]
-    if role == "probe":
-        load("kvcr")
-        answer("ready")
-        os._exit(0)
-    host, shape = rest[0], Shape.of(rest[1:4])
-    if role == "holder":
-        holder(host, shape)
-    else:
-        reader(host, shape, rest[4])
-
-
 if __name__ == "__main__":
-    main()
+    main("kvcr", holder, reader)

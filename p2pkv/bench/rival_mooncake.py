@@ -16,103 +16,47 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Sequence
-from types import TracebackType
 from typing import Any, Final
 
-from p2pkv.bench.child import Child, answer, die_with_parent, environment, requests, stop
-from p2pkv.bench.hosts import Host, Hosts
-from p2pkv.bench.rival_child import Memory, Shape, block, cannot, first_line, load, seconds_of, serve
-from p2pkv.errors import DeadlineExceeded, Unavailable
+from p2pkv.bench.child import answer, die_with_parent, requests, stop
+from p2pkv.bench.rival_child import Memory, Shape, block, cannot, free_port, load, main, serve, until
+from p2pkv.bench.rival_pair import Rival
 
-NAME: Final = "mooncake"
-NEEDS: Final = "Its wheel loads the system's libibverbs.so.1: apt-get install libibverbs1, or its like."
-SETTINGS: Final = {"MC_LOG_LEVEL": "ERROR", "MC_STORE_LOCAL_HOT_CACHE_SIZE": "0"}
+RIVAL: Final = Rival(
+    "mooncake",
+    "mooncake",
+    "tcp",
+    "Its wheel loads the system's libibverbs.so.1: apt-get install libibverbs1, or its like.",
+    env={"MC_LOG_LEVEL": "ERROR", "MC_STORE_LOCAL_HOT_CACHE_SIZE": "0"},
+)
 SPARE_BYTES: Final = 64 << 20
 """Beyond what the ring needs: the master evicts from nine tenths on."""
 LOCAL_BUFFER_BYTES: Final = 16 << 20
 """For gets that are not into a buffer of the caller's; there are none."""
-MASTER_S: Final = 30.0
 LOG_TAIL: Final = 500
 
 
-class Mooncake:
-    """The three processes."""
+def start_master(host: str) -> tuple[subprocess.Popen[bytes], str]:
+    """``mooncake_master``, answering, and its address."""
+    port = free_port(host)
+    flags = [f"-rpc_address={host}", f"-rpc_port={port}", f"-metrics_host={host}", f"-metrics_port={free_port(host)}"]
+    master = subprocess.Popen(
+        [sys.executable, "-m", "mooncake.cli", *flags],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        preexec_fn=die_with_parent,
+    )
 
-    def __init__(self, shape: Shape, hosts: Hosts) -> None:
-        self._master = Master(hosts.owner)
-        self._children: list[Child] = []
-        try:
-            for role, host in (("holder", hosts.owner), ("reader", hosts.reader)):
-                arguments = (role, self._master.address, host.address, *shape.arguments())
-                child = Child("rival_mooncake", *arguments, env=SETTINGS, prefix=host.prefix)
-                self._children.append(child)
-                first_line(NAME, child, NEEDS)
-        except BaseException:
-            self.__exit__(None, None, None)
-            raise
+    def answers() -> bool:
+        if master.poll() is not None:
+            cannot(f"mooncake_master ended with {master.returncode}; its port may have been taken")
+        with socket.socket() as probe:
+            return probe.connect_ex((host, port)) == 0
 
-    def read(self, blocks: int) -> float | None:
-        """See :class:`p2pkv.bench.rivals.Rival`."""
-        return seconds_of(NAME, self._children[-1].ask(str(blocks)))
-
-    def __enter__(self) -> Mooncake:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        for child in reversed(self._children):
-            child.__exit__(kind, error, at)
-        self._master.stop()
-
-
-class Master:
-    """``mooncake_master`` on the owner's host, answering."""
-
-    def __init__(self, host: Host) -> None:
-        with host.sockets():
-            port, metrics_port = _free_port(host.address), _free_port(host.address)
-        self.address = f"{host.address}:{port}"
-        command = [*host.prefix, sys.executable, "-m", "mooncake.cli"]
-        command += [f"-rpc_address={host.address}", f"-rpc_port={port}"]
-        self._process = subprocess.Popen(
-            [*command, f"-metrics_host={host.address}", f"-metrics_port={metrics_port}"],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            env=environment(SETTINGS),
-            preexec_fn=die_with_parent,
-        )
-        try:
-            with host.sockets():
-                self._wait(host.address, port)
-        except BaseException:
-            self.stop()
-            raise
-
-    def _wait(self, address: str, port: int) -> None:
-        deadline = time.monotonic() + MASTER_S
-        while True:
-            if (code := self._process.poll()) is not None:
-                raise Unavailable("mooncake_master ended", exit=code, hint="Its port may have been taken: try again.")
-            try:
-                socket.create_connection((address, port), timeout=1.0).close()
-                return
-            except OSError as error:
-                if time.monotonic() > deadline:
-                    raise DeadlineExceeded("mooncake_master does not answer", seconds=MASTER_S) from error
-            time.sleep(0.05)
-
-    def stop(self) -> None:
-        """SIGTERM, then SIGKILL if that does not do."""
-        stop(self._process, number=signal.SIGTERM)
-
-
-def _free_port(address: str) -> int:
-    """A port that is free now. The master takes a number only; should it be taken until then, it ends."""
-    with socket.socket() as probe:
-        probe.bind((address, 0))
-        return int(probe.getsockname()[1])
+    until(answers)
+    return master, f"{host}:{port}"
 
 
 def open_store(master: str, host: str, segment_bytes: int, memory: Memory) -> Any:
@@ -140,21 +84,23 @@ def _logging_to(descriptor: int, call: Callable[[], int]) -> int:
         os.close(kept)
 
 
-def holder(master: str, host: str, shape: Shape) -> None:
-    """Put the ring into this process's segment, the only one that there is, and stay."""
+def holder(host: str, shape: Shape) -> None:
+    """Start the master, put the ring into this process's segment, the only one that there is, and stay."""
+    process, master = start_master(host)
     memory = Memory(shape.block_bytes)
     store = open_store(master, host, shape.ring_blocks * shape.block_bytes * 5 // 4 + SPARE_BYTES, memory)
     for number in range(shape.ring_blocks):
         memory.view[:] = block(shape.block_bytes, number)
         if code := store.put_from(key_of(number), memory.address, shape.block_bytes):
             cannot(f"put_from returned {code}")
-    answer("ready")
+    answer(master)
     for _ in requests():
         pass
-    os._exit(0)
+    stop(process, number=signal.SIGTERM)
+    os._exit(0)  # before the store finds its master gone
 
 
-def reader(master: str, host: str, shape: Shape) -> None:
+def reader(host: str, shape: Shape, master: str) -> None:
     """Get blocks of the ring."""
     memory = Memory(shape.batch * shape.block_bytes)
     store = open_store(master, host, 0, memory)
@@ -176,15 +122,5 @@ def key_of(number: int) -> str:
     return f"block-{number}"
 
 
-def main() -> None:
-    """``probe``, or ``holder`` or ``reader`` with the master's address, its host's and a shape."""
-    role, *rest = sys.argv[1:]
-    if role == "probe":
-        load("mooncake.store")
-        answer("ready")
-        os._exit(0)
-    {"holder": holder, "reader": reader}[role](rest[0], rest[1], Shape.of(rest[2:]))
-
-
 if __name__ == "__main__":
-    main()
+    main("mooncake.store", holder, reader)

@@ -50,7 +50,9 @@ def cleaning_up() -> Iterator[None]:
 @app.command()
 def fetch(
     transport: Annotated[str, typer.Option(help="tcp, nixl or tcp,nixl; default: what is installed.")] = "",
-    rival: Annotated[str, typer.Option(help="mooncake, kvcr or mooncake,kvcr: beside these too (make rivals).")] = "",
+    rival: Annotated[
+        str, typer.Option(help="Beside these too: mooncake,peercache,kvcr,lmcache,vllm (make bench-rivals).")
+    ] = "",
     quick: Quick = False,
     json: Json = False,
     check: Check = False,

@@ -10,7 +10,7 @@ import pytest
 
 from p2pkv.bench import ttft
 from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import at_most, make_report
+from p2pkv.bench.report import at_most, make_report, times
 from tests.unit.bench.test_ttft import Scene
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"
@@ -23,7 +23,7 @@ def script(tmp_path: Path) -> ModuleType:
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    for name in ("RESULTS", "PAGE", "INDEX_PAGE", "PULLS_PAGE", "TTFT_PLOT"):
+    for name in ("RESULTS", "PAGE", "INDEX_PAGE", "PULLS_PAGE", "COMPARISON_PAGE", "TTFT_PLOT"):
         setattr(module, name, tmp_path / Path(getattr(module, name)).name)
     module.RESULTS.mkdir()
     return module
@@ -44,7 +44,7 @@ def test_sections_without_a_file_are_kept(script: ModuleType) -> None:
     assert script.main() == 0
     page = script.PAGE.read_text()
     headings = [line for line in page.splitlines() if line.startswith("## ")]
-    assert headings == ["## Beside others", "## fetch", "## gossip", "## idle"]
+    assert headings == ["## fetch", "## gossip", "## idle"]
     assert "`idle.claim` | 1 |" in page and "`fetch.claim` | 1.5 |" in page and "`fetch.claim` | 1 |" not in page
 
 
@@ -54,8 +54,25 @@ def test_files_of_a_bench_by_transport_take_the_place_of_its_one_section(script:
         put(script, f"stress-{transport}", "stress")
     assert script.main() == 0
     headings = [line for line in script.PAGE.read_text().splitlines() if line.startswith("## ")]
-    assert headings[1:] == ["## sim", "## stress-nixl", "## stress-tcp"]
+    assert headings == ["## sim", "## stress-nixl", "## stress-tcp"]
     assert "stale text" not in script.PAGE.read_text()
+
+
+def test_rivals_go_to_their_own_page_and_a_loss_stands_out(script: ModuleType) -> None:
+    script.PAGE.write_text("# Benchmarks\n\n## fetch\n\nkept\n")
+    script.COMPARISON_PAGE.write_text(f"{script.MEASURED}\n{script.MEASURED_END}\n")
+    seconds = {"get_into": [0.002], "raw_tcp": [0.0005], "mooncake": [0.001], "peercache": [0.004]}
+    case = {"case": "1MiB", "transport": "tcp", "link": "", "blocks": 1, "block_bytes": 1 << 20}
+    rows = [
+        times(taken, way=way, limits=seconds if way == "get_into" else {}, **case) for way, taken in seconds.items()
+    ]
+    (script.RESULTS / "rivals.json").write_text(make_report("fetch", rows, []).to_json())
+    assert script.main() == 0
+    assert [line for line in script.COMPARISON_PAGE.read_text().splitlines() if "1MiB" in line] == [
+        "| tcp | 1MiB | Mooncake Store | 1 (1) | 2 (2) | **2.00** |",
+        "| tcp | 1MiB | PeerCache | 4 (4) | 2 (2) | 0.50 |",
+    ]
+    assert "kept" in script.PAGE.read_text()
 
 
 def test_quick_runs_are_refused_and_nothing_is_written(script: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,6 +16,7 @@ from p2pkv.bench import fetch, rivals
 from p2pkv.bench.hosts import Hosts
 from p2pkv.bench.report import Report, make_report
 from p2pkv.bench.rival_child import Ring, Shape, block, first_line, seconds_of
+from p2pkv.bench.rival_pair import Pair
 from p2pkv.cli.app import command
 from p2pkv.errors import IntegrityError, InvalidArgument, Unavailable
 
@@ -30,10 +31,11 @@ def test_a_rival_that_nobody_knows_is_refused() -> None:
 @pytest.mark.parametrize("name", rivals.RIVALS)
 def test_a_rival_without_its_wheel_says_how_to_get_it(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda package: None)
+    monkeypatch.delenv("P2PKV_VLLM_PYTHON", raising=False)
     with pytest.raises(Unavailable, match="not installed") as caught:
         rivals.choose([name], ["tcp", "nixl"])
     assert caught.value.context == {"rival": name}
-    assert "make rivals" in caught.value.hint
+    assert "rivals`" in caught.value.hint
 
 
 def test_a_rival_beside_a_transport_that_is_not_measured_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +46,7 @@ def test_a_rival_beside_a_transport_that_is_not_measured_is_refused(monkeypatch:
 
 
 def test_a_rival_that_cannot_run_here_says_why() -> None:
-    child = SimpleNamespace(line=lambda: "cannot ImportError: libibverbs.so.1: no such file")
+    child = SimpleNamespace(line=lambda timeout_s: "cannot ImportError: libibverbs.so.1: no such file")
     with pytest.raises(Unavailable, match="cannot run here") as caught:
         first_line("mooncake", child, rivals.RIVALS["mooncake"].needs)
     assert "apt-get install libibverbs1" in caught.value.hint
@@ -119,8 +121,8 @@ def here(request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 def test_a_rival_that_is_there_delivers_the_rings_blocks_and_is_gone_afterwards(here: str) -> None:
-    with rivals.RIVALS[here].start(Shape(block_bytes=1 << 16, ring_blocks=6, batch=3), Hosts()) as rival:
+    with Pair(rivals.RIVALS[here], Shape(block_bytes=1 << 16, ring_blocks=6, batch=3), Hosts()) as rival:
         taken = [rival.read(blocks) for blocks in (1, 3, 1, 2)]
-        pids = [child.pid for child in rival._children]
+        pids = [child.pid for child in rival.children]
     assert all(seconds is not None and seconds > 0 for seconds in taken)
     assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
