@@ -338,7 +338,7 @@ class Agent:
             await asyncio.sleep(TICK_S)
             for tick in (
                 self.blocks.tick, self.corruption.tick, self.kept_estimates.tick, self.history.tick, self.prefixes.tick,
-                self.recordings.tick, self.hbm.leases.tick,
+                self.recordings.tick, self.hbm.leases.tick, self.engines.tick,
             ):  # fmt: skip
                 try:
                     tick()

@@ -77,6 +77,7 @@ class DiskTier:
 
     def tick(self) -> None:
         """Once a second or so: have tenants keep to their quotas."""
+        self.store.say_if_deleted()
         if self._deleting is None and (excess := self._quotas.excess(self.store)):
             self._deleting = asyncio.get_running_loop().create_task(self._delete(excess))
 

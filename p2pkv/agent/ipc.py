@@ -97,6 +97,7 @@ class EngineServer:
         self.protocol_errors = 0
         self._connections_max = connections_max
         self._listener: socket.socket | None = None
+        self._said = ""  # of why it cannot be made anew
 
     async def start(self) -> None:
         """Bind the socket and listen.
@@ -104,20 +105,35 @@ class EngineServer:
         Raises:
             ConfigError: another agent listens there, the path cannot be used, or the group is none of this user's.
         """
+        self._listen()
+
+    def tick(self) -> None:
+        """Make the socket anew where it was deleted, as cleaners of temporary files do: no engine could come."""
+        if self._listener is None or os.path.lexists(self.path):
+            return
+        try:
+            self._listen()
+            log.warning("the engine socket %s was deleted, and is made anew", self.path)
+            self._said = ""
+        except ConfigError as error:
+            if self._said != (said := str(error)):
+                log.error("the engine socket was deleted, and no new engine can connect: %s", said)
+            self._said = said
+
+    def _listen(self) -> None:
         path = Path(self.path)
         group = group_id(self._group)
         try:
             self._make_directory(path.parent, group)
             self._remove_stale(path)
             listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
-            listener.bind(self.path)
-            try:
+            with contextlib.ExitStack() as undo:
+                undo.callback(listener.close)
+                listener.bind(self.path)
+                undo.callback(path.unlink)
                 give(self.path, group, self._mode)
                 listener.listen(128)  # only now can anybody connect
-            except BaseException:
-                listener.close()
-                path.unlink()
-                raise
+                undo.pop_all()
         except OSError as error:
             raise ConfigError(
                 "cannot listen for engines",
@@ -125,8 +141,15 @@ class EngineServer:
                 reason=error.strerror or error,
                 hint="Set engine.socket (or P2PKV_SOCKET) to a path of at most 107 bytes that this user may create.",
             ) from error
+        self._stop_listening()
         self._listener = listener
         self._accept_more()
+
+    def _stop_listening(self) -> None:
+        if self._listener is not None:
+            asyncio.get_running_loop().remove_reader(self._listener.fileno())
+            self._listener.close()
+            self._listener = None
 
     def _make_directory(self, directory: Path, group: int) -> None:
         """Make it where it is missing, open to whoever may connect; say so where it is there and shuts them out."""
@@ -193,11 +216,8 @@ class EngineServer:
 
     async def stop(self) -> None:
         """Stop listening, disconnect everybody, wait until no job uses an engine's memory."""
-        loop = asyncio.get_running_loop()
         if self._listener is not None:
-            loop.remove_reader(self._listener.fileno())
-            self._listener.close()
-            self._listener = None
+            self._stop_listening()
             Path(self.path).unlink(missing_ok=True)
         connections = list(self.connections)
         for connection in connections:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import sys
-import time
 from typing import Annotated
 
 import msgspec
@@ -15,7 +13,8 @@ import typer
 from p2pkv import config as configuration
 from p2pkv.cli import process
 from p2pkv.cli.checks.needed import refuse
-from p2pkv.config import WITHOUT_EFFECT, Config, Given, Log, service_variables
+from p2pkv.cli.logs import set_up_logging
+from p2pkv.config import WITHOUT_EFFECT, Config, Given, service_variables
 from p2pkv.errors import ConfigError
 
 log = logging.getLogger("p2pkv.agent")
@@ -89,31 +88,3 @@ def read_again(path: str | None, overrides: list[Given], running: Config) -> Con
     changed = configuration.changed(now, wanted)
     log.info("configuration read again%s", f"; only a restart changes {', '.join(changed)}" if changed else "")
     return now
-
-
-class JsonFormatter(logging.Formatter):
-    """One JSON object per line."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Time in seconds, level, logger, message, and the traceback where there is one."""
-        entry = {
-            "time": round(record.created, 3),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": record.getMessage(),
-        }
-        if record.exc_info:
-            entry["traceback"] = self.formatException(record.exc_info)
-        return json.dumps(entry)
-
-
-def set_up_logging(settings: Log) -> None:
-    """Log to standard error, as text or JSON."""
-    handler = logging.StreamHandler(sys.stderr)
-    if settings.format == "json":
-        handler.setFormatter(JsonFormatter())
-    else:
-        formatter = logging.Formatter("%(asctime)s.%(msecs)03d %(levelname).1s %(name)s: %(message)s", "%H:%M:%S")
-        formatter.converter = time.gmtime
-        handler.setFormatter(formatter)
-    logging.basicConfig(level=settings.level.upper(), handlers=[handler], force=True)

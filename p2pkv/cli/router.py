@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import typer
 
 from p2pkv import config as configuration
-from p2pkv.cli.agent import set_up_logging
+from p2pkv.cli.logs import set_up_logging
 from p2pkv.cli.process import check_descriptor
 from p2pkv.config import Config, Given
 from p2pkv.config import Router as Settings

@@ -18,6 +18,7 @@ from p2pkv.config.values import (
     mode,
     named_path,
     number,
+    own_host,
     pair,
     policy,
     size,
@@ -132,7 +133,7 @@ class Shared(Section, frozen=True):
 class Peer(Section, frozen=True):
     """The port for other agents (TCP and UDP), and how they are found."""
 
-    host: Annotated[str, text("an address of this host", empty=False)] = "127.0.0.1"
+    host: Annotated[str, own_host("an address of this host")] = "127.0.0.1"
     """Address to listen on. Anything but loopback needs `keys`, or `insecure`."""
     port: Port = 7841
     """For TCP and UDP. 0 = any free port."""
@@ -227,7 +228,7 @@ class Http(Section, frozen=True):
 
     enabled: bool = True
     """Whether there is one."""
-    host: Annotated[str, text("an address of this host, 0.0.0.0 for all", empty=False)] = "127.0.0.1"
+    host: Annotated[str, own_host("an address of this host, 0.0.0.0 for all")] = "127.0.0.1"
     """Address to listen on. Answers name nodes and blocks: beyond loopback only where those who reach it may know."""
     port: Port = 7840
     """0 = any free port."""
@@ -269,7 +270,7 @@ class Router(Section, frozen=True):
     """`p2pkv router`: an OpenAI-compatible proxy that sends each request where its first token comes soonest
     ([router](router.md)). It joins the cell by the settings of `peer`, on any free port."""
 
-    host: Annotated[str, text("an address of this host", empty=False)] = "127.0.0.1"
+    host: Annotated[str, own_host("an address of this host")] = "127.0.0.1"
     """Address to listen on. Whoever reaches it can use the engines."""
     port: Port = 7843
     """0 = any free port."""

@@ -120,6 +120,12 @@ def text(what: str = "text", *, empty: bool = True) -> Kind:
     return Kind(what, read, {"type": "string"} if empty else {"type": "string", "minLength": 1})
 
 
+def own_host(what: str) -> Kind:
+    """An address or a name to listen on. One of IPv6 may stand in brackets, as in a URL."""
+    given = text(what, empty=False)
+    return Kind(what, lambda text: given.read(text.removeprefix("[").removesuffix("]")), given.schema)
+
+
 def expand(path: str) -> str:
     """A path with ``~`` and ``$NAME`` filled in; ``file:///x`` is ``/x``.
 

@@ -100,6 +100,10 @@ class DiskStore:
         self._registering = threading.Lock()
         self.rest = Rest(f"the disk tier in {directory}")
 
+    @property
+    def deleted(self) -> bool:
+        return os.fstat(self._fd).st_nlink == 0
+
     @classmethod
     def open(cls, path: str | Path, capacity_bytes: int) -> DiskStore:
         """Open a directory, with the blocks that are in it, or make it. Takes a second or so for a million blocks.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import zlib
 from array import array
 from collections.abc import Callable, Sequence
@@ -20,6 +21,8 @@ from p2pkv.store.base import Pinned, StoreStats
 from p2pkv.store.disk import DiskStats, DiskStore
 from p2pkv.store.dram import Changes
 from p2pkv.types import Layout
+
+log = logging.getLogger(__name__)
 
 _Figures = TypeVar("_Figures", DiskStats, StoreStats)
 
@@ -51,6 +54,7 @@ class Disks:
             self.close = opened.pop_all().close
         self.capacity_bytes = capacity_bytes * len(self.all)
         self._leases: dict[int, list[tuple[DiskStore, int]]] = {}
+        self._linked = list(self.all)
         self._lease_ids = itertools.count(1)
         self._reading: dict[object, DiskStore] = {}  # the oldest read first
 
@@ -61,6 +65,16 @@ class Disks:
     @property
     def full(self) -> bool:
         return not self._writable()
+
+    def say_if_deleted(self) -> None:
+        """Who empties a directory to free its space should hear that it does not."""
+        for disk in [disk for disk in self._linked if disk.deleted]:
+            self._linked.remove(disk)
+            log.warning(
+                "the disk tier's files in %s were deleted: they take their space until this agent is restarted, and "
+                "their blocks are lost then. `p2pkv evict` deletes the blocks of a running agent",
+                disk.directory,
+            )
 
     def _writable(self) -> list[DiskStore]:
         return [disk for disk in self.all if not disk.rests and not disk.full]

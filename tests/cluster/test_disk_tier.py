@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -131,3 +132,10 @@ def test_blocks_written_through_to_two_disks_outlive_a_crash_and_a_third_disk(cl
     agent = on("c", "b", "a")
     assert read(agent.open(LAYOUT), keys) == len(keys)
     assert agent.metric("p2pkv_disk_bytes") == 3 * (256 << 20) and (tmp_path / "c" / "blocks").exists()
+
+
+def test_a_directory_that_is_deleted_under_an_agent_is_named(cluster: Cluster, tmp_path: Path) -> None:
+    agent = start(cluster, tmp_path / "disk")
+    shutil.rmtree(tmp_path / "disk")
+    eventually(lambda: f"the disk tier's files in {tmp_path / 'disk'} were deleted" in agent.log())
+    assert agent.terminate() == 0

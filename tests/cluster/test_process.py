@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import pty
+import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -17,7 +19,8 @@ import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 import p2pkv
-from tests.cluster.agents import EXIT_S, READY_S, Cluster, eventually
+from p2pkv.client import AgentClient
+from tests.cluster.agents import EXIT_S, READY_S, Cluster, eventually, make_layout
 from tests.unit.gossip.certificates import Authority
 
 pytestmark = pytest.mark.cluster
@@ -53,9 +56,9 @@ def start(cluster: Cluster) -> Iterator[Start]:
         process.communicate()
 
 
-def answers(cluster: Cluster) -> bool:
+def answers(cluster: Cluster, name: str = "s") -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
-        return probe.connect_ex(str(cluster.directory / "s")) == 0
+        return probe.connect_ex(str(cluster.directory / name)) == 0
 
 
 def test_standard_output_can_be_told_and_stays_open(start: Start) -> None:
@@ -174,3 +177,36 @@ def test_doctor_and_agent_refuse_the_same_and_name_all_of_it(start: Start, tmp_p
     assert {"state", "engine socket", "cell key", "certificates", "tokenizers"} <= set(failed)
     for name in ("state", "engine socket", "cell key", "certificates", "tokenizers"):
         assert f"{name}: {failed[name]['value']}" in said, said
+
+
+def test_an_agent_whose_log_nobody_reads_goes_on_and_says_later_what_was_lost(start: Start, cluster: Cluster) -> None:
+    log, logged = os.pipe()
+    agent = start("--ready-fd", "1", stdout=subprocess.PIPE, stderr=logged)
+    assert agent.stdout is not None and agent.stdout.readline()
+    while select.select([], [logged], [], 0)[1]:
+        os.write(logged, b"x" * select.PIPE_BUF)
+    os.close(logged)
+    with os.fdopen(log) as lines:
+        (cluster.directory / "s").unlink()  # which is worth a line
+        eventually(lambda: answers(cluster))
+        with AgentClient(str(cluster.directory / "s")) as client:
+            assert client.open(make_layout(8), deadline_ms=10_000).put(
+                [b"8 bytes."], [bytes(8)], deadline_ms=10_000
+            ) == [True]
+        assert os.read(log, 1 << 20)
+        agent.terminate()
+        assert "lines of this log were lost" in lines.read()
+    assert agent.wait(EXIT_S) == 0
+
+
+def test_a_socket_that_was_deleted_with_its_directory_is_made_anew(start: Start, cluster: Cluster) -> None:
+    path = cluster.directory / "run" / "s"
+    agent = start("--ready-fd", "1", "--socket", str(path), "--set", "engine.socket_mode=0666", stdout=subprocess.PIPE)
+    assert agent.stdout is not None and agent.stdout.readline()
+    shutil.rmtree(path.parent)
+    eventually(lambda: answers(cluster, "run/s"))
+    with AgentClient(str(path)) as client:
+        assert client.open(make_layout(8), deadline_ms=10_000).put([b"8 bytes."], [bytes(8)], deadline_ms=10_000) == [
+            True
+        ]
+    assert path.stat().st_mode & 0o777 == 0o666

@@ -45,6 +45,7 @@ def value(config: Config, key: str) -> Any:
             ("peer.advertise", text, text.strip('"'))
             for text in ("10.0.0.5", "node-a", "10.0.0.5:80", '"fd00::1"', '"[fd00::1]:80"')
         ],
+        *[(key, '"[::1]"', "::1") for key in ("peer.host", "http.host", "router.host")],
         ("peer.port", "7_999", 7999),
         ("peer.port", "7999.0", 7999),
         ("peer.port", "1e3", 1000),
