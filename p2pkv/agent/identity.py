@@ -54,11 +54,14 @@ class Identity:
         """Take up the identity kept in a directory ("" = the default one, ":memory:" = none), with the next epoch.
 
         Raises:
-            ConfigError: the directory cannot be written, is in use by another agent, or holds garbage.
+            ConfigError: the directory cannot be written, or is in use by another agent.
         """
-        if state_dir == ":memory:":
+        if (directory := _directory(state_dir)) is None:
+            if not state_dir:
+                log.warning(
+                    "%s cannot be written: this node is a new one at each start (state_dir)", default_state_dir()
+                )
             return cls(_new_node(), 1)
-        directory = Path(state_dir or default_state_dir())
         with _refusals(directory), contextlib.ExitStack() as undo:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             lock_fd = os.open(directory / LOCK, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
@@ -82,20 +85,17 @@ class Identity:
     def check(cls, state_dir: str, *, running: bool = False) -> Path | None:
         """See whether :meth:`load` would work, and change nothing. ``running``: an agent may have the directory.
 
-        Returns the directory, None for ":memory:".
+        Returns the directory, None where nothing would be kept.
 
         Raises:
             ConfigError: as load does.
         """
-        if state_dir == ":memory:":
+        if (directory := _directory(state_dir)) is None:
             return None
-        directory = nearest = Path(state_dir or default_state_dir())
         with _refusals(directory):
-            while not nearest.exists():
-                nearest = nearest.parent
-            with tempfile.TemporaryFile(dir=nearest):  # a right says little on a full disk, or one for reading only
-                pass
-            _next(directory)
+            _try_to_write(directory)
+            with contextlib.suppress(FileNotFoundError):
+                (directory / FILE).read_bytes()
             if not running and (directory / LOCK).exists():
                 with open(directory / LOCK, "rb") as lock:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -125,6 +125,24 @@ class Identity:
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
+
+
+def _directory(state_dir: str) -> Path | None:
+    """None: nothing is kept, as asked for, or since this user has no default one: a container's often has no home."""
+    if state_dir:
+        return None if state_dir == ":memory:" else Path(state_dir)
+    try:
+        _try_to_write(directory := Path(default_state_dir()))
+    except OSError:
+        return None
+    return directory
+
+
+def _try_to_write(directory: Path) -> None:
+    """There, or where it would be made: a right says little on a full disk, or on one for reading only."""
+    while not directory.exists():
+        directory = directory.parent
+    tempfile.TemporaryFile(dir=directory).close()
 
 
 def _new_node() -> NodeId:
@@ -161,9 +179,9 @@ def _next(directory: Path) -> tuple[NodeId, int]:
         saved = msgspec.json.decode(path.read_bytes(), type=_Saved)
     except FileNotFoundError:
         return _new_node(), 1
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        hint = "Delete it: this node then joins as a new one."
-        raise ConfigError("the node's identity file is damaged", path=path, hint=hint) from error
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        log.warning("%s is damaged: this node joins as a new one", path)
+        return _new_node(), 1
     return NodeId(int(saved.node, 16)), saved.epoch + 1
 
 

@@ -319,7 +319,7 @@ class Config(Section, frozen=True):
 
     state_dir: Annotated[str, PATH] = ""
     """The node's identity, and what it remembers of peers. Empty: `/var/lib/p2pkv` for root, else
-    `~/.local/state/p2pkv`. `:memory:`: none, the node is a new one at each start."""
+    `~/.local/state/p2pkv`, if that can be written. `:memory:`: none, the node is a new one at each start."""
     engine: Engine = Engine()
     store: Store = Store()
     disk: Disk = Disk()

@@ -14,11 +14,12 @@ from pathlib import Path
 
 from p2pkv.config import decode
 from p2pkv.errors import ConfigError
-from p2pkv.gossip.keyring import Keyring, parse, text_of
+from p2pkv.gossip.keyring import KEY_BYTES, Keyring, parse, text_of
 
 BYTES_MAX = 65_536
 ACCESS_LIST = "system.posix_acl_access"
 """Where the kernel keeps what setfacl has set."""
+SECRET_HINT = "In a Secret, the file's text goes under `stringData`, or encoded once more under `data`."
 HINTS = {
     errno.EPERM: "It belongs to another user, and stays theirs: do this as root.",
     errno.EACCES: "Do this as root, or as the user whose directory it is in.",
@@ -48,7 +49,10 @@ def read(path: str | Path) -> Keyring:
     try:
         return parse(decode(data, path))
     except ConfigError as error:
-        raise ConfigError(error.message, hint=error.hint, **(error.context | {"path": path})) from error
+        hint = f"{error.hint} {SECRET_HINT}"
+        if len(data) == KEY_BYTES:
+            hint = f"It is as long as a key's bytes, but keys are kept as text, in base64. {SECRET_HINT}"
+        raise ConfigError(error.message, hint=hint, **(error.context | {"path": path})) from error
 
 
 def write(path: str | Path, keyring: Keyring) -> None:

@@ -92,14 +92,10 @@ def test_a_socket_path_that_is_too_long_is_refused(tmp_path: Path) -> None:
     refused(start(tmp_path, "--socket", "/tmp/" + "x" * 120), "107")
 
 
-def test_a_state_directory_in_use_or_damaged_is_refused(tmp_path: Path, cluster: Cluster) -> None:
+def test_a_state_directory_in_use_is_refused(tmp_path: Path, cluster: Cluster) -> None:
     state = tmp_path / "state"
     cluster.start(1, http_on=False, settings={"state_dir": state})
     refused(start(tmp_path, "--set", f"state_dir={state}"), "state")
-    damaged = tmp_path / "damaged"
-    damaged.mkdir()
-    (damaged / "identity.json").write_text("{")
-    refused(start(tmp_path, "--set", f"state_dir={damaged}"), "identity")
 
 
 def test_a_bind_beyond_loopback_has_to_be_asked_for(tmp_path: Path) -> None:

@@ -81,12 +81,20 @@ def test_two_agents_cannot_be_the_same_node(tmp_path: Path) -> None:
         b"\xff\xfe",
     ],
 )
-def test_a_damaged_file_is_refused_and_left_as_it_is(tmp_path: Path, content: bytes) -> None:
+def test_a_damaged_file_makes_a_new_node(tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "identity.json").write_bytes(content)
-    for _ in range(2):
-        with pytest.raises(ConfigError, match="damaged"):
-            Identity.load(str(tmp_path))
-    assert (tmp_path / "identity.json").read_bytes() == content
+    assert Identity.check(str(tmp_path)) == tmp_path
+    (first := Identity.load(str(tmp_path))).close()
+    (second := Identity.load(str(tmp_path))).close()
+    assert (first.epoch, second.node, second.epoch) == (1, first.node, 2)
+    assert caplog.text.count("is damaged") == 1
+
+
+def test_a_user_without_a_home_keeps_no_identity(tmp_path: Path, monkeypatch, caplog) -> None:
+    (tmp_path / "file").write_text("")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
+    assert Identity.check("") is None and Identity.load("").directory is None
+    assert "a new one at each start" in caplog.text
 
 
 def test_a_place_that_cannot_be_written_is_refused(tmp_path: Path) -> None:

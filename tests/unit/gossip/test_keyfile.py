@@ -114,3 +114,10 @@ def test_of_a_link_the_target_changes(path: Path, tmp_path: Path) -> None:
 def test_a_key_file_is_read_however_an_editor_saves_it(path: Path, encoding: str) -> None:
     path.write_bytes(text_of(BOTH).replace("\n", "\r\n").encode(encoding))
     assert read(path) == BOTH
+
+
+def test_a_key_that_a_secret_has_decoded_is_named_as_such(tmp_path: Path) -> None:
+    (tmp_path / "keys").write_bytes(bytes(range(200, 232)))
+    with pytest.raises(ConfigError) as caught:
+        keyfile.read(tmp_path / "keys")
+    assert "kept as text" in caught.value.hint and "stringData" in caught.value.hint
