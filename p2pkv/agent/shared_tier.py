@@ -92,7 +92,7 @@ class SharedTier:
         self._look_at = 0.0
         self._last: tuple[float, int] | None = None  # when the last look ended, and the bytes that were left
         self._pace = 0.0  # bytes a second that come
-        self._is_narrow = self._too_many = False
+        self._is_narrow = self._too_many = self._without_note = False
 
     @classmethod
     def open(
@@ -157,6 +157,9 @@ class SharedTier:
             self.keeps = keeps
             self._look_at = now if keeps else now + FORGET_S
             log.info("%s looks after the shared storage", "this node" if keeps else "another node")
+        if keeps and self.store.without_note and not self._without_note:  # it was emptied, as Redis is by a restart
+            self._look_at = now
+        self._without_note = self.store.without_note
         if now < self._look_at or self._looking is not None:
             return
         self._look_at = now + (LOOK_S if keeps else FORGET_S)

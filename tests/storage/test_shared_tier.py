@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from p2pkv.client import Cache
 from p2pkv.store.shared.blocks import NOTE
+from p2pkv.store.shared.room import read_note
 from p2pkv.store.shared.urls import open_objects
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
@@ -65,6 +67,16 @@ def test_a_fresh_cell_has_what_an_earlier_one_wrote(cluster: Cluster, url: str) 
         assert cache.match(keys).local == 0 and read(cache, keys) == 12
     eventually(lambda: first.metric("p2pkv_shared_keeper") + second.metric("p2pkv_shared_keeper") == 1)
     assert first.metric("p2pkv_shared_read_blocks_total") == 12, "and the other one has them from its memory"
+
+
+def test_a_storage_that_was_emptied_takes_blocks_again_at_once(cluster: Cluster, tmp_path: Path) -> None:
+    objects, looks = open_objects(url := str(tmp_path / "kv")), set()
+    agent = start(cluster, url, **{"shared.write": "through"})
+    eventually(lambda: looks.add(read_note(objects, NOTE)) or len(looks) > 1, 30.0, why="the next look is in a minute")
+    shutil.rmtree(tmp_path / "kv" / "v1")
+    keys = new_keys(2)
+    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+    written(agent, 2)
 
 
 def test_what_left_memory_is_served_from_the_shared_storage(cluster: Cluster, url: str) -> None:

@@ -116,6 +116,11 @@ class SharedStore:
     def full(self) -> bool:
         return self.rest.from_writes or (self._room is not None and self._room.full)
 
+    @property
+    def without_note(self) -> bool:
+        """The last write has found no note of how much room there is: none is tried until somebody has looked."""
+        return self._room is not None and self._room.missed_note
+
     def register(self, layout: Layout) -> bool:
         """Write down, for people, whose blocks these are."""
         if layout.namespace in self._layouts:

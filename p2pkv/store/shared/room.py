@@ -68,6 +68,8 @@ class Room:
         self._taken = 0
         self._writing = 0
         self._full_until = 0.0
+        self.missed_note = False
+        """The last write has found none."""
 
     @property
     def full(self) -> bool:
@@ -82,6 +84,7 @@ class Room:
         """
         note = read_note(self._objects, self._name)
         with self._lock:
+            self.missed_note = note is None
             if note is None or self._since(note) + size > note.each:
                 self._full_until = time.monotonic() + FULL_S
                 return False
