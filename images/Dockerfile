@@ -1,6 +1,6 @@
 # The agent, and the package that engines import. From the root of a checkout:
 #
-#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:0.1.0 .
+#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.0.0 .
 #
 # BASE: Debian with Python, of the minor version that your engines have (vLLM's image: 3.12). To pin it, give its digest:
 # --build-arg BASE=python:3.12-slim-bookworm@sha256:...

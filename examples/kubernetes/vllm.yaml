@@ -23,7 +23,7 @@ spec:
         supplementalGroups: [7841] # the chart's engines.group: may connect to the agent
       initContainers:
         - name: p2pkv # vLLM's own image, and beside it the p2pkv package of the agents' version
-          image: p2pkv:0.1.0
+          image: p2pkv:1.0.0
           command: [cp, -r, /opt/p2pkv/engine/., /p2pkv]
           volumeMounts:
             - {name: package, mountPath: /p2pkv}
