@@ -25,7 +25,7 @@ class _Of(Collector):
         engines, usable, by = fleet.all, set(fleet.usable()), "endpoint"
         text = "Requests, by the engine that answered."
         yield counter("p2pkv_router_requests", text, {each.url: each.answered for each in engines}, by=by)
-        text = "1 while the engine answers and is awake."
+        text = "1 while the engine answers, is awake, and does not hang."
         up = {each.url: each in usable and not each.stalled for each in engines}
         yield gauge("p2pkv_router_engine_up", text, up, by=by)
         text = "1 while the engine's agent is drained."
