@@ -13,7 +13,7 @@ from p2pkv.agent import daemon
 from p2pkv.agent.daemon import Agent
 from p2pkv.config import Config
 
-PARTS = ["blocks", "corruption", "kept_estimates", "history", "prefixes", "recordings", "hbm"]
+PARTS = ["blocks", "corruption", "kept_estimates", "history", "prefixes", "recordings", "hbm", "engines"]
 
 
 class Part:
