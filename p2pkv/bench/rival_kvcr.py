@@ -24,8 +24,8 @@ from p2pkv.bench.rival_pair import Rival
 RIVAL: Final = Rival(
     "kvcr", "kvcr", "nixl", "It needs NIXL and pyzmq, which `make rivals` installs too.", env=NETWORK, spins=True
 )
-OPERATION_MS: Final = 25_000
-"""A source that makes no progress for so long refuses everything from then on, and ours stands still between gets."""
+OPERATION_MS: Final = 600_000
+"""A source that makes no progress for so long refuses everything from then on, and ours stands still while others start."""
 HOLDER_LOOK_S: Final = 0.001
 HINTED: Final = "bench"
 
