@@ -25,7 +25,7 @@ RIVAL: Final = Rival(
     "kvcr", "kvcr", "nixl", "It needs NIXL and pyzmq, which `make rivals` installs too.", env=NETWORK, spins=True
 )
 OPERATION_MS: Final = 600_000
-"""A source that makes no progress for so long refuses everything from then on, and ours stands still while others start."""
+"""A source that makes no progress for so long refuses everything for good, and ours is stopped while others start."""
 HOLDER_LOOK_S: Final = 0.001
 HINTED: Final = "bench"
 
