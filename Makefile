@@ -21,6 +21,7 @@ TEST_JOBS ?= $(shell expr $(JOBS) + 2)  # some of them wait
 PYTEST_ARGS ?=
 RUNS ?= 10
 DEMO_ARGS ?=
+VLLM_VERSIONS ?= $(shell sed -n 's/^vllm==\([^ ]*\) .*/\1/p' requirements/vllm-sources.txt)
 SIM_SEEDS ?= 1000
 SIM_ARGS ?=
 SOAK_ARGS ?= --minutes 60
@@ -211,6 +212,10 @@ test-e2e: environments test-connectors test-gpu $(VENV_HELM)/.stamp $(VENV_S3)/.
 test-upgrade: setup ## beside each released version, built from its commit: its interfaces, its engines, up and back
 	@$(PYTEST) tests/upgrade
 
+.PHONY: test-scale
+test-scale: setup ## ten times the usual blocks, engines, nodes and keys (needs 6 GB of memory)
+	@$(PYTEST) tests/scale -s
+
 .PHONY: soak
 soak: environments ## all tiers, routers and two real engines under load, with a fault every half minute; SOAK_ARGS="--minutes 5"
 	@$(BIN)/python -m tests.soak $(SOAK_ARGS)
@@ -231,7 +236,7 @@ $(ENGINES)/.stamp: requirements/engines.txt | environments
 
 .PHONY: test-vllm-versions
 test-vllm-versions: environments ## vLLM's tier under the classes of every supported vLLM, a process for each
-	@sed -n 's/^vllm==\([^ ]*\) .*/\1/p' requirements/vllm-sources.txt | PYTHON=$(BIN)/python VLLM_PYTHON=$(VLLM_PYTHON) \
+	@echo $(VLLM_VERSIONS) | PYTHON=$(BIN)/python VLLM_PYTHON=$(VLLM_PYTHON) \
 	  PYTEST_ARGS="$(PYTEST_ARGS)" xargs -P $(JOBS) -n 1 scripts/test-vllm-version.sh
 
 # --------------------------------------------------------------------------------------------------------------- checks

@@ -26,6 +26,14 @@ with contextlib.suppress(ImportError):  # an engine's environment has no Hypothe
     settings.load_profile("p2pkv")
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """``TEST_SHORT=1`` skips the tests that are marked ``long``."""
+    if os.environ.get("TEST_SHORT") == "1":
+        for item in items:
+            if item.get_closest_marker("long"):
+                item.add_marker(pytest.mark.skip(reason="LONG: .ci/run --long runs it"))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, Any]:
     """Add the logs of the agents in ``item.clusters`` to the report of a failure."""

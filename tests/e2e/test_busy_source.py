@@ -14,7 +14,7 @@ import pytest
 from p2pkv.demo.busy import BusySource, pinning
 from tests.e2e.pair import Pair, say
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
 PULLS = 3
 PROMPT_TOKENS = 2048

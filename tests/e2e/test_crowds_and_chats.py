@@ -64,6 +64,7 @@ def test_replicas_share_after_one_was_paused_and_resumed(pair: Pair) -> None:
     assert (answer.tokens, answer.cached_tokens) == (tokens, SHORT_TOKENS)
 
 
+@pytest.mark.long
 def test_a_chat_that_changes_replica_every_turn_finds_all_but_its_last_blocks(pair: Pair) -> None:
     """Needs the blocks of answers, too: vLLM's ``"offload_prompt_only": false``."""
     history = pair.prompt(PREFIX_TOKENS)

@@ -137,6 +137,7 @@ def test_sigterm_during_the_start_ends_everything(model: Path, tmp_path: Path) -
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.long
 def test_a_replica_that_cannot_start_is_shown_with_its_log(model: Path, tmp_path: Path) -> None:
     empty = tmp_path / "model"
     empty.mkdir()

@@ -18,7 +18,9 @@ HASHES = ROOT / "tests" / "unit" / "index" / "vectors" / "vllm_hashes.json"
 LAYOUTS = ROOT / "tests" / "unit" / "agent" / "vectors" / "vllm_layouts.json"
 VLLM_PYTHON = Path(os.environ.get("P2PKV_VLLM_PYTHON", ROOT / ".venv-vllm" / "bin" / "python"))
 SOURCES = Path(os.environ.get("P2PKV_VLLM_SOURCES", ROOT / ".vllm-sources"))
-VERSIONS = pytest.mark.parametrize("sources", ["", "0.35.0"], ids=["installed", "0.35.0"])
+VERSIONS = pytest.mark.parametrize(
+    "sources", [pytest.param("", marks=pytest.mark.long), "0.35.0"], ids=["installed", "0.35.0"]
+)
 
 
 def told_by_vllm(oracle: str, cases: list[Any], sources: str) -> dict[str, Any]:

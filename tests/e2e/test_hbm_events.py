@@ -19,7 +19,7 @@ from tests.cluster.agents import AgentProcess, Cluster, eventually
 from tests.cluster.kv_consumer import Consumer
 from tests.e2e.pair import say
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 
 ORACLE = Path(__file__).with_name("vllm_hbm_oracle.py")
 NAME = f"events-{os.getpid()}"

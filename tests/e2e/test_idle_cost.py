@@ -12,7 +12,7 @@ from p2pkv.bench.idle import descendants
 from p2pkv.demo.measure import complete
 from tests.e2e.pair import Pair, say
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
 SETTLE_S = 4.0
 """vLLM's worker spins for a second after a request, and an agent sends what it still holds back."""

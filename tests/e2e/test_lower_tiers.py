@@ -26,7 +26,7 @@ PREFIX_TOKENS = int(os.environ.get("E2E_TOKENS", "3072"))
 ENGINES_TOO = os.environ.get("E2E_ENGINES") == "1"
 
 
-@pytest.fixture(params=["disk", "directory", "s3", "redis"])
+@pytest.fixture(params=["disk", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("directory", "s3", "redis"))])
 def kind(request: pytest.FixtureRequest) -> str:
     return request.param
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import os
 import signal
 import subprocess
 import time
@@ -26,7 +25,6 @@ from tests.cluster.agents import eventually
 from tests.e2e.pair import agent_metric, engine_metric, has_nixl, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200), pytest.mark.skipif(not has_nixl(), reason="NO NIXL")]
-by_hand = pytest.mark.skipif(os.environ.get("CI") == "true", reason="NOT IN CI: minutes, or an idle machine")
 
 TOKENS = 4096
 GEMMA = """
@@ -138,7 +136,7 @@ class TestTwoReplicas:
         assert (again.tokens, again.cached_tokens) == (cold.tokens, TOKENS)
         assert blocks >= 16
 
-    @by_hand
+    @pytest.mark.long
     def test_serving_costs_the_holder_at_most_a_twentieth_of_its_decode(self, fleet):
         reader, holder = fleet.replicas
         prompt, _ = computed(fleet, holder)
@@ -179,7 +177,7 @@ class TestTwoReplicas:
             eventually(killed_in_mid_read, 200)
 
 
-@by_hand
+@pytest.mark.long
 def test_replicas_of_different_tensor_parallelism_read_each_others_pages(vllm_python, small_model):
     with two_nodes(vllm_python, small_model) as cluster:
         two, one, other_two = (start(cluster, node, "-tp", ranks) for node, ranks in ((0, "2"), (1, "1"), (1, "2")))
@@ -191,7 +189,7 @@ def test_replicas_of_different_tensor_parallelism_read_each_others_pages(vllm_py
         assert [agent_metric(agent, "p2pkv_blocks") for agent in cluster.agents] == [0, 0]
 
 
-@by_hand
+@pytest.mark.long
 def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_model, tmp_path):
     subprocess.run([vllm_python, "-c", GEMMA, tmp_path], check=True)
     with two_nodes(vllm_python, tmp_path) as cluster:
@@ -203,7 +201,7 @@ def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_m
         assert pulled["choices"][0]["logprobs"] == own["choices"][0]["logprobs"]
 
 
-@by_hand
+@pytest.mark.long
 def test_a_prefill_replica_finds_what_a_decode_replica_has_made(vllm_python, small_model, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     with two_nodes(vllm_python, small_model) as cluster:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 
@@ -13,11 +12,7 @@ from p2pkv.demo.measure import complete
 from tests.cluster.agents import Cluster, eventually
 from tests.e2e.pair import Pair, say
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(os.environ.get("CI") == "true", reason="NOT IN CI: it takes minutes"),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 
 OTHERS = 6
 HAND_OVER = ["--set", "peer.hand_over_s=20"]

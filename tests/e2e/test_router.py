@@ -46,6 +46,7 @@ def test_a_prompt_goes_where_its_prefix_is(pair: Pair, router: str) -> None:
         assert answer["usage"]["prompt_tokens_details"]["cached_tokens"] >= SHORT_TOKENS
 
 
+@pytest.mark.long
 def test_a_busy_replica_is_passed_by_and_the_other_one_pulls(pair: Pair, router: str) -> None:
     prompt = pair.prompt(SHORT_TOKENS)
     tokens = complete(pair.a.url, prompt).tokens

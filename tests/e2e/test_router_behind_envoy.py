@@ -19,7 +19,7 @@ from tests.e2e.pair import Pair, agent_metric, engine_metric, say
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
 Messages = list[dict[str, str]]
 

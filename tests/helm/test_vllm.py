@@ -23,12 +23,7 @@ from tests.helm.cell import Cell, engine_spec
 from tests.helm.charts import ROOT, Object
 from tests.helm.pods import Image, Pod
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.root,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(os.environ.get("CI") == "true", reason="NOT IN CI: it takes minutes"),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.root, pytest.mark.timeout(900)]
 
 CHUNKS = 4
 HERE = {

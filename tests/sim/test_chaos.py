@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.sanitize.once import once
+
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(300)]
 
 HERE = Path(__file__).parent
@@ -109,10 +111,28 @@ def compiler() -> str:
     return found
 
 
-def compile_one(compiler: str, source: Path, to: Path, include: Path = GOSSIP, *flags: str) -> None:
-    include_flags = [f"-I{include / 'simulator'}", f"-I{include / 'core'}"]
-    command = [compiler, "-std=c++20", "-O1", *flags, *include_flags, "-c", str(source), "-o", str(to)]
-    subprocess.run(command, check=True, timeout=200)
+def compile_one(compiler: str, source: Path, directory: Path, tree: Path = GOSSIP) -> Path:
+    """The object file, in ``directory``, of ``tree``'s copy of a source."""
+    made = directory / object_name(source)
+    source = tree / source.relative_to(GOSSIP) if source.is_relative_to(GOSSIP) else source
+    flags = ["-std=c++20", "-O1", f"-I{tree / 'simulator'}", f"-I{tree / 'core'}"]
+    subprocess.run([compiler, *flags, "-c", str(source), "-o", str(made)], check=True, timeout=200)
+    return made
+
+
+def object_name(source: Path) -> str:
+    return f"{source.parent.name}-{source.stem}.o"
+
+
+@pytest.fixture(scope="module")
+def objects(compiler: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of the unchanged sources' object files: a mutant compiles only what it changes."""
+
+    def make(directory: Path) -> None:
+        for source in SOURCES:
+            compile_one(compiler, source, directory)
+
+    return once(tmp_path_factory, "gossip-objects", make)
 
 
 def chaos(program: Path, first: int, count: int) -> str:
@@ -132,7 +152,9 @@ def test_no_rule_is_broken_and_none_of_the_language(compiler: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("what", MUTANTS)
-def test_a_core_without_one_of_its_guards_breaks_a_rule(compiler: str, what: str, tmp_path: Path) -> None:
+def test_a_core_without_one_of_its_guards_breaks_a_rule(
+    compiler: str, objects: Path, what: str, tmp_path: Path
+) -> None:
     shutil.copytree(GOSSIP.parent / "index" / "core", tmp_path / "index" / "core")
     tree = tmp_path / "gossip"
     shutil.copytree(GOSSIP, tree, ignore=shutil.ignore_patterns("*.py", "*.so", "__pycache__"))
@@ -142,7 +164,12 @@ def test_a_core_without_one_of_its_guards_breaks_a_rule(compiler: str, what: str
         assert text.count(guard) == 1
         path.write_text(text.replace(guard, instead))
     program = tmp_path / "chaos"
-    sources = [tree / source.relative_to(GOSSIP) if source.is_relative_to(GOSSIP) else source for source in SOURCES]
-    flags = ["-std=c++20", "-O1", f"-I{tree / 'simulator'}", f"-I{tree / 'core'}"]
-    subprocess.run([compiler, *flags, *map(str, sources), "-o", str(program)], check=True, timeout=280)
+    changed = {GOSSIP / "core" / name for name, _, _ in MUTANTS[what]}
+    if any(path.suffix == ".hpp" for path in changed):
+        changed = set(SOURCES)
+    linked = [
+        compile_one(compiler, source, tmp_path, tree) if source in changed else objects / object_name(source)
+        for source in SOURCES
+    ]
+    subprocess.run([compiler, *map(str, linked), "-o", str(program)], check=True, timeout=280)
     assert chaos(program, 1, SEEDS_OF_MUTANTS), f"nobody notices that {what}"

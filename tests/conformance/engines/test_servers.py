@@ -14,7 +14,6 @@ from p2pkv.demo.cluster import Cluster, answers
 from p2pkv.demo.measure import complete, prompt_of
 from p2pkv.demo.processes import Child, free_ports
 from p2pkv.testing.cell import metric, wait_until
-from tests.e2e.test_pages import by_hand
 
 pytestmark = pytest.mark.timeout(900)
 DOCS = Path(__file__).parents[3] / "docs"
@@ -86,6 +85,7 @@ def stores(cell, blocks, work, *arguments):
     return answer
 
 
+@pytest.mark.long
 def test_sglang_with_hicache_and_with_the_linker_pull_from_each_other(cell, launch, llama):
     a, b = sglangs(cell, launch, llama, HICACHE, LINKER, more=["--admin-api-key=test"])
     for holder, reader, prompt in ((a, b, PROMPT), (b, a, PROMPT[::-1])):
@@ -99,7 +99,7 @@ def test_sglang_with_hicache_and_with_the_linker_pull_from_each_other(cell, laun
     assert "may have other weights" in requests.put(route, json=again, **ADMIN).text
 
 
-@by_hand
+@pytest.mark.long
 def test_sglang_with_a_second_pool_for_sliding_windows(cell, launch, llama):
     layers = json.loads((llama / "config.json").read_text())["num_hidden_layers"]
     hybrid = {"is_hybrid_swa": True, "hybrid_layer_pattern": [1, 0] * (layers // 2), "sliding_window": 1280}
@@ -108,7 +108,7 @@ def test_sglang_with_a_second_pool_for_sliding_windows(cell, launch, llama):
     assert generate(b, PROMPT) == (tokens, TOKENS)
 
 
-@by_hand
+@pytest.mark.long
 def test_vllm_with_lmcaches_server(cell, launch, llama):
     with Cluster(Path(sys.executable), llama, "tcp", threads=1, gpu=False) as cluster:
         for agent in (cell.a, cell.b):
