@@ -165,9 +165,11 @@ class EngineConnection:
             Busy: it is not. Descriptors that came with it are closed: they must not be taken for the next region's.
         """
         refusal: Busy | None = None
-        if self._server.draining and not isinstance(message, ReleaseLease | UnmapRegion):
+        if isinstance(message, ReleaseLease | UnmapRegion):
+            return  # they give back, and their senders may not listen for a refusal
+        if self._server.draining:
             refusal = Busy("the agent is shutting down")
-        elif self.in_flight >= self._server.in_flight_max and not isinstance(message, ReleaseLease):
+        elif self.in_flight >= self._server.in_flight_max:
             refusal = Busy("too many requests in flight", limit=self._server.in_flight_max)
         if refusal is not None:
             if isinstance(message, WithFiles):
@@ -343,8 +345,8 @@ class EngineConnection:
         if not self._closed:
             (send or self._wire.send)(CODEC.encode(EngineError(code, str(error)[:1000], list(fields)), request_id))
 
-    def _send_error(self, request_id: int, code: str, text: str, fields: list[str] | None = None) -> None:
-        self._send(EngineError(code, text[:1000], fields or []), request_id)
+    def _send_error(self, request_id: int, code: str, text: str) -> None:
+        self._send(EngineError(code, text[:1000], []), request_id)
 
     def _send(self, message: msgspec.Struct, request_id: int) -> None:
         if not self._closed:

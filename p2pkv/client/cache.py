@@ -95,6 +95,7 @@ class Cache:
         Raises:
             InvalidArgument: keys or buffers are of the wrong kind, number or size.
             AgentUnavailable: no agent.
+            Busy: too many requests of this client are unanswered, or the agent takes none now.
         """
         keys = block_keys(keys, buffers)
         views = self._views(buffers, writable=False)

@@ -60,7 +60,7 @@ class Jobs:
             self.running += 1
             return next(self._ids)
 
-    def forget(self, job_id: int) -> None:
+    def forget(self) -> None:
         """A job that could not even be submitted."""
         with self._lock:
             self.running -= 1

@@ -228,7 +228,7 @@ class Link:
         except BaseException:
             self._job_deadlines.pop(job_id, None)
             self._loads.discard(job_id)
-            self.jobs.forget(job_id)
+            self.jobs.forget()
             raise
         return job_id
 

@@ -13,7 +13,7 @@ from typing import Final, cast
 from p2pkv.client.arguments import milliseconds
 from p2pkv.client.connection import Connection
 from p2pkv.client.link import DEADLINE_MS, Link
-from p2pkv.errors import AgentUnavailable, P2PKVError, Unavailable
+from p2pkv.errors import AgentUnavailable, Busy, P2PKVError, Unavailable
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done, MapRegion, Ok, Store, UnmapRegion
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX
@@ -99,6 +99,8 @@ class Staging:
         request = Store(namespace, list(keys), region.number, list(range(len(keys))), left_ms)
         try:
             answer = connection.request(request, Done, deadline=deadline + 0.05)
+        except Busy:
+            raise  # the agent has not looked at the memory
         except BaseException:  # a signal's handler may raise, too
             self.forget()  # the agent may still be reading: this memory is never written to again
             raise

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.errors import Busy
 from p2pkv.types import Status
 from p2pkv.wire import engine
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
@@ -261,3 +262,23 @@ def test_a_stray_descriptor_is_not_taken_for_a_regions(pair: list[AgentProcess],
     with engine_connection(pair[0], layout=LAYOUT) as connection:
         assert isinstance(connection.ask(engine.MatchKeys(NAMESPACE, new_keys(1), False), (memory,)), engine.Matched)
         refused(connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS)), "descriptor")
+
+
+def test_a_put_that_is_refused_as_busy_leaves_no_memory_in_the_agent(cluster: Cluster) -> None:
+    [agent] = cluster.start(1, http_on=False)
+    client = agent.client()
+    cache = client.open(make_layout(4096), deadline_ms=10_000)
+    assert cache.put(new_keys(1), [bytes(4096)], deadline_ms=10_000) == [True]
+    agent.stop_tree()
+    jobs = 0
+    with pytest.raises(Busy):
+        while True:
+            cache.submit_match(new_keys(1))
+            jobs += 1
+    with pytest.raises(Busy):
+        cache.put(new_keys(1), [bytes(4096)], deadline_ms=100)
+    agent.continue_tree()
+    while jobs:
+        jobs -= len(client.poll(1_000))
+    assert cache.put(new_keys(1), [bytes(4096)], deadline_ms=10_000) == [True]
+    assert Path(f"/proc/{agent.pid}/maps").read_text().count("p2pkv-staging") == 1
