@@ -118,14 +118,9 @@ class OwnBlocks:
         for each in self._below:
             each.demotion.stored(namespace, keys)
 
-    def committed(self) -> None:
-        """Pulled blocks are proven: they are ours now."""
-        self.publish()
-
     def abort(self, slot: Reservation) -> None:
         """A block did not come."""
         self.store.abort(slot)
-        self.publish()
 
     def quarantine(self, slot: Reservation, token: tuple[str, int]) -> None:
         """A block did not come, but its bytes still may."""

@@ -21,11 +21,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from p2pkv.agent.holders import HERE
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Limit, Plan, Prefill, Source, plan
-from p2pkv.types import Tier
 
-HERE: Final = Source(0, Tier.DRAM)
 HERE_ESTIMATE: Final = Estimate(first_byte_s=0.0003, bytes_per_s=5e9)
 """A copy within this host."""
 LAG_SHARE: Final = 0.05
@@ -134,9 +133,11 @@ class CostModel:
     ) -> Plan:
         """From whom each block of a chain would come, and how far that pays; peers that do not answer are left out."""
         usable = self._peers.usable
-        some = [[s for s in each if s.node == 0 or usable(s.node)] for each in sources[:PLAN_BLOCKS_MAX]]
+        sources = sources[:PLAN_BLOCKS_MAX]
+        lists = {id(each): each for each in sources}  # most blocks of a chain share one
+        left = {key: [s for s in each if s.node == 0 or usable(s.node)] for key, each in lists.items()}
         return plan(
-            some,
+            [left[id(each)] for each in sources],
             self.estimate,
             block_bytes=max(1, block_bytes),
             deadline_s=deadline_s,

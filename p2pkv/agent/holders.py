@@ -61,4 +61,5 @@ class KnownHolders:
         """Per hash where it can be had: here, else at live peers."""
         local = self._store.present(namespace, hashes)
         there = self.at_peers(namespace, hashes)
-        return [[HERE] if here else sources for here, sources in zip(local, there, strict=True)]
+        only_here = [HERE]
+        return [only_here if here else sources for here, sources in zip(local, there, strict=True)]

@@ -19,7 +19,8 @@ from p2pkv.wire.engine import Done
 from p2pkv.wire.engine_types import Source
 
 TURN_S: Final = 0.002
-"""Until a load looks again whether its engine may hold more."""
+"""Until a load looks again whether its engine may hold more; for each TURN_BLOCKS that wait, since it looks at all."""
+TURN_BLOCKS: Final = 256
 
 
 async def load_blocks(
@@ -183,7 +184,7 @@ class _Load:
                     self.statuses[i] = Status.BUSY if source is Source.PEER else Status.MISS
                 return
             if not now:
-                await asyncio.sleep(TURN_S)
+                await asyncio.sleep(min(TURN_S * (1 + len(waiting) // TURN_BLOCKS), self._deadline - time.monotonic()))
             held = self._hold(waiting)
 
     async def _write(self, positions: list[int], held: Ready, source: Source) -> None:

@@ -67,7 +67,6 @@ class ServiceStats(msgspec.Struct):
     stored_again: int = 0
     store_failed: int = 0
     bytes_stored: int = 0
-    bytes_pinned_for_peers: int = 0
     stores_discarded: int = 0
     lookups_found: int = 0
     lookups_missing: int = 0
@@ -133,7 +132,7 @@ class CacheService:
     ) -> Plan:
         """How a chain would be pulled now, and, where the engine's pace is known, how far that pays."""
         return self.cost_model.plan(
-            self.holders.anywhere(namespace, hashes),
+            self.holders.anywhere(namespace, hashes[:PLAN_BLOCKS_MAX]),
             block_bytes=self.store.block_bytes(namespace),
             prefill=prefill,
             deadline_s=deadline_s,

@@ -26,7 +26,6 @@ class PullCounts(NamedTuple):
     """How a pull ended, in blocks; ``rejected`` and ``missed`` are part of ``failed``."""
 
     pulled: int
-    bytes_moved: int
     failed: int
     rejected: int
     missed: int

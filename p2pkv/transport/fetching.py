@@ -274,6 +274,8 @@ class OneFetch(Generic[P]):
                 failed = [] if result is None else [result.statuses[i] for i in missing]
             came = len(piece.positions) - len(missing)
             fetcher.on_pulled(Pulled(piece.source, transport.name, took_s, came, pull.came_bytes, failed))
+            if pull.open:
+                fetcher.landing.publish()  # what had to go for these slots
         if time.monotonic() > self._deadline + LATE_S:
             log.warning("a pull over %s from %016x overran its deadline", transport.name, piece.source.node)
 
@@ -293,7 +295,7 @@ class OneFetch(Generic[P]):
         if landed := came[0] + came[1]:
             self.schedule.landed(piece, landed, now)
             self._claims.let_go(landed, ok)
-            fetcher.landing.committed()
+            fetcher.landing.publish()
             fetcher.stats.blocks_pulled += len(landed)
             fetcher.stats.bytes_pulled += len(landed) * self._block_bytes
         if moved_bytes > pull.came_bytes:
@@ -359,7 +361,7 @@ class OneFetch(Generic[P]):
         if rejected:
             spoilt = [i for i, status in zip(missing, statuses, strict=True) if status is Status.REJECTED]
             self._fetcher.on_rejected(node, self._namespace, [self._hashes[piece.positions[i]] for i in spoilt])
-        counts = PullCounts(len(piece.positions) - len(missing), 0, len(missing), rejected, statuses.count(Status.MISS))
+        counts = PullCounts(len(piece.positions) - len(missing), len(missing), rejected, statuses.count(Status.MISS))
         waits = set(statuses) == {Status.BUSY}  # it is asked again, some times a second: nothing to log
         self._fetcher.count_failures(node, counts, "" if result is None or waits else result.reason)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import itertools
+import logging
 import os
 import socket
 from collections.abc import Callable, Sequence
@@ -19,6 +20,8 @@ from p2pkv import _native
 from p2pkv.errors import Busy
 from p2pkv.transport.base import CallOff, Destination
 from p2pkv.types import CHECKSUM_BYTES
+
+log = logging.getLogger(__name__)
 
 TRANSFERS_MAX: Final = 4_096
 """At once, per thread; each is a socket and some hundred bytes."""
@@ -216,7 +219,10 @@ class IoWorkers:
         for job, final, code, first, statuses, placed, moved, waited, detail in receiver.drain():
             transfer = self._transfers[job]
             if transfer.on_received is not None:
-                transfer.on_received(first, statuses, placed, moved)
+                try:
+                    transfer.on_received(first, statuses, placed, moved)
+                except Exception:  # the other events are drained already: their transfers would never end
+                    log.exception("news of a transfer could not be handled")
             if final:
                 del self._transfers[job]
                 if not transfer.future.done():

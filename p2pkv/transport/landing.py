@@ -35,8 +35,8 @@ class Landing(Protocol[P]):
         it is being written, NO_SPACE."""
         ...
 
-    def committed(self) -> None:
-        """Blocks have been committed by those who proved them."""
+    def publish(self) -> None:
+        """Tell the cell of what has changed: blocks were committed by those who proved them, or slots given up."""
         ...
 
     def abort(self, slot: P) -> None: ...

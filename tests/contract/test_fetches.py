@@ -68,7 +68,7 @@ class Scene:
     def reserve_all(self, namespace: int, keys: Sequence[bytes]) -> tuple[list[Reservation], bytes]:
         return self.reader.store.reserve_all(namespace, keys, time.monotonic())
 
-    def committed(self) -> None: ...
+    def publish(self) -> None: ...
 
     def abort(self, slot: Reservation) -> None:
         self.reader.store.abort(slot)

@@ -80,7 +80,7 @@ class Landing:
         self._end(place, "committed")
         self.here.add(place.key)
 
-    def committed(self) -> None:
+    def publish(self) -> None:
         self.told = len(self.here)
 
     def abort(self, place: Slot) -> None:

@@ -85,6 +85,21 @@ async def test_copies_carry_the_checksum_of_what_was_copied(bench: Bench, size: 
     assert copied.ok == b"\x01" and target == source and copied.digest(0) == xxhash.xxh3_128_digest(source)
 
 
+async def test_a_transfer_ends_although_its_callback_raises(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+    def broken(*_: object) -> None:
+        raise RuntimeError("a bug")
+
+    near, far = socket.socketpair()
+    near.setblocking(False)
+    far.close()
+    with near:
+        block = Destination(bench.reserve())
+        receiving = asyncio.create_task(bench.io.receive(near, b"please", [block], deadline_s=60.0, on_received=broken))
+        await asyncio.wait([receiving], timeout=10.0)
+        assert receiving.done() and "a bug" in caplog.text
+        bench.store.abort(block.slot)  # type: ignore[arg-type]
+
+
 async def test_whoever_is_cancelled_in_mid_receive_returns_when_memory_and_socket_are_free(bench: Bench) -> None:
     near, far = socket.socketpair()
     near.setblocking(False)
