@@ -51,7 +51,10 @@ def table(head: list[str], rows: list[list[str]]) -> str:
 
 def shown(value: Any) -> str:
     """A figure with three significant digits."""
-    return "-" if value is None else f"{value:.3g}" if isinstance(value, float) else str(value)
+    if not isinstance(value, float):
+        return "-" if value is None else str(value)
+    rounded = float(f"{value:.3g}")
+    return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
 def cell(value: Any) -> str:

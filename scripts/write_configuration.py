@@ -53,7 +53,7 @@ def rows(section: type[Section], prefix: str = "") -> list[str]:
             continue
         kind, several = kind_of(field.type)
         allowed = re.sub(r" \([^)]*\)", "", kind.allowed)  # the page has examples of each kind
-        takes = f"a list of {allowed}" if several else allowed
+        takes = f"a list, each {allowed}" if several else allowed
         value = field.default
         default = f"`{str(value).lower() if isinstance(value, bool) else value}`" if value not in ("", ()) else "empty"
         text = told[field.name]

@@ -38,7 +38,7 @@ class Engine(Section, frozen=True):
 
     socket: Annotated[str, PATH] = ""
     """Where it lies. Empty: `$XDG_RUNTIME_DIR/p2pkv/agent.sock`; without that variable `/run/p2pkv/agent.sock` where
-    the agent may write there, else `/tmp/p2pkv-UID/agent.sock`. Engines look in all of them."""
+    the agent may write there, else `p2pkv-UID/agent.sock` in `$TMPDIR` or `/tmp`. Engines look in all of them."""
     socket_mode: Annotated[str, mode("0600", "0660", "0666")] = "0600"
     """Who may connect: the agent's user; also `socket_group`; everybody on the host. Whoever connects can read and
     write the cache, and so learn about prompts and change what models say."""
@@ -237,7 +237,7 @@ class Http(Section, frozen=True):
     adapters: Annotated[tuple[str, ...], named_path(here=False)] = ()
     """Paths of LoRA adapters as engines were given them (vLLM's `--lora-modules`), for routers that send names only."""
     tokens: Annotated[str, PATH] = ""
-    """File of tokens for what changes an agent's state: [drain and evict](security.md#tokens). Read again when it
+    """File of tokens for [drain, evict, recording and support bundles](security.md#tokens). Read again when it
     changes. Empty: nothing over HTTP changes anything."""
     tls_certificate: Annotated[str, PATH] = ""
     """PEM file. With `tls_key`: HTTPS instead of HTTP. Both, and the authority, are read again when they change."""
