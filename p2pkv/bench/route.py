@@ -27,7 +27,7 @@ from p2pkv.scheduler.load import Load
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.plugins import Request as Asked
 from p2pkv.scheduler.policy import PickerConfig, Plugin, Policy, Profile, Reference
-from p2pkv.scheduler.predict import Outlook, predict
+from p2pkv.scheduler.predict import PrefixMatch, predict
 from p2pkv.scheduler.reads import Rate, Reads
 
 OURS: Final = "ours"
@@ -175,9 +175,9 @@ def simulate(requests: Sequence[Request], speed: float, name: str, engines: Engi
             engine.endpoint.load = Load(waiting=len(engine.waiting))
         reach = max(each.ready(request.chain, n, now) for each, n in zip(all_, held, strict=True)) if pulls else 0
         nodes = {engine.endpoint.node: (n, (0, n, 0, 0)) for engine, n in zip(all_, held, strict=True)}
-        outlook = Outlook(reach, request.chain, engines.block_tokens, engines.token_bytes, nodes)
+        match = PrefixMatch(reach, request.chain, engines.block_tokens, engines.token_bytes, nodes)
         question = Asked("m", total, len(request.chain), now=now)
-        candidates = predict([engine.endpoint for engine in all_], question, outlook)
+        candidates = predict([engine.endpoint for engine in all_], question, match)
         number = choose(request, question, candidates, all_)
         picked, candidate = all_[number], candidates[number]
         # Whoever routes: agents pull where that is quicker.

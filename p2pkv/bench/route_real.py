@@ -31,9 +31,9 @@ from p2pkv.scheduler.engine_client import FAILURES, EngineClient
 from p2pkv.scheduler.fleet import Fleet
 from p2pkv.scheduler.observer import Observer
 from p2pkv.scheduler.policy import Policy
-from p2pkv.scheduler.predict import NOTHING, Outlook
+from p2pkv.scheduler.predict import NOTHING, PrefixMatch
 from p2pkv.scheduler.tokens import COMPLETIONS, Tokenizing
-from p2pkv.scheduler.traffic import Passage, Traffic
+from p2pkv.scheduler.traffic import RoutedRequest, Traffic
 
 ROUND_ROBIN: Final = "round robin"
 POLICIES: Final = (ROUND_ROBIN, WEIGHTS, OURS)
@@ -167,22 +167,22 @@ class _Played:
         all_ = self._fleet.usable("")
         self._model = next(iter(all_[0].models))
         await asyncio.gather(*(self._ask(each, self._tokens([next(self._prompts)], 64)) for each in all_))
-        computed, pulled, outlook = [], [], NOTHING
+        computed, pulled, match = [], [], NOTHING
         for i, engine in enumerate(all_):
             tokens = self._tokens([next(self._prompts)], CALIBRATED_TOKENS)
             computed.append(len(tokens) / await self._ask(engine, tokens))
-            outlook = await self._known(engine, tokens)
+            match = await self._known(engine, tokens)
             pulled.append(await self._ask(all_[i - 1], tokens))
         pace = statistics.median(computed)
-        held = outlook.reach * outlook.block_tokens
+        held = match.reach * match.block_tokens
         rest_s = (CALIBRATED_TOKENS - held) / pace
         pull_s = max(1e-3, statistics.median(pulled) - rest_s)
-        pull_gb_s = held * outlook.token_bytes / pull_s / 1e9
-        engines = Engines(len(all_), pace, round(outlook.token_bytes), 1 << 20, pull_gb_s, outlook.block_tokens)
+        pull_gb_s = held * match.token_bytes / pull_s / 1e9
+        engines = Engines(len(all_), pace, round(match.token_bytes), 1 << 20, pull_gb_s, match.block_tokens)
         calibrated = Calibrated(
             replicas=len(all_),
-            block_tokens=outlook.block_tokens,
-            token_bytes=outlook.token_bytes,
+            block_tokens=match.block_tokens,
+            token_bytes=match.token_bytes,
             prefill_tokens_s=report.rounded(pace),
             pull_gb_s=report.rounded(pull_gb_s),
         )
@@ -202,11 +202,11 @@ class _Played:
                 all_ = self._fleet.usable("")
                 await self._ask(all_[next(turn) % len(all_)], tokens)
                 return time.monotonic() - asked_at
-            with Passage(traffic) as passage:
-                passage.add(self._body(tokens))
-                await passage.choose(COMPLETIONS, {})
-                passage.go_to(passage.order[0])
-                await self._ask(passage.order[0].endpoint, tokens, passage)
+            with RoutedRequest(traffic) as routed:
+                routed.add(self._body(tokens))
+                await routed.choose(COMPLETIONS, {})
+                routed.go_to(routed.order[0])
+                await self._ask(routed.order[0].endpoint, tokens, routed)
             return time.monotonic() - asked_at
 
         return await asyncio.gather(*map(one, trace))
@@ -214,7 +214,7 @@ class _Played:
     def _body(self, tokens: list[int]) -> bytes:
         return msgspec.json.encode({"model": self._model, "prompt": tokens, "max_tokens": 1, "stream": True})
 
-    async def _ask(self, engine: Endpoint, tokens: list[int], passage: Passage | None = None) -> float:
+    async def _ask(self, engine: Endpoint, tokens: list[int], routed: RoutedRequest | None = None) -> float:
         """Seconds until the first token."""
         data, began = self._body(tokens), time.monotonic()
         try:
@@ -225,15 +225,15 @@ class _Played:
                 answer.raise_for_status()
                 first = await answer.content.readany()
                 took_s = time.monotonic() - began
-                if passage is not None:
-                    passage.answered(answer.status)
-                    passage.came(first)
+                if routed is not None:
+                    routed.answered(answer.status)
+                    routed.came(first)
                 await answer.read()
         except FAILURES as error:
             raise Unavailable("an engine does not answer", engine=engine.url, reason=str(error)) from error
         return took_s
 
-    async def _known(self, engine: Endpoint, tokens: list[int]) -> Outlook:
+    async def _known(self, engine: Endpoint, tokens: list[int]) -> PrefixMatch:
         """Wait until the cell knows who has a prompt."""
         cache, until = cache_of([engine], {"model": self._model}), time.monotonic() + KNOWN_S
         while time.monotonic() < until:

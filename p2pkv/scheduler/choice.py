@@ -12,13 +12,13 @@ from typing import Any, Final, NamedTuple
 import xxhash
 
 from p2pkv.agent.http_types import Asked
-from p2pkv.scheduler.coming import Coming, Note
 from p2pkv.scheduler.endpoint import Endpoint, Served
 from p2pkv.scheduler.fleet import Fleet
+from p2pkv.scheduler.in_flight import InFlightPrompt, InFlightPrompts
 from p2pkv.scheduler.observer import Observer
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.scheduler.policy import Policy
-from p2pkv.scheduler.predict import NOTHING, Outlook, predict
+from p2pkv.scheduler.predict import NOTHING, PrefixMatch, predict
 from p2pkv.scheduler.tokens import Tokenizing
 
 CONSIDERED: Final = 12
@@ -31,7 +31,7 @@ class Chosen(NamedTuple):
     """Where a request goes: ``order`` has who is tried when one refuses."""
 
     request: Request
-    outlook: Outlook
+    match: PrefixMatch
     order: list[Candidate]
 
 
@@ -43,7 +43,7 @@ class Chooser:
         self.tokenizing = tokenizing
         self._observer = observer
         self._policy = policy
-        self._coming = Coming()
+        self._in_flight = InFlightPrompts()
 
     @property
     def informed(self) -> bool:
@@ -61,20 +61,20 @@ class Chooser:
     ) -> Chosen:
         """Order engines, one at least, that serve the request's model."""
         tokens = await self.tokenizing.of(path, body, headers.get("authorization", ""), engines)
-        now, outlook = time.monotonic(), NOTHING
+        now, match = time.monotonic(), NOTHING
         if tokens.packed:
-            outlook = self._observer.look(cache_of(engines, body), tokens.packed)
-            if coming := self._coming.longest(outlook.keys, outlook.reach, now):
-                outlook = outlook._replace(coming=coming)
+            match = self._observer.look(cache_of(engines, body), tokens.packed)
+            if in_flight := self._in_flight.longest(match.keys, match.reach, now):
+                match = match._replace(in_flight=in_flight)
         session = next((xxhash.xxh3_64_hexdigest(headers[name].encode()) for name in SESSION if name in headers), "")
-        request = Request(model_of(body), tokens.length, len(outlook.keys), session, now)
-        return Chosen(request, outlook, ordered(self._policy, engines, request, outlook))
+        request = Request(model_of(body), tokens.length, len(match.keys), session, now)
+        return Chosen(request, match, ordered(self._policy, engines, request, match))
 
-    def picked(self, chosen: Chosen, candidate: Candidate) -> Note | None:
-        """The request goes there. Returns the note of what it computes that nobody has."""
+    def picked(self, chosen: Chosen, candidate: Candidate) -> InFlightPrompt | None:
+        """The request goes there. Returns its prompt as in flight; None: the index has all of it."""
         self._policy.picked(chosen.request, candidate)
-        keys, known = chosen.outlook.keys, chosen.outlook.reach
-        return self._coming.add(candidate.endpoint, keys, known) if len(keys) > known else None
+        keys, known = chosen.match.keys, chosen.match.reach
+        return self._in_flight.add(candidate.endpoint, keys, known) if len(keys) > known else None
 
     def why(self, chosen: Chosen, candidate: Candidate) -> str:
         """Why a request went there, and how old the news of that engine and its agent were."""
@@ -106,23 +106,23 @@ def cache_of(engines: Sequence[Endpoint], body: dict[str, Any]) -> Asked:
     )
 
 
-def ordered(policy: Policy, engines: Sequence[Endpoint], request: Request, outlook: Outlook) -> list[Candidate]:
+def ordered(policy: Policy, engines: Sequence[Endpoint], request: Request, match: PrefixMatch) -> list[Candidate]:
     """Engines by a policy, the best first; those that have just failed come last."""
     engines = policy.keep(request, engines)
     if len(engines) > CONSIDERED and policy.by_cache_and_load:
-        engines = _considered([each for each in engines if each.paused_until <= request.now] or engines, outlook)
-    order = policy.order(request, predict(engines, request, outlook))
+        engines = _considered([each for each in engines if each.paused_until <= request.now] or engines, match)
+    order = policy.order(request, predict(engines, request, match))
     return sorted(order, key=lambda each: request.now < each.endpoint.paused_until)
 
 
-def _considered(engines: Sequence[Endpoint], outlook: Outlook) -> list[Endpoint]:
+def _considered(engines: Sequence[Endpoint], match: PrefixMatch) -> list[Endpoint]:
     """Half of them for what they have, the others for how little they have to do; among equals, any."""
     turn = random.randrange(len(engines))
     idlest = sorted(
         [*engines[turn:], *engines[:turn]], key=lambda each: each.load.waiting + each.load.running + each.active
     )
     idlest_at = {each.node: each for each in reversed(idlest)}
-    few = list(itertools.islice((idlest_at[node] for node in outlook.nodes if node in idlest_at), CONSIDERED // 2))
-    if outlook.coming is not None and outlook.coming[0] in engines:
-        few.append(outlook.coming[0])
+    few = list(itertools.islice((idlest_at[node] for node in match.nodes if node in idlest_at), CONSIDERED // 2))
+    if match.in_flight is not None and match.in_flight[0] in engines:
+        few.append(match.in_flight[0])
     return list(dict.fromkeys([*few, *idlest[:CONSIDERED]]))[:CONSIDERED]

@@ -25,7 +25,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.certificate import self_signed
-from p2pkv.scheduler.traffic import Passage, Refused, Traffic
+from p2pkv.scheduler.traffic import Refused, RoutedRequest, Traffic
 
 DESTINATION: Final = "x-gateway-destination-endpoint"
 LB: Final = "envoy.lb"
@@ -80,8 +80,8 @@ class Processor(ExternalProcessorServicer):  # type: ignore[misc]
         self, request_iterator: AsyncIterator[ext.ProcessingRequest], context: object
     ) -> AsyncIterator[ext.ProcessingResponse]:
         """One request of Envoy's."""
-        with Passage(self._traffic) as passage:
-            stream = _Stream(passage)
+        with RoutedRequest(self._traffic) as routed:
+            stream = _Stream(routed)
             try:
                 async for message in request_iterator:
                     for answer in await stream.take(message):
@@ -95,8 +95,8 @@ class Processor(ExternalProcessorServicer):  # type: ignore[misc]
 class _Stream:
     """Envoy's messages about one request."""
 
-    def __init__(self, passage: Passage) -> None:
-        self._passage = passage
+    def __init__(self, routed: RoutedRequest) -> None:
+        self._routed = routed
         self._headers: dict[str, str] = {}
         self._subset: frozenset[str] | None = None
         # What the protocol prescribes, for a gateway that does not name its modes.
@@ -114,13 +114,13 @@ class _Stream:
             case "request_body":
                 return await self._request_body(message.request_body)
             case "request_trailers":
-                body = await self._pass_body(ends=False) if self._mode == DUPLEX and not self._passage.order else []
+                body = await self._pass_body(ends=False) if self._mode == DUPLEX and not self._routed.order else []
                 return itertools.chain(body, [ext.ProcessingResponse(request_trailers=ext.TrailersResponse())])
             case "response_headers":
                 return [ext.ProcessingResponse(response_headers=self._response_headers(message))]
             case "response_body":
                 part = message.response_body
-                self._passage.came(part.body)
+                self._routed.came(part.body)
                 echo = _chunk(part.body, part.end_of_stream) if self._mode_back == DUPLEX else ext.BodyResponse()
                 return [ext.ProcessingResponse(response_body=echo)]
             case "response_trailers":
@@ -133,20 +133,20 @@ class _Stream:
             self._mode, self._mode_back = modes.request_body_mode, modes.response_body_mode
         self._headers = _headers(message.request_headers)
         self._subset = _subset(message)
-        self._passage.add(b"")  # a full router refuses it now
+        self._routed.add(b"")  # a full router refuses it now
         if message.request_headers.end_of_stream or self._mode not in (DUPLEX, ProcessingMode.BUFFERED):
             return [await self._decide("request_headers")]
         return [] if self._mode == DUPLEX else [ext.ProcessingResponse(request_headers=ext.HeadersResponse())]
 
     async def _request_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
-        if self._passage.order:  # it is on its way already
+        if self._routed.order:  # it is on its way already
             # Some Envoys send the last part of a duplex body twice, and fail the request if that is answered.
             return [] if self._mode == DUPLEX else [ext.ProcessingResponse(request_body=ext.BodyResponse())]
-        self._passage.add(part.body)
+        self._routed.add(part.body)
         if self._mode == DUPLEX:
             return await self._pass_body(ends=True) if part.end_of_stream else []
         decided = await self._decide("request_body")
-        self._passage.drop_body()
+        self._routed.drop_body()
         return [decided]
 
     async def _pass_body(self, *, ends: bool) -> Iterable[ext.ProcessingResponse]:
@@ -155,35 +155,35 @@ class _Stream:
 
         def answers() -> Iterator[ext.ProcessingResponse]:
             yield decided
-            body = self._passage.body
+            body = self._routed.body
             for at in range(0, max(1, len(body)), CHUNK_BYTES):
                 last = ends and at + CHUNK_BYTES >= len(body)
                 yield ext.ProcessingResponse(request_body=_chunk(bytes(body[at : at + CHUNK_BYTES]), last))
-            self._passage.drop_body()
+            self._routed.drop_body()
 
         return answers()
 
     async def _decide(self, field: str) -> ext.ProcessingResponse:
         """The engines, as the answer to a request's headers or body."""
-        passage, path = self._passage, self._headers.get(":path", "").partition("?")[0]
+        routed, path = self._routed, self._headers.get(":path", "").partition("?")[0]
         sees_answer = self._mode_back in (DUPLEX, ProcessingMode.STREAMED)
-        await passage.choose(path, self._headers, only=self._subset, sees_answer=sees_answer)
-        passage.go_to(passage.order[0])
-        names = ",".join(each.endpoint.address for each in passage.order)
+        await routed.choose(path, self._headers, only=self._subset, sees_answer=sees_answer)
+        routed.go_to(routed.order[0])
+        names = ",".join(each.endpoint.address for each in routed.order)
         common = ext.CommonResponse(header_mutation=_set([(DESTINATION, names)]), clear_route_cache=True)
         answer = ext.ProcessingResponse(**{field: {"response": common}})
         answer.dynamic_metadata.update({LB: {DESTINATION: names}})
         return answer
 
     def _response_headers(self, message: ext.ProcessingRequest) -> ext.HeadersResponse:
-        passage = self._passage
+        routed = self._routed
         served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
-        for fallback in passage.order[1:]:
+        for fallback in routed.order[1:]:
             if fallback.endpoint.address == served:
-                passage.not_taken()
-                passage.go_to(fallback)
+                routed.not_taken()
+                routed.go_to(fallback)
         status = _headers(message.response_headers).get(":status", "")
-        told = passage.answered(int(status) if status.isdecimal() else 0)
+        told = routed.answered(int(status) if status.isdecimal() else 0)
         return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=_set(told)))
 
 

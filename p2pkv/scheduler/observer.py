@@ -18,7 +18,7 @@ from p2pkv.gossip.catch_up import caught_up
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.scheduler.predict import NOTHING, Held, Outlook
+from p2pkv.scheduler.predict import NOTHING, Held, PrefixMatch
 from p2pkv.types import Layout
 from p2pkv.wire.peer import Address, Card, Vitals
 
@@ -97,7 +97,7 @@ class Observer:
         peer = self.network.peer(node) if node else None
         return (peer.age_ms or 0.0) / 1e3 if peer is not None and peer.alive else 0.0
 
-    def look(self, asked: Asked, tokens: bytes) -> Outlook:
+    def look(self, asked: Asked, tokens: bytes) -> PrefixMatch:
         """Who has how much of a prompt. ``tokens``: packed."""
         caches, _ = select(self._layouts.now(), asked)
         try:
@@ -106,12 +106,12 @@ class Observer:
             return NOTHING
         best = NOTHING
         for prompt in prompts:
-            found = self._outlook(prompt)
+            found = self._match(prompt)
             if found.reach * found.block_tokens >= best.reach * best.block_tokens:
                 best = found
         return best
 
-    def _outlook(self, prompt: Prompt) -> Outlook:
+    def _match(self, prompt: Prompt) -> PrefixMatch:
         lead, keys = prompt.lead
         nodes = self._held(prompt)
         token_bytes = sum(layout.block_bytes / layout.block_tokens for layout in prompt.groups)
@@ -119,7 +119,7 @@ class Observer:
         equals = [(self.network.load_of(node), node) for node in first if nodes[node] == nodes[first[0]]]
         gives_bytes, holder = min(equals, default=(0, 0))
         numbers = memoryview(keys).cast("Q")
-        return Outlook(self.index.reach(keys), numbers, lead.block_tokens, token_bytes, nodes, holder, gives_bytes)
+        return PrefixMatch(self.index.reach(keys), numbers, lead.block_tokens, token_bytes, nodes, holder, gives_bytes)
 
     def _held(self, prompt: Prompt) -> dict[int, Held]:
         """By node, the longest first."""

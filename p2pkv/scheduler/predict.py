@@ -17,7 +17,7 @@ Held = tuple[int, ByTier]
 _NOT_HELD: Final[Held] = (0, (0, 0, 0, 0))
 
 
-class Outlook(NamedTuple):
+class PrefixMatch(NamedTuple):
     """What the cell has of a prompt."""
 
     reach: int
@@ -32,36 +32,36 @@ class Outlook(NamedTuple):
     """The node that others would pull from."""
     holder_gives_bytes: int = 0
     """What that node is sending already."""
-    coming: tuple[Endpoint, int] | None = None
+    in_flight: tuple[Endpoint, int] | None = None
     """An engine that computes more than ``reach`` now, and how many blocks."""
 
 
-NOTHING: Final = Outlook(0, (), 1, 0.0, {})
+NOTHING: Final = PrefixMatch(0, (), 1, 0.0, {})
 
 
-def predict(endpoints: Sequence[Endpoint], request: Request, outlook: Outlook) -> list[Candidate]:
+def predict(endpoints: Sequence[Endpoint], request: Request, match: PrefixMatch) -> list[Candidate]:
     """A candidate for each engine."""
     known = sorted(each.pace.token_s for each in endpoints if each.pace.token_s)
     usual_s = known[(len(known) - 1) // 2] if known else START_S
-    return [_candidate(each, request, outlook, each.pace.expected_s(usual_s, request.now)) for each in endpoints]
+    return [_candidate(each, request, match, each.pace.expected_s(usual_s, request.now)) for each in endpoints]
 
 
-def _candidate(endpoint: Endpoint, request: Request, outlook: Outlook, token_s: float) -> Candidate:
-    blocks, by_tier = outlook.nodes.get(endpoint.node, _NOT_HELD)
-    if outlook.coming is not None and outlook.coming[0] is endpoint and outlook.coming[1] > blocks:
-        blocks, by_tier = outlook.coming[1], (outlook.coming[1], 0, 0, 0)
-    block_s = outlook.block_tokens * token_s
+def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s: float) -> Candidate:
+    blocks, by_tier = match.nodes.get(endpoint.node, _NOT_HELD)
+    if match.in_flight is not None and match.in_flight[0] is endpoint and match.in_flight[1] > blocks:
+        blocks, by_tier = match.in_flight[1], (match.in_flight[1], 0, 0, 0)
+    block_s = match.block_tokens * token_s
     local, pulled, read_s = blocks, 0, 0.0
     # Agents read only what they get sooner than the engine computes it.
     if on_disk := by_tier[2]:
-        read_s = endpoint.reads.disk.seconds(on_disk * outlook.block_tokens * outlook.token_bytes)
+        read_s = endpoint.reads.disk.seconds(on_disk * match.block_tokens * match.token_bytes)
         if read_s >= on_disk * block_s:
             local, read_s = blocks - on_disk, 0.0
-    if endpoint.node and outlook.reach > local:
-        pull_s = _pull_s(endpoint.reads, outlook, local)
-        if pull_s < (outlook.reach - local) * block_s:
-            pulled, read_s = outlook.reach - local, read_s + pull_s
-    local, pulled = local * outlook.block_tokens, pulled * outlook.block_tokens
+    if endpoint.node and match.reach > local:
+        pull_s = _pull_s(endpoint.reads, match, local)
+        if pull_s < (match.reach - local) * block_s:
+            pulled, read_s = match.reach - local, read_s + pull_s
+    local, pulled = local * match.block_tokens, pulled * match.block_tokens
     queue_s = endpoint.pace.queue_s(request.now)
     if (of_others := endpoint.load.waiting - endpoint.pace.sent) > 0:  # taken to be like this request
         queue_s += of_others * max(request.tokens, REST_TOKENS) * token_s
@@ -69,18 +69,18 @@ def _candidate(endpoint: Endpoint, request: Request, outlook: Outlook, token_s: 
     return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s)
 
 
-def _pull_s(reads: Reads, outlook: Outlook, first: int) -> float:
+def _pull_s(reads: Reads, match: PrefixMatch, first: int) -> float:
     """For the blocks from ``first`` on: from the holder's memory, then its disk, then from elsewhere."""
-    held, by_tier = outlook.nodes.get(outlook.holder, _NOT_HELD)
-    size = outlook.block_tokens * outlook.token_bytes
-    there = max(0, min(held, outlook.reach) - first)
+    held, by_tier = match.nodes.get(match.holder, _NOT_HELD)
+    size = match.block_tokens * match.token_bytes
+    there = max(0, min(held, match.reach) - first)
     on_disk = min(there, by_tier[2])
     seconds = 0.0
     if there > on_disk:
         tier = Tier.HBM if by_tier[0] > by_tier[1] else Tier.DRAM
-        seconds = reads.of(outlook.holder, tier).seconds((there - on_disk) * size + outlook.holder_gives_bytes)
+        seconds = reads.of(match.holder, tier).seconds((there - on_disk) * size + match.holder_gives_bytes)
     if on_disk:
-        seconds += reads.of(outlook.holder, Tier.SSD).seconds(on_disk * size)
-    if rest := outlook.reach - first - there:
+        seconds += reads.of(match.holder, Tier.SSD).seconds(on_disk * size)
+    if rest := match.reach - first - there:
         seconds += (reads.shared or reads.peers).seconds(rest * size)
     return seconds

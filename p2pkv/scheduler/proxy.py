@@ -24,7 +24,7 @@ from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.engine_client import FAILURES, EngineClient, reason
 from p2pkv.scheduler.metrics import render
 from p2pkv.scheduler.tokens import PROMPTS
-from p2pkv.scheduler.traffic import TRIES, Passage, Refused, Traffic
+from p2pkv.scheduler.traffic import TRIES, Refused, RoutedRequest, Traffic
 
 READY: Final = "ready"
 BODY_S: Final = 120.0
@@ -114,11 +114,11 @@ class _Forward:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
         try:
-            with Passage(self._traffic) as passage:
-                await self._read(request, passage)
+            with RoutedRequest(self._traffic) as routed:
+                await self._read(request, routed)
                 # All that is left to hear from the client is that it hangs up; then the engine is to stop, too.
                 gone = asyncio.ensure_future(receive())
-                answering = asyncio.create_task(self._answer(request, passage, send))
+                answering = asyncio.create_task(self._answer(request, routed, send))
                 try:
                     await asyncio.wait((answering, gone), return_when=asyncio.FIRST_COMPLETED)
                 finally:
@@ -131,62 +131,62 @@ class _Forward:
         except ClientDisconnect:
             pass
 
-    async def _read(self, request: Request, passage: Passage) -> None:
+    async def _read(self, request: Request, routed: RoutedRequest) -> None:
         parts = request.stream()
         try:
             async with asyncio.timeout(BODY_S):
                 async for part in parts:
-                    passage.add(part)
+                    routed.add(part)
         except TimeoutError:
             raise self._traffic.refuse(408, f"the body did not come within {BODY_S:g} s") from None
         except Refused:
-            passage.drop_body()
+            routed.drop_body()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(DISCARD_S):
                     async for _ in parts:
                         pass
             raise
 
-    async def _answer(self, request: Request, passage: Passage, send: Send) -> None:
-        await passage.choose(request.scope["path"], request.headers)
-        with contextlib.closing(await self._ask(request, passage)) as answer:
+    async def _answer(self, request: Request, routed: RoutedRequest, send: Send) -> None:
+        await routed.choose(request.scope["path"], request.headers)
+        with contextlib.closing(await self._ask(request, routed)) as answer:
             headers = [each for each in answer.raw_headers if each[0].lower().decode("latin-1") not in HOPS]
-            headers += [(name.encode(), value.encode()) for name, value in passage.answered(answer.status)]
+            headers += [(name.encode(), value.encode()) for name, value in routed.answered(answer.status)]
             await send({"type": "http.response.start", "status": answer.status, "headers": headers})
             try:
                 async for part in answer.content.iter_any():
-                    passage.came(part)
+                    routed.came(part)
                     await send({"type": "http.response.body", "body": part, "more_body": True})
             except FAILURES as error:
                 self._warn(str(answer.url.origin()), f"broke off an answer: {reason(error)}")
                 return  # without its end: the client must not take it for whole
             await send({"type": "http.response.body"})
 
-    async def _ask(self, request: Request, passage: Passage) -> aiohttp.ClientResponse:
+    async def _ask(self, request: Request, routed: RoutedRequest) -> aiohttp.ClientResponse:
         headers = [
             (name, value.encode("latin-1").decode(errors="replace"))  # aiohttp writes UTF-8
             for name, value in request.headers.items()
             if name not in HOPS and name != "content-length"
         ]
         query = request.scope["query_string"].decode("latin-1")
-        path, data, failed = request.scope["path"] + (f"?{query}" if query else ""), bytes(passage.body), ""
+        path, data, failed = request.scope["path"] + (f"?{query}" if query else ""), bytes(routed.body), ""
         # An only engine is asked twice: it may have closed a kept connection just when the request was sent.
-        for candidate in passage.order if len(passage.order) > 1 else 2 * passage.order:
-            passage.go_to(candidate)
+        for candidate in routed.order if len(routed.order) > 1 else 2 * routed.order:
+            routed.go_to(candidate)
             try:
                 answer = await self._client.send(candidate.endpoint.url + path, data, headers)
             except aiohttp.SocketTimeoutError:
-                passage.not_taken()
+                routed.not_taken()
                 raise self._traffic.refuse(504, "the engine did not answer within router.silence_s") from None
             except FAILURES as error:
                 failed = reason(error)
             else:
-                if answer.status not in AGAIN or candidate is passage.order[-1]:
+                if answer.status not in AGAIN or candidate is routed.order[-1]:
                     return answer
                 failed = f"status {answer.status}"
                 answer.close()
             self._warn(candidate.endpoint.url, f"did not take a request: {failed}")
-            passage.not_taken()
+            routed.not_taken()
         raise self._traffic.refuse(502, f"no engine took the request: {failed}")
 
     def _warn(self, url: str, text: str) -> None:

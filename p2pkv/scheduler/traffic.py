@@ -15,7 +15,7 @@ import msgspec
 from p2pkv.config import Router as Settings
 from p2pkv.config import parse_size
 from p2pkv.scheduler.choice import Chooser, Chosen, model_of
-from p2pkv.scheduler.coming import Note
+from p2pkv.scheduler.in_flight import InFlightPrompt
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.tokens import PROMPTS, RESPONSES
 
@@ -64,8 +64,8 @@ class Traffic:
         return Refused(status, message)
 
 
-class Passage:
-    """One request. A context manager: whatever happens, its end gives back all that it took."""
+class RoutedRequest:
+    """One request, from its admission to the end of its answer. A context manager: its exit releases all it took."""
 
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
@@ -77,11 +77,11 @@ class Passage:
         self._at: Candidate | None = None
         self._why = ""
         self._sent: int | None = None  # its number in the engine's queue, until the first token
-        self._note: Note | None = None
+        self._in_flight: InFlightPrompt | None = None
         self._good = False
         self._cached: int | None = None
 
-    def __enter__(self) -> Passage:
+    def __enter__(self) -> RoutedRequest:
         self._traffic.open += 1
         self._admitted = self._traffic.open <= self._traffic.settings.requests_max
         return self
@@ -164,7 +164,7 @@ class Passage:
         assert self._chosen is not None and self._at is None
         self._at = candidate
         self._why = self._traffic.chooser.why(self._chosen, candidate)
-        self._note = self._traffic.chooser.picked(self._chosen, candidate)
+        self._in_flight = self._traffic.chooser.picked(self._chosen, candidate)
         self._sent = candidate.endpoint.pace.begin(time.monotonic(), candidate.prefill_s, streams=self._streams)
         candidate.endpoint.begin(time.monotonic())
 
@@ -212,9 +212,9 @@ class Passage:
     def _computed(self, at: Candidate, now: float, tokens: int) -> None:
         if self._sent is not None:
             at.endpoint.pace.end(self._sent, now, tokens)
-        if self._note is not None:
-            self._note.until = now + INDEX_S if self._good else now
-        self._sent = self._note = None
+        if self._in_flight is not None:
+            self._in_flight.until = now + INDEX_S if self._good else now
+        self._sent = self._in_flight = None
 
     def _leave(self) -> None:
         if self._at is not None:

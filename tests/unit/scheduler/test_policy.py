@@ -8,13 +8,13 @@ import pytest
 
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.choice import CONSIDERED, cache_of, ordered
-from p2pkv.scheduler.coming import KEYS_MAX, Coming
 from p2pkv.scheduler.endpoint import STALL_S, TRIAL_S, Endpoint, Served
+from p2pkv.scheduler.in_flight import KEYS_MAX, InFlightPrompts
 from p2pkv.scheduler.load import Load, Prefills
 from p2pkv.scheduler.pace import OLD_S, SAMPLES_MIN, Pace
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.scheduler.policy import Policy
-from p2pkv.scheduler.predict import NOTHING, Outlook, predict
+from p2pkv.scheduler.predict import NOTHING, PrefixMatch, predict
 from p2pkv.scheduler.reads import Rate, Reads
 from p2pkv.scheduler.tokens import text_of
 from p2pkv.types import Tier
@@ -58,9 +58,9 @@ def engine(node: int, *, token_s: float = 1e-4, **load: float) -> Endpoint:
 def order(policy: Policy, endpoints: list[Endpoint], held: dict[int, int], *, token_bytes: float = 0.0) -> list[int]:
     """Nodes, the best first."""
     nodes = {node: (tokens // 16, (0, tokens // 16, 0, 0)) for node, tokens in held.items()}
-    outlook = Outlook(max(held.values(), default=0) // 16, KEYS, 16, token_bytes, nodes, next(iter(held), 0))
+    match = PrefixMatch(max(held.values(), default=0) // 16, KEYS, 16, token_bytes, nodes, next(iter(held), 0))
     request = Request("m", TOKENS, BLOCKS)
-    return [each.endpoint.node for each in ordered(policy, endpoints, request, outlook)]
+    return [each.endpoint.node for each in ordered(policy, endpoints, request, match)]
 
 
 def test_a_request_goes_where_its_prefix_is() -> None:
@@ -74,10 +74,10 @@ def test_it_goes_elsewhere_when_that_engine_has_a_queue_that_is_longer_than_a_pu
 
 
 def test_what_is_dearer_to_pull_than_to_compute_is_not_pulled() -> None:
-    outlook = Outlook(256, KEYS, 16, 1e6, {3: (256, (0, 256, 0, 0))})
-    [found] = predict([engine(2)], Request("m", TOKENS, BLOCKS), outlook)
+    match = PrefixMatch(256, KEYS, 16, 1e6, {3: (256, (0, 256, 0, 0))})
+    [found] = predict([engine(2)], Request("m", TOKENS, BLOCKS), match)
     assert (found.pulled, found.local) == (0, 0) and found.ttft_s == pytest.approx(0.4096)
-    [cheap] = predict([engine(2)], Request("m", TOKENS, BLOCKS), outlook._replace(token_bytes=1e3))
+    [cheap] = predict([engine(2)], Request("m", TOKENS, BLOCKS), match._replace(token_bytes=1e3))
     assert cheap.pulled == 4096 and cheap.ttft_s < 0.01
 
 
@@ -199,8 +199,8 @@ def test_the_length_of_a_prompt_is_that_of_its_texts_and_tools(body: dict[str, o
 def test_of_many_engines_the_holder_and_the_idle_ones_are_considered() -> None:
     engines = [engine(node, waiting=9) for node in range(2, 102)]
     engines[70].load = Load()
-    outlook = Outlook(256, KEYS, 16, 1e5, {55: (256, (0, 256, 0, 0))})
-    found = ordered(Policy(), engines, Request("m", TOKENS, BLOCKS), outlook)
+    match = PrefixMatch(256, KEYS, 16, 1e5, {55: (256, (0, 256, 0, 0))})
+    found = ordered(Policy(), engines, Request("m", TOKENS, BLOCKS), match)
     assert len(found) == CONSIDERED and {55, engines[70].node} <= {each.endpoint.node for each in found}
     assert found[0].endpoint is engines[70], "the holder has nine requests to go first"
 
@@ -241,8 +241,8 @@ def test_disks_shared_storage_and_busy_holders_have_their_own_cost() -> None:
     here.reads = Reads(Rate(100 * size, 0), disk=Rate(10 * size, 0), shared=Rate(5 * size, 0))
 
     def read_s(node: int, by_tier: tuple[int, int, int, int], gives: float = 0) -> object:
-        outlook = Outlook(BLOCKS, KEYS, 16, 1e4, {node: (sum(by_tier), by_tier)}, node, int(gives))
-        return pytest.approx(predict([here], request, outlook)[0].read_s)
+        match = PrefixMatch(BLOCKS, KEYS, 16, 1e4, {node: (sum(by_tier), by_tier)}, node, int(gives))
+        return pytest.approx(predict([here], request, match)[0].read_s)
 
     assert [read_s(2, (0, BLOCKS, 0, 0)), read_s(2, (0, 0, BLOCKS, 0))] == [0, 0.1]
     assert [read_s(3, (0, BLOCKS, 0, 0)), read_s(3, (0, 0, BLOCKS, 0)), read_s(3, (0, 0, 0, 0))] == [0.01, 0.1, 0.2]
@@ -270,19 +270,19 @@ def test_the_engines_own_sums_teach_its_pace_and_a_slow_one_gets_another_chance(
 
 
 def test_a_prompt_that_is_being_computed_counts_at_its_engine() -> None:
-    coming, first = Coming(), engine(3)
-    note = coming.add(first, KEYS[:250], 0)
-    assert coming.longest(KEYS, 0, 1.0) == coming.longest(KEYS, 240, 1.0) == (first, 250)
-    assert coming.longest([*KEYS[:100], *range(1_000, 1_200)], 0, 1.0) == (first, 96)
-    assert coming.longest(KEYS, 250, 1.0) is None
-    outlook = Outlook(0, KEYS, 16, 1e4, {}, coming=(first, 250))
+    in_flight, first = InFlightPrompts(), engine(3)
+    prompt = in_flight.add(first, KEYS[:250], 0)
+    assert in_flight.longest(KEYS, 0, 1.0) == in_flight.longest(KEYS, 240, 1.0) == (first, 250)
+    assert in_flight.longest([*KEYS[:100], *range(1_000, 1_200)], 0, 1.0) == (first, 96)
+    assert in_flight.longest(KEYS, 250, 1.0) is None
+    match = PrefixMatch(0, KEYS, 16, 1e4, {}, in_flight=(first, 250))
     engines = [first, *map(engine, range(4, 100))]
-    assert ordered(Policy(), engines, Request("m", TOKENS, BLOCKS), outlook)[0].endpoint is first
-    note.until = 2.0
-    assert coming.longest(KEYS, 0, 2.0) is None
+    assert ordered(Policy(), engines, Request("m", TOKENS, BLOCKS), match)[0].endpoint is first
+    prompt.until = 2.0
+    assert in_flight.longest(KEYS, 0, 2.0) is None
     for key in range(1_000, 1_100 + 2 * KEYS_MAX, 8):
-        coming.add(first, range(key, key + 8), 0)
-    assert coming.longest(KEYS, 0, 1.0) is None, "old ones are forgotten"
+        in_flight.add(first, range(key, key + 8), 0)
+    assert in_flight.longest(KEYS, 0, 1.0) is None, "old ones are forgotten"
 
 
 def test_blocks_are_looked_up_under_the_names_that_the_tier_gives_them() -> None:

@@ -18,8 +18,8 @@ KEYS_MAX: Final = 100_000
 _DEPTHS: Final = (1, 2, 3, *(steps << doubling for doubling in range(20) for steps in (4, 5, 6, 7)))
 
 
-class Note:
-    """An engine computes a prompt. Whoever sent it sets ``until``, from when on the index knows better."""
+class InFlightPrompt:
+    """A prompt that an engine computes. Whoever sent it sets ``until``, from when on the index knows better."""
 
     __slots__ = ("blocks", "endpoint", "last", "until")
 
@@ -30,30 +30,30 @@ class Note:
         self.until = math.inf
 
 
-class Coming:
-    """Not thread-safe."""
+class InFlightPrompts:
+    """The prompts that engines are computing, by their blocks' keys. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._new: dict[int, Note] = {}
-        self._old: dict[int, Note] = {}
+        self._new: dict[int, InFlightPrompt] = {}
+        self._old: dict[int, InFlightPrompt] = {}
 
-    def add(self, endpoint: Endpoint, keys: Sequence[int], known: int) -> Note:
+    def add(self, endpoint: Endpoint, keys: Sequence[int], known: int) -> InFlightPrompt:
         """A prompt goes to an engine. The index has its first ``known`` blocks, and there is one more at least."""
         if len(self._new) >= KEYS_MAX:
             self._new, self._old = {}, self._new
-        note = Note(endpoint, keys)
+        prompt = InFlightPrompt(endpoint, keys)
         for depth in _between(known, len(keys)):
-            self._new[keys[depth - 1]] = note
-        return note
+            self._new[keys[depth - 1]] = prompt
+        return prompt
 
     def longest(self, keys: Sequence[int], known: int, now: float) -> tuple[Endpoint, int] | None:
         """The engine that computes most of a prompt, and how many blocks, if these are more than ``known``."""
         for depth in reversed(_between(known, len(keys))):
-            note = self._new.get(keys[depth - 1]) or self._old.get(keys[depth - 1])
-            if note is not None and now < note.until:
-                whole = note.blocks <= len(keys) and keys[note.blocks - 1] == note.last
-                blocks = note.blocks if whole else depth
-                return (note.endpoint, blocks) if blocks > known else None
+            prompt = self._new.get(keys[depth - 1]) or self._old.get(keys[depth - 1])
+            if prompt is not None and now < prompt.until:
+                whole = prompt.blocks <= len(keys) and keys[prompt.blocks - 1] == prompt.last
+                blocks = prompt.blocks if whole else depth
+                return (prompt.endpoint, blocks) if blocks > known else None
         return None
 
 
