@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
+import heapq
 import random
 import time
 from collections.abc import Mapping, Sequence
@@ -116,13 +116,16 @@ def ordered(policy: Policy, engines: Sequence[Endpoint], request: Request, match
 
 
 def _considered(engines: Sequence[Endpoint], match: PrefixMatch) -> list[Endpoint]:
-    """Half of them for what they have, the others for how little they have to do; among equals, any."""
+    """Half of them for what they have, the others for how little they have to do; of equal holders, the idlest."""
     turn = random.randrange(len(engines))
     idlest = sorted(
         [*engines[turn:], *engines[:turn]], key=lambda each: each.load.waiting + each.load.running + each.active
     )
-    idlest_at = {each.node: each for each in reversed(idlest)}
-    few = list(itertools.islice((idlest_at[node] for node in match.nodes if node in idlest_at), CONSIDERED // 2))
+    idlest_at: dict[int, Endpoint] = {}
+    for each in idlest:
+        idlest_at.setdefault(each.node, each)
+    holders = filter(match.nodes.__contains__, idlest_at)  # the idlest first, and nlargest keeps the order of equals
+    few = [idlest_at[node] for node in heapq.nlargest(CONSIDERED // 2, holders, key=match.nodes.__getitem__)]
     if match.in_flight is not None and match.in_flight[0] in engines:
         few.append(match.in_flight[0])
     return list(dict.fromkeys([*few, *idlest[:CONSIDERED]]))[:CONSIDERED]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
+import random
 from typing import Final, cast
 
 from p2pkv.agent.dashboard.vitals import CellVitals
@@ -24,12 +24,10 @@ from p2pkv.wire.peer import Address, Card, Vitals
 
 CATCH_UP_S: Final = 30.0
 """A router that has not heard all by then works with what it knows."""
-HOLDERS_MAX: Final = 64
-"""Nodes of which it is told what they have: of one prompt, those that have most."""
 _SHARED: Final = 5
 """Which word of a row counts blocks in shared storage."""
 SOURCES: Final = 4
-"""Of the nodes that have most, so many are compared by what they are sending."""
+"""Of the nodes that have most, so many are drawn and compared by what they are sending."""
 
 
 class _NoStore:
@@ -115,16 +113,17 @@ class Observer:
         lead, keys = prompt.lead
         nodes = self._held(prompt)
         token_bytes = sum(layout.block_bytes / layout.block_tokens for layout in prompt.groups)
-        first = list(itertools.islice(nodes, SOURCES))
-        equals = [(self.network.load_of(node), node) for node in first if nodes[node] == nodes[first[0]]]
-        gives_bytes, holder = min(equals, default=(0, 0))
+        most = max(nodes.values(), default=None)
+        equals = [node for node, held in nodes.items() if held == most]
+        drawn = random.sample(equals, SOURCES) if len(equals) > SOURCES else equals
+        gives_bytes, holder = min(((self.network.load_of(node), node) for node in drawn), default=(0, 0))
         numbers = memoryview(keys).cast("Q")
         return PrefixMatch(self.index.reach(keys), numbers, lead.block_tokens, token_bytes, nodes, holder, gives_bytes)
 
     def _held(self, prompt: Prompt) -> dict[int, Held]:
-        """By node, the longest first."""
+        """Every node that has some of it: one that is left out would be priced as having nothing."""
         if len(prompt.groups) == 1 and not prompt.groups[0].window_tokens:
-            rows = self.index.match(prompt.keys[0]).packed[: HOLDERS_MAX * ROWS.size]
+            rows = self.index.match(prompt.keys[0]).packed
             # The same as below, for most prompts, in half the time.
             if not any(memoryview(rows).cast("I")[_SHARED::8]) and not in_hbm(self.index, prompt):
                 at = self.network.slot_node
@@ -133,5 +132,4 @@ class Observer:
                     for slot, depth, hbm, dram, ssd, _, _, _ in ROWS.iter_unpack(rows)
                     if (node := at(slot)) is not None
                 }
-        deepest = sorted(holdings(cast(Cell, self), prompt), key=lambda holding: -holding[1])
-        return {node: (depth, by_tier) for node, depth, by_tier in deepest[:HOLDERS_MAX]}
+        return {node: (depth, by_tier) for node, depth, by_tier in holdings(cast(Cell, self), prompt)}

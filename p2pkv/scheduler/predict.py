@@ -13,7 +13,9 @@ from p2pkv.scheduler.reads import Reads
 from p2pkv.types import Tier
 
 Held = tuple[int, ByTier]
-"""What a node has of a prompt: blocks from its beginning, and in which tiers they lie."""
+"""What a node has of a prompt: blocks from its beginning, and in which tiers they lie.
+
+The greater of two has more blocks, or as many in quicker tiers."""
 _NOT_HELD: Final[Held] = (0, (0, 0, 0, 0))
 
 
@@ -27,7 +29,7 @@ class PrefixMatch(NamedTuple):
     block_tokens: int
     token_bytes: float
     nodes: dict[int, Held]
-    """The longest first."""
+    """All that have some of it."""
     holder: int = 0
     """The node that others would pull from."""
     holder_gives_bytes: int = 0

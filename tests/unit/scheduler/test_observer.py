@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from p2pkv.agent.http_types import Asked
@@ -10,6 +12,7 @@ from p2pkv.index.hashing import KEY_BYTES, hbm_keys
 from p2pkv.index.vllm_hashes import pack_tokens
 from p2pkv.scheduler.choice import ordered
 from p2pkv.scheduler.endpoint import Endpoint
+from p2pkv.scheduler.load import Load
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.policy import Policy
 from p2pkv.types import Tier
@@ -23,7 +26,7 @@ def cell() -> Cell:
     return Cell(TOKENS)
 
 
-def test_nodes_come_with_what_they_have_the_longest_first(cell: Cell) -> None:
+def test_nodes_come_with_what_they_have(cell: Cell) -> None:
     keys = cell.prompt.keys[0]
     for slot in range(1, ENGINES + 1):
         cell.index.remove_node(slot)
@@ -32,7 +35,8 @@ def test_nodes_come_with_what_they_have_the_longest_first(cell: Cell) -> None:
     cell.index.apply(3, keys[:KEY_BYTES], Tier.HBM)
     found = cell.look(ASKED, pack_tokens(TOKENS))
     assert (found.reach, len(found.keys), found.block_tokens) == (7, 64, BLOCK_TOKENS)
-    assert list(found.nodes.items()) == [(3, (7, (0, 7, 0, 0))), (4, (5, (1, 4, 0, 0))), (2, (3, (0, 3, 0, 0)))]
+    assert found.nodes == {3: (7, (0, 7, 0, 0)), 4: (5, (1, 4, 0, 0)), 2: (3, (0, 3, 0, 0))}
+    assert found.holder == 3
 
 
 def test_what_lies_in_shared_storage_is_no_nodes_own(cell: Cell) -> None:
@@ -44,7 +48,8 @@ def test_what_lies_in_shared_storage_is_no_nodes_own(cell: Cell) -> None:
     cell.index.apply(2, keys[: KEY_BYTES * 9], Tier.DRAM)
     found = cell.look(ASKED, pack_tokens(TOKENS))
     assert found.reach == 64
-    assert list(found.nodes.items()) == [(3, (9, (0, 9, 0, 0))), (2, (4, (0, 4, 0, 0)))]
+    assert found.nodes == {3: (9, (0, 9, 0, 0)), 2: (4, (0, 4, 0, 0))}
+    assert found.holder == 3
 
 
 def test_requests_go_where_an_engine_has_them_in_hbm(cell: Cell) -> None:
@@ -57,7 +62,7 @@ def test_requests_go_where_an_engine_has_them_in_hbm(cell: Cell) -> None:
     cell.index.apply(9, keys[: KEY_BYTES * 20], Tier.DRAM)
     found = cell.look(ASKED, pack_tokens(TOKENS))
     assert found.reach == 20
-    assert list(found.nodes.items()) == [(8, (50, (40, 10, 0, 0))), (10, (20, (0, 20, 0, 0)))]
+    assert found.nodes == {8: (50, (40, 10, 0, 0)), 10: (20, (0, 20, 0, 0))}
     engines = [Endpoint(f"http://engine-{node}:8000", node) for node in (8, 9, 10)]
     order = ordered(Policy(), engines, Request("m", len(TOKENS), len(found.keys)), found)
     assert order[0].endpoint.node == 8 and order[0].local == 50 * BLOCK_TOKENS
@@ -65,3 +70,36 @@ def test_requests_go_where_an_engine_has_them_in_hbm(cell: Cell) -> None:
 
 def test_of_an_unknown_model_nothing_is_known(cell: Cell) -> None:
     assert cell.look(Asked(model="other"), pack_tokens(TOKENS)).keys == ()
+
+
+def held_by_all(cell: Cell, nodes: int) -> list[Endpoint]:
+    """An engine with ten running requests at each of so many nodes, which all hold the whole prompt."""
+    for slot in range(1, nodes + 1):
+        cell.index.apply(slot, cell.prompt.keys[0], Tier.DRAM)
+    engines = [Endpoint(f"http://engine-{slot}:8000", slot + 1) for slot in range(1, nodes + 1)]
+    for each in engines:
+        each.load = Load(running=10)
+    return engines
+
+
+@pytest.mark.parametrize("in_hbm", [False, True])
+def test_every_holder_of_a_common_prefix_is_priced_with_it(cell: Cell, in_hbm: bool) -> None:
+    engines = held_by_all(cell, 640)
+    if in_hbm:
+        cell.index.apply(1, hbm_keys(cell.prompt.keys[0]), Tier.HBM)
+    engines[-1].load = Load()
+    order = ordered(Policy(), engines, Request("m", len(TOKENS), 64), cell.look(ASKED, pack_tokens(TOKENS)))
+    assert order[0].endpoint is engines[-1]
+    assert {each.local for each in order} == {len(TOKENS)}
+
+
+def test_equal_holders_share_the_requests(cell: Cell) -> None:
+    engines, request = held_by_all(cell, 640), Request("m", len(TOKENS), 64)
+    found = cell.look(ASKED, pack_tokens(TOKENS))
+    went = Counter(ordered(Policy(), engines, request, found)[0].endpoint for _ in range(200))
+    assert len(went) > 100 and max(went.values()) < 10
+
+
+def test_pulls_are_priced_at_any_of_the_equal_holders(cell: Cell) -> None:
+    held_by_all(cell, 640)
+    assert len({cell.look(ASKED, pack_tokens(TOKENS)).holder for _ in range(50)}) > 20
