@@ -50,7 +50,7 @@ class Question(NamedTuple):
 
 
 Layouts = Sequence[Sequence[Layout]]
-"""Those of each node."""
+"""Sets of layouts that one node keeps together. All groups of an engine are in one set."""
 
 
 class HasLayouts(Protocol):
@@ -70,12 +70,25 @@ class KnownLayouts:
         self._peers: list[tuple[Layout, ...]] = []
 
     def now(self) -> Layouts:
-        """Each set of them once, though many nodes may have it."""
+        """Each set once, though many peers may have it, in any order and beside any others."""
         if self._changes != self._network.changes:
             self._changes = self._network.changes
-            alive = (tuple(peer.card.layouts) for peer in self._network.peers() if peer.alive)
-            self._peers = list(dict.fromkeys(alive))
+            cards = _once(peer.card.layouts for peer in self._network.peers() if peer.alive)
+            self._peers = _once(part for layouts in cards for part in _by_cache(layouts))
         return [self._store.layouts(), *self._peers]
+
+
+def _once(sets: Iterable[Sequence[Layout]]) -> list[tuple[Layout, ...]]:
+    """Whatever their order: nodes tell their layouts in the order of their last use."""
+    return list({frozenset(layouts): tuple(layouts) for layouts in sets}.values())
+
+
+def _by_cache(layouts: Iterable[Layout]) -> Iterable[list[Layout]]:
+    """A node's layouts, split by fields in which the groups of one engine never differ."""
+    parts: dict[tuple[object, ...], list[Layout]] = {}
+    for each in layouts:
+        parts.setdefault((each.model, each.tenant, each.lora, each.cache_salt, each.rank), []).append(each)
+    return parts.values()
 
 
 def _caches(known: Layouts, model: str) -> list[Groups]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -210,3 +211,23 @@ def test_layouts_of_peers_are_gathered_again_only_when_a_peer_has_changed() -> N
     agent.network.changes += 1
     known.now()
     assert asked == 2
+
+
+@pytest.mark.parametrize("kept", [8, 40], ids=["in other orders", "in other combinations"])
+def test_layouts_that_many_peers_keep_are_listed_once(kept: int) -> None:
+    layouts = [layouts_of(CASES["plain"], tenant=f"team-{number}")[0] for number in range(kept)]
+    agent, rng = agent_with(), random.Random(1)
+    cards = [SimpleNamespace(layouts=rng.sample(layouts, 8)) for _ in range(1_000)]
+    agent.network.peers = lambda: [SimpleNamespace(alive=True, card=card) for card in cards]
+    known = KnownLayouts(agent.store, agent.network).now()
+    assert sum(map(len, known)) == kept
+    assert select(known, Asked(model="m", tenant_id="team-3")) == ([(layouts[3],)], [])
+
+
+def test_groups_of_one_engine_stay_together_in_whatever_order_peers_tell_them() -> None:
+    groups = next(layouts_of(case) for case in CASES.values() if len(case["block_tokens"]) > 1)
+    agent, cards = agent_with(), [SimpleNamespace(layouts=each) for each in (groups, groups[::-1])]
+    agent.network.peers = lambda: [SimpleNamespace(alive=True, card=card) for card in cards]
+    known = KnownLayouts(agent.store, agent.network).now()
+    assert sum(map(len, known)) == len(groups)
+    assert select(known, Asked(model="m")) == ([tuple(groups)], [])
