@@ -74,9 +74,9 @@ class Endpoint:
         """It has just failed a request, or is stalled."""
         return now < self.paused_until
 
-    def failed(self, now: float) -> None:
+    def failed(self, now: float, *, pause_s: float = PAUSE_S) -> None:
         """It did not answer a request."""
-        self.paused_until = max(self.paused_until, now + PAUSE_S)
+        self.paused_until = max(self.paused_until, now + pause_s)
 
     def begin(self, now: float) -> None:
         """A request is sent there."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import socket
+import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,8 @@ from p2pkv.errors import ConfigError
 CONNECT_S: Final = 2.0
 KEEP_S: Final = 3.0
 """An idle connection. Engines close theirs after 5 s (uvicorn), and a request must not meet that."""
+KEY_S: Final = 1.0
+"""The key is read again after so long, so that it can be rotated."""
 PROBE_S: Final = 5
 DEAD_S: Final = 30
 """A host that acknowledges nothing for so long is gone, and so are its answers."""
@@ -55,8 +58,9 @@ class EngineClient:
     def __init__(self, *, key_file: str = "", silence_s: float = 3_600.0) -> None:
         self._key_file = key_file
         self._silence_s = silence_s
+        self._authorization = ""
         try:
-            self._authorization()
+            self._read_key()
         except (OSError, ValueError) as error:
             raise ConfigError("router.api_key_file cannot be read", reason=reason(error)) from error
 
@@ -79,7 +83,9 @@ class EngineClient:
         Raises:
             FAILURES: there is none.
         """
-        return await self._whole("GET", url, None, self._authorization(), within_s)
+        if time.monotonic() >= self._read_at + KEY_S:
+            self._read_key()
+        return await self._whole("GET", url, None, self._authorization, within_s)
 
     async def ask(self, url: str, question: object, authorization: str, *, within_s: float) -> bytes:
         """The body of a 200 for a question in JSON, asked in a client's name.
@@ -127,14 +133,13 @@ class EngineClient:
                     raise ValueError("its answer has no end")
         return bytes(body)
 
-    def _authorization(self) -> str:
-        """Read each time, so that the key can be rotated."""
-        if not self._key_file:
-            return ""
-        words = Path(self._key_file).read_text(encoding="utf-8-sig").split()
-        if len(words) != 1:
-            raise ValueError(f"{self._key_file} must hold the key and nothing else")
-        return f"Bearer {words[0]}"
+    def _read_key(self) -> None:
+        if self._key_file:
+            words = Path(self._key_file).read_text(encoding="utf-8-sig").split()
+            if len(words) != 1:
+                raise ValueError(f"{self._key_file} must hold the key and nothing else")
+            self._authorization = f"Bearer {words[0]}"
+        self._read_at = time.monotonic()
 
 
 def _probed_socket(address: aiohttp.AddrInfoType) -> socket.socket:

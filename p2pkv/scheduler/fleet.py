@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import random
 import socket
 import time
 from collections.abc import Callable, Iterable
@@ -19,7 +20,7 @@ import msgspec
 from p2pkv.config import parse_address
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.addresses import at
-from p2pkv.scheduler.endpoint import Endpoint, Served, parse_endpoint
+from p2pkv.scheduler.endpoint import PAUSE_S, Endpoint, Served, parse_endpoint
 from p2pkv.scheduler.engine_client import FAILURES, EngineClient, reason, status_of
 from p2pkv.scheduler.load import Load, read_load
 from p2pkv.scheduler.reads import reads_of
@@ -28,12 +29,15 @@ from p2pkv.wire.peer import Address, Vitals
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 0.5
+"""From one scrape of an engine to the next, in a small fleet."""
+SCRAPES_PER_S: Final = 250
+"""Of all engines together, because they share the event loop with requests: a larger fleet is scraped less often."""
 MODELS_S: Final = 10.0
 DNS_S: Final = 5.0
 ANSWER_S: Final = 2.0
 FOUND_S: Final = 0.1
 STALE_S: Final = 10.0
-"""An engine that was not heard for so long gets no requests."""
+"""An engine that was not heard for so long, and for three intervals between scrapes, gets no requests."""
 
 
 class _Model(msgspec.Struct):
@@ -102,7 +106,8 @@ class Fleet:
             self._found_at = now
             self._found.clear()
         if model not in self._found:
-            awake = [each for each in self.all if each.seen_at > now - STALE_S and not each.load.asleep]
+            stale_at = now - max(STALE_S, 3 * self._look_s)
+            awake = [each for each in self.all if each.seen_at > stale_at and not each.load.asleep]
             found = [each for each in awake if not model or model in each.models]
             if not found:
                 return found  # names come from clients: only those that there are take memory
@@ -126,8 +131,16 @@ class Fleet:
         cause = next((f"{each.url} {each.fault}" for each in self.all if each.fault), self._dns_fault)
         return f"no engine answers: {cause}" if cause else "no engine answers"
 
+    @property
+    def _look_s(self) -> float:
+        """From one scrape of an engine to the next."""
+        return max(LOOK_S, len(self.all) / SCRAPES_PER_S)
+
     async def list_models(self) -> None:
-        """Ask all for their models: an adapter may just have been loaded. Twice a second at most, for all callers."""
+        """Ask all for their models: an adapter may just have been loaded.
+
+        Callers share a round, and rounds are as far apart as scrapes.
+        """
         if "models" not in self._tasks or self._tasks["models"].done():
             self._tasks["models"] = asyncio.create_task(self._list_models())
         await asyncio.shield(self._tasks["models"])
@@ -137,7 +150,7 @@ class Fleet:
             with contextlib.suppress(*FAILURES):  # whoever watches it logs that
                 await self._ask_models(endpoint)
 
-        await asyncio.sleep(max(0.0, self._listed_at + LOOK_S - time.monotonic()))
+        await asyncio.sleep(max(0.0, self._listed_at + self._look_s - time.monotonic()))
         self._listed_at = time.monotonic()
         await asyncio.gather(*map(ask, self.usable()))
 
@@ -166,6 +179,8 @@ class Fleet:
 
     async def _watch(self, endpoint: Endpoint) -> None:
         models_at = -math.inf
+        priced: Vitals | None = None
+        share = random.random()  # of the first interval: engines that were found together are not scraped together
         while True:
             try:
                 # After a fault another engine may be there; without metrics this shows that it is alive.
@@ -175,7 +190,7 @@ class Fleet:
                     endpoint.seen_at = models_at
                 fault = await self._ask_load(endpoint)
             except FAILURES as error:
-                endpoint.failed(time.monotonic())
+                endpoint.failed(time.monotonic(), pause_s=max(PAUSE_S, 2 * self._look_s))  # beyond the next try
                 fault = f"does not answer ({reason(error)})"
                 if status_of(error) in (401, 403):
                     fault = "wants its API key: put it into the file that router.api_key_file names"
@@ -184,9 +199,10 @@ class Fleet:
             endpoint.fault, endpoint.asked = fault, True
             vitals = self._vitals(endpoint.node) if endpoint.node else None
             endpoint.draining = vitals is not None and vitals.draining
-            if vitals is not None:
-                endpoint.reads = reads_of(vitals)
-            await asyncio.sleep(LOOK_S)
+            if vitals is not None and vitals is not priced:
+                endpoint.reads, priced = reads_of(vitals), vitals
+            await asyncio.sleep(share * self._look_s)
+            share = 1.0
 
     async def _ask_load(self, endpoint: Endpoint) -> str:
         """Returns what is wrong, or ""."""
