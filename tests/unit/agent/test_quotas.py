@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
 from p2pkv.agent.quotas import Quotas, used_by_tenant
 from p2pkv.errors import ConfigError
+from p2pkv.store.disk import SLOT_BYTES_MIN
+from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status
+from tests.unit.store.test_disk import put
 
 SIZE = 4096
 MIB = 1 << 20
@@ -58,6 +64,26 @@ def test_a_tenant_whose_blocks_are_all_hot_keeps_to_its_quota_too() -> None:
     fill(store, layout("cold"), range(20_000))
     fill(store, layout("hot"), range(300))
     assert enforce(Quotas([f"hot={100 * SIZE}"], MIB, key="store.quotas"), store) == 200
+
+
+def test_small_blocks_count_with_their_whole_slot_on_the_disk(tmp_path: Path) -> None:
+    ours = layout("a")
+    with closing(Disks([str(tmp_path)], 8 * MIB)) as disk:
+        assert disk.register(ours) and all(put(disk, ours.namespace, bytes([i]) * 16, bytes(SIZE)) for i in range(20))
+        assert used_by_tenant(disk) == {"a": 20 * SLOT_BYTES_MIN}
+        excess = Quotas([f"a={16 * SLOT_BYTES_MIN}"], 8 * MIB, key="disk.quotas").excess(disk)
+        assert len(excess[ours.namespace]) == 4
+
+
+def test_layouts_are_looked_at_only_after_blocks_came(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, quotas = DramStore(MIB), Quotas([f"a={10 * SIZE}"], MIB, key="store.quotas")
+    fill(store, layout("a"), range(10))
+    assert not quotas.excess(store)
+    with monkeypatch.context() as patch:
+        patch.setattr(DramStore, "layouts", lambda self: pytest.fail("no block came"))
+        assert not quotas.excess(store)
+    fill(store, layout("a"), range(10, 12))
+    assert quotas.excess(store) and enforce(quotas, store) == 2, "the excess is named until it has gone"
 
 
 def test_what_is_no_size_is_refused_by_name() -> None:
