@@ -10,7 +10,6 @@ Methods that read and write block: they are for threads.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import fcntl
 import logging
@@ -19,7 +18,8 @@ import tempfile
 import threading
 import time
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +28,7 @@ import msgspec
 from p2pkv import _native
 from p2pkv.errors import ConfigError
 from p2pkv.store.base import PAGE_BYTES, LeaseLimits, Pinned, StoreStats, extent_bytes_for, slot_bytes_for
+from p2pkv.store.disk_files import check_room, open_blocks, refusals
 from p2pkv.store.dram import BYTES_MAX, NAMESPACES_MAX, Changes
 from p2pkv.store.journal import RECORD_BYTES, Journal
 from p2pkv.store.rest import Rest
@@ -44,7 +45,6 @@ SLOT_BYTES_MIN: Final = 64 << 10
 JOURNAL_SHARE: Final = 128
 """Of the capacity so much is kept for the journal, which is written anew when it has twice the records it needs."""
 JOURNAL_BYTES_MIN: Final = 64 << 10
-CAPACITY_MIN: Final = 4 << 20
 LEASE_S_MAX: Final = 600.0
 
 
@@ -76,7 +76,7 @@ class DiskStore:
         self.restored_blocks = 0
         self._lock_fd = lock_fd
         self._manifest = manifest
-        self._layouts: dict[int, Layout] = {}
+        self._layouts: OrderedDict[int, Layout] = OrderedDict()  # the one written last at the end
         limits = LeaseLimits(ttl_max_s=LEASE_S_MAX)
         blocks_bytes = capacity_bytes - max(capacity_bytes // JOURNAL_SHARE, 2 * JOURNAL_BYTES_MIN)
         blocks_bytes = blocks_bytes // PAGE_BYTES * PAGE_BYTES
@@ -93,7 +93,7 @@ class DiskStore:
             quarantine_bytes_max=blocks_bytes,
             lease_seed=None,
         )
-        self._fd = _open_blocks(directory / BLOCKS, blocks_bytes)
+        self._fd = open_blocks(directory / BLOCKS, blocks_bytes)
         self._journal = Journal(directory)
         self._writing_anew = threading.Lock()
         self._counting = threading.Lock()
@@ -112,12 +112,12 @@ class DiskStore:
             ConfigError: it cannot be used, and why.
         """
         directory = Path(path)
-        with contextlib.ExitStack() as undo, _refusals(directory):
+        with contextlib.ExitStack() as undo, refusals(directory):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock_fd = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             undo.callback(os.close, lock_fd)
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _check_room(directory, directory, capacity_bytes)
+            check_room(directory, directory, capacity_bytes)
             store = cls(directory, capacity_bytes, _read_manifest(directory, capacity_bytes), lock_fd)
             undo.callback(os.close, store._fd)
             store._restore()
@@ -132,12 +132,12 @@ class DiskStore:
             ConfigError: as open does.
         """
         directory = nearest = Path(path)
-        with _refusals(directory):
+        with refusals(directory):
             while not nearest.exists():
                 nearest = nearest.parent
             with tempfile.TemporaryFile(dir=nearest):  # a right says little on a disk for reading only
                 pass
-            _check_room(directory, nearest, capacity_bytes)
+            check_room(directory, nearest, capacity_bytes)
             _read_manifest(directory, capacity_bytes)
             if not running and (directory / LOCK).exists():
                 with open(directory / LOCK, "rb") as lock:
@@ -159,13 +159,18 @@ class DiskStore:
     # ---- layouts
 
     def register(self, layout: Layout) -> bool:
-        """Take blocks of this layout from now on; False: they do not fit, or there are too many layouts."""
-        if layout.namespace in self._layouts:
+        """Take blocks of this layout from now on; called before each write. False: they do not fit.
+
+        Where there are too many layouts, another one goes."""
+        with contextlib.suppress(KeyError):
+            self._layouts.move_to_end(layout.namespace)
             return True
         with self._registering:
             if layout.namespace not in self._layouts:
-                if len(self._layouts) >= NAMESPACES_MAX or not self._open_layout(layout):
+                if not self._open_layout(layout):
                     return False
+                if len(self._layouts) > NAMESPACES_MAX:
+                    self._drop_a_layout()
                 try:
                     self._save_layouts()
                 except OSError as error:
@@ -174,8 +179,16 @@ class DiskStore:
                     return False
         return True
 
+    def _drop_a_layout(self) -> None:
+        """One without blocks, else the least recently written. The newer half may be waiting for their first write."""
+        older = list(self._layouts)[: NAMESPACES_MAX // 2]
+        namespace = next((each for each in older if not self._core.count(each)), older[0])
+        del self._layouts[namespace]
+        self.delete(namespace, self.keys(namespace))  # in the journal, too: the layout may come again
+        self._core.drop(namespace)
+
     def layouts(self) -> list[Layout]:
-        """Of all that is here, the oldest first."""
+        """Of all that is here, the least recently written first."""
         return list(self._layouts.values())
 
     def _open_layout(self, layout: Layout) -> bool:
@@ -345,53 +358,3 @@ def _read_manifest(directory: Path, capacity_bytes: int) -> Manifest:
         return new
     fits = PAGE_BYTES <= manifest.extent_bytes <= capacity_bytes // 2 and manifest.extent_bytes % PAGE_BYTES == 0
     return manifest if fits else new
-
-
-@contextlib.contextmanager
-def _refusals(directory: Path) -> Iterator[None]:
-    """What the system refuses, in words."""
-    try:
-        yield
-    except BlockingIOError as error:
-        hint = "Give each agent on this host a disk.path of its own."
-        raise ConfigError("another agent uses this directory", path=directory, hint=hint) from error
-    except OSError as error:
-        hint = "Set disk.path to a directory that the agent's user may write, on a local disk."
-        raise ConfigError("the disk tier cannot be opened", path=directory, reason=error.strerror, hint=hint) from error
-
-
-def _check_room(directory: Path, there: Path, capacity_bytes: int) -> None:
-    """Raise ConfigError where the disk has less room than that, with what is in the directory already.
-
-    ``there``: the directory, or where it will be."""
-    if capacity_bytes < CAPACITY_MIN:
-        raise ConfigError("the disk tier is smaller than it can be", capacity=capacity_bytes, least=CAPACITY_MIN)
-    files = os.scandir(directory) if directory == there else ()
-    used = sum(entry.stat(follow_symlinks=False).st_blocks * 512 for entry in files)
-    system = os.statvfs(there)
-    room = used + system.f_bavail * system.f_frsize
-    if capacity_bytes > room:
-        hint = "Set a smaller disk.capacity, or make room."
-        raise ConfigError("the disk has less room than disk.capacity", path=directory, room=room, hint=hint)
-
-
-def _open_blocks(path: Path, size: int) -> int:
-    """The file of slots, all of it there from the start where the file system can do that."""
-    flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-    try:
-        fd = os.open(path, flags | os.O_DIRECT, 0o600)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # a file system that has only its cache
-            raise
-        fd = os.open(path, flags, 0o600)
-    try:
-        os.ftruncate(fd, size)
-        # Not posix_fallocate, which writes to every block where the file system cannot do it.
-        libc = ctypes.CDLL(None, use_errno=True)
-        number = 0 if libc.fallocate(fd, 0, ctypes.c_long(0), ctypes.c_long(size)) == 0 else ctypes.get_errno()
-        if number not in (0, errno.EOPNOTSUPP, errno.ENOSYS):
-            raise OSError(number, os.strerror(number))
-    except BaseException:
-        os.close(fd)
-        raise
-    return fd

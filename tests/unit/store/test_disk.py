@@ -191,6 +191,22 @@ def test_a_device_that_takes_no_writes_is_still_read(
     assert get(disk, ours.namespace, key(9)) == content(9)
 
 
+def test_a_new_layout_displaces_an_empty_one_or_else_the_least_recently_written(
+    tmp_path: Path, layout: MakeLayout, key: Key, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pkv.store.disk.NAMESPACES_MAX", 4)
+    a, empty, b, c, d, e = (layout(SIZE, revision=str(step)) for step in range(6))
+    disk = DiskStore.open(tmp_path, 16 * MIB)
+    for each in a, empty, b, c:
+        assert disk.register(each) and (each is empty or put(disk, each.namespace, key(0), content(0)))
+    assert disk.register(d) and disk.layouts() == [a, b, c, d]
+    assert disk.register(a) and disk.register(e) and disk.layouts() == [c, d, a, e], "d awaits its first write"
+    assert put(disk, d.namespace, key(0), content(0)) and get(disk, b.namespace, key(0)) is None
+    assert disk.register(b)
+    again = reopened(tmp_path)
+    assert [each for each in (a, b, c, d, e) if again.count(each.namespace)] == [a, d], "what was dropped stays gone"
+
+
 def test_the_other_devices_go_on_when_one_is_gone(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
     ours = layout(SIZE)
     disks = Disks([str(tmp_path / name) for name in "ab"], 16 * MIB)
@@ -225,6 +241,19 @@ def test_a_directory_of_every_format_opens(tmp_path: Path, version: int) -> None
         [ours] = disk.layouts()
         found = [get(disk, ours.namespace, 32 * name, 1_000) for name in (b"a", b"b", b"c")]
     assert found == [1_000 * b"a", None, 1_000 * b"c"]
+
+
+def test_a_new_journal_has_one_record_of_each_block_whatever_its_size(
+    tmp_path: Path, layout: MakeLayout, key: Key
+) -> None:
+    """Large blocks lie in extents of several units."""
+    disk = DiskStore.open(tmp_path, 64 * MIB)
+    for size in SIZE, 3 * MIB:
+        ours = layout(size, revision=str(size))
+        assert disk.register(ours) and all(put(disk, ours.namespace, key(i), bytes(size)) for i in range(4))
+    again = reopened(tmp_path, 64 * MIB)
+    [journal] = again.directory.glob("journal-*")
+    assert journal.stat().st_size == 8 * RECORD_BYTES and reopened(again.directory, 64 * MIB).restored_blocks == 8
 
 
 def test_the_journal_is_written_anew_when_most_of_it_is_old(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
