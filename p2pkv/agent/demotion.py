@@ -36,6 +36,8 @@ THREADS: Final = 4
 GONE_MAX: Final = 1_000_000
 """Blocks that went lately are remembered until there are so many, and then for as many again: some 17 bytes each."""
 DAY_S: Final = 86_400.0
+WARN_S: Final = 600.0
+"""Between two warnings that the tier refuses a layout."""
 
 
 class LatelyGone:
@@ -103,9 +105,10 @@ class Demotion:
         self._day_began = clock()
         self._day_bytes = 0
         self._stopping = False
+        self._warn_at = clock()
         self._lately_gone = lately_gone
         self.missed_blocks = 0
-        """Worth writing, and gone before they were written."""
+        """Worth writing, and gone before they were written, or of a layout that the tier refused."""
 
     @property
     def waiting(self) -> int:
@@ -147,22 +150,36 @@ class Demotion:
             future = asyncio.get_running_loop().run_in_executor(self._threads, self._write, block)
             future.add_done_callback(partial(self._on_written, block))
 
-    def _on_written(self, block: Block, future: asyncio.Future[bool]) -> None:
+    def _on_written(self, block: Block, future: asyncio.Future[bool | None]) -> None:
         self._writing.remove((block.namespace, block.key))
         if not future.cancelled() and future.exception() is not None:
             log.error("a block could not be demoted: %r", future.exception())
         elif self._tier.full and not future.cancelled() and not future.result():
             self._waiting.appendleft(block)
+        elif not future.cancelled() and future.result() is None:
+            self.missed_blocks += 1
+            if self._clock() >= self._warn_at:
+                self._warn_at = self._clock() + WARN_S
+                log.warning(
+                    "a tier below memory takes no blocks of namespace %016x: it is too small for blocks of %d bytes, "
+                    "or cannot be written to",
+                    block.namespace,
+                    block.length,
+                )
         self._write_some()
 
     def _takes(self) -> bool:
         return not self._tier.rests and not self._tier.full
 
-    def _write(self, block: Block) -> bool:
-        """In a thread. The block is not held: if it has to go meanwhile, what was written is given up."""
+    def _write(self, block: Block) -> bool | None:
+        """In a thread. The block is not held: if it has to go meanwhile, what was written is given up.
+
+        Returns whether it was written; None: the tier refuses its layout."""
         layout = self._store.layout(block.namespace)
-        if layout is None or not self._tier.register(layout):
+        if layout is None:
             return False
+        if not self._tier.register(layout):
+            return None
         data = self._arena.view(block.offset, slot_bytes_for(block.length))
         return self._tier.write(block.namespace, block.key, data, block.checksum, lambda: self._is_here(block))
 

@@ -7,7 +7,9 @@ slots are told as unsafe, and cleared when it has ended.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -21,6 +23,8 @@ from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io import IoWorkers
 from p2pkv.types import Status
 
+log = logging.getLogger(__name__)
+
 RUN_BYTES: Final = 4 << 20
 """Small blocks are read by one thread, one after another, until they are so many bytes."""
 LEASE_MORE_S: Final = 1.0
@@ -28,6 +32,9 @@ LATE_S: Final = 1.0
 """A read that misses a shorter deadline counts against its tier only if it has not ended after so long."""
 HANGS_S: Final = 5.0
 """A read or write that has not ended so long after the agent was to stop is not waited for."""
+DELETE_THREADS: Final = 4
+DELETING_MAX: Final = 256
+"""Bad blocks that are being deleted, or wait for it. Further ones are left to their next reader."""
 
 
 async def end_threads(threads: ThreadPoolExecutor) -> None:
@@ -62,13 +69,15 @@ class TierTransport(Generic[B]):
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix=f"p2pkv-{name}")
         self._on_clear = on_clear
         self._tokens = itertools.count(1)
+        self._delete_threads = ThreadPoolExecutor(DELETE_THREADS, thread_name_prefix=f"p2pkv-{name}-bad")
+        self._deleting: set[tuple[int, bytes]] = set()
 
     async def start(self) -> None:
         """It is ready."""
 
     async def stop(self) -> None:
-        """Wait for the reads under way, as far as they end."""
-        await end_threads(self._threads)
+        """Wait for the reads and deletes under way, as far as they end."""
+        await asyncio.gather(end_threads(self._threads), end_threads(self._delete_threads))
 
     async def pull(self, request: PullRequest) -> PullResult:
         """Read blocks into their slots."""
@@ -76,11 +85,15 @@ class TierTransport(Generic[B]):
         if self.tier.rests:
             return PullResult([Status.MISS] * count, 0, "it rests after errors")
         pinned = self.tier.pin(request.namespace, request.hashes, request.deadline_s + LEASE_MORE_S)
-        pull = _Pull(request, pinned.blocks, self.tier, self._arena, self._io)
+        blocks = [
+            None if (request.namespace, key) in self._deleting else block
+            for key, block in zip(request.hashes, pinned.blocks, strict=False)
+        ]
+        pull = _Pull(request, blocks, self.tier, self._arena, self._io, self._delete_bad)
         loop, until = asyncio.get_running_loop(), time.monotonic() + request.deadline_s
         news = asyncio.Event()
         reads: dict[Future[list[tuple[int, bytes]]], list[int]] = {}
-        for run in _runs(pinned.blocks):
+        for run in _runs(blocks):
             read = self._threads.submit(pull.read, run)
             reads[read] = run
             read.add_done_callback(lambda _: loop.call_soon_threadsafe(news.set))
@@ -122,6 +135,23 @@ class TierTransport(Generic[B]):
                 pull.statuses[i] = Status.TIMEOUT
         return PullResult(pull.statuses, pull.bytes_moved, "", unsafe, token, pull.waited_s)
 
+    def _delete_bad(self, namespace: int, key: bytes) -> None:
+        """In the background, and once: a second delete could hit the good copy that is written after the first.
+
+        Until then pulls miss the block, and the tier does not write it, as it still has one of that name."""
+        if (namespace, key) in self._deleting or len(self._deleting) >= DELETING_MAX:
+            return
+
+        def on_deleted(deleted: asyncio.Future[None]) -> None:
+            self._deleting.remove((namespace, key))
+            if not deleted.cancelled() and deleted.exception() is not None:
+                log.error("a bad block could not be deleted: %r", deleted.exception())
+
+        with contextlib.suppress(RuntimeError):  # the threads have been stopped
+            deleted = asyncio.get_running_loop().run_in_executor(self._delete_threads, self.tier.bad, namespace, key)
+            self._deleting.add((namespace, key))
+            deleted.add_done_callback(on_deleted)
+
     def setup_s(self, node: int) -> float:
         """It is always ready."""
         return 0.0
@@ -137,13 +167,20 @@ class _Pull(Generic[B]):
     """One pull: blocks on their way from the tier to their slots, and from there to their places."""
 
     def __init__(
-        self, request: PullRequest, blocks: Sequence[B | None], tier: LowerTier[B], arena: Arena, io: IoWorkers
+        self,
+        request: PullRequest,
+        blocks: Sequence[B | None],
+        tier: LowerTier[B],
+        arena: Arena,
+        io: IoWorkers,
+        on_bad: Callable[[int, bytes], None],
     ) -> None:
         self._request = request
         self._blocks = blocks
         self._tier = tier
         self._arena = arena
         self._io = io
+        self._on_bad = on_bad
         self._began = time.monotonic()
         self.statuses = [Status.MISS] * len(blocks)
         self.settled: set[int] = set()
@@ -181,7 +218,7 @@ class _Pull(Generic[B]):
         for n, i in enumerate(read):
             if statuses[n] == Status.REJECTED:
                 statuses[n] = Status.MISS
-                await asyncio.to_thread(self._tier.bad, request.namespace, request.hashes[i])
+                self._on_bad(request.namespace, request.hashes[i])
             self.statuses[i] = Status(statuses[n])
         self.settled.update(read)
         self.bytes_moved += sum(request.destinations[i].slot.length for i in read)
