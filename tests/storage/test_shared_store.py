@@ -16,7 +16,8 @@ import xxhash
 
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.shared.blocks import HEAD_BYTES, SharedStore, name_of
+from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedStore, name_of
+from p2pkv.store.shared.objects import WrongLength
 from p2pkv.store.shared.urls import open_objects
 from tests.cluster.agents import eventually
 
@@ -97,9 +98,24 @@ def test_an_object_under_another_name_is_deleted_and_never_served(store: SharedS
     assert not store.objects.exists(name_of(SPACE, key(2))) and get(store, 1) == content(1)
 
 
-def test_an_object_of_another_length_is_a_miss(store: SharedStore) -> None:
-    store.objects.write(name_of(SPACE, key(1)), bytes(HEAD_BYTES), memoryview(b"short"), lambda: True)
-    assert get(store, 1) is None
+@pytest.mark.parametrize("length", [0, 5, 2 * SIZE])
+def test_an_object_of_another_length_is_deleted_and_can_be_written_again(
+    store: SharedStore, length: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pkv.store.shared.cloud.RANGE_BYTES", SIZE // 2)
+    store.objects.write(name_of(SPACE, key(1)), b"", memoryview(bytes(length)), lambda: True)
+    assert get(store, 1) is None and (store.counters.bad_blocks, store.rest.errors) == (1, 0)
+    assert put(store, 1) and get(store, 1) == content(1)
+
+
+def test_blocks_of_a_layout_that_is_not_known_here_are_not_read(tmp_path: Path) -> None:
+    """They would seem to have another length, and be deleted."""
+    assert made(str(tmp_path), 0).pin(SPACE, [key(1)], 1.0).blocks == [None]
+
+
+def test_a_note_of_another_length_is_replaced(store: SharedStore) -> None:
+    store.objects.write(NOTE, b"", memoryview(b"{"), lambda: True)
+    assert store.look(10 * SIZE, 0).each
 
 
 def test_looking_finds_all_blocks_and_nothing_else(url: str, store: SharedStore) -> None:
@@ -274,4 +290,5 @@ def test_an_object_that_is_read_in_ranges_is_whole(url: str, size: int, monkeypa
     assert objects.read("ranges", head, body) is None
     assert objects.write("ranges", b"head", memoryview(data), lambda: True)
     assert objects.read("ranges", head, body) and (head, body) == (b"head", data)
-    assert objects.read("ranges", head, memoryview(bytearray(9_000))) is None
+    with pytest.raises(WrongLength):
+        objects.read("ranges", head, memoryview(bytearray(9_000)))

@@ -20,7 +20,7 @@ import xxhash
 from p2pkv.index.hashing import index_keys
 from p2pkv.store.base import Pinned
 from p2pkv.store.rest import Rest
-from p2pkv.store.shared.objects import Entry, Objects
+from p2pkv.store.shared.objects import Entry, Objects, WrongLength
 from p2pkv.store.shared.room import Room, leave_note, read_note
 from p2pkv.types import Layout
 
@@ -39,6 +39,8 @@ TURN: Final = 200
 """Entries looked at before other threads get their turn."""
 TURN_S: Final = 0.0005
 DELETE_AT_ONCE: Final = 500
+LAYOUTS_MAX: Final = 4_096
+"""Layouts that are remembered as written down; one that is forgotten costs a request."""
 NAMED_MAX: Final = 1 << 21
 """Blocks that the keeper tells of: half of what peers take of one node, who hide it whole beyond that."""
 
@@ -133,13 +135,16 @@ class SharedStore:
         except OSError as error:
             self.rest.failed("write to", error, write=True)
             return False
+        if len(self._layouts) >= LAYOUTS_MAX:
+            self._layouts.clear()
         self._layouts.add(layout.namespace)
         return True
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[SharedBlock]:
         """Nothing is held: an object that goes while it is read is read to its end, or missing."""
-        length = self._block_bytes(namespace)
-        return Pinned(0, ttl_s, time.monotonic() + ttl_s, [SharedBlock(namespace, k, length) for k in keys], len(keys))
+        length = self._block_bytes(namespace)  # 0: the layout is not known here, and good objects would seem too long
+        blocks = [SharedBlock(namespace, key, length) if length else None for key in keys]
+        return Pinned(0, ttl_s, time.monotonic() + ttl_s, blocks, len(keys))
 
     def release(self, lease_id: int) -> None:
         """Nothing was held."""
@@ -162,6 +167,10 @@ class SharedStore:
                 return b""
             if time.time() - renewed_at > self.objects.renew_s:
                 self.objects.renew(name, head, body)
+        except WrongLength:
+            self.rest.good()
+            self.bad(block.namespace, block.key)
+            return b""
         except OSError as error:
             self.rest.failed("read", error)
             return b""
@@ -203,6 +212,7 @@ class SharedStore:
     def bad(self, namespace: int, key: bytes) -> None:
         self.counters.bad_blocks += 1
         log.warning("a block of the shared storage has gone bad, and is deleted")
+        self._on_deleted(namespace, [key])  # at once, and also where the storage refuses to delete it
         self.delete(namespace, [key])
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:

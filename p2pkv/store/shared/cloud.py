@@ -24,7 +24,7 @@ from obstore.store import S3Store, from_url
 
 from p2pkv import _native
 from p2pkv.errors import ConfigError
-from p2pkv.store.shared.objects import Entry
+from p2pkv.store.shared.objects import Entry, WrongLength
 
 if TYPE_CHECKING:
     from obstore import GetResult
@@ -40,6 +40,7 @@ RETRIES: Final = 3
 LIST_CHUNK: Final = 1_000
 RENEWING_MAX: Final = 4
 """Objects that are being written again, or wait for it."""
+_NO_SUCH_RANGE: Final = "416 Range Not Satisfiable"
 _CAUSE: Final = re.compile(r'InvalidCertificate\(\s*(?P<certificate>\w+)|\bOs \{[^}]*message: "(?P<system>[^"]+)"')
 
 
@@ -80,9 +81,14 @@ class Cloud:
             )
 
         with _as_os_errors(), contextlib.suppress(FileNotFoundError):
-            found = self._store.get(name, options={"range": first} if others else None)
+            try:
+                found = self._store.get(name, options={"range": first} if others else None)
+            except BaseError as error:
+                if _NO_SUCH_RANGE in str(error):  # the object is empty
+                    raise WrongLength(name) from error
+                raise
             if found.meta["size"] != size:
-                return None
+                raise WrongLength(name)
             reads = [self._ranges.submit(read_range, span) for span in others]
             try:
                 whole = _fill(found, head, body[:RANGE_BYTES])

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from p2pkv.store.shared.objects import Entry
+from p2pkv.store.shared.objects import Entry, WrongLength
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ class Directory:
         try:
             status, length = os.fstat(fd), len(head) + len(body)
             if status.st_size != length:
-                return None
+                raise WrongLength(name)
             done = os.preadv(fd, [head, body], 0)
             while done < length:
                 got = os.preadv(fd, [body[done - len(head) :]], done) if done >= len(head) else 0

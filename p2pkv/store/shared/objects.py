@@ -18,6 +18,10 @@ class Entry(NamedTuple):
     used_at: float
 
 
+class WrongLength(Exception):
+    """An object is there, but longer or shorter than its reader expects. The storage itself works."""
+
+
 class Objects(Protocol):
     """See the module's docstring. Thread-safe."""
 
@@ -26,7 +30,11 @@ class Objects(Protocol):
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
         """Fill both with an object that is as long as they are. Returns when it was renewed last; None: there is no
-        such object, or it has another length."""
+        such object.
+
+        Raises:
+            WrongLength: it has another length.
+        """
         ...
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:

@@ -17,7 +17,7 @@ from redis.backoff import ExponentialBackoff
 from redis.retry import Retry
 
 from p2pkv.errors import ConfigError
-from p2pkv.store.shared.objects import Entry
+from p2pkv.store.shared.objects import Entry, WrongLength
 
 PREFIX: Final = "p2pkv:"
 TIMEOUT_S: Final = 10.0
@@ -69,8 +69,10 @@ class Redis:
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
         with _as_os_errors():
             data = self._client.get(PREFIX + name)
-        if data is None or len(data) != len(head) + len(body):
+        if data is None:
             return None
+        if len(data) != len(head) + len(body):
+            raise WrongLength(name)
         found = memoryview(data)
         head[:] = found[: len(head)]
         found = found[len(head) :]

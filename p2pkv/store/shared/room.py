@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.store.shared.objects import Objects
+from p2pkv.store.shared.objects import Objects, WrongLength
 
 NOTE_BYTES: Final = 256
 """All notes are as long, so that they are read in one request; docs/shared-format.md describes them."""
@@ -37,11 +37,11 @@ class Note(msgspec.Struct, frozen=True):
 def read_note(objects: Objects, name: str) -> Note | None:
     """The last one; None: there is none, or it is not one."""
     text = bytearray(NOTE_BYTES)
-    if objects.read(name, memoryview(bytearray()), memoryview(text)) is None:
-        return None
     try:
+        if objects.read(name, memoryview(bytearray()), memoryview(text)) is None:
+            return None
         return msgspec.json.decode(text, type=Note)
-    except msgspec.DecodeError:
+    except (WrongLength, msgspec.DecodeError):
         return None
 
 
