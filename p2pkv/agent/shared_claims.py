@@ -6,12 +6,14 @@ until the keeper has surely seen it.
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.index.hashing import pack_keys, unpack_keys
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.shared.listing import index_of, without
 from p2pkv.types import Tier
 
 TOLD_AT_ONCE: Final = 5_000
@@ -23,19 +25,19 @@ class Compared(NamedTuple):
     """What was found, against what was told."""
 
     found: PrefixIndex
-    gone: list[int]
-    came: list[int]
+    gone: array[int]
+    came: array[int]
 
 
-class Claims:
+class SharedClaims:
     """On the event loop's thread, but for :meth:`wrote`, :meth:`deleted` and :meth:`compare`."""
 
     def __init__(self) -> None:
         self._told = PrefixIndex(max_nodes=1)
         self._news: deque[tuple[bytes, Tier]] = deque()  # packed keys that were written (SHARED) or deleted (GONE)
         self._since: set[int] = set()  # written since `begin`
-        self._gone: deque[int] = deque()
-        self._came: deque[int] = deque()
+        self._gone = array("Q")  # these two are in no order: `_told` decides when a key is taken
+        self._came = array("Q")
 
     def has(self, keys: bytes) -> Sequence[int]:
         """For each packed key whether this node tells of it."""
@@ -50,7 +52,9 @@ class Claims:
         self._news.append((keys, Tier.GONE))
 
     def take_changes(self) -> tuple[list[int], list[int]]:
-        """Keys of which it is told no more, and that are new, since the last call; of many the first few."""
+        """Keys of which it is told no more, and that are new, since the last call; of many a few."""
+        if not self.waiting:
+            return [], []
         for _ in range(min(len(self._news), TOLD_AT_ONCE)):
             packed, tier = self._news.popleft()
             keys = unpack_keys(packed).tolist()
@@ -61,7 +65,11 @@ class Claims:
             else:
                 self._since.update(keys)
                 self._came.extend(keys)
-        return _some(self._gone), _some(self._came)
+        gone, came = _pop_some(self._gone), _pop_some(self._came)
+        return (
+            [key for key, told in zip(gone, self._told.contains_any(gone), strict=True) if not told],
+            [key for key, told in zip(came, self._told.contains_any(came), strict=True) if told],
+        )
 
     @property
     def waiting(self) -> bool:
@@ -75,26 +83,20 @@ class Claims:
 
     def compare(self, found: bytes) -> Compared:
         """What was found, packed, against what is told. In a thread."""
-        index = PrefixIndex(max_nodes=1)
-        if found:
-            index.apply(_SELF, found, Tier.SHARED)
-        told = b"".join(keys for _, keys in self._told.snapshot(_SELF))
-        gone = _those(told, index.contains_any(told), False) if told else []
-        came = _those(found, self._told.contains_any(found), False) if found else []
-        return Compared(index, gone, came)
+        there, told = array("Q", found), array("Q", b"".join(keys for _, keys in self._told.snapshot(_SELF)))
+        index = index_of(there)
+        return Compared(index, without(told, index), without(there, self._told))
 
     def adopt(self, compared: Compared) -> None:
         """Tell of what was found from now on, and of what was written since :meth:`begin`."""
         self._told = compared.found
         if self._since:
             self._told.apply(_SELF, pack_keys(self._since), Tier.SHARED)
-        self._gone.extend(key for key in compared.gone if key not in self._since)
+        self._gone.extend(compared.gone)
         self._came.extend(compared.came)
 
 
-def _those(keys: bytes, are: Sequence[int], wanted: bool) -> list[int]:
-    return [key for key, is_so in zip(unpack_keys(keys), are, strict=True) if bool(is_so) is wanted]
-
-
-def _some(keys: deque[int]) -> list[int]:
-    return [keys.popleft() for _ in range(min(len(keys), TOLD_AT_ONCE))]
+def _pop_some(keys: array[int]) -> array[int]:
+    some = keys[-TOLD_AT_ONCE:]
+    del keys[-TOLD_AT_ONCE:]
+    return some

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.agent.demotion import Demotion, LatelyGone
-from p2pkv.agent.shared_claims import Claims
+from p2pkv.agent.shared_claims import SharedClaims
 from p2pkv.agent.tier_reads import TierTransport
 from p2pkv.config import Shared as SharedSettings
 from p2pkv.config import parse_size
@@ -71,7 +71,7 @@ class SharedTier:
         store: SharedStore,
         transport: TierTransport[SharedBlock],
         demotion: Demotion,
-        claims: Claims,
+        claims: SharedClaims,
         *,
         capacity_bytes: int,
         keep_s: float,
@@ -113,7 +113,7 @@ class SharedTier:
         Raises:
             ConfigError: the URL names no storage.
         """
-        claims = Claims()
+        claims = SharedClaims()
         capacity_bytes = parse_size(settings.capacity or "0", key="shared.capacity")
 
         def present(namespace: int, keys: Sequence[bytes]) -> bytes:
@@ -146,7 +146,7 @@ class SharedTier:
         return self._claims.has(keys)
 
     def take_changes(self) -> tuple[Sequence[int], Sequence[int], Sequence[int]]:
-        """Index keys that are not there any more, and that are new there, since the last call; of many the first."""
+        """Index keys that are not there any more, and that are new there, since the last call; of many a few."""
         return *self._claims.take_changes(), ()
 
     def tick(self) -> None:
@@ -193,7 +193,7 @@ class SharedTier:
                 NAMED_MAX,
             )
         self._too_many = too_many
-        await self._tell(found.keys)
+        await self._announce(found.keys)
 
     def _next_look_s(self, found: Found, now: float, took_s: float) -> float:
         """Before it is full, as it grows now; but not all the time."""
@@ -222,9 +222,9 @@ class SharedTier:
 
     async def _forget(self) -> None:
         """Tell only of what was written since the last time."""
-        await self._tell(pack_keys(self._claims.begin()))
+        await self._announce(pack_keys(self._claims.begin()))
 
-    async def _tell(self, keys: bytes) -> None:
+    async def _announce(self, keys: bytes) -> None:
         """Tell of these, and of what was written meanwhile: a few at a time, so that others get their turn."""
         self._claims.adopt(await asyncio.to_thread(self._claims.compare, keys))
         while self._claims.waiting:

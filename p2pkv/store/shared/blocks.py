@@ -20,6 +20,7 @@ import xxhash
 from p2pkv.index.hashing import index_keys
 from p2pkv.store.base import Pinned
 from p2pkv.store.rest import Rest
+from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
 from p2pkv.store.shared.objects import Entry, Objects, WrongLength
 from p2pkv.store.shared.room import Room, leave_note, read_note
 from p2pkv.types import Layout
@@ -246,35 +247,32 @@ class SharedStore:
             OSError: the storage does not answer.
         """
         now, before = time.time(), read_note(self.objects, NOTE) if capacity_bytes else None
-        keys, sizes, times, total = bytearray(), array("Q"), array("d"), 0
+        keys, sizes, times, total = array("Q"), array("Q"), array("d"), 0
+        oldest, largest = float("inf"), 0
         for entry, namespace, key in self._blocks():
             total += entry.size
             if namespace is not None:
-                keys += index_keys(namespace, [key])
+                keys.frombytes(index_keys(namespace, [key]))
                 sizes.append(entry.size)
                 times.append(entry.used_at)
+                oldest, largest = min(oldest, entry.used_at), max(largest, entry.size)
         until = now - keep_s if keep_s else float("-inf")
         if capacity_bytes and total > HIGH_MARK * capacity_bytes:
-            until = max(until, _cut(sizes, times, total - int(LOW_MARK * capacity_bytes)))
-        gone, freed = bytearray(), 0
-        if times and min(times) <= until:
+            until = max(until, time_reaching(times, sizes, total - int(LOW_MARK * capacity_bytes)))
+        gone, freed = array("Q"), 0
+        if times and oldest <= until:
             with self._unless_refused("delete from"):
                 gone, freed = self._evict(until)
             total -= freed
-        self.counters.blocks, self.counters.bytes = (len(keys) - len(gone)) // 8, total
+        self.counters.blocks, self.counters.bytes = len(keys) - len(gone), total
         each = None
         if capacity_bytes:
             with self._unless_refused("write to"):
                 each = leave_note(
-                    self.objects,
-                    NOTE,
-                    after=before,
-                    used=total,
-                    capacity=capacity_bytes,
-                    nodes=nodes,
-                    block=max(sizes, default=0),
+                    self.objects, NOTE, after=before, used=total, capacity=capacity_bytes, nodes=nodes, block=largest
                 )
-        return Found(_without(_newest(keys, times), gone), self.counters.blocks, total, freed, each)
+        named = without(newest(keys, times, NAMED_MAX), index_of(gone))
+        return Found(named.tobytes(), self.counters.blocks, total, freed, each)
 
     @contextmanager
     def _unless_refused(self, did: str) -> Iterator[None]:
@@ -295,20 +293,20 @@ class SharedStore:
             if n % TURN == 0:
                 time.sleep(TURN_S)
 
-    def _evict(self, until: float) -> tuple[bytearray, int]:
+    def _evict(self, until: float) -> tuple[array[int], int]:
         """Delete what was not used since then, by what the storage says now."""
-        gone, freed, names = bytearray(), 0, []
+        gone, freed, names = array("Q"), 0, []
         for entry, namespace, key in self._blocks():
             if namespace is None or entry.used_at > until:
                 continue
-            gone += index_keys(namespace, [key])
+            gone.frombytes(index_keys(namespace, [key]))
             freed += entry.size
             names.append(entry.name)
             if len(names) >= DELETE_AT_ONCE:
                 self.objects.delete(names)
                 names = []
         self.objects.delete(names)
-        self.counters.evicted_blocks += len(gone) // 8
+        self.counters.evicted_blocks += len(gone)
         return gone, freed
 
 
@@ -342,27 +340,3 @@ def read_head(head: memoryview, block: SharedBlock) -> bytes:
         return b""
     checksum: bytes = _HEAD.unpack_from(said)[3]
     return checksum if make_head(block, checksum) == said else b""
-
-
-def _cut(sizes: array[int], times: array[float], excess: int) -> float:
-    """The time up to which objects have to go so that so many bytes do."""
-    freed = 0
-    for i in sorted(range(len(times)), key=times.__getitem__):
-        freed += sizes[i]
-        if freed >= excess:
-            return times[i]
-    return float("inf")
-
-
-def _newest(keys: bytearray, times: array[float]) -> bytearray:
-    if len(times) <= NAMED_MAX:
-        return keys
-    order = sorted(range(len(times)), key=times.__getitem__)[-NAMED_MAX:]
-    return bytearray(array("Q", map(memoryview(keys).cast("Q").__getitem__, order)))
-
-
-def _without(keys: bytearray, gone: bytearray) -> bytes:
-    if not gone:
-        return bytes(keys)
-    left = set(memoryview(keys).cast("Q")).difference(memoryview(gone).cast("Q"))
-    return array("Q", left).tobytes()
