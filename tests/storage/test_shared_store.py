@@ -7,6 +7,7 @@ import mmap
 import os
 import random
 import shutil
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -292,3 +293,38 @@ def test_an_object_that_is_read_in_ranges_is_whole(url: str, size: int, monkeypa
     assert objects.read("ranges", head, body) and (head, body) == (b"head", data)
     with pytest.raises(WrongLength):
         objects.read("ranges", head, memoryview(bytearray(9_000)))
+
+
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_a_bucket_never_holds_the_bytes_of_a_reused_slot(store: SharedStore) -> None:
+    name, slot, seen = name_of(SPACE, key(1)), memory(content(1)), []
+
+    def reused() -> bool:
+        seen.append(store.objects.exists(name))
+        return False
+
+    assert not store.write(SPACE, key(1), slot, bytes(16), reused) and seen == [False]
+
+
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_a_block_that_is_deleted_during_its_upload_does_not_stay(store: SharedStore) -> None:
+    name = name_of(SPACE, key(1))
+    assert not store.write(SPACE, key(1), memory(content(1)), bytes(16), lambda: not store.objects.exists(name))
+    assert not store.objects.exists(name)
+
+
+@pytest.mark.parametrize("fate", ["deleted", "replaced"])
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_renewing_restores_neither_a_deleted_block_nor_a_bad_one(store: SharedStore, fate: str) -> None:
+    cloud, go_on = store.objects, threading.Event()
+    if fate == "deleted":
+        assert put(store, 1)
+    else:
+        assert store.write(SPACE, key(1), memory(content(2)), xxhash.xxh3_128_digest(content(1)), lambda: True)
+    cloud.renew_s = -1e9
+    cloud._renewing.submit(go_on.wait, 10)
+    get(store, 1)
+    assert store.delete(SPACE, [key(1)]) and (fate == "deleted" or put(store, 1))
+    go_on.set()
+    cloud._renewing.submit(lambda: None).result()
+    assert get(store, 1) == (None if fate == "deleted" else content(1))

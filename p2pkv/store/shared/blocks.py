@@ -167,7 +167,7 @@ class SharedStore:
                 self.bad(block.namespace, block.key)
                 return b""
             if time.time() - renewed_at > self.objects.renew_s:
-                self.objects.renew(name, head, body)
+                self.objects.renew(name, head, body, lambda copy: xxhash.xxh3_128_digest(copy) == checksum)
         except WrongLength:
             self.rest.good()
             self.bad(block.namespace, block.key)

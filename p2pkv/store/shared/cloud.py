@@ -99,13 +99,19 @@ class Cloud:
         return None
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
+        copy = _copy_of(body)  # during an upload the slot may become another block's
+        if not still_good():
+            return False
+        self._upload(name, head, copy)
+        if still_good():
+            return True
+        self.delete([name])  # whoever deleted the block during the upload found no object
+        return False
+
+    def _upload(self, name: str, head: bytes, body: memoryview) -> None:
         parts = [memoryview(head)] + [body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)]
         with _as_os_errors():  # in one request: no half uploads are left behind
             self._store.put(name, iter(cast(list[bytes], parts)), use_multipart=False)
-        if still_good():
-            return True
-        self.delete([name])
-        return False
 
     def exists(self, name: str) -> bool:
         with _as_os_errors():
@@ -115,17 +121,18 @@ class Cloud:
                 return False
             return True
 
-    def renew(self, name: str, head: memoryview, body: memoryview) -> None:
+    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         if not self._may_renew.acquire(blocking=False):
             return  # the next reader does it
-        copy = memoryview(mmap.mmap(-1, len(body)))  # the reader does not wait, and its memory is soon another block's
-        _native.copy(copy, body)
-        self._renewing.submit(self._renew, name, bytes(head), copy)
+        copy = _copy_of(body)  # the reader does not wait, and its memory is soon another block's
+        self._renewing.submit(self._renew, name, bytes(head), copy, is_whole)
 
-    def _renew(self, name: str, head: bytes, copy: memoryview) -> None:
+    def _renew(self, name: str, head: bytes, copy: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         try:
             with contextlib.suppress(OSError):  # as when there is no time for it
-                self.write(name, head, copy, lambda: True)
+                # Not all stores have conditional writes, so a delete during the upload itself is undone.
+                if is_whole(copy) and self.exists(name):
+                    self._upload(name, head, copy)
         finally:
             self._may_renew.release()
 
@@ -155,6 +162,13 @@ class Cloud:
     def close(self) -> None:
         self._renewing.shutdown(wait=False, cancel_futures=True)
         self._ranges.shutdown(wait=False)
+
+
+def _copy_of(body: memoryview) -> memoryview:
+    """Made without the GIL."""
+    copy = memoryview(mmap.mmap(-1, max(1, len(body)), flags=mmap.MAP_PRIVATE))[: len(body)]
+    _native.copy(copy, body)
+    return copy
 
 
 def _fill(found: GetResult, *places: memoryview) -> bool:

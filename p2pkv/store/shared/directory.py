@@ -103,7 +103,7 @@ class Directory:
     def exists(self, name: str) -> bool:
         return (self._root / name).exists()
 
-    def renew(self, name: str, head: memoryview, body: memoryview) -> None:
+    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         with contextlib.suppress(OSError):  # another user's, or mounted read-only: it goes by when it was written
             os.utime(self._root / name)
 

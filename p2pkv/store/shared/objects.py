@@ -43,8 +43,10 @@ class Objects(Protocol):
 
     def exists(self, name: str) -> bool: ...
 
-    def renew(self, name: str, head: memoryview, body: memoryview) -> None:
-        """An object is in use, so it goes later. ``head`` and ``body`` are its content."""
+    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
+        """An object is in use, so it goes later. ``head`` and ``body`` are what was read of it, not yet proven.
+
+        ``is_whole``: proves a copy of ``body``, for a storage that has to write it again."""
         ...
 
     def delete(self, names: Sequence[str]) -> None:

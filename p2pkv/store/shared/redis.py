@@ -96,7 +96,7 @@ class Redis:
         with _as_os_errors():
             return bool(self._client.exists(PREFIX + name))
 
-    def renew(self, name: str, head: memoryview, body: memoryview) -> None:
+    def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         """To read it was enough."""
 
     def delete(self, names: Sequence[str]) -> None:
