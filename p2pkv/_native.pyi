@@ -220,7 +220,6 @@ class Store:
         leases_per_holder_max: int,
         bytes_per_holder_max: int,
         pinned_bytes_max: int,
-        quarantine_bytes_max: int,
         lease_seed: int | None = None,
     ) -> None:
         """Raises ValueError: the sizes do not fit each other."""
@@ -228,7 +227,7 @@ class Store:
     def publish(self, table_fd: int, marks_fd: int, entries: int) -> None:
         """Keep a directory of the arena in these two files, for engines. Before anything is in it. Raises OSError."""
 
-    def read_unasked(self) -> tuple[int, int]:
+    def direct_reads(self) -> tuple[int, int]:
         """Blocks and bytes that engines have read by the directory, as they say."""
 
     def open(self, namespace: int, block_bytes: int, slot_bytes: int) -> bool:
@@ -258,8 +257,6 @@ class Store:
         """As :meth:`commit`. Tokens from 2**63 on are those of ``p2pkv.store.dram``."""
 
     def clear(self, token: int) -> int: ...
-    @property
-    def quarantine_full(self) -> bool: ...
     def lookup(self, namespace: int, key: bytes) -> Block | None: ...
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
     def touch(self, namespace: int, keys: Sequence[bytes], now: float) -> int: ...

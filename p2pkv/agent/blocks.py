@@ -152,13 +152,13 @@ class OwnBlocks:
         )
         below = self._below
         if changes is not None:
-            self._fall(changes.gone, below)
-            self._tell(changes.dram, Tier.DRAM)
+            self._advertise_next_tier(changes.gone, below)
+            self._advertise(changes.dram, Tier.DRAM)
             self.on_came(changes.dram)
         for n, each in enumerate(below, 1):
             gone, came, namespaces = each.take_changes()
-            self._fall([key for key, now in self._tiers(gone) if now == each.tier], below[n:])
-            self._tell([key for key, now in self._tiers(came) if now == Tier.GONE or now > each.tier], each.tier)
+            self._advertise_next_tier([key for key, now in self._tiers(gone) if now == each.tier], below[n:])
+            self._advertise([key for key, now in self._tiers(came) if now == Tier.GONE or now > each.tier], each.tier)
             if namespaces:
                 named.append((came, namespaces))
         if self._told:
@@ -178,12 +178,12 @@ class OwnBlocks:
     def in_pages(self, namespace: int, gone: Sequence[bytes], came: Sequence[bytes]) -> None:
         """Engines that share their pages have these blocks no more, or now."""
         new, left = (unpack_keys(index_keys(namespace, hashes)).tolist() for hashes in (came, gone))
-        self._tell(new, Tier.HBM)
+        self._advertise(new, Tier.HBM)
         self._in_pages.update(new)
         self._in_pages.difference_update(left)
         in_arena = self.store.present(namespace, gone)
-        self._tell([key for key, there in zip(left, in_arena, strict=True) if there], Tier.DRAM)
-        self._fall([key for key, there in zip(left, in_arena, strict=True) if not there], self._below)
+        self._advertise([key for key, there in zip(left, in_arena, strict=True) if there], Tier.DRAM)
+        self._advertise_next_tier([key for key, there in zip(left, in_arena, strict=True) if not there], self._below)
         if self.on_told is not None:
             self.on_told(self._told, [(left, [namespace] * len(left))])
             self._told = []
@@ -201,19 +201,19 @@ class OwnBlocks:
         """The tiers below memory, the next one first."""
         return [each for each in (self.disk, self.shared) if each is not None]
 
-    def _fall(self, keys: Sequence[int], below: Sequence[TierBelow]) -> None:
+    def _advertise_next_tier(self, keys: Sequence[int], below: Sequence[TierBelow]) -> None:
         """These have left a tier: tell of the next one that has them."""
         for each in below:
             if not keys:
                 return
             there = each.has(pack_keys(keys))
-            self._tell([key for key, is_there in zip(keys, there, strict=True) if is_there], each.tier)
+            self._advertise([key for key, is_there in zip(keys, there, strict=True) if is_there], each.tier)
             keys = [key for key, is_there in zip(keys, there, strict=True) if not is_there]
         if below and keys:
             self.lately_gone.add(pack_keys(keys))
-        self._tell(keys, Tier.GONE)
+        self._advertise(keys, Tier.GONE)
 
-    def _tell(self, keys: Sequence[int], tier: Tier) -> None:
+    def _advertise(self, keys: Sequence[int], tier: Tier) -> None:
         if self._in_pages:
             keys = [key for key in keys if key not in self._in_pages]
         if keys:

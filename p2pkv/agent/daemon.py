@@ -59,7 +59,7 @@ from p2pkv.gossip.views import PeerView, State
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.directory import DirectoryFiles
-from p2pkv.transport.fetch import Fetcher
+from p2pkv.transport.fetcher import Fetcher
 from p2pkv.transport.io import IoWorkers
 from p2pkv.wire.peer import Address
 

@@ -169,7 +169,7 @@ class Demotion:
         self._write_some()
 
     def _takes(self) -> bool:
-        return not self._tier.rests and not self._tier.full
+        return not self._tier.paused and not self._tier.full
 
     def _write(self, block: Block) -> bool | None:
         """In a thread. The block is not held: if it has to go meanwhile, what was written is given up.

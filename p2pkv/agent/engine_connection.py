@@ -23,7 +23,7 @@ from p2pkv.agent.engine_tenants import user_of
 from p2pkv.agent.engine_wire import EngineWire
 from p2pkv.agent.first_namespaces import FirstNamespaces
 from p2pkv.agent.regions import DESCRIPTORS_HINT
-from p2pkv.agent.service import Ready
+from p2pkv.agent.service import SettledBlocks
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, RemoteProtocolError
 from p2pkv.wire.engine import (
     CODEC,
@@ -34,11 +34,9 @@ from p2pkv.wire.engine import (
     Keep,
     Ok,
     Open,
+    Ready,
     ReleaseLease,
     UnmapRegion,
-)
-from p2pkv.wire.engine import (
-    Ready as ReadyMessage,
 )
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
 from p2pkv.wire.frame import Frame
@@ -185,7 +183,7 @@ class EngineConnection:
         protocol = min(ENGINE_PROTOCOL_MAX, message.protocol_max)
         self._first = FirstNamespaces() if protocol == ENGINE_PROTOCOL_MIN else None
         service = self._service
-        ready = ReadyMessage(
+        ready = Ready(
             protocol,
             service.node,
             self._server.epoch,
@@ -298,7 +296,7 @@ class EngineConnection:
         return theirs.detach()
 
     def _send_got(
-        self, send: Callable[[bytes], None], request_id: int, asked_at: float, keep: bool, ready: Ready
+        self, send: Callable[[bytes], None], request_id: int, asked_at: float, keep: bool, ready: SettledBlocks
     ) -> None:
         if self._closed:
             return

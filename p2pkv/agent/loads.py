@@ -9,8 +9,8 @@ from typing import Final
 
 from p2pkv.agent.cost_model import Race, Runner, race_s
 from p2pkv.agent.regions import MappedRegion
-from p2pkv.agent.service import CacheService, Ready
-from p2pkv.transport.fetch import ended
+from p2pkv.agent.service import CacheService, SettledBlocks
+from p2pkv.transport.fetcher import ended
 from p2pkv.transport.io import Work
 from p2pkv.transport.landing import Fetched
 from p2pkv.transport.plan import Prefill
@@ -153,7 +153,7 @@ class _Load:
             self._region.stay_until(copy)
             self._copies.append(copy)
 
-    def _hold(self, positions: list[int]) -> Ready:
+    def _hold(self, positions: list[int]) -> SettledBlocks:
         return self._service.hold(self._namespace, [self._keys[i] for i in positions], self._holder)
 
     async def copied(self) -> None:
@@ -169,7 +169,7 @@ class _Load:
             statuses[position], sources[position] = ok, source
         self.moved[source] += len(positions) * self._block_bytes
 
-    async def _copy(self, waiting: list[int], held: Ready, source: Source) -> None:
+    async def _copy(self, waiting: list[int], held: SettledBlocks, source: Source) -> None:
         """As many at once as the engine may hold; the others in turn."""
         service = self._service
         while True:
@@ -187,7 +187,7 @@ class _Load:
                 await asyncio.sleep(min(TURN_S * (1 + len(waiting) // TURN_BLOCKS), self._deadline - time.monotonic()))
             held = self._hold(waiting)
 
-    async def _write(self, positions: list[int], held: Ready, source: Source) -> None:
+    async def _write(self, positions: list[int], held: SettledBlocks, source: Source) -> None:
         """Copy what is held to its places, and let go of it."""
         service, base = self._service, self._service.blocks.arena.base_address
         items = [

@@ -71,7 +71,7 @@ def cache(service: CacheService) -> Iterator[Metric]:
 
 def _saved(service: CacheService) -> Iterator[Metric]:
     saved = service.savings
-    saved.read_unasked(service.store.core.read_unasked()[0])
+    saved.direct_reads(service.store.core.direct_reads()[0])
     text = "Tokens that engines did not have to prefill, because they got the blocks."
     yield counter("p2pkv_saved_prefill_tokens", text, saved.tokens)
     text = "Estimate of the prefill time that engines saved; no sample until an engine has told its pace."
@@ -163,7 +163,7 @@ def shared(tier: SharedTier | None) -> Iterator[Metric]:
         "p2pkv_shared_bad_blocks", "Blocks whose bytes were not those written. No engine got them.", done.bad_blocks
     )
     text = "Requests that the shared storage refused or did not answer."
-    yield counter("p2pkv_shared_errors", text, 0 if tier is None else tier.store.rest.errors)
+    yield counter("p2pkv_shared_errors", text, 0 if tier is None else tier.store.backoff.errors)
     yield gauge("p2pkv_shared_waiting_blocks", "Blocks that are being written to it, or wait for it.", waiting)
     text = "Blocks worth writing that had to leave memory before they were written to it."
     yield counter("p2pkv_shared_missed_blocks", text, missed)

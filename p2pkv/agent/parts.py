@@ -40,9 +40,6 @@ def make_memory(config: Config) -> tuple[Arena, DramStore]:
             leases_max=config.store.leases_max,
             bytes_per_holder_max=arena.capacity_bytes // 2,
         ),
-        quarantine_bytes_max=parse_size(
-            config.transport.quarantine, key="transport.quarantine", percent_of=arena.capacity_bytes
-        ),
     )
 
 

@@ -34,7 +34,7 @@ class Savings:
         """An engine got the blocks at these positions of what it asked for. ``prefill``: the pace that it told."""
         self._add(namespace, len(positions), sum(positions), prefill)
 
-    def read_unasked(self, blocks_total: int) -> None:
+    def direct_reads(self, blocks_total: int) -> None:
         """So many blocks engines have read by themselves since the start. Of which layout is not known: they count as
         the average of all."""
         new, self._unasked_blocks = blocks_total - self._unasked_blocks, blocks_total

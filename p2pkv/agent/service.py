@@ -26,7 +26,7 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import NAMESPACES_MAX
-from p2pkv.transport.fetch import Fetcher
+from p2pkv.transport.fetcher import Fetcher
 from p2pkv.transport.io import IoWorkers
 from p2pkv.transport.landing import Fetched, OnFetched
 from p2pkv.transport.plan import Limit, Plan, Prefill
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 NOWHERE: Final = Extent(0, 0)
 
 
-class Ready(msgspec.Struct, frozen=True):
+class SettledBlocks(msgspec.Struct, frozen=True):
     """Blocks of one request that are settled: held in the arena under ``lease``, or known not to come."""
 
     lease: int
@@ -197,7 +197,7 @@ class CacheService:
 
     # --- engines: get ---
 
-    def get_local(self, namespace: int, keys: Sequence[bytes], holder: int) -> Ready:
+    def get_local(self, namespace: int, keys: Sequence[bytes], holder: int) -> SettledBlocks:
         """Hold what is here. ``more`` is True when something is not: :meth:`get_rest` goes on with that."""
         ready = self.hold(namespace, keys, holder)
         if ready.indices:
@@ -206,7 +206,7 @@ class CacheService:
             self.savings.given(namespace, ready.indices)
         return ready
 
-    def hold(self, namespace: int, keys: Sequence[bytes], holder: int) -> Ready:
+    def hold(self, namespace: int, keys: Sequence[bytes], holder: int) -> SettledBlocks:
         """:meth:`get_local`, not counted."""
         pinned = self.store.pin(namespace, keys, self.lease_ttl_s, time.monotonic(), holder)
         indices, extents = [], []
@@ -215,7 +215,7 @@ class CacheService:
                 indices.append(i)
                 extents.append(Extent(block.offset, block.length))
         n = len(indices)
-        return Ready(pinned.lease_id, indices, [Status.OK] * n, [Source.LOCAL] * n, extents, n < len(keys))
+        return SettledBlocks(pinned.lease_id, indices, [Status.OK] * n, [Source.LOCAL] * n, extents, n < len(keys))
 
     def get_rest(
         self,
@@ -224,7 +224,7 @@ class CacheService:
         have: Sequence[int],
         deadline_s: float,
         holder: int,
-        on_ready: Callable[[Ready], None],
+        on_ready: Callable[[SettledBlocks], None],
         still_wanted: Callable[[], bool] = lambda: True,
     ) -> asyncio.Future[None] | None:
         """Pull what :meth:`get_local` did not find; ``on_ready`` gets what is settled, as it is settled.
@@ -246,7 +246,7 @@ class CacheService:
             left -= len(positions)
             n = len(positions)
             self.stats.misses += n
-            on_ready(Ready(0, positions, [Status.MISS] * n, [Source.NONE] * n, [NOWHERE] * n, left > 0))
+            on_ready(SettledBlocks(0, positions, [Status.MISS] * n, [Source.NONE] * n, [NOWHERE] * n, left > 0))
 
         return self.pull(namespace, keys, missing, deadline_s, on_fetched, on_nobody)
 
@@ -283,12 +283,12 @@ class CacheService:
 
     def _settle(
         self, namespace: int, keys: Sequence[bytes], settled: Sequence[Fetched], holder: int, *, more: bool
-    ) -> Ready:
+    ) -> SettledBlocks:
         """Hold what has come; what became of the rest."""
         blocks = [(position, each.status, each.own) for each in settled for position in each.positions]
         held = self.hold(namespace, [keys[position] for position, status, _ in blocks if status is Status.OK], holder)
         extents = dict(zip(held.indices, held.extents, strict=True))
-        ready, came, given = Ready(held.lease, [], [], [], [], more), 0, []
+        ready, came, given = SettledBlocks(held.lease, [], [], [], [], more), 0, []
         for position, status, own in blocks:
             extent = NOWHERE
             if status is Status.OK:
@@ -322,7 +322,7 @@ class CacheService:
 
     def totals(self) -> ServiceStats:
         """All counters since the start, with what engines say that they read by themselves."""
-        blocks, size = self.store.core.read_unasked()
+        blocks, size = self.store.core.direct_reads()
         return msgspec.structs.replace(
             self.stats, hits_local=self.stats.hits_local + blocks, bytes_local=self.stats.bytes_local + size
         )

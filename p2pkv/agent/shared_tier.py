@@ -174,13 +174,13 @@ class SharedTier:
     async def _look(self, nodes: int) -> None:
         began = time.monotonic()
         self._look_at = began + LOOK_S_MIN  # if it fails
-        if self.store.rests:
+        if self.store.paused:
             return
         self._claims.begin()
         try:
             found = await asyncio.to_thread(self.store.look, self.capacity_bytes, self._keep_s, nodes=nodes)
         except OSError as error:
-            self.store.rest.failed("list", error)
+            self.store.backoff.failed("list", error)
             return
         now = time.monotonic()
         self._look_at = now + self._next_look_s(found, now, took_s=now - began)

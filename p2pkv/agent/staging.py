@@ -17,7 +17,7 @@ from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.store.base import Reservation
 from p2pkv.transport.base import PullRequest, PullResult, Transport
-from p2pkv.transport.fetch import Fetcher, ended
+from p2pkv.transport.fetcher import Fetcher, ended
 from p2pkv.transport.landing import Fetched
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Source

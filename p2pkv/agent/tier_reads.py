@@ -82,8 +82,8 @@ class TierTransport(Generic[B]):
     async def pull(self, request: PullRequest) -> PullResult:
         """Read blocks into their slots."""
         count = len(request.hashes)
-        if self.tier.rests:
-            return PullResult([Status.MISS] * count, 0, "it rests after errors")
+        if self.tier.paused:
+            return PullResult([Status.MISS] * count, 0, "it is not used for a while after errors")
         pinned = self.tier.pin(request.namespace, request.hashes, request.deadline_s + LEASE_MORE_S)
         blocks = [
             None if (request.namespace, key) in self._deleting else block

@@ -21,7 +21,7 @@ from p2pkv.agent.hot import FEATURE, HotPeers
 from p2pkv.agent.service import CacheService
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, OutOfSpace, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.transport.fetch import ended
+from p2pkv.transport.fetcher import ended
 from p2pkv.transport.landing import Fetched
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Done, Warm, Warming

@@ -153,7 +153,6 @@ def _books(blocks: int, namespace: int) -> _native.Store:
         leases_per_holder_max=limits.leases_per_holder_max,
         bytes_per_holder_max=limits.bytes_per_holder_max,
         pinned_bytes_max=capacity,
-        quarantine_bytes_max=capacity,
         lease_seed=None,
     )
     if not books.open(namespace, SLOT_BYTES_MIN, SLOT_BYTES_MIN):

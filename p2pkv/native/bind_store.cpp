@@ -147,7 +147,16 @@ nb::bytes records(const Store& store) {
         nb::gil_scoped_release unlocked;
         all = store.records();
     }
-    return to_bytes(all);
+    // 128 bytes for each block: filled without the interpreter's lock, too
+    auto made = nb::steal<nb::bytes>(PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(all.size())));
+    if (!made.is_valid()) throw nb::python_error();
+    char* to = PyBytes_AS_STRING(made.ptr());
+    {
+        nb::gil_scoped_release unlocked;
+        all.copy(to, all.size());
+        std::string().swap(all);
+    }
+    return made;
 }
 
 nb::tuple restore(Store& store, nb::bytes records, double now) {
@@ -197,9 +206,9 @@ void check_integrity(const Store& store) {
 
 void construct(Store* self, uint64_t capacity_bytes, uint64_t extent_bytes, bool evict, double ttl_min_s,
                double ttl_max_s, uint64_t leases_max, uint64_t leases_per_holder_max, uint64_t bytes_per_holder_max,
-               uint64_t pinned_bytes_max, uint64_t quarantine_bytes_max, std::optional<uint64_t> lease_seed) {
+               uint64_t pinned_bytes_max, std::optional<uint64_t> lease_seed) {
     const LeaseLimits limits{ttl_min_s, ttl_max_s, leases_max, leases_per_holder_max, bytes_per_holder_max};
-    new (self) Store(Options{capacity_bytes, extent_bytes, evict, limits, pinned_bytes_max, quarantine_bytes_max, lease_seed});
+    new (self) Store(Options{capacity_bytes, extent_bytes, evict, limits, pinned_bytes_max, lease_seed});
 }
 
 nb::object repr(const Block& block) {
@@ -231,7 +240,7 @@ void bind_store(nb::module_& m) {
     nb::class_<Store>(m, "Store")
         .def("__init__", &construct, nb::kw_only(), "capacity_bytes"_a, "extent_bytes"_a, "evict"_a, "ttl_min_s"_a,
              "ttl_max_s"_a, "leases_max"_a, "leases_per_holder_max"_a, "bytes_per_holder_max"_a, "pinned_bytes_max"_a,
-             "quarantine_bytes_max"_a, "lease_seed"_a = nb::none())
+             "lease_seed"_a = nb::none())
         .def(
             "publish",
             [](Store& store, int table_fd, int marks_fd, uint64_t entries) {
@@ -244,7 +253,7 @@ void bind_store(nb::module_& m) {
                 }
             },
             "table_fd"_a, "marks_fd"_a, "entries"_a)
-        .def("read_unasked",
+        .def("direct_reads",
              [](const Store& store) {
                  const Directory* directory = store.directory();
                  return directory == nullptr ? nb::make_tuple(0, 0)
@@ -264,7 +273,6 @@ void bind_store(nb::module_& m) {
             [](Store& store, Block& block, uint64_t token) { return static_cast<int>(store.park(block, token)); },
             "block"_a, "token"_a)
         .def("clear", &Store::clear, "token"_a)
-        .def_prop_ro("quarantine_full", &Store::quarantine_full)
         .def(
             "lookup",
             [](const Store& store, uint64_t space, nb::handle key) -> nb::object {

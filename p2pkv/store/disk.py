@@ -27,11 +27,11 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv.errors import ConfigError
+from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import PAGE_BYTES, LeaseLimits, Pinned, StoreStats, extent_bytes_for, slot_bytes_for
 from p2pkv.store.disk_files import check_room, open_blocks, refusals
 from p2pkv.store.dram import BYTES_MAX, NAMESPACES_MAX, Changes
 from p2pkv.store.journal import RECORD_BYTES, Journal
-from p2pkv.store.rest import Rest
 from p2pkv.types import Layout
 
 log = logging.getLogger(__name__)
@@ -90,7 +90,6 @@ class DiskStore:
             leases_per_holder_max=limits.leases_max,
             bytes_per_holder_max=BYTES_MAX,
             pinned_bytes_max=blocks_bytes // 2,
-            quarantine_bytes_max=blocks_bytes,
             lease_seed=None,
         )
         self._fd = open_blocks(directory / BLOCKS, blocks_bytes)
@@ -98,7 +97,7 @@ class DiskStore:
         self._writing_anew = threading.Lock()
         self._counting = threading.Lock()
         self._registering = threading.Lock()
-        self.rest = Rest(f"the disk tier in {directory}")
+        self.backoff = Backoff(f"the disk tier in {directory}")
 
     @property
     def deleted(self) -> bool:
@@ -175,7 +174,7 @@ class DiskStore:
                     self._save_layouts()
                 except OSError as error:
                     self._core.drop(self._layouts.pop(layout.namespace).namespace)
-                    self.rest.failed("write to", error, write=True)
+                    self.backoff.failed("write to", error, write=True)
                     return False
         return True
 
@@ -210,14 +209,14 @@ class DiskStore:
     # ---- what is here
 
     @property
-    def rests(self) -> bool:
+    def paused(self) -> bool:
         """See :class:`~p2pkv.store.tier.LowerTier`."""
-        return bool(self.rest)
+        return bool(self.backoff)
 
     @property
     def full(self) -> bool:
         """Only while it refuses writes: what was not used for longest makes room."""
-        return self.rest.from_writes
+        return self.backoff.writes_paused
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """One byte per key: 1 = here."""
@@ -256,7 +255,7 @@ class DiskStore:
 
     def late(self) -> None:
         """See :class:`~p2pkv.store.tier.LowerTier`."""
-        self.rest.failed("read", "no answer in time")
+        self.backoff.failed("read", "no answer in time")
 
     def read(self, block: _native.Block, into: memoryview) -> bytes:
         """Read a pinned block into memory that begins at a page. Its checksum; nothing: the device could not."""
@@ -268,9 +267,9 @@ class DiskStore:
                     raise OSError(errno.EIO, "the file ends early")
                 done += got
         except OSError as error:
-            self.rest.failed("read", error)
+            self.backoff.failed("read", error)
             return b""
-        self.rest.good()
+        self.backoff.good()
         with self._counting:
             self.counters.read_blocks += 1
             self.counters.read_bytes += block.length
@@ -294,13 +293,13 @@ class DiskStore:
                 done += os.pwritev(self._fd, [data[done:]], slot.offset + done)
         except OSError as error:
             self._core.abort(slot)
-            self.rest.failed("write to", error, write=True)
+            self.backoff.failed("write to", error, write=True)
             return False
         if not still_good():
             self._core.abort(slot)
             return False
         self._core.commit(slot, checksum, now)
-        self.rest.good(write=True)
+        self.backoff.good(write=True)
         with self._counting:
             self.counters.written_blocks += 1
             self.counters.written_bytes += len(data)
@@ -331,7 +330,7 @@ class DiskStore:
                 finally:
                     self._writing_anew.release()
         except OSError as error:
-            self.rest.failed("write the journal of", error, write=True)
+            self.backoff.failed("write the journal of", error, write=True)
 
     def close(self) -> None:
         """Have the journal on the device, and let others have the directory. No thread may be reading or writing."""

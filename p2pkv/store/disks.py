@@ -59,8 +59,8 @@ class Disks:
         self._reading: dict[object, DiskStore] = {}  # the oldest read first
 
     @property
-    def rests(self) -> bool:
-        return all(disk.rests for disk in self.all)
+    def paused(self) -> bool:
+        return all(disk.paused for disk in self.all)
 
     @property
     def full(self) -> bool:
@@ -77,7 +77,7 @@ class Disks:
             )
 
     def _writable(self) -> list[DiskStore]:
-        return [disk for disk in self.all if not disk.rests and not disk.full]
+        return [disk for disk in self.all if not disk.paused and not disk.full]
 
     def register(self, layout: Layout) -> bool:
         return sum(disk.register(layout) for disk in self._writable()) > 0
@@ -86,7 +86,7 @@ class Disks:
         return bytes(map(any, zip(*(disk.present(namespace, keys) for disk in self.all), strict=True)))
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[OnDisk]:
-        pins = {disk: disk.pin(namespace, keys, ttl_s) for disk in self.all if not disk.rests}
+        pins = {disk: disk.pin(namespace, keys, ttl_s) for disk in self.all if not disk.paused}
         blocks: list[OnDisk | None] = [None] * len(keys)
         for disk, pinned in pins.items():
             for i, block in enumerate(pinned.blocks):
@@ -159,7 +159,7 @@ class Disks:
     @property
     def errors(self) -> int:
         """Reads and writes that a device refused."""
-        return sum(disk.rest.errors for disk in self.all)
+        return sum(disk.backoff.errors for disk in self.all)
 
 
 def _total(figures: Sequence[_Figures]) -> _Figures:

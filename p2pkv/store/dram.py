@@ -88,7 +88,6 @@ class DramStore:
         leases: limits on leases. The default lets one holder pin half of the arena.
         pinned_bytes_max: what all leases together may hold, each block once; by default 3/4 of the arena, so that
             readers cannot stop all writing.
-        quarantine_bytes_max: quarantined bytes above which :attr:`quarantine_full` asks for action; 1/4 by default.
         lease_seed: makes lease ids predictable, for tests. By default they come from the kernel, so that a peer cannot
             guess one.
 
@@ -107,7 +106,6 @@ class DramStore:
         evict: bool = True,
         leases: LeaseLimits | None = None,
         pinned_bytes_max: int | None = None,
-        quarantine_bytes_max: int | None = None,
         lease_seed: int | None = None,
     ) -> None:
         limits = LeaseLimits(bytes_per_holder_max=max(1, capacity_bytes // 2)) if leases is None else leases
@@ -123,7 +121,6 @@ class DramStore:
                 leases_per_holder_max=limits.leases_per_holder_max,
                 bytes_per_holder_max=min(limits.bytes_per_holder_max, BYTES_MAX),
                 pinned_bytes_max=_bytes(pinned_bytes_max, capacity_bytes * 3 // 4),
-                quarantine_bytes_max=_bytes(quarantine_bytes_max, capacity_bytes // 4),
                 lease_seed=lease_seed,
             )
         except ValueError as error:
@@ -242,12 +239,11 @@ class DramStore:
         if self.core.abort(reservation) > _DROPPED:
             raise _over(reservation)
 
-    def quarantine(self, reservation: Reservation, token: Hashable) -> bool:
+    def quarantine(self, reservation: Reservation, token: Hashable) -> None:
         """Give a reservation up although bytes may still land in its slot; parked until ``clear_quarantine(token)``.
 
         The token names what must be over first: a transfer's handle, a connection, an incarnation of the NIXL
-        process. The key can be reserved again at once, in another slot. Always parks; the answer is False when
-        the quarantine is now fuller than it should be (see :attr:`quarantine_full`).
+        process. The key can be reserved again at once, in another slot.
 
         Raises:
             LocalProtocolError: the reservation is over already.
@@ -258,17 +254,11 @@ class DramStore:
         if self.core.park(reservation, number) > _DROPPED:
             raise _over(reservation)
         self._tokens[token] = number
-        return not self.quarantine_full
 
     def clear_quarantine(self, token: Hashable) -> int:
         """Nothing can land any more in the slots parked under this token: free them; how many there were."""
         number = self._tokens.pop(token, None)
         return 0 if number is None else self.core.clear(number)
-
-    @property
-    def quarantine_full(self) -> bool:
-        """Too much is parked: start no transfer, and end what it waits for (close, restart the NIXL process)."""
-        return self.core.quarantine_full
 
     # ---- reading
 

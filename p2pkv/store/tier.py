@@ -26,7 +26,7 @@ class LowerTier(Protocol[B]):
     """What demotion writes to, and what reads come from."""
 
     @property
-    def rests(self) -> bool:
+    def paused(self) -> bool:
         """It has failed several times in a row, and is left alone for a while."""
         ...
 

@@ -37,7 +37,7 @@ FAILING_MAX: Final = 0.9
 """A source that fails more often than this is its circuit breaker's affair."""
 
 
-class Moved(NamedTuple):
+class RateSample(NamedTuple):
     """One transfer from one source that went through."""
 
     first_byte_s: float
@@ -134,7 +134,7 @@ class Estimates:
             known.in_flight = max(0, known.in_flight - size)
             known.came += size
 
-    def end(self, source: Source, size: int, moved: Moved | None, now: float) -> None:
+    def end(self, source: Source, size: int, moved: RateSample | None, now: float) -> None:
         """The last ``size`` of them have come, or will not. ``moved``: what the whole transfer, that ended now, shows
         of the source's pace; None: nothing.
 
@@ -175,7 +175,7 @@ class Estimates:
         known.answered_at = now
 
     @staticmethod
-    def _since(known: _Known, moved: Moved, now: float) -> tuple[float, int]:
+    def _since(known: _Known, moved: RateSample, now: float) -> tuple[float, int]:
         """Seconds since the end before, and what has come in them."""
         seconds = now - known.since
         untold = moved.bytes_moved - moved.landed  # that came while it took: of that, the part since then

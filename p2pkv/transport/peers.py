@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from p2pkv.transport.breaker import Breakers, Fault, State
-from p2pkv.transport.estimates import Estimates, Kept, Moved
+from p2pkv.transport.estimates import Estimates, Kept, RateSample
 from p2pkv.transport.plan import Estimate, Source
 
 
@@ -86,7 +86,7 @@ class Peers:
         """So many of them have come."""
         self.estimates.landed(source, size)
 
-    def ended(self, source: Source, size: int, moved: Moved) -> None:
+    def ended(self, source: Source, size: int, moved: RateSample) -> None:
         """The other ``size`` will not; ``moved``: the whole transfer."""
         self.estimates.end(source, size, moved, self._clock())
 

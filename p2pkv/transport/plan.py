@@ -73,7 +73,7 @@ class Estimate(NamedTuple):
     failing: float = 0.0
 
     @property
-    def times(self) -> float:
+    def safety_factor(self) -> float:
         """How much longer than expected it is to be reckoned with."""
         return (1.0 + self.spread) / (1.0 - self.failing)
 
@@ -180,7 +180,7 @@ class _Sources:
         pace = self._paces.get(source)
         if pace is None:
             known = self._estimate(source)
-            pace = known.start_s * known.times, self._block_bytes / known.bytes_per_s * known.times
+            pace = known.start_s * known.safety_factor, self._block_bytes / known.bytes_per_s * known.safety_factor
             self._paces[source] = pace
         return pace
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 
 from p2pkv.store.base import Reservation
-from p2pkv.transport.fetch import Fetcher
+from p2pkv.transport.fetcher import Fetcher
 from p2pkv.transport.landing import Fetched
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Source

@@ -179,7 +179,6 @@ int main(int argc, char** argv) {
     options.extent_bytes = kPagesOfExtent * kPageBytes;
     options.leases.leases_per_holder_max = 8;
     options.pinned_bytes_max = options.capacity_bytes * 3 / 4;
-    options.quarantine_bytes_max = options.capacity_bytes / 4;
     Store store(options);
     store.ignore_leases_for_tests(std::string(argv[3]) == "ignore");
     const std::vector<uint64_t> spaces{1, 2, 5};

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import random
 import time
+from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,6 +18,7 @@ import pytest
 
 from p2pkv.client import Cache
 from p2pkv.errors import InvalidArgument
+from p2pkv.types import Status
 from p2pkv.wire.limits import KEYS_MAX
 from tests.cluster.agents import AgentProcess, Cluster, alive_peers, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
@@ -53,15 +55,15 @@ def put(cache: Cache, keys: Sequence[bytes]) -> None:
     assert all(cache.put(keys, blocks_of(keys, BLOCK_BYTES), deadline_ms=DEADLINE_MS))
 
 
-def got(cache: Cache, keys: Sequence[bytes], deadline_ms: int = DEADLINE_MS) -> int:
-    """How many came; none of them wrong, and in time."""
+def got(cache: Cache, keys: Sequence[bytes], deadline_ms: int = DEADLINE_MS) -> Counter[str]:
+    """What became of them, by status; none is wrong, and the call is in time."""
     buffers = [bytearray(BLOCK_BYTES) for _ in keys]
     began = time.monotonic()
-    found = cache.get_into(keys, buffers, deadline_ms)
+    statuses = cache.get_statuses(keys, buffers, deadline_ms)
     assert time.monotonic() - began < deadline_ms / 1000 + LATE_S
-    for key, buffer, there in zip(keys, buffers, found, strict=True):
-        assert not there or buffer == block_of(key, BLOCK_BYTES)
-    return sum(found)
+    for key, buffer, status in zip(keys, buffers, statuses, strict=True):
+        assert status is not Status.OK or buffer == block_of(key, BLOCK_BYTES)
+    return Counter(status.name for status in statuses)
 
 
 def test_a_million_blocks_are_stored_told_to_a_newcomer_pulled_evicted_and_forgotten(cluster: Cluster) -> None:
@@ -82,12 +84,12 @@ def test_a_million_blocks_are_stored_told_to_a_newcomer_pulled_evicted_and_forgo
     for chain in young:
         visible(on_b, chain, 60)
     known_s = time.monotonic() - began
-    assert [got(on_b, chain) for chain in young] == [1_000] * len(young)
-    assert [got(on_b, chain) for chain in chains[::100]] == [on_a.match(chain).local for chain in chains[::100]]
+    assert [got(on_b, chain) for chain in young] == [{"OK": 1_000}] * len(young)
+    assert all(got(on_b, chain)["OK"] == on_a.match(chain).local for chain in chains[::100])
 
     a.kill()
     for chain in chains[-20:]:  # while B forgets them
-        assert got(on_b, chain, 200) == 0
+        assert got(on_b, chain, 200)["OK"] == 0
     eventually(lambda: on_b.match(chains[-1]).anywhere == 0, 60, why="the dead holder's blocks are not named")
     print(
         f"\n{held:.0f} blocks, {bytes_a_block:.0f} bytes each beside the arena; a put of 1,000 takes {early:.3f} s, "
@@ -106,16 +108,16 @@ def test_eighty_engines_at_each_of_two_agents_get_each_others_blocks_and_leave_n
     caches = [client.open(LAYOUT, deadline_ms=DEADLINE_MS) for client in clients]
     chains = [[new_keys(32) for _ in range(10)] for _ in caches]
 
-    def work(i: int) -> int:
+    def work(i: int) -> Counter[str]:
         for chain in chains[i]:
             put(caches[i], chain)
         for chain in chains[i ^ 1]:  # of an engine at the other agent
             visible(caches[i], chain, 120)
-        return sum(got(caches[i], chain) for chain in chains[i ^ 1])
+        return sum((got(caches[i], chain) for chain in chains[i ^ 1]), Counter())
 
     began = time.monotonic()
     with ThreadPoolExecutor(len(caches)) as threads:
-        assert list(threads.map(work, range(len(caches)))) == [320] * len(caches)
+        assert sum(threads.map(work, range(len(caches))), Counter()) == {"OK": 320 * len(caches)}
     print(f"\n{time.monotonic() - began:.1f} s; the agents have {[round(own_mib(agent)) for agent in agents]} MiB")
     for client in clients:
         client.close()
@@ -137,7 +139,7 @@ def test_forty_nodes_read_from_each_other_and_outlive_a_quarter_of_them(cluster:
     everything = [key for chain in first for key in chain]
     for cache in caches:
         visible(cache, everything, 60)
-        assert got(cache, everything) == len(everything)
+        assert got(cache, everything) == {"OK": len(everything)}
 
     dead = set(random.Random(0).sample(range(1, NODES), NODES // 4 - 1)) | {0}  # the seed, too
     left = [key for i, chain in enumerate(second) if i not in dead for key in chain]
@@ -147,8 +149,8 @@ def test_forty_nodes_read_from_each_other_and_outlive_a_quarter_of_them(cluster:
         agents[i].kill()
     living = [(agent, cache) for i, (agent, cache) in enumerate(zip(agents, caches, strict=True)) if i not in dead]
     for _, cache in living:
-        assert got(cache, left) == len(left)
-        assert got(cache, second[0]) == 0
+        assert got(cache, left) == {"OK": len(left)}
+        assert got(cache, second[0])["OK"] == 0
     for agent, _ in living:
         eventually(lambda a=agent: len(alive_peers(a)) == len(living) - 1, 60, why="exactly the living are alive")
     mib, most, lines = (max(look(agent) for agent, _ in living) for look in (own_mib, descriptors, log_lines))
@@ -165,7 +167,7 @@ def test_calls_of_the_most_keys_work_and_one_more_is_refused(cluster: Cluster) -
         put_s = time.monotonic() - began
         visible(on_b, keys)
         began = time.monotonic()
-        assert got(on_b, keys) == count
+        assert got(on_b, keys) == {"OK": count}
         print(f"\n{count} keys: put {put_s:.2f} s, pulled {time.monotonic() - began:.2f} s")
     with pytest.raises(InvalidArgument, match=f"limit={KEYS_MAX}"):
         on_b.match(new_keys(KEYS_MAX + 1))

@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from p2pkv.demo.processes import free_ports
-from p2pkv.store.rest import ERRORS_IN_A_ROW
+from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.shared.blocks import SharedStore, name_of
 from p2pkv.store.shared.redis import PREFIX
 from p2pkv.store.shared.urls import open_objects
@@ -100,7 +100,7 @@ def test_writes_follow_the_name_to_the_new_primary_after_a_failover(start: Start
         name.unlink()
         name.symlink_to("new")
         server.replicaof("127.0.0.1", new)
-        assert put(store, 1) and get(store, 1) and not store.rest.errors
+        assert put(store, 1) and get(store, 1) and not store.backoff.errors
 
 
 def test_sentinels_name_the_server_also_when_the_first_of_them_knows_none(start: Start) -> None:
@@ -119,7 +119,7 @@ def test_a_full_server_is_still_read(start: Start, caplog: pytest.LogCaptureFixt
         assert put(store, 0)
         server.config_set("maxmemory", 1)
         assert not any(put(store, 1 + i) for i in range(ERRORS_IN_A_ROW))
-        assert store.full and not store.rests and get(store, 0) and "maxmemory" in caplog.text
+        assert store.full and not store.paused and get(store, 0) and "maxmemory" in caplog.text
 
 
 def test_the_keeper_finds_the_blocks_of_a_read_only_server(start: Start, caplog: pytest.LogCaptureFixture) -> None:
@@ -130,5 +130,5 @@ def test_the_keeper_finds_the_blocks_of_a_read_only_server(start: Start, caplog:
         age(server, 0, 5_000)
         server.execute_command("ACL SETUSER", "default", "-@write")
         assert [store.look(SIZE, 1_000).blocks for _ in range(3)] == [2, 2, 2]
-        assert not store.rests and get(store, 0) and store.rest.errors == 6
+        assert not store.paused and get(store, 0) and store.backoff.errors == 6
         assert caplog.text.count("cannot delete from") == caplog.text.count("cannot write to") == 1

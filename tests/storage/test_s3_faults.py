@@ -66,7 +66,7 @@ def test_a_short_throttling_is_waited_out(faults: list[int | str], tmp_path: Pat
     faults += [503, 500]
     assert put(store, 1)
     faults += [503, 429]
-    assert get(store, 1) and not faults and not store.rest.errors
+    assert get(store, 1) and not faults and not store.backoff.errors
 
 
 @pytest.mark.parametrize("fault", [500, 503, "silent", "cut"])
@@ -78,7 +78,7 @@ def test_a_lasting_fault_is_a_miss_after_few_tries_and_spoils_nothing(
     monkeypatch.setattr(cloud, "TIMEOUT_S", 0.3)
     store = made(f"s3://{BUCKET}/{tmp_path.name}")
     faults += [fault] * 100
-    assert get(store, 1) is None and not put(store, 2) and store.rest.errors == 2
+    assert get(store, 1) is None and not put(store, 2) and store.backoff.errors == 2
     assert 100 - len(faults) <= 3 * (1 + cloud.RETRIES)
     faults.clear()
     assert get(patient, 1) and get(patient, 2) is None

@@ -40,7 +40,7 @@ while hits * size < times * capacity // 4 if role == "write" else not os.path.ex
         checksum = store.read(store.pin(7, [key], 1.0).blocks[0], pages)
         hits += bool(checksum)
         wrong += bool(checksum) and (bytes(pages) != data or xxhash.xxh3_128_digest(pages) != checksum)
-assert not store.rest.errors and not store.counters.bad_blocks, store.rest.errors
+assert not store.backoff.errors and not store.counters.bad_blocks, store.backoff.errors
 print(hits, wrong)
 """
 

@@ -13,7 +13,7 @@ from p2pkv.cli.checks.base import Status as Checked
 from p2pkv.cli.checks.needed import check_shared
 from p2pkv.config import Shared
 from p2pkv.errors import ConfigError
-from p2pkv.store.rest import ERRORS_IN_A_ROW
+from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.shared.blocks import name_of
 from p2pkv.store.shared.urls import open_objects, without_password
 from p2pkv.types import Status
@@ -77,7 +77,7 @@ def test_agents_go_on_while_their_storage_is_away(cluster: Cluster, tmp_path: Pa
         eventually(lambda: agent.metric("p2pkv_shared_errors_total") >= ERRORS_IN_A_ROW)
         server.start()
 
-        def written() -> bool:  # once it has rested
+        def written() -> bool:  # once its pause is over
             [key] = new_keys(1)
             cache.put([key], blocks_of([key], BLOCK))
             return agent.metric("p2pkv_shared_written_blocks_total") > 0

@@ -73,7 +73,7 @@ def test_a_block_comes_back_on_every_node(url: str, store: SharedStore) -> None:
     assert get(other, 1) == content(1)
     assert get(other, 2) is None
     assert get(other, 1, SPACE + 1) is None
-    assert not other.rests and other.rest.errors == 0 and other.counters.read_blocks == 1
+    assert not other.paused and other.backoff.errors == 0 and other.counters.read_blocks == 1
 
 
 def test_a_large_block_comes_back(url: str) -> None:
@@ -105,7 +105,7 @@ def test_an_object_of_another_length_is_deleted_and_can_be_written_again(
 ) -> None:
     monkeypatch.setattr("p2pkv.store.shared.cloud.RANGE_BYTES", SIZE // 2)
     store.objects.write(name_of(SPACE, key(1)), b"", memoryview(bytes(length)), lambda: True)
-    assert get(store, 1) is None and (store.counters.bad_blocks, store.rest.errors) == (1, 0)
+    assert get(store, 1) is None and (store.counters.bad_blocks, store.backoff.errors) == (1, 0)
     assert put(store, 1) and get(store, 1) == content(1)
 
 
@@ -246,7 +246,7 @@ def test_what_another_node_has_deleted_is_no_error(tmp_path: Path, monkeypatch: 
         raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
 
     monkeypatch.setattr(os, "preadv", stale)
-    assert get(store, 1) is None and store.rest.errors == 0
+    assert get(store, 1) is None and store.backoff.errors == 0
 
 
 def test_a_storage_of_format_1_opens(url: str) -> None:

@@ -12,7 +12,7 @@ from p2pkv.agent.service import CacheService
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.transport.counts import Pulled
-from p2pkv.transport.estimates import Moved
+from p2pkv.transport.estimates import RateSample
 from p2pkv.transport.plan import Run, Source
 from p2pkv.types import Status, Tier
 from p2pkv.wire.pages import (
@@ -82,7 +82,7 @@ class PageReads:
         fetcher.stats.blocks_pulled += blocks
         fetcher.stats.bytes_pulled += size
         fetcher.peers.began(source, size)
-        fetcher.peers.ended(source, size, Moved(0.0, took_s, size))
+        fetcher.peers.ended(source, size, RateSample(0.0, took_s, size))
         fetcher.on_pulled(Pulled(source, "direct", took_s, blocks, size, [Status.MISS] * intact.count(0)))
 
     async def _ask(self, node: int, message: msgspec.Struct, kind: type[A]) -> A:

@@ -335,7 +335,7 @@ NB_MODULE(_core, m) {
     } catch (const Invalid& error) {
       raise("InvalidArgument", error.what(), "");
     } catch (const IndexFull& error) {
-      raise("OutOfSpace", error.what(), "Raise the index's max_entries, or let fewer nodes into the cell.");
+      raise("OutOfSpace", error.what(), "Split the cell, or use larger blocks.");
     }
   });
 

@@ -160,11 +160,6 @@ size_t Store::clear(uint64_t token) {
     return parked.mapped().size();
 }
 
-bool Store::quarantine_full() const {
-    const std::lock_guard lock(mutex_);
-    return quarantine_bytes_ > options_.quarantine_bytes_max;
-}
-
 // Count a reservation as over. It is still in its namespace's table, unless that was dropped.
 Ended Store::end_writing(Block& block) {
     if (block.state.load(kRelaxed) != State::writing || slots_.occupant(block) == nullptr) return Ended::over;

@@ -49,7 +49,6 @@ struct Options {
     bool evict = true;  // false: a full store answers no_space
     LeaseLimits leases;
     uint64_t pinned_bytes_max = 0;      // under all leases together, each block once
-    uint64_t quarantine_bytes_max = 0;  // above it, `quarantine_full` asks for action
     std::optional<uint64_t> lease_seed;  // predictable lease ids, for tests; else from the kernel
 };
 
@@ -109,7 +108,6 @@ class Store {
     // from 1 << 63 on are those of p2pkv.store.dram; threads that park by themselves use smaller ones.
     Ended park(Block& block, uint64_t token);
     size_t clear(uint64_t token);
-    bool quarantine_full() const;
 
     // ---- namespaces
 

@@ -18,8 +18,8 @@ import msgspec
 import xxhash
 
 from p2pkv.index.hashing import index_keys
+from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import Pinned
-from p2pkv.store.rest import Rest
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
 from p2pkv.store.shared.objects import Entry, Objects, WrongLength
 from p2pkv.store.shared.room import Room, leave_note, read_note
@@ -100,7 +100,7 @@ class SharedStore:
         on_deleted: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
     ) -> None:
         self.objects = objects
-        self.rest = Rest("the shared storage")
+        self.backoff = Backoff("the shared storage")
         self.counters = SharedStats()
         self.present = present
         self._block_bytes = block_bytes
@@ -111,13 +111,13 @@ class SharedStore:
         self._refused: set[str] = set()  # what the log has told of
 
     @property
-    def rests(self) -> bool:
+    def paused(self) -> bool:
         """See :class:`~p2pkv.store.tier.LowerTier`, as for all that follow."""
-        return bool(self.rest)
+        return bool(self.backoff)
 
     @property
     def full(self) -> bool:
-        return self.rest.from_writes or (self._room is not None and self._room.full)
+        return self.backoff.writes_paused or (self._room is not None and self._room.full)
 
     @property
     def without_note(self) -> bool:
@@ -134,7 +134,7 @@ class SharedStore:
             if not self.objects.exists(name):
                 self.objects.write(name, b"", memoryview(text), lambda: True)
         except OSError as error:
-            self.rest.failed("write to", error, write=True)
+            self.backoff.failed("write to", error, write=True)
             return False
         if len(self._layouts) >= LAYOUTS_MAX:
             self._layouts.clear()
@@ -151,7 +151,7 @@ class SharedStore:
         """Nothing was held."""
 
     def late(self) -> None:
-        self.rest.failed("read", "no answer in time")
+        self.backoff.failed("read", "no answer in time")
 
     def read(self, block: SharedBlock, into: memoryview) -> bytes:
         head, body = memoryview(bytearray(HEAD_BYTES)), into[: block.length]
@@ -161,7 +161,7 @@ class SharedStore:
             if renewed_at is None:
                 self._on_deleted(block.namespace, [block.key])
                 return b""
-            self.rest.good()
+            self.backoff.good()
             checksum = read_head(head, block)
             if not checksum:
                 self.bad(block.namespace, block.key)
@@ -169,11 +169,11 @@ class SharedStore:
             if time.time() - renewed_at > self.objects.renew_s:
                 self.objects.renew(name, head, body, lambda copy: xxhash.xxh3_128_digest(copy) == checksum)
         except WrongLength:
-            self.rest.good()
+            self.backoff.good()
             self.bad(block.namespace, block.key)
             return b""
         except OSError as error:
-            self.rest.failed("read", error)
+            self.backoff.failed("read", error)
             return b""
         self.counters.read_blocks += 1
         self.counters.read_bytes += block.length
@@ -188,9 +188,9 @@ class SharedStore:
             written = not self.objects.exists(name)
             if written and not self._write(name, make_head(block, checksum), data[: block.length], still_good):
                 return False
-            self.rest.good(write=True)
+            self.backoff.good(write=True)
         except OSError as error:
-            self.rest.failed("write to", error, write=True)
+            self.backoff.failed("write to", error, write=True)
             return False
         self._on_written(namespace, [key])
         if written:
@@ -222,7 +222,7 @@ class SharedStore:
             there = [key for key in keys if self.objects.exists(name_of(namespace, key))]
             self.objects.delete([name_of(namespace, key) for key in there])
         except OSError as error:
-            self.rest.failed("delete from", error, write=True)
+            self.backoff.failed("delete from", error, write=True)
             return []
         self._on_deleted(namespace, there)
         return there
@@ -232,7 +232,7 @@ class SharedStore:
         try:
             return [key for _, owner, key in self._blocks() if owner == namespace]
         except OSError as error:
-            self.rest.failed("list", error)
+            self.backoff.failed("list", error)
             return []
 
     # ---- looking at all of it
@@ -280,7 +280,7 @@ class SharedStore:
         try:
             yield
         except OSError as error:
-            self.rest.errors += 1
+            self.backoff.errors += 1
             if did not in self._refused:
                 log.error("cannot %s the shared storage: %s. It is still read.", did, error)
             self._refused.add(did)

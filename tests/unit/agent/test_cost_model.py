@@ -8,7 +8,7 @@ import pytest
 
 from p2pkv.agent.cost_model import LAG_SHARE, TRY_AGAIN_S, CostModel, Race, Runner, race_s
 from p2pkv.agent.holders import HERE
-from p2pkv.transport.estimates import Moved
+from p2pkv.transport.estimates import RateSample
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Limit, Prefill, Source
 from p2pkv.types import Tier
@@ -39,7 +39,7 @@ class Scene:
     def learn(self, bytes_per_s: float) -> None:
         for _ in range(10):
             self.peers.began(PEER, 16 * MIB)
-            self.peers.ended(PEER, 16 * MIB, Moved(0.001, 0.001 + 16 * MIB / bytes_per_s, 16 * MIB))
+            self.peers.ended(PEER, 16 * MIB, RateSample(0.001, 0.001 + 16 * MIB / bytes_per_s, 16 * MIB))
 
     def plan(self, sources: list[list[Source]], prefill: Prefill | None = PREFILL) -> object:
         planned = self.cost_model.plan(sources, block_bytes=MIB, prefill=prefill, deadline_s=60.0)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.agent.kept_estimates import AGE_MAX_S, BYTES_MAX, FILE, SAVE_S, KeptEstimates
-from p2pkv.transport.estimates import DEFAULT_SPREAD, Moved
+from p2pkv.transport.estimates import DEFAULT_SPREAD, RateSample
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Source
 from p2pkv.types import Tier
@@ -37,7 +37,7 @@ class Agent:
     def learn(self, bytes_per_s: float) -> None:
         for _ in range(20):
             self.peers.began(A, 8 * MIB)
-            self.peers.ended(A, 8 * MIB, Moved(0.002, 0.002 + 8 * MIB / bytes_per_s, 8 * MIB))
+            self.peers.ended(A, 8 * MIB, RateSample(0.002, 0.002 + 8 * MIB / bytes_per_s, 8 * MIB))
 
 
 async def until(holds: Callable[[], bool]) -> None:

@@ -35,6 +35,6 @@ def test_without_a_pace_there_are_no_seconds() -> None:
 
 def test_what_engines_read_by_themselves_counts_once() -> None:
     savings = Savings(lambda: [FULL], {})
-    savings.read_unasked(3)
-    savings.read_unasked(3)
+    savings.direct_reads(3)
+    savings.direct_reads(3)
     assert savings.tokens == 48

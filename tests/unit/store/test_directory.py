@@ -82,7 +82,7 @@ def test_what_is_put_can_be_read_without_asking_and_is_counted(scene: Scene) -> 
     assert scene.read(KEYS[0]) is None
     scene.put(KEYS[0])
     assert scene.read(KEYS[0]) == bytes_of(KEYS[0], PAGE)
-    assert scene.store.core.read_unasked() == (1, PAGE)
+    assert scene.store.core.direct_reads() == (1, PAGE)
 
 
 def test_a_block_that_is_being_written_cannot_be_read(scene: Scene) -> None:

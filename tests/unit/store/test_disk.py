@@ -16,11 +16,11 @@ import pytest
 import xxhash
 
 from p2pkv.errors import ConfigError
+from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.disk import BLOCKS, FORMAT, MANIFEST, DiskStore
 from p2pkv.store.disks import Disks
 from p2pkv.store.journal import RECORD_BYTES
-from p2pkv.store.rest import ERRORS_IN_A_ROW
 from p2pkv.types import Layout
 
 MIB = 1 << 20
@@ -186,7 +186,7 @@ def test_a_device_that_takes_no_writes_is_still_read(
     for i in range(ERRORS_IN_A_ROW):
         assert not disk.full
         assert not put(disk, ours.namespace, key(i), content(i))
-    assert disk.full and not disk.rests and disk.stats().blocks_writing == 0
+    assert disk.full and not disk.paused and disk.stats().blocks_writing == 0
     assert not disk.register(layout(2 * SIZE)) and disk.layouts() == [ours]
     assert get(disk, ours.namespace, key(9)) == content(9)
 
@@ -214,7 +214,7 @@ def test_the_other_devices_go_on_when_one_is_gone(tmp_path: Path, layout: MakeLa
     os.truncate(tmp_path / "a" / BLOCKS, 0)
     found = sum(get(disks, ours.namespace, key(i)) == content(i) for i in range(40))
     assert 10 <= found == disks.all[1].count(ours.namespace) <= 30
-    assert [each.rests for each in (*disks.all, disks)] == [True, False, False] and disks.errors == ERRORS_IN_A_ROW
+    assert [each.paused for each in (*disks.all, disks)] == [True, False, False] and disks.errors == ERRORS_IN_A_ROW
     assert all(put(disks, ours.namespace, key(i), content(i)) for i in range(40, 60))
     assert all(get(disks, ours.namespace, key(i)) == content(i) for i in range(40, 60))
     assert (disks.stats().blocks_live, disks.stats().leases) == (60, 0)

@@ -393,17 +393,14 @@ def test_a_quarantined_key_can_be_written_anew_elsewhere(bench: MakeBench) -> No
     assert b.store.lookup(b.namespace, b.key(1)) is block
 
 
-def test_a_quarantine_that_is_too_full_says_so_but_still_parks(bench: MakeBench) -> None:
-    b = bench(slots=4, quarantine_bytes_max=2 * PAGE)
-    assert b.store.quarantine(b.reserve(1), "t")
-    assert b.store.quarantine(b.reserve(2), "t")
-    assert not b.store.quarantine_full
-    assert not b.store.quarantine(b.reserve(3), "u")
-    assert b.store.quarantine_full
+def test_the_quarantine_is_counted_and_cleared_by_token(bench: MakeBench) -> None:
+    b = bench(slots=4)
+    for number, token in (1, "t"), (2, "t"), (3, "u"):
+        b.store.quarantine(b.reserve(number), token)
     stats = b.store.stats()
     assert (stats.quarantined_bytes, stats.blocks_quarantined, stats.quarantines_total) == (3 * PAGE, 3, 3)
     b.store.clear_quarantine("t")
-    assert not b.store.quarantine_full
+    assert b.store.stats().blocks_quarantined == 1
 
 
 # ---- the ownership log

@@ -66,10 +66,9 @@ class Twin:
         self.tested.abort(block)
         self.reference.abort(self._reservation(block))
 
-    def quarantine(self, block: Reservation, token: Hashable) -> bool:
-        fine = self.tested.quarantine(block, token)
-        same(fine, self.reference.quarantine(self._reservation(block), token), "quarantine")
-        return fine
+    def quarantine(self, block: Reservation, token: Hashable) -> None:
+        self.tested.quarantine(block, token)
+        self.reference.quarantine(self._reservation(block), token)
 
     def _reservation(self, block: Reservation) -> reference.Reservation:
         found = self._twins[block]

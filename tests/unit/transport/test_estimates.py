@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv.transport import estimates as module
-from p2pkv.transport.estimates import DEFAULT_SPREAD, STALE_S, Estimates, Kept, Moved
+from p2pkv.transport.estimates import DEFAULT_SPREAD, STALE_S, Estimates, Kept, RateSample
 from p2pkv.transport.plan import Estimate, Source
 from p2pkv.types import Tier
 
@@ -27,7 +27,7 @@ def pull(
     known: Estimates, source: Source, size: int, bytes_per_s: float, now: float, first_byte_s: float = 0.002
 ) -> None:
     known.begin(source, size, now)
-    known.end(source, size, Moved(first_byte_s, first_byte_s + size / bytes_per_s, size), now)
+    known.end(source, size, RateSample(first_byte_s, first_byte_s + size / bytes_per_s, size), now)
 
 
 def test_a_stranger_is_what_the_agent_was_told_of_strangers() -> None:
@@ -59,12 +59,12 @@ def test_transfers_side_by_side_teach_the_pace_of_all_of_them(apart_s: float) ->
                 first -= piece
                 known.landed(A, piece)
                 if first == 0:
-                    known.end(A, 0, Moved(0.0, at - began, size, size), at)
+                    known.end(A, 0, RateSample(0.0, at - began, size, size), at)
             else:
                 second -= piece
                 known.landed(A, piece)
                 if second == 0:
-                    known.end(A, 0, Moved(0.0, at - began - apart_s, size, size), at)
+                    known.end(A, 0, RateSample(0.0, at - began - apart_s, size, size), at)
         now = at + 1.0
     found = known.of(A, now)
     assert found.bytes_per_s == pytest.approx(1e9, rel=0.1)
@@ -78,9 +78,9 @@ def test_a_small_pull_of_somebody_else_beside_a_large_one_does_not_make_it_look_
     known.begin(A, 100_000_000, 1.0)
     known.landed(A, 98_000_000)
     known.begin(A, 0, 1.098)
-    known.end(A, 0, Moved(0.0005, 0.001, 65_536), 1.098)
+    known.end(A, 0, RateSample(0.0005, 0.001, 65_536), 1.098)
     known.landed(A, 2_000_000)
-    known.end(A, 0, Moved(0.0, 0.1, 100_000_000, 100_000_000), 1.1)
+    known.end(A, 0, RateSample(0.0, 0.1, 100_000_000, 100_000_000), 1.1)
     assert known.of(A, 1.1).bytes_per_s == pytest.approx(1e9, rel=0.1)
 
 
@@ -181,7 +181,7 @@ def test_whatever_transfers_show_the_estimate_stays_one(shown: list[tuple[int, f
     known = Estimates(stranger)
     for size, first_byte_s, seconds in shown:
         known.begin(A, size, 0.0)
-        known.end(A, size, Moved(first_byte_s, seconds, size), 0.0)
+        known.end(A, size, RateSample(first_byte_s, seconds, size), 0.0)
     found = known.of(A, 0.0)
     assert found.bytes_per_s > 0 and found.busy_s == 0.0 and math.isfinite(found.spread) and found.spread >= 0
 
@@ -215,7 +215,7 @@ def test_one_block_of_many_that_fails_says_little_and_nothing_makes_a_source_inf
     for _ in range(100):
         known.answered(A, 1_000, 1_000, 0.0)
     assert known.of(A, 0.0).failing == module.FAILING_MAX
-    assert math.isfinite(known.of(A, 0.0).times)
+    assert math.isfinite(known.of(A, 0.0).safety_factor)
 
 
 def test_how_often_a_source_fails_is_kept_and_nonsense_about_it_is_not() -> None:

@@ -18,7 +18,7 @@ from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.breaker import Fault
 from p2pkv.transport.estimates import Estimates
 from p2pkv.transport.exclusions import Exclusions
-from p2pkv.transport.fetch import Fetcher
+from p2pkv.transport.fetcher import Fetcher
 from p2pkv.transport.landing import Fetched, OnFetched
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Source
@@ -417,7 +417,7 @@ async def test_blocks_behind_a_pull_that_the_deadline_ended_a_little_early_are_l
     async def ends_early(request: PullRequest) -> PullResult:
         return PullResult([Status.TIMEOUT] * len(request.hashes), 0, "no time left")
 
-    monkeypatch.setattr("p2pkv.transport.fetching.EARLY_S", 10.0)
+    monkeypatch.setattr("p2pkv.transport.one_fetch.EARLY_S", 10.0)
     bench = Bench(ends_early, in_flight_bytes=LENGTH)
     assert await bench.fetch(KEYS) == [Status.TIMEOUT] * len(KEYS)
     assert sum(map(len, bench.peers[1].asked)) < len(KEYS)

@@ -149,7 +149,7 @@ def test_what_a_plan_says_follows_from_its_runs(
         assert run.positions == sorted(run.positions)
         assert all(run.source in sources[position] for position in run.positions)
         pace = paces[run.source]
-        ends_s = (pace.start_s + len(run.positions) * MIB / pace.bytes_per_s) * pace.times
+        ends_s = (pace.start_s + len(run.positions) * MIB / pace.bytes_per_s) * pace.safety_factor
         assert run.ends_s == pytest.approx(ends_s + (ASK_S if i else 0.0))
     assert found.pull_s == pytest.approx(max((run.ends_s for run in found.runs), default=0.0))
     assert found.pull_s <= deadline_s

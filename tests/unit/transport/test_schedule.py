@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pkv.agent.sources import DISK_ESTIMATE, SHARED_ESTIMATE
-from p2pkv.transport.estimates import DEFAULT_SPREAD, Estimates, Moved
+from p2pkv.transport.estimates import DEFAULT_SPREAD, Estimates, RateSample
 from p2pkv.transport.plan import Estimate, Source
 from p2pkv.transport.schedule import BUSY_PAUSE_MAX_S, CALLED_OFF_MAX, TRIES_MAX, Piece, Schedule
 from p2pkv.types import Tier
@@ -82,7 +82,7 @@ class Run:
         if down:
             self.schedule.exclude(piece.source.node)
         took = self.now - piece.asked_at
-        self.estimates.end(piece.source, left, Moved(FIRST_BYTE_S, took, moved or self.block_bytes // 2), self.now)
+        self.estimates.end(piece.source, left, RateSample(FIRST_BYTE_S, took, moved or self.block_bytes // 2), self.now)
 
     def to_end(self) -> float:
         for _ in range(100_000):

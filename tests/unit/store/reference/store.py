@@ -137,7 +137,6 @@ class ReferenceStore:
         leases: limits on leases. The default lets one holder pin half of the arena.
         pinned_bytes_max: what all leases together may hold, each block once; by default 3/4 of the arena, so that
             readers cannot stop all writing.
-        quarantine_bytes_max: quarantined bytes above which :attr:`quarantine_full` asks for action; 1/4 by default.
         lease_seed: lease ids are predictable here, whatever it is; two stores with one seed give out the same.
     """
 
@@ -149,7 +148,6 @@ class ReferenceStore:
         evict: bool = True,
         leases: LeaseLimits | None = None,
         pinned_bytes_max: int | None = None,
-        quarantine_bytes_max: int | None = None,
         lease_seed: int | None = None,
     ) -> None:
         self._slots: SlotAllocator[Block] = SlotAllocator(
@@ -162,7 +160,6 @@ class ReferenceStore:
         self._pinned_bytes = 0
         self._pinned_bytes_max = capacity_bytes * 3 // 4 if pinned_bytes_max is None else pinned_bytes_max
         self._quarantine_bytes = 0
-        self._quarantine_bytes_max = capacity_bytes // 4 if quarantine_bytes_max is None else quarantine_bytes_max
         self._spaces: dict[int, _Space] = {}
         self._sizes: dict[int, _SizeClass] = {}
         self._parked: dict[Hashable, list[Block]] = {}
@@ -293,12 +290,11 @@ class ReferenceStore:
         self._counters.aborts += 1
         self._free(reservation)
 
-    def quarantine(self, reservation: Reservation, token: Hashable) -> bool:
+    def quarantine(self, reservation: Reservation, token: Hashable) -> None:
         """Give a reservation up although bytes may still land in its slot; parked until ``clear_quarantine(token)``.
 
         The token names what must be over first: a transfer's handle, a connection, an incarnation of the NIXL
-        process. The key can be reserved again at once, in another slot. Always parks; the answer is False when
-        the quarantine is now fuller than it should be (see :attr:`quarantine_full`).
+        process. The key can be reserved again at once, in another slot.
 
         Raises:
             LocalProtocolError: the reservation is over already.
@@ -308,7 +304,6 @@ class ReferenceStore:
         self._parked.setdefault(token, []).append(reservation)
         self._quarantine_bytes += reservation.length
         self._counters.quarantines += 1
-        return not self.quarantine_full
 
     def clear_quarantine(self, token: Hashable) -> int:
         """Nothing can land any more in the slots parked under this token: free them; how many there were."""
@@ -317,11 +312,6 @@ class ReferenceStore:
             self._quarantine_bytes -= block.length
             self._free(block)
         return len(parked)
-
-    @property
-    def quarantine_full(self) -> bool:
-        """Too much is parked: start no transfer, and end what it waits for (close, restart the NIXL process)."""
-        return self._quarantine_bytes > self._quarantine_bytes_max
 
     # ---- reading
 

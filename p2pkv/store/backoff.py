@@ -16,7 +16,7 @@ PAUSE_S: Final = 10.0
 ERRORS_IN_A_ROW: Final = 3
 
 
-class Rest:
+class Backoff:
     """Thread-safe. ``what``: for the log."""
 
     def __init__(self, what: str) -> None:
@@ -31,7 +31,7 @@ class Rest:
         return time.monotonic() < self._until[False]
 
     @property
-    def from_writes(self) -> bool:
+    def writes_paused(self) -> bool:
         """It is not to be written to."""
         return time.monotonic() < self._until[True]
 
@@ -47,5 +47,5 @@ class Rest:
             if self._in_a_row[write] < ERRORS_IN_A_ROW or time.monotonic() < self._until[write]:
                 return
             self._until[write] = time.monotonic() + PAUSE_S
-        pause = "Nothing is written to it" if write else "It rests"
+        pause = "Nothing is written to it" if write else "It is not used"
         log.error("cannot %s %s: %s. %s for %.0f s.", did, self._what, error, pause, PAUSE_S)

@@ -17,7 +17,7 @@ from typing import Final, Generic
 from p2pkv.transport.base import Destination, PullRequest, PullResult
 from p2pkv.transport.claims import Claims
 from p2pkv.transport.counts import PullCounts, Pulled
-from p2pkv.transport.estimates import Moved
+from p2pkv.transport.estimates import RateSample
 from p2pkv.transport.fetches import Fetches
 from p2pkv.transport.landing import OnFetched, P
 from p2pkv.transport.pull import Pull
@@ -330,13 +330,13 @@ class OneFetch(Generic[P]):
         waited_s = result.waited_s if result is not None else 0.0
         lost_bytes = pull.size - pull.came_bytes
         asked_s = took_s - (result.setup_s if result is not None else 0.0)
-        moved = Moved(waited_s, asked_s, pull.came_bytes, pull.came_bytes)
+        moved = RateSample(waited_s, asked_s, pull.came_bytes, pull.came_bytes)
         if pull.call_off.called:
             self._fetcher.stats.pulls_taken_over += not (self._overtaken or self._cancelled or pull.lost)
             if not pull.came_bytes:  # all that is known is that it was slower than one block in all this time
                 known, less_bytes = peers.estimate(piece.source), self._block_bytes // 2
                 slower = asked_s > known.first_byte_s + less_bytes / known.bytes_per_s
-                moved = Moved(0.0, asked_s, less_bytes if slower else 0)
+                moved = RateSample(0.0, asked_s, less_bytes if slower else 0)
             peers.ended(piece.source, lost_bytes, moved)
             return
         peers.ended(piece.source, lost_bytes, moved)

@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv.transport.fetches import Fetches
-from p2pkv.transport.fetching import OneFetch
 from p2pkv.transport.landing import Fetched, OnFetched, P
+from p2pkv.transport.one_fetch import OneFetch
 
 log = logging.getLogger(__name__)
 
