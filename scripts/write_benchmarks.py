@@ -38,6 +38,10 @@ INTRO = """# Benchmarks
   between them. Each row says in `link` where it was loopback instead, for want of root.
 * Every figure is taken beside its limit (raw TCP, raw NIXL, memcpy), **interleaved in the same run**, because machines
   differ, and shared machines differ from minute to minute. Compare ratios, and microseconds only within one table.
+* The machine is virtual. At times its two processors are slow to wake each other and to see each other's memory. Small
+  reads then cost twice the CPU time, and raw TCP of 256 MiB takes 190 to 330 ms, but 125 with both ends on one
+  processor. So a load at more than raw TCP's rate shows a slow limit, not a quick load.
+* A limit is the project's aim. Where it does not hold, the table says **no**.
 
 [Beside others](comparison.md) has the same reads next to five other systems.
 """
