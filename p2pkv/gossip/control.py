@@ -40,6 +40,10 @@ from p2pkv.wire.peer import CODEC, Bye, Hello, PeerError, PeerType
 
 UNINTRODUCED_MAX: Final = 64
 """Accepted connections that have not said HELLO yet; each may make us buffer one."""
+LOBBY_PAUSE_S: Final = 0.005
+LOBBY_PAUSES_MAX: Final = 200
+"""While there are so many, more wait in the kernel's backlog: many pulls at once dial at once, and a refusal would make
+this node look dead. Only behind those that say nothing for so many pauses they are refused."""
 ACCEPT_PAUSE_S: Final = 0.1
 """After a failed accept (out of descriptors): trying again at once would spin."""
 IDLE_S: Final = 60.0
@@ -99,6 +103,7 @@ class Control:
         self.links: set[PeerLink] = set()
         self._listener: socket.socket | None = None
         self._lobby = Tasks()
+        self._lobby_pauses = 0  # since it last had room
         self._dialing = Tasks()
         self._dials: dict[str, _Dial] = {}
         self._failed: dict[str, Incarnation | None] = {}  # a moment ago, and who was to be there
@@ -268,6 +273,12 @@ class Control:
 
     def _accept(self, listener: socket.socket) -> None:
         """Somebody connects. Not a task of its own: one that is cancelled could lose what it just accepted."""
+        if len(self._lobby) < UNINTRODUCED_MAX:
+            self._lobby_pauses = 0
+        elif self._lobby_pauses < LOBBY_PAUSES_MAX:
+            self._lobby_pauses += 1
+            self._pause(LOBBY_PAUSE_S)
+            return
         try:
             sock, address = listener.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -275,8 +286,7 @@ class Control:
         except OSError as error:
             self._counters["accept_errors"] += 1
             log.warning("cannot accept peer connections: %s", error)
-            self.accept(False)
-            asyncio.get_running_loop().call_later(ACCEPT_PAUSE_S, self.accept, True)
+            self._pause(ACCEPT_PAUSE_S)
             return
         full = len(self.links) + len(self._lobby) >= self._connections_max
         if full or len(self._lobby) >= UNINTRODUCED_MAX:
@@ -285,6 +295,10 @@ class Control:
             return
         task = self._lobby.start(self._receive(sock, unmapped(str(address[0]))), "p2pkv-peer-lobby")
         task.add_done_callback(partial(self._received, sock))
+
+    def _pause(self, seconds: float) -> None:
+        self.accept(False)
+        asyncio.get_running_loop().call_later(seconds, self.accept, True)
 
     def _received(self, sock: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled():  # perhaps before its first step: then nobody has closed it

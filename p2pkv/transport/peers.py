@@ -45,6 +45,7 @@ class Peers:
         self._setup_s = setup_s
         self._load_bytes = load_bytes
         self._clock = clock
+        self._gave_at: dict[int, float] = {}  # by node
 
     def estimate(self, source: Source, *, behind_ours: bool = True) -> Estimate:
         """What to expect of a source now. ``behind_ours``: behind what this node has asked it for already."""
@@ -58,6 +59,10 @@ class Peers:
     def age_s(self, source: Source) -> float:
         """Since something was learnt of the source; infinite: nothing was."""
         return self.estimates.age_s(source, self._clock())
+
+    def gave_at(self, node: int) -> float:
+        """When bytes of any pull last came from the node."""
+        return self._gave_at.get(node, float("-inf"))
 
     def usable(self, node: int) -> bool:
         """Whether the node may be asked by who needs something of it."""
@@ -85,6 +90,7 @@ class Peers:
     def landed(self, source: Source, size: int) -> None:
         """So many of them have come."""
         self.estimates.landed(source, size)
+        self._gave_at[source.node] = self._clock()
 
     def ended(self, source: Source, size: int, moved: RateSample) -> None:
         """The other ``size`` will not; ``moved``: the whole transfer."""
@@ -117,6 +123,7 @@ class Peers:
         """The node has gone, or another life of it has come."""
         self.estimates.forget(node)
         self.breakers.forget(node)
+        self._gave_at.pop(node, None)
 
     def _bad(self, node: int, fault: Fault) -> None:
         if self.breakers.bad(node, fault, self._clock()):

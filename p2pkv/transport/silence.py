@@ -55,14 +55,15 @@ class Silence(Generic[P]):
             if pull.call_off.called:
                 continue
             node = pull.piece.source.node
-            paused_at = pull.heard_at + fetcher.silent_s
+            # A node that gives to other pulls is not silent: this one waits its turn.
+            paused_at = max(pull.heard_at, fetcher.peers.gave_at(node)) + fetcher.silent_s
             if now >= paused_at and not pull.silent and not pull.node_answers:
                 pull.silent = True
                 self.pause(node, now)
                 fetcher.peers.silent(node)
             lost_at = pull.heard_at + self._timeout_s(pull)
             if now >= lost_at:
-                if pull.node_answers and node not in self._asked_anew:  # it was the connection
+                if (pull.node_answers or now < paused_at) and node not in self._asked_anew:  # it was the connection
                     self._asked_anew.add(node)
                 else:
                     self._schedule.exclude(node)

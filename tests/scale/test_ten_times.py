@@ -122,7 +122,7 @@ def test_eighty_engines_at_each_of_two_agents_get_each_others_blocks_and_leave_n
     for client in clients:
         client.close()
     for agent, had in zip(agents, before, strict=True):
-        streams = 16  # to the peer and from it, which stay
+        streams = 20  # eight to the peer and eight from it stay, and the control links
         eventually(lambda a=agent, most=had + streams: descriptors(a) <= most, why="descriptors are given back")
         eventually(lambda a=agent: a.metric("p2pkv_leases") == 0, why="leases are given back")
         assert log_lines(agent) < 3 * ENGINES + LOG_LINES_MAX

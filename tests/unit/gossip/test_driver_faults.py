@@ -212,7 +212,25 @@ async def test_messages_of_who_is_no_member_are_counted_and_dropped(network: Pee
     sock.close()
 
 
-async def test_a_crowd_that_says_nothing_is_bounded_and_goes(network: PeerNetwork) -> None:
+async def test_a_crowd_that_dials_at_once_waits_its_turn(network: PeerNetwork) -> None:
+    crowd = [socket.create_connection(("127.0.0.1", network.port)) for _ in range(3 * UNINTRODUCED_MAX)]
+    for _ in range(2 * UNINTRODUCED_MAX):  # one is accepted in each turn, and none has spoken yet
+        await asyncio.sleep(0)
+    for sock in crowd:
+        sock.setblocking(False)
+        sock.send(bytes(64))
+    try:
+        await asyncio.gather(*(rest(sock) for sock in crowd))
+    finally:
+        for sock in crowd:
+            sock.close()
+    assert not network.stats().get("unintroduced_refused")
+
+
+async def test_a_crowd_that_says_nothing_is_bounded_and_goes(
+    network: PeerNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pkv.gossip.control.LOBBY_PAUSES_MAX", 2)  # well within this network's handshake_ms
     crowd = [socket.create_connection(("127.0.0.1", network.port)) for _ in range(UNINTRODUCED_MAX + 16)]  # at once
     for sock in crowd:
         sock.setblocking(False)

@@ -9,6 +9,7 @@ import itertools
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -644,6 +645,21 @@ async def test_a_silent_holder_that_goes_on_loses_no_block_of_a_fetch() -> None:
     resumed.set()
     assert await asyncio.wait_for(fetching, 10.0) == [Status.OK] * 6
     assert len(bench.peers[1].asked) == 3 and bench.known.usable(1) and bench.tidy()
+
+
+async def test_a_holder_that_gives_to_other_pulls_is_not_silent() -> None:
+    """In a crowd one pull waits for long. New ones must not miss for that."""
+    resumed, asked = asyncio.Event(), asyncio.Event()
+    bench = Bench(paused(resumed, asked))
+    bench.fetcher.silent_s = 0.01
+    with mock.patch.object(bench.known, "_clock", lambda: time.monotonic() + 60.0):  # however busy this machine is
+        bench.known.landed(Source(1, Tier.DRAM), LENGTH)
+    fetching = asyncio.ensure_future(bench.fetch(KEYS, deadline_s=60.0))
+    await asyncio.wait_for(asked.wait(), 10.0)
+    await asyncio.sleep(10 * bench.fetcher.silent_s)
+    assert bench.known.usable(1)
+    resumed.set()
+    assert await asyncio.wait_for(fetching, 10.0) == [Status.OK] * 6
 
 
 async def test_a_holder_that_answers_elsewhere_is_asked_again_for_what_does_not_come() -> None:
