@@ -1,6 +1,6 @@
 """Bring missing blocks into the local store: find holders, pull from several at once, publish what is proven.
 
-* Who is asked for what, and who takes over from whom, is decided by :mod:`.schedule`; :mod:`.fetching` does it.
+* Who is asked for what, and who takes over from whom, is decided by :mod:`.schedule`; :mod:`.one_fetch` does it.
 * Single flight: however many callers want a block, it is pulled once; the others get the same bytes.
 * A block's destination is a reserved slot of the local store. It is committed (and so becomes visible here and to
   peers) only when the transport has proven its bytes; otherwise the slot is given back, or quarantined while a
