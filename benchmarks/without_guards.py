@@ -11,7 +11,8 @@ and copies it into the socket within microseconds, so nothing can come in betwee
 
 The guards are taken out in the agents' processes by a ``sitecustomize`` on their ``PYTHONPATH``; no shipped file
 changes.
-Exit code 0 when all three runs came out like that.
+Whether a read meets a reused slot is chance: a run without guards in which none did is repeated, ten times at most.
+Exit code 0 when all three came out like that.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ async def unchecked(self, blocks, checksums, *, deadline_s):
 IoWorkers.prove = unchecked
 """
 
+TRIES = 10
 RUNS = (
     ("as shipped", "", lambda row: row["wrong"] == 0 and row["rejected"] == 0),
     ("no lease", NO_LEASE, lambda row: row["wrong"] == 0 and row["rejected"] > 0),
@@ -82,6 +84,15 @@ def stress(reads: int, sabotage: str) -> dict[str, int]:
     return row
 
 
+def until_met(reads: int, sabotage: str) -> dict[str, int]:
+    """The first run in which a read met a reused slot, else the last one. With all guards there is one run."""
+    for _ in range(TRIES if sabotage else 1):
+        row = stress(reads, sabotage)
+        if row["rejected"] or row["wrong"]:
+            break
+    return row
+
+
 def main() -> None:
     """Run all three and say what came of them."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -90,7 +101,7 @@ def main() -> None:
     options = parser.parse_args()
     found = []
     for name, sabotage, expected in RUNS:
-        row = stress(options.reads, sabotage)
+        row = until_met(options.reads, sabotage)
         found.append({"guards": name, "as_expected": expected(row), **row})
         if not options.json:
             counts = "  ".join(f"{field} {row[field]:>7}" for field in ("pulled", "rejected", "wrong"))
