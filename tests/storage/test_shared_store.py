@@ -7,6 +7,7 @@ import mmap
 import os
 import random
 import shutil
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -328,3 +329,13 @@ def test_renewing_restores_neither_a_deleted_block_nor_a_bad_one(store: SharedSt
     go_on.set()
     cloud._renewing.submit(lambda: None).result()
     assert get(store, 1) == (None if fate == "deleted" else content(1))
+
+
+def test_a_directory_interns_no_names_of_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python 3.12 never frees an interned string: an agent would grow with every block that it has seen."""
+    store, interned = made(str(tmp_path)), []
+    store.objects.renew_s = -1.0
+    monkeypatch.setattr(sys, "intern", lambda text: interned.append(text) or text)
+    assert put(store, 1) and get(store, 1) == content(1)
+    assert store.keys(SPACE) == store.delete(SPACE, [key(1)]) == [key(1)]
+    assert [text for text in interned if text == key(1).hex() or text.startswith(".new-")] == []

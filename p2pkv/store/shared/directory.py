@@ -2,6 +2,9 @@
 
 A file is written beside its place and renamed into it. It is renewed by its modification time. Directories get the
 rights of the topmost one, so that agents of several users can share it.
+
+Objects' paths are plain strings. ``pathlib`` interns each part of a path: Python 3.12 never frees those, and in other
+versions their table is built anew again and again, in the heap of one thread after the other.
 """
 
 from __future__ import annotations
@@ -42,12 +45,13 @@ class Directory:
 
     def __init__(self, path: str) -> None:
         self._root = Path(path)
+        self._top = os.path.join(self._root, "")
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
         return _unless_gone(lambda: self._read(name, head, body))
 
     def _read(self, name: str, head: memoryview, body: memoryview) -> float | None:
-        fd = os.open(self._root / name, os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(self._top + name, os.O_RDONLY | os.O_CLOEXEC)
         try:
             status, length = os.fstat(fd), len(head) + len(body)
             if status.st_size != length:
@@ -63,14 +67,14 @@ class Directory:
             os.close(fd)
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
-        path = self._root / name
-        new = path.with_name(f"{UNFINISHED}{secrets.token_hex(8)}")
+        path = self._top + name
+        new = f"{os.path.dirname(path)}/{UNFINISHED}{secrets.token_hex(8)}"
         try:
             fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
         except FileNotFoundError as error:
             if not self._root.parent.is_dir():  # a file system that is not mounted is not filled in its place
                 raise FileNotFoundError(errno.ENOENT, "is it mounted?", str(self._root.parent)) from error
-            self._make(path.parent)
+            self._make(Path(os.path.dirname(path)))
             fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
         try:
             try:
@@ -101,25 +105,25 @@ class Directory:
                     each.chmod(mode)
 
     def exists(self, name: str) -> bool:
-        return (self._root / name).exists()
+        return _unless_gone(partial(os.stat, self._top + name)) is not None
 
     def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         with contextlib.suppress(OSError):  # another user's, or mounted read-only: it goes by when it was written
-            os.utime(self._root / name)
+            os.utime(self._top + name)
 
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
-            _unless_gone(partial(os.unlink, self._root / name))
+            _unless_gone(partial(os.unlink, self._top + name))
 
     def entries(self) -> Iterator[Entry]:
-        yield from self._in(self._root, "")
+        yield from self._in("")
 
-    def _in(self, directory: Path, prefix: str) -> Iterator[Entry]:
-        for each in _unless_gone(lambda: list(os.scandir(directory))) or ():
+    def _in(self, prefix: str) -> Iterator[Entry]:
+        for each in _unless_gone(lambda: list(os.scandir(self._top + prefix))) or ():
             if each.is_dir(follow_symlinks=False):
                 if not each.name.startswith("."):  # a filer's .snapshot shows every block many times
                     with contextlib.suppress(PermissionError):  # such as a volume's lost+found
-                        yield from self._in(directory / each.name, f"{prefix}{each.name}/")
+                        yield from self._in(f"{prefix}{each.name}/")
                 continue
             status = _unless_gone(partial(each.stat, follow_symlinks=False))
             if status is None:
