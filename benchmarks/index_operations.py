@@ -1,4 +1,4 @@
-"""Issue 3, point 6: random operations on the index's core and on its reference, side by side, a million of them.
+"""Random operations on the index's core and on its reference, side by side, a million of them.
 
     python benchmarks/index_operations.py [--operations 1000000]          # exit code 0: no answer differed
     python benchmarks/index_operations.py --without-holes                 # exit code 0: a difference was found

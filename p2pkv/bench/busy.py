@@ -93,7 +93,7 @@ def row_of(source: str, pulled: Pulled) -> BusyPull:
 
 
 def claims_of(rows: list[BusyPull]) -> list[Claim]:
-    """Issue 2, point 7."""
+    """What the state of the source's engine may cost a pull."""
     ttft = {
         source: percentile([row.ttft_ms or float("nan") for row in rows if row.source == source], 50)
         for source in PHASES

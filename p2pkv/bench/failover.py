@@ -146,7 +146,7 @@ def row_of(number: int, fault: str, victim_bytes: int, kill: Kill) -> Round:
 
 
 def claims_of(rows: list[Round]) -> list[Claim]:
-    """The promises of issue 5, point 6."""
+    """What a peer that is killed or stopped may cost."""
     claims = []
     got = sum(row.first_status == Status.OK.name.lower() for row in rows)
     claims.append(

@@ -122,7 +122,7 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
 
 
 def claim_of(crowd: CrowdRow) -> Claim:
-    """Issue 5, done when 5."""
+    """Many gets of one prefix cost the holders about one."""
     pulled = ratio(crowd.bytes_sent, crowd.prefix_bytes)
     what = f"bytes that the holders sent for {crowd.gets} gets of one cold prefix at once, against the prefix"
     return at_most("faults.crowd.pulled", pulled, 1.05, "x", what)
@@ -146,7 +146,7 @@ def row_of(case: Case, samples: Sequence[Sample]) -> Row:
 
 
 def claims_of(rows: Sequence[Row]) -> list[Claim]:
-    """Issue 5, done when 3 and 4."""
+    """What four holders gain, and what a bad one among them may cost."""
     middle = {row.case: row.seconds_p50 for row in rows}
     claims = [
         at_least(

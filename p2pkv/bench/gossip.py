@@ -156,7 +156,7 @@ def one_case(agent: Child, others: OtherNodes, name: str, changes: int, seconds:
 
 
 def claims_of(rows: list[Case], join: Join) -> list[Claim]:
-    """What issue 4 promises of a cell of a thousand; none of a smaller one."""
+    """What is promised of a cell of a thousand; none of a smaller one."""
     if join.nodes < NODES:
         return []
     by_case = {row.case: row for row in rows}

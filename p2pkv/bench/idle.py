@@ -53,7 +53,7 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
 
 
 def claims_of(rows: list[Idle]) -> list[Claim]:
-    """The agent's half of issue 2, point 8: one claim per transport, about the busier of the two agents."""
+    """One claim per transport, about the busier of the two agents."""
     claims = []
     for transport in dict.fromkeys(row.transport for row in rows):
         totals = [row.total_percent for row in rows if row.transport == transport]

@@ -296,7 +296,7 @@ def measure_log(event: int, blocks: int, progress: Progress) -> Log:
 
 
 def claims_of(rows: list[Row]) -> list[Claim]:
-    """Issue 3, points 1 to 5, and 7."""
+    """The index's aims for time and memory."""
     claims = []
     for row in rows:
         if isinstance(row, Lookup) and row.way == "core":

@@ -23,7 +23,7 @@ SIGNIFICANT_DIGITS: Final = 4
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
-    """One line of an issue's "Done when". Made by :func:`at_most` and :func:`at_least` only.
+    """One aim, and what was measured. Made by :func:`at_most` and :func:`at_least` only.
 
     ``value`` is None when it could not be measured, and then the claim is not ok.
     """

@@ -252,7 +252,7 @@ def row_of(transport: str, readers: list[Reader], scene: Scene, first: int, writ
 
 
 def claims_of(row: Stress, reads: int) -> list[Claim]:
-    """The promise of issue 5, point 9, and that it was put to the test."""
+    """That no block was wrong, and that this was put to the test."""
     return [
         at_most("stress.wrong", row.wrong, 0, "blocks", "delivered as OK with other bytes"),
         at_least("stress.pulled", row.pulled, reads, "blocks", "read from the peer"),

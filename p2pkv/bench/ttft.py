@@ -135,7 +135,7 @@ def point(tokens: int, rate: float, asked: Sequence[Asked], first: float | None 
 
 
 def claims_of(points: Sequence[Point], nobody: Point, questions: int, fastest: float) -> list[Claim]:
-    """Issue 5, done when 7 and 8."""
+    """Never slower than computing, and much quicker where the link allows."""
     slowest = max((point.ratio or float("nan") for point in points), default=float("nan"))
     corner = max((point for point in points if point.mbit_s == fastest / 1e6), key=lambda point: point.tokens)
     wrong = sum(not point.right for point in [*points, nobody])

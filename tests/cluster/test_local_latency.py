@@ -1,6 +1,6 @@
-"""Issue 2, done when 5: a peer's death is nothing that a local hit notices, and costs a remote one next to nothing.
+"""A peer's death is nothing that a local hit notices, and costs a remote one next to nothing.
 
-The ratio that the issue promises is measured by ``p2pkv bench failover``; here the bound is one that a machine full of
+The promised ratio is measured by ``p2pkv bench failover``; here the bound is one that a machine full of
 other work keeps, too.
 """
 

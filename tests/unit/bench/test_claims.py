@@ -1,4 +1,4 @@
-"""From rows to the promises of the issue, without an agent."""
+"""From rows to claims, without an agent."""
 
 from __future__ import annotations
 
