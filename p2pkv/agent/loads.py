@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from itertools import compress
 from typing import Final
 
 from p2pkv.agent.cost_model import Race, Runner, race_s
@@ -42,8 +43,8 @@ async def load_blocks(
     load = _Load(service, namespace, keys, region, region.addresses(slots), time.monotonic() + deadline_s, holder)
     with region:
         here = service.store.present(namespace, keys)
-        local = [i for i, found in enumerate(here) if found]
-        missing = [i for i, found in enumerate(here) if not found]
+        local = list(compress(range(len(keys)), here))
+        missing = [i for i, found in enumerate(here) if not found] if local else range(len(keys))
         load.copy(local, Source.LOCAL)
         runner: Runner | None = None
         fetching: asyncio.Future[None] | None = None
@@ -82,7 +83,7 @@ async def load_blocks(
             if fetching is not None:
                 await ended(fetching)  # until then native threads may write into the region
             await load.copied()
-    became, stats = bytes([load.statuses[i] for i in missing]), service.stats
+    became, stats = bytes(map(load.statuses.__getitem__, missing)), service.stats
     came, recomputed = became.count(Status.OK), became.count(Status.RECOMPUTE)
     disk_bytes = load.from_disk * service.blocks.block_bytes(namespace)
     stats.hits_disk += load.from_disk

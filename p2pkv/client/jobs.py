@@ -76,9 +76,9 @@ class Jobs:
             result = JobResult(
                 job_id,
                 kind,
-                [status in good for status in answer.statuses],
+                list(map(good.__contains__, answer.statuses)),
                 answer.statuses,
-                [SOURCE_NAMES.get(s) for s in answer.sources],
+                list(map(SOURCE_NAMES.get, answer.sources)),
                 answer.bytes_local,
                 answer.bytes_peer,
             )

@@ -144,6 +144,10 @@ class Holders:
     def map(self, make: Callable[[tuple[Holder, ...]], T]) -> list[T]:
         """What ``make`` makes of each key's holders. Most of a chain has the same few: they share one."""
         packed, start = self.packed, _WORD_BYTES * len(self._offsets)
+        count = len(self)
+        # No key has a holder twice: where all entries repeat those of the first key, each key has just these.
+        if count and packed[start:] == packed[start : start + _WORD_BYTES * self._offsets[1]] * count:
+            return [make(self[0])] * count
         made: dict[bytes, T] = {}
         results = []
         for first, last in pairwise(self._offsets):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from itertools import groupby, islice
+from itertools import groupby, islice, repeat
 from typing import Final, Generic
 
 from p2pkv.transport.fetches import Fetches, Flight
@@ -45,12 +45,14 @@ class Claims(Generic[P]):
         self.background = background
         self.soon = soon
         self._untold: list[Fetched] = []
-        first: dict[bytes, int] = {}
+        self.left = dict.fromkeys(positions, True)  # not reported yet; an ordered set
         self._twins: dict[int, list[int]] = {}  # a key that is named again gets the answer of its first mention
-        for i in positions:
-            if (twin := first.setdefault(hashes[i], i)) != i:
-                self._twins.setdefault(twin, []).append(i)
-        self.left = dict.fromkeys(first.values(), True)  # not reported yet; an ordered set
+        if len(set(hashes)) < len(hashes):
+            first: dict[bytes, int] = {}
+            for i in positions:
+                if (twin := first.setdefault(hashes[i], i)) != i:
+                    self._twins.setdefault(twin, []).append(i)
+                    del self.left[i]
         self.new = list(self.left)  # to be claimed: nobody is known to be bringing them
         self._awaited: set[int] = set()  # others are bringing them
         self._watchers: dict[bytes, list[Callable[[Status], None]]] = {}  # whom to tell of ours
@@ -110,21 +112,20 @@ class Claims(Generic[P]):
         flights, beside = fetcher.flights, fetcher.beside.flights if fetcher.beside else {}
         # What is brought ahead of need leaves room for what is waited for.
         flights_max = int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max
-        mine, keys = [], []
-        for position in new:
-            if position not in self.left:
-                continue
-            name = self._namespace, self._hashes[position]
-            if (other := flights.get(name) or beside.get(name)) is not None:
-                self._join(other, position)
-            elif len(flights) >= flights_max:
-                self.report([position], Status.BUSY)
-            else:
-                flights[name] = self
-                mine.append(position)
-                keys.append(name[1])
+        namespace, hashes, left = self._namespace, self._hashes, self.left
+        names = {(namespace, hashes[position]): position for position in new if position in left}
+        if not (flights.keys().isdisjoint(names) and beside.keys().isdisjoint(names)):
+            for name in list(names):
+                if (other := flights.get(name) or beside.get(name)) is not None:
+                    self._join(other, names.pop(name))
+        mine, room = list(names.values()), max(0, flights_max - len(flights))
+        if len(mine) > room:
+            self.report(mine[room:], Status.BUSY)
+            del mine[room:]
         if not mine:
             return
+        flights.update(zip(names, repeat(self, len(mine)), strict=False))
+        keys = [hashes[position] for position in mine]
         usable, exclusions = fetcher.peers.usable, fetcher.exclusions
         groups: dict[int, tuple[Sequence[Source], list[int]]] = {}  # by the identity of the list: most share one
         in_turn = iter(mine)

@@ -12,9 +12,10 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import repeat
 from typing import Final, Generic
 
-from p2pkv.transport.base import Destination, PullRequest, PullResult
+from p2pkv.transport.base import PullRequest, PullResult, destinations
 from p2pkv.transport.claims import Claims
 from p2pkv.transport.counts import PullCounts, Pulled
 from p2pkv.transport.estimates import RateSample
@@ -223,7 +224,8 @@ class OneFetch(Generic[P]):
                 self._claims.give_up([position], Status.OK if status is Status.EXISTS else status)
             piece.positions = [position for position in piece.positions if position not in refused]
             piece.left = set(piece.positions)
-        return Pull(piece, slots, len(slots) * self._block_bytes, background, now) if slots else None
+            keys = [self._hashes[position] for position in piece.positions]
+        return Pull(piece, keys, slots, len(slots) * self._block_bytes, background, now) if slots else None
 
     async def _pull(self, pull: Pull[P], admitted: int) -> None:
         """One piece, and the turn that follows."""
@@ -242,14 +244,14 @@ class OneFetch(Generic[P]):
         result: PullResult | None = None
         transport = fetcher.transport(piece.source)
         started = time.monotonic()
-        places = [self._places[position] if self._places else 0 for position in piece.positions]
+        places = map(self._places.__getitem__, piece.positions) if self._places else repeat(0)
         try:
             result = await transport.pull(
                 PullRequest(
                     node=piece.source.node,
                     namespace=self._namespace,
-                    hashes=[self._hashes[position] for position in piece.positions],
-                    destinations=list(map(Destination, pull.slots, places)),
+                    hashes=pull.keys,
+                    destinations=destinations(pull.slots, places),
                     deadline_s=max(0.001, self._deadline - started),
                     on_news=partial(self._on_news, pull),
                     call_off=pull.call_off,
@@ -285,9 +287,12 @@ class OneFetch(Generic[P]):
         ok = Status.OK
         came: tuple[list[int], list[int]] = [], []  # those in the store alone, and those in their places, too
         pull.open.difference_update(indices)
-        for i, status, there in zip(indices, statuses, placed, strict=True):
-            if status == ok:
-                came[there].append(piece.positions[i])
+        if statuses.count(ok) == placed.count(1) == len(piece.positions):  # small pieces come all at once
+            came[1].extend(piece.positions)
+        else:
+            for i, status, there in zip(indices, statuses, placed, strict=True):
+                if status == ok:
+                    came[there].append(piece.positions[i])
         for there, positions in enumerate(came):
             if positions:
                 self._claims.report(positions, ok, bool(there), own=piece.source.node == 0)
@@ -360,7 +365,7 @@ class OneFetch(Generic[P]):
         rejected = statuses.count(Status.REJECTED)
         if rejected:
             spoilt = [i for i, status in zip(missing, statuses, strict=True) if status is Status.REJECTED]
-            self._fetcher.on_rejected(node, self._namespace, [self._hashes[piece.positions[i]] for i in spoilt])
+            self._fetcher.on_rejected(node, self._namespace, [pull.keys[i] for i in spoilt])
         counts = PullCounts(len(piece.positions) - len(missing), len(missing), rejected, statuses.count(Status.MISS))
         waits = set(statuses) == {Status.BUSY}  # it is asked again, some times a second: nothing to log
         self._fetcher.count_failures(node, counts, "" if result is None or waits else result.reason)

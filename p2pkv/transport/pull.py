@@ -13,10 +13,12 @@ from p2pkv.transport.schedule import Piece
 class Pull(Generic[P]):
     """A piece that is being pulled, and where its blocks go."""
 
-    def __init__(self, piece: Piece, slots: list[P], size: int, background: bool, now: float) -> None:
+    def __init__(
+        self, piece: Piece, keys: list[bytes], slots: list[P], size: int, background: bool, now: float
+    ) -> None:
         self.piece = piece
         self.background = background  # as it was let in
-        self.slots = slots  # of the piece's positions, in order
+        self.keys, self.slots = keys, slots  # of the piece's positions, in order
         self.open = set(range(len(slots)))  # those that are not settled yet
         self.size = size
         self.came_bytes = 0

@@ -113,6 +113,8 @@ class Schedule:
 
     def withdraw(self, positions: Collection[int]) -> None:
         """The blocks are here, or given up: nobody need be asked for them."""
+        if not self._sources:
+            return
         for position in positions:
             self._sources.pop(position, None)
         if self._late:
