@@ -65,7 +65,7 @@ def seen_file(directory: Path, number: int) -> Path:
 
 
 def continued_file(directory: Path, number: int) -> Path:
-    """Says when a stopped agent last went on, by the monotonic clock."""
+    """Says when a stopped agent last went on, by the monotonic clock; infinity while it stands."""
     return directory / f"agent{number}.continued"
 
 

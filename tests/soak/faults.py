@@ -71,10 +71,12 @@ class Faults:
         number = self._rng.randrange(len(self._cell.agents))
         child = self._cell.agents[number].child
         self._cell.progress(f"SIGSTOP to {child.name} for {seconds:.1f} s")
+        continued = continued_file(self._cell.directory, number)
+        replace(continued, b"inf")  # a client gives up a store after some seconds, while the agent still stands
         child.signal(signal.SIGSTOP)
         try:
             time.sleep(seconds)
-            replace(continued_file(self._cell.directory, number), str(time.monotonic()).encode())
+            replace(continued, str(time.monotonic()).encode())
         finally:
             child.signal(signal.SIGCONT)
 

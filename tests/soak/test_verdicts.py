@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -97,7 +96,7 @@ def test_only_jobs_may_wait_for_a_stopped_agent(tmp_path: Path) -> None:
     judge, over_ms = Judge(continued := tmp_path / "continued"), -2_000 * int(HUNG_S)
     with judge.call("load", over_ms):
         pass
-    continued.write_text(str(time.monotonic() + 3_600))
+    continued.write_text("inf")
     for name in "load", "get_into":
         with judge.call(name, over_ms):
             pass
