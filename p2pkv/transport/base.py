@@ -84,7 +84,7 @@ class Destination(NamedTuple):
 
 
 def destinations(slots: Iterable[Slot], places: Iterable[int]) -> list[Destination]:
-    """One for each slot, in a third of the time that the constructor takes."""
+    """One for each slot, in half the time that the constructor takes."""
     return list(map(tuple.__new__, repeat(Destination), zip(slots, places, strict=False)))
 
 
