@@ -107,7 +107,8 @@ def examine(worker: Any, sum_up: bool = True) -> tuple[str, str | None]:
             sums = [(name, str(t.dtype), tuple(t.shape), add_up(t)) for name, t in weights if t.numel()]
             told = [(*about, int(total)) for *about, total in sums]
         return host, hashlib.blake2b(repr(told).encode(), digest_size=16).hexdigest()
-    except Exception:
+    except Exception as error:  # vLLM's or torch's own, of any kind
+        logger.info("p2pkv: this worker's weights cannot be added up: %r", error)
         return host, None
 
 
