@@ -59,9 +59,8 @@ $(VENV)/.stamp-tools: requirements/lock.txt $(VENV)/.stamp-venv
 	@$(PIP) install --no-deps --require-hashes --only-binary :all: -r requirements/lock.txt  # complete: nothing to resolve
 	@touch $@
 
-# Editable, without CMake: the backend writes metadata, the p2pkv command and a path to this checkout, and nothing that
-# slows imports down. The extensions are built beside it, straight into the tree, because the backend's own editable
-# mode would either build inside the source directory or put an import hook before every start of the interpreter.
+# Editable, without CMake: the backend writes metadata, the p2pkv command and where this checkout is. The extensions are
+# built beside it, straight into the tree: the backend would build inside the source directory, or at every import.
 $(VENV)/.stamp-package: pyproject.toml $(VENV)/.stamp-tools
 	@echo "setup: installing p2pkv (editable)"
 	@$(PIP) install --no-build-isolation --no-deps --editable . -C wheel.cmake=false -C editable.mode=inplace
