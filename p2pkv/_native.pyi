@@ -54,12 +54,13 @@ class Workers:
         job: int,
         store: Store,
         arena: int,
-        blocks: Sequence[tuple[Any, int]],
+        blocks: Sequence[Any],
+        places: Sequence[int],
         checksums: bytes,
         deadline_s: float,
     ) -> None:
-        """The bytes of (reservation, address or 0) blocks are in their slots: commit those whose checksum is the
-        owner's, and copy them to the address; see :class:`IoEngine`."""
+        """The bytes of reserved blocks are in their slots: commit those whose checksum is the owner's, and copy them to
+        their places; see :class:`IoEngine`."""
 
     def drain(self) -> list[tuple[int, bytes, bytes, bytes]]:
         """(job, ok bytes, digests, statuses) of every finished job; statuses: of blocks to prove, where ``ok`` says
@@ -82,12 +83,13 @@ class IoEngine:
         request: bytes,
         store: Store,
         arena: int,
-        blocks: Sequence[tuple[Any, int]],
+        blocks: Sequence[Any],
+        places: Sequence[int],
         deadline_s: float,
         news_bytes: int,
     ) -> bool:
-        """Send ``request`` and receive GOT into (reservation, address or 0) blocks: into the reserved slots, which are
-        committed to ``store`` once their checksum is the owner's, and to the address, too. False: the table is full."""
+        """Send ``request`` and receive GOT into the reserved slots, which are committed to ``store`` once their
+        checksum is the owner's, and to their ``places`` (an address or 0 each, or none). False: the table is full."""
 
     def cancel(self, job: int) -> None: ...
     def drain(self) -> list[tuple[int, bool, int, int, bytes, bytes, int, float, bytes]]:

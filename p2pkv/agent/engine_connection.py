@@ -1,7 +1,7 @@
 """One engine's connection: its handshake, its frames and descriptors, and its end.
 
-One task per request that has to wait. Leases that it did not give back run out by themselves, because its process may
-still be reading the arena.
+One task per request that has to wait, but for gets and loads. Leases that it did not give back run out by themselves,
+because its process may still be reading the arena.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -22,16 +23,19 @@ from p2pkv.agent.engine_session import EngineSession, Later, Request, Serving, W
 from p2pkv.agent.engine_tenants import user_of
 from p2pkv.agent.engine_wire import EngineWire
 from p2pkv.agent.first_namespaces import FirstNamespaces
+from p2pkv.agent.loads import RegionLoad
 from p2pkv.agent.regions import DESCRIPTORS_HINT
 from p2pkv.agent.service import SettledBlocks
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, RemoteProtocolError
 from p2pkv.wire.engine import (
     CODEC,
     Attach,
+    Done,
     EngineError,
     Get,
     Got,
     Keep,
+    Load,
     Ok,
     Open,
     Ready,
@@ -39,12 +43,16 @@ from p2pkv.wire.engine import (
     UnmapRegion,
 )
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
+from p2pkv.wire.fields import Extent
 from p2pkv.wire.frame import Frame
 from p2pkv.wire.limits import HOLD_S
 
 log = logging.getLogger(__name__)
 
-Asked = Get | ReleaseLease | WithFiles | Request
+Asked = Get | Load | ReleaseLease | WithFiles | Request
+GivesBack = ReleaseLease | UnmapRegion
+Send = Callable[[bytes], None]
+NOWHERE: Final = Extent(0, 0)
 
 _ids = itertools.count(1)
 
@@ -81,7 +89,7 @@ class EngineConnection:
     @property
     def in_flight(self) -> int:
         """Requests that are being worked on."""
-        return len(self._tasks) + len(self._fetches)
+        return len(self._tasks) + len(self._fetches) + len(self._session.loads)
 
     def start(self) -> None:
         """Begin to read."""
@@ -152,9 +160,8 @@ class EngineConnection:
             self._on_request(message, frame.request_id)
         except P2PKVError as error:
             self._refuse(frame.request_id, error)
-        except Exception as error:  # a bug here: this engine loses its connection, everybody else goes on
-            log.exception("a request of engine %s failed: %r", self.name, error)
-            self.close()
+        except Exception as error:
+            self._on_bug(error)
 
     def _admit(self, message: msgspec.Struct) -> None:
         """Whether this request is worked on at all.
@@ -163,7 +170,7 @@ class EngineConnection:
             Busy: it is not. Descriptors that came with it are closed: they must not be taken for the next region's.
         """
         refusal: Busy | None = None
-        if isinstance(message, ReleaseLease | UnmapRegion):
+        if isinstance(message, GivesBack):
             return  # they give back, and their senders may not listen for a refusal
         if self._server.draining:
             refusal = Busy("the agent is shutting down")
@@ -213,6 +220,8 @@ class EngineConnection:
     def _on_request(self, message: Asked, request_id: int) -> None:
         if isinstance(message, Get):
             self._on_get(message, request_id)
+        elif isinstance(message, Load):
+            self._session.load(message, partial(self._on_loaded, request_id))
         elif isinstance(message, ReleaseLease):
             self._on_release(message)
         elif isinstance(message, WithFiles):
@@ -242,25 +251,14 @@ class EngineConnection:
         self._kept.discard(message.lease)
         self._service.store.release(message.lease, time.monotonic(), self.id)
 
-    def _on_get(self, message: Get, request_id: int, send: Callable[[bytes], None] | None = None) -> None:
+    def _on_get(self, message: Get, request_id: int, send: Send | None = None) -> None:
         self._session.check_namespace(message.namespace)
         keep = isinstance(message, Keep)
         send_got = partial(self._send_got, send or self._wire.send, request_id, time.monotonic(), keep)
         service = self._service if self._session.pages.counted else self._service.uncounted
         service = service.keeping if keep else service
-        local = service.get_local(message.namespace, message.keys, self.id)
-        if local.indices or not local.more:
-            send_got(local)
-        if not local.more:
-            return
-        fetching = service.get_rest(
-            message.namespace,
-            message.keys,
-            local.indices,
-            deadline_s(message),
-            self.id,
-            send_got,
-            lambda: not self._closed,
+        fetching = service.get(
+            message.namespace, message.keys, deadline_s(message), self.id, send_got, lambda: not self._closed
         )
         if fetching is not None:
             self._fetches.add(fetching)
@@ -296,25 +294,28 @@ class EngineConnection:
         return theirs.detach()
 
     def _send_got(
-        self, send: Callable[[bytes], None], request_id: int, asked_at: float, keep: bool, ready: SettledBlocks
+        self, send: Send, request_id: int, asked_at: float, keep: bool, settled: SettledBlocks, more: bool
     ) -> None:
         if self._closed:
             return
         # Counted from when the request came: the engine counts from before it asked, so its end is never after ours.
-        waited = time.monotonic() - asked_at
-        ttl_s = (HOLD_S if keep else self._service.lease_ttl_s) + waited if ready.lease else 0.0
-        if keep and ready.lease:
-            self._kept.add(ready.lease)
-        got = Got(
-            ready.lease,
-            int(ttl_s * 1000),
-            ready.indices,
-            bytes(ready.statuses),
-            bytes(ready.sources),
-            ready.extents,
-            ready.more,
-        )
+        waited, lease, count = time.monotonic() - asked_at, settled.lease, len(settled.indices)
+        ttl_s = (HOLD_S if keep else self._service.lease_ttl_s) + waited if lease else 0.0
+        if keep and lease:
+            self._kept.add(lease)
+        statuses, sources = bytes([settled.status]) * count, bytes([settled.source]) * count
+        extents = list(settled.extents) or [NOWHERE] * count
+        got = Got(lease, int(ttl_s * 1000), list(settled.indices), statuses, sources, extents, more)
         send(CODEC.encode(got, request_id))
+
+    def _on_loaded(self, request_id: int, load: RegionLoad, answer: Done | BaseException) -> None:
+        self._session.loads.remove(load)
+        if isinstance(answer, Done):
+            self._send(answer, request_id)
+        elif isinstance(answer, P2PKVError):
+            self._refuse(request_id, answer)
+        else:
+            self._on_bug(answer)
 
     async def _send_later(self, answer: Later, request_id: int) -> None:
         try:
@@ -326,12 +327,16 @@ class EngineConnection:
         answer.close()  # a task that is cancelled before its first step never begins it
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a request of engine %s failed: %r", self.name, error, exc_info=error)
-            self.close()  # its answer will never come: better lost than waited for
+            self._on_bug(error)
+
+    def _on_bug(self, error: BaseException) -> None:
+        """An answer will never come: this engine loses its connection, and everybody else goes on."""
+        log.error("a request of engine %s failed: %r", self.name, error, exc_info=error)
+        self.close()
 
     # --- frames out ---
 
-    def _refuse(self, request_id: int, error: P2PKVError, send: Callable[[bytes], None] | None = None) -> None:
+    def _refuse(self, request_id: int, error: P2PKVError, send: Send | None = None) -> None:
         fields: tuple[str, ...] = ()
         code = "internal"
         if isinstance(error, LayoutMismatch):

@@ -14,7 +14,7 @@ from p2pkv.agent.cost_model import Race
 from p2pkv.agent.deletes import Deletes
 from p2pkv.agent.engine_tenants import Tenants
 from p2pkv.agent.hbm.tier import HbmTier, PagesRequest, PagesSession
-from p2pkv.agent.loads import load_blocks
+from p2pkv.agent.loads import OnDone, RegionLoad
 from p2pkv.agent.regions import MappedRegion
 from p2pkv.agent.service import CacheService
 from p2pkv.agent.stores import store_blocks
@@ -43,7 +43,7 @@ from p2pkv.wire.pages import AttachPool, AttachWorker
 
 DEADLINE_MS_MAX: Final = 600_000
 
-Request = MatchKeys | Load | Store | Open | UnmapRegion | Prefetch | Replicate | Warm | Delete | PagesRequest
+Request = MatchKeys | Store | Open | UnmapRegion | Prefetch | Replicate | Warm | Delete | PagesRequest
 WithFiles = MapRegion | AttachPool | AttachWorker
 Later = Coroutine[Any, Any, msgspec.Struct]
 
@@ -89,6 +89,7 @@ class EngineSession:
         self._regions: dict[int, MappedRegion] = {}
         self._unmapping: set[MappedRegion] = set()
         self._race = Race()
+        self.loads: set[RegionLoad] = set()
         self.pages = PagesSession(server.hbm, self.check_namespace, still_there)
 
     def answer(self, message: Request) -> msgspec.Struct | Later:
@@ -100,16 +101,15 @@ class EngineSession:
                 return self._service.match(
                     namespace, keys, detail=detail, prefill=_prefill(message), first=first, before=before
                 )
-            case Load() | Store():
-                job = (message.namespace, message.keys, self._check_job(message), message.slots, deadline_s(message))
-                if isinstance(message, Store):
-                    return store_blocks(self._service, *job, self._still_there)
-                return load_blocks(self._service, *job, self._holder, race=self._race, prefill=_prefill(message))
+            case Store(namespace=namespace, keys=keys, slots=slots):
+                region, left_s = self._check_job(message), deadline_s(message)
+                return store_blocks(self._service, namespace, keys, region, slots, left_s, self._still_there)
             case Open():
                 return self._open(message.layout)
             case UnmapRegion():
-                if (region := self._regions.pop(message.region, None)) is None:
+                if message.region not in self._regions:
                     return Ok()
+                region = self._regions.pop(message.region)
                 self._unmapping.add(region)
                 return self._unmap(region)
             case Prefetch():
@@ -126,6 +126,13 @@ class EngineSession:
             case _:
                 return self.pages.answer(message)
 
+    def load(self, message: Load, on_done: OnDone) -> None:
+        """Begin a load; it is among :attr:`loads` until ``on_done`` takes it out."""
+        region, left_s = self._check_job(message), deadline_s(message)
+        load = RegionLoad(self._service, message.namespace, message.keys, region, message.slots, left_s, self._holder)
+        self.loads.add(load)
+        load.start(self._race, _prefill(message), on_done)
+
     def map(self, message: WithFiles, fds: Sequence[int]) -> None:
         """Map a region, or attach pages; the descriptors stay the caller's."""
         if not isinstance(message, MapRegion):
@@ -140,6 +147,8 @@ class EngineSession:
 
     def close_caches(self) -> None:
         """The engine has gone."""
+        for load in self.loads:
+            load.cancel()
         for layout in self._layouts.values():
             self._service.blocks.layouts.close(layout)
         self._layouts.clear()

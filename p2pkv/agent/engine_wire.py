@@ -111,10 +111,10 @@ class EngineWire:
             self._on_nonsense(error)
             self._on_end(str(error))
             return
-        if not self._decoder.pending_bytes:
+        if not (pending := self._decoder.pending_bytes):
             self.fds_lost = False
         # Descriptors that no request asked for. Those that came with the beginning of a frame may still be asked for.
-        while len(self._fds) > (REGION_FILES_MAX if self._decoder.pending_bytes else 0):
+        while len(self._fds) > (REGION_FILES_MAX if pending else 0):
             os.close(self._fds.popleft())
 
     # --- out

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import Final
 
 from p2pkv.agent.cost_model import Race, Runner, race_s
 from p2pkv.agent.regions import MappedRegion
-from p2pkv.agent.service import CacheService, SettledBlocks
-from p2pkv.transport.fetcher import ended
+from p2pkv.agent.service import CacheService, SettledBlocks, without
 from p2pkv.transport.io import Work
 from p2pkv.transport.landing import Fetched
 from p2pkv.transport.plan import Prefill
@@ -23,84 +22,17 @@ TURN_S: Final = 0.002
 """Until a load looks again whether its engine may hold more; for each TURN_BLOCKS that wait, since it looks at all."""
 TURN_BLOCKS: Final = 256
 
+_OK: Final = bytes([Status.OK])
 
-async def load_blocks(
-    service: CacheService,
-    namespace: int,
-    keys: Sequence[bytes],
-    region: MappedRegion,
-    slots: Sequence[int],
-    deadline_s: float,
-    holder: int,
-    *,
-    race: Race,
-    prefill: Prefill | None = None,
-) -> Done:
-    """Write blocks into slots of a region: what is here is copied, what is not is placed as it comes.
+OnDone = Callable[["RegionLoad", Done | BaseException], None]
 
-    ``prefill``: what computing takes whoever asks; what falls behind that, in the engine's ``race``, is given up.
+
+class RegionLoad:
+    """Writes blocks into slots of a region. It has no task of its own: its fetch and its copies tell it how they end.
+
+    Raises:
+        InvalidArgument: a slot is outside the region, or the region is being unmapped.
     """
-    load = _Load(service, namespace, keys, region, region.addresses(slots), time.monotonic() + deadline_s, holder)
-    with region:
-        here = service.store.present(namespace, keys)
-        local = list(compress(range(len(keys)), here))
-        missing = [i for i, found in enumerate(here) if not found] if local else range(len(keys))
-        load.copy(local, Source.LOCAL)
-        runner: Runner | None = None
-        fetching: asyncio.Future[None] | None = None
-
-        def on_fetched(settled: Sequence[Fetched]) -> None:
-            load.on_fetched(settled)
-            if runner is not None:
-                for each in settled:
-                    if each.status is Status.OK:
-                        for position in each.positions:
-                            runner.came(position)
-
-        try:
-            if missing and prefill is not None:
-                own_s = race_s(service.plan(namespace, keys, prefill), len(keys), prefill)
-                runner = Runner(race, own_s, prefill, time.monotonic())
-            fetching = service.pull(
-                namespace,
-                keys,
-                missing,
-                deadline_s,
-                on_fetched,
-                load.failed,
-                places=load.addresses,
-                until=None if runner is None else runner.until,
-            )
-            if fetching is not None:
-                region.stay_until(fetching)
-                await ended(fetching)
-            await load.copied()
-        finally:
-            if runner is not None:
-                runner.leave()
-            load.wanted = False
-            service.cancel(fetching)
-            if fetching is not None:
-                await ended(fetching)  # until then native threads may write into the region
-            await load.copied()
-    became, stats = bytes(map(load.statuses.__getitem__, missing)), service.stats
-    came, recomputed = became.count(Status.OK), became.count(Status.RECOMPUTE)
-    disk_bytes = load.from_disk * service.blocks.block_bytes(namespace)
-    stats.hits_disk += load.from_disk
-    stats.bytes_disk += disk_bytes
-    stats.hits_peer += came - load.from_disk
-    stats.bytes_peer += load.moved[Source.PEER]
-    stats.recomputed += recomputed
-    stats.misses += len(missing) - came - recomputed
-    stats.hits_local += load.sources.count(Source.LOCAL) - load.from_disk
-    stats.bytes_local += load.moved[Source.LOCAL] - disk_bytes
-    usable = len(keys) - len(load.statuses.lstrip(bytes([Status.OK])))
-    service.savings.given(namespace, range(usable), prefill)  # what follows a gap is computed all the same
-    return Done(bytes(load.statuses), bytes(load.sources), load.moved[Source.LOCAL], load.moved[Source.PEER])
-
-
-class _Load:
-    """A load as it goes: what has been written where."""
 
     def __init__(
         self,
@@ -108,91 +40,151 @@ class _Load:
         namespace: int,
         keys: Sequence[bytes],
         region: MappedRegion,
-        addresses: list[int],
-        deadline: float,
+        slots: Sequence[int],
+        deadline_s: float,
         holder: int,
     ) -> None:
         self._service = service
         self._namespace = namespace
         self._keys = keys
         self._region = region
-        self.addresses = addresses
-        self._deadline = deadline
+        self._addresses = region.addresses(slots)
+        self._deadline = time.monotonic() + deadline_s
         self._holder = holder
-        self._copies: list[asyncio.Task[None]] = []
-        self._block_bytes = service.blocks.block_bytes(namespace)
-        self.wanted = True
-        self.statuses = bytearray([Status.TIMEOUT]) * len(keys)
-        self.sources = bytearray(len(keys))
-        self.moved = {Source.LOCAL: 0, Source.PEER: 0}
-        self.from_disk = 0
+        self._fetching: asyncio.Future[None] | None = None
+        self._writers: set[asyncio.Future[None]] = set()  # into the region: the fetch, and copies
+        self._runner: Runner | None = None
+        self._error: BaseException | None = None
+        self._wanted = True
+        self._statuses = bytearray([Status.TIMEOUT]) * len(keys)
+        self._sources = bytearray(len(keys))
+        self._from_disk = 0
 
-    def on_fetched(self, settled: Sequence[Fetched]) -> None:
+    def start(self, race: Race, prefill: Prefill | None, on_done: OnDone) -> None:
+        """``on_done`` is called once, when nothing writes into the region any more; perhaps before this returns.
+
+        ``prefill``: what computing takes whoever asks; what falls behind that, in the engine's ``race``, is given up.
+        """
+        self._prefill, self._on_done = prefill, on_done
+        self._region.use()
+        try:
+            self._begin(race)
+        except Exception as error:
+            self._error = error
+            self.cancel()
+        if not self._writers:
+            self._end()
+
+    def cancel(self) -> None:
+        """Nobody waits for it any more. Native threads may go on writing for a moment."""
+        self._wanted = False
+        self._service.cancel(self._fetching)
+
+    def _begin(self, race: Race) -> None:
+        service, namespace, keys = self._service, self._namespace, self._keys
+        missing: Sequence[int] = range(len(keys))
+        if 1 in (here := service.store.present(namespace, keys)):
+            local = list(compress(missing, here))
+            self._start_copy(local, Source.LOCAL)
+            missing = without(missing, local)
+        if not missing:
+            return
+        if self._prefill is not None:
+            own_s = race_s(service.plan(namespace, keys, self._prefill), len(keys), self._prefill)
+            self._runner = Runner(race, own_s, self._prefill, time.monotonic())
+        left_s, until = self._deadline - time.monotonic(), None if self._runner is None else self._runner.until
+        self._fetching = service.pull(
+            namespace, keys, missing, left_s, self._on_fetched, places=self._addresses, until=until
+        )
+        if self._fetching is not None:
+            self._wait_for(self._fetching)
+
+    def _on_fetched(self, fetched: Fetched) -> None:
         """Blocks are in their slots of the region, or in the arena alone (others had them brought), or nowhere."""
-        here: list[int] = []
-        for positions, status, placed, own in settled:
-            if placed:
-                self._done(positions, Source.LOCAL if own else Source.PEER)
-                self.from_disk += own * len(positions)
-            elif status in (Status.OK, Status.BUSY):
-                here += positions
-            else:
-                self.failed(positions, status)
-        self.copy(here, Source.PEER)
-
-    def failed(self, positions: Sequence[int], status: Status = Status.MISS) -> None:
-        """Of blocks that do not come; without a status: since nobody has them."""
-        for position in positions:
-            self.statuses[position] = status
-
-    def copy(self, positions: list[int], source: Source) -> None:
-        """Copy blocks that are in the arena, in the background. They are held from now on: what is pulled for the same
-        load needs room."""
-        if positions:
-            held = self._hold(positions)
-            copy = asyncio.get_running_loop().create_task(self._copy(positions, held, source))
-            self._region.stay_until(copy)
-            self._copies.append(copy)
-
-    def _hold(self, positions: list[int]) -> SettledBlocks:
-        return self._service.hold(self._namespace, [self._keys[i] for i in positions], self._holder)
-
-    async def copied(self) -> None:
-        """Nothing is copied into the region any more. Whoever is cancelled here leaves the copies as they are."""
-        if self._copies:
-            await asyncio.wait(self._copies)
-        for copy in self._copies:
-            copy.result()
+        positions, status = fetched.positions, fetched.status
+        if fetched.placed:
+            self._done(positions, Source.LOCAL if fetched.own else Source.PEER)
+            self._from_disk += fetched.own * len(positions)
+        elif status in (Status.OK, Status.BUSY):
+            self._start_copy(positions, Source.PEER)
+        else:
+            for position in positions:
+                self._statuses[position] = status
+        if self._runner is not None and status is Status.OK:
+            for position in positions:
+                self._runner.came(position)
 
     def _done(self, positions: Sequence[int], source: Source) -> None:
-        statuses, sources, ok = self.statuses, self.sources, Status.OK
+        statuses, sources, ok = self._statuses, self._sources, Status.OK
         for position in positions:
             statuses[position], sources[position] = ok, source
-        self.moved[source] += len(positions) * self._block_bytes
 
-    async def _copy(self, waiting: list[int], held: SettledBlocks, source: Source) -> None:
+    def _wait_for(self, writer: asyncio.Future[None]) -> None:
+        self._writers.add(writer)
+        writer.add_done_callback(self._on_written)
+
+    def _on_written(self, writer: asyncio.Future[None]) -> None:
+        self._writers.remove(writer)
+        if writer is not self._fetching and not writer.cancelled():  # of a fetch the fetcher tells
+            self._error = writer.exception() or self._error
+        if not self._writers:
+            self._end()
+
+    def _end(self) -> None:
+        self._region.leave()
+        if self._runner is not None:
+            self._runner.leave()
+        if self._error is not None:
+            self._on_done(self, self._error)
+            return
+        service, namespace, statuses = self._service, self._namespace, bytes(self._statuses)
+        local, peer = self._sources.count(Source.LOCAL), self._sources.count(Source.PEER)
+        size, recomputed = service.store.block_bytes(namespace), statuses.count(Status.RECOMPUTE)
+        self._on_done(self, Done(statuses, bytes(self._sources), local * size, peer * size))
+        if not self._wanted:
+            return
+        for blocks, status, source, own in (
+            (peer, Status.OK, Source.PEER, False),
+            (local - self._from_disk, Status.OK, Source.LOCAL, False),
+            (self._from_disk, Status.OK, Source.LOCAL, True),
+            (recomputed, Status.RECOMPUTE, Source.NONE, False),
+            (len(statuses) - local - peer - recomputed, Status.MISS, Source.NONE, False),
+        ):
+            if blocks:
+                service.count(namespace, blocks, status, source, own=own)
+        usable = len(statuses) - len(statuses.lstrip(_OK))  # what follows a gap is computed all the same
+        service.savings.given(namespace, range(usable), self._prefill)
+
+    # --- what is in the arena
+
+    def _start_copy(self, positions: Sequence[int], source: Source) -> None:
+        """The blocks are held from now on: what is pulled for the same load needs room."""
+        self._wait_for(asyncio.get_running_loop().create_task(self._copy(positions, self._hold(positions, source))))
+
+    def _hold(self, positions: Sequence[int], source: Source) -> SettledBlocks:
+        return self._service.hold(self._namespace, self._keys, positions, self._holder, source)
+
+    async def _copy(self, waiting: Sequence[int], held: SettledBlocks) -> None:
         """As many at once as the engine may hold; the others in turn."""
-        service = self._service
         while True:
-            now = [waiting[n] for n in held.indices]
-            if now:
-                await self._write(now, held, source)
-                waiting = sorted(set(waiting).difference(now))
-            if not waiting or not self.wanted or time.monotonic() >= self._deadline:
+            if held.indices:
+                await self._write(held)
+                waiting = without(waiting, held.indices)
+            if not waiting or not self._wanted or time.monotonic() >= self._deadline:
                 return
-            if not any(service.store.present(self._namespace, [self._keys[i] for i in waiting])):
+            if not any(self._service.store.present(self._namespace, [self._keys[i] for i in waiting])):
                 for i in waiting:  # it was here and had to go again
-                    self.statuses[i] = Status.BUSY if source is Source.PEER else Status.MISS
+                    self._statuses[i] = Status.BUSY if held.source is Source.PEER else Status.MISS
                 return
-            if not now:
+            if not held.indices:
                 await asyncio.sleep(min(TURN_S * (1 + len(waiting) // TURN_BLOCKS), self._deadline - time.monotonic()))
-            held = self._hold(waiting)
+            held = self._hold(waiting, held.source)
 
-    async def _write(self, positions: list[int], held: SettledBlocks, source: Source) -> None:
+    async def _write(self, held: SettledBlocks) -> None:
         """Copy what is held to its places, and let go of it."""
-        service, base = self._service, self._service.blocks.arena.base_address
+        service, base, positions = self._service, self._service.blocks.arena.base_address, held.indices
         items = [
-            (self.addresses[i], base + extent.offset, extent.length)
+            (self._addresses[i], base + extent.offset, extent.length)
             for i, extent in zip(positions, held.extents, strict=True)
         ]
         try:
@@ -201,7 +193,7 @@ class _Load:
             in_force = service.blocks.release(held.lease, self._holder)
         for i, ok in zip(positions, copied.ok, strict=True):
             if ok and in_force:
-                self._done([i], source)
+                self._done([i], held.source)
             elif in_force and time.monotonic() < self._deadline:
-                self.statuses[i] = Status.INVALID
+                self._statuses[i] = Status.INVALID
                 self._region.fail()

@@ -79,20 +79,16 @@ class MappedRegion:
             hint = "Its file was cut off, or its file system is full: see df -h /dev/shm (docker run --shm-size)."
             log.warning("a page of an engine's region cannot be had, and its blocks fail. %s", hint)
 
-    def __enter__(self) -> MappedRegion:
+    def use(self) -> None:
+        """Stay mapped until :meth:`leave`."""
         self._users += 1
         self._idle.clear()
-        return self
 
-    def __exit__(self, *_: object) -> None:
+    def leave(self) -> None:
+        """A job has ended."""
         self._users -= 1
         if not self._users:
             self._idle.set()
-
-    def stay_until(self, work: asyncio.Future[None]) -> None:
-        """Stay mapped until this work has ended, whatever becomes of the job that has begun it."""
-        self.__enter__()
-        work.add_done_callback(self.__exit__)
 
     async def close(self) -> None:
         """Unmap once no job uses it (jobs have deadlines). In a thread: if the engine has gone, this frees its memory,

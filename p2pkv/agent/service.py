@@ -14,7 +14,6 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Final
 
 import msgspec
 
@@ -38,18 +37,19 @@ from p2pkv.wire.limits import HOLD_S
 
 log = logging.getLogger(__name__)
 
-NOWHERE: Final = Extent(0, 0)
-
 
 class SettledBlocks(msgspec.Struct, frozen=True):
-    """Blocks of one request that are settled: held in the arena under ``lease``, or known not to come."""
+    """Blocks of one request that are settled in the same way: held in the arena under ``lease``, or not to come."""
 
-    lease: int
-    indices: list[int]
-    statuses: list[Status]
-    sources: list[Source]
-    extents: list[Extent]
-    more: bool
+    indices: Sequence[int]
+    status: Status
+    source: Source = Source.NONE
+    lease: int = 0
+    extents: Sequence[Extent] = ()
+
+
+OnSettled = Callable[[SettledBlocks, bool], None]
+"""Gets blocks that are settled, and whether more follow."""
 
 
 class ServiceStats(msgspec.Struct):
@@ -197,58 +197,67 @@ class CacheService:
 
     # --- engines: get ---
 
-    def get_local(self, namespace: int, keys: Sequence[bytes], holder: int) -> SettledBlocks:
-        """Hold what is here. ``more`` is True when something is not: :meth:`get_rest` goes on with that."""
-        ready = self.hold(namespace, keys, holder)
-        if ready.indices:
-            self.stats.hits_local += len(ready.indices)
-            self.stats.bytes_local += sum(extent.length for extent in ready.extents)
-            self.savings.given(namespace, ready.indices)
-        return ready
-
-    def hold(self, namespace: int, keys: Sequence[bytes], holder: int) -> SettledBlocks:
-        """:meth:`get_local`, not counted."""
-        pinned = self.store.pin(namespace, keys, self.lease_ttl_s, time.monotonic(), holder)
-        indices, extents = [], []
-        for i, block in enumerate(pinned.blocks):
-            if block is not None:
-                indices.append(i)
-                extents.append(Extent(block.offset, block.length))
-        n = len(indices)
-        return SettledBlocks(pinned.lease_id, indices, [Status.OK] * n, [Source.LOCAL] * n, extents, n < len(keys))
-
-    def get_rest(
+    def get(
         self,
         namespace: int,
         keys: Sequence[bytes],
-        have: Sequence[int],
         deadline_s: float,
         holder: int,
-        on_ready: Callable[[SettledBlocks], None],
-        still_wanted: Callable[[], bool] = lambda: True,
+        on_settled: OnSettled,
+        still_wanted: Callable[[], bool],
     ) -> asyncio.Future[None] | None:
-        """Pull what :meth:`get_local` did not find; ``on_ready`` gets what is settled, as it is settled.
+        """Hold what is here, and pull the rest; ``on_settled`` hears of each block once, as soon as it is settled.
 
-        The last call has ``more`` False and comes before the returned future is done; ``None``: it has come already.
-        ``still_wanted``: once it is False nothing more is held for the caller.
+        Its last call comes before the returned future is done; ``None``: it has come already. ``still_wanted``: once
+        it is False nothing more is held for the caller.
         """
-        missing = sorted(set(range(len(keys))).difference(have)) if have else range(len(keys))
-        left = len(missing)
+        left = len(keys)
 
-        def on_fetched(settled: Sequence[Fetched]) -> None:
+        def tell(settled: SettledBlocks, own: bool = False) -> None:
             nonlocal left
-            left -= sum(len(each.positions) for each in settled)
-            if still_wanted():
-                on_ready(self._settle(namespace, keys, settled, holder, more=left > 0))
+            left -= len(settled.indices)
+            on_settled(settled, left > 0)
+            self.count(namespace, len(settled.indices), settled.status, settled.source, own=own)
+            if settled.lease:
+                self.savings.given(namespace, settled.indices)
 
-        def on_nobody(positions: list[int]) -> None:
-            nonlocal left
-            left -= len(positions)
-            n = len(positions)
-            self.stats.misses += n
-            on_ready(SettledBlocks(0, positions, [Status.MISS] * n, [Source.NONE] * n, [NOWHERE] * n, left > 0))
+        def on_fetched(fetched: Fetched) -> None:
+            if not still_wanted():
+                return
+            positions, status = fetched.positions, fetched.status
+            if status is Status.OK:
+                held = self.hold(namespace, keys, positions, holder, Source.LOCAL if fetched.own else Source.PEER)
+                if held.indices:
+                    tell(held, fetched.own)
+                busy, positions = without(positions, held.indices), []
+            else:
+                here = self.store.present(namespace, [keys[i] for i in positions])
+                busy = list(itertools.compress(positions, here))
+                positions = without(positions, busy)
+            if busy:  # it had to go again, or this engine may hold no more at once
+                tell(SettledBlocks(busy, Status.BUSY))
+            if positions:
+                tell(SettledBlocks(positions, status))
 
-        return self.pull(namespace, keys, missing, deadline_s, on_fetched, on_nobody)
+        local = self.hold(namespace, keys, range(left), holder, Source.LOCAL)
+        if local.indices or not left:
+            tell(local)
+        if not left:
+            return None
+        return self.pull(namespace, keys, without(range(len(keys)), local.indices), deadline_s, on_fetched)
+
+    def hold(
+        self, namespace: int, keys: Sequence[bytes], positions: Sequence[int], holder: int, source: Source
+    ) -> SettledBlocks:
+        """Hold those of the blocks at these positions that are here, as far as the holder may."""
+        pinned = self.store.pin(namespace, [keys[i] for i in positions], self.lease_ttl_s, time.monotonic(), holder)
+        indices, extents = [], []
+        if pinned.lease_id:
+            for position, block in zip(positions, pinned.blocks, strict=True):
+                if block is not None:
+                    indices.append(position)
+                    extents.append(Extent(block.offset, block.length))
+        return SettledBlocks(indices, Status.OK, source, pinned.lease_id, extents)
 
     def pull(
         self,
@@ -257,7 +266,6 @@ class CacheService:
         missing: Sequence[int],
         deadline_s: float,
         on_fetched: OnFetched,
-        on_nobody: Callable[[list[int]], None],
         *,
         places: Sequence[int] = (),
         until: Callable[[int], float] | None = None,
@@ -266,14 +274,16 @@ class CacheService:
 
         ``places``, ``until`` and what is told are by the position among ``keys``. None: there is nothing to pull.
         """
-        known = self._index.contains_any(index_keys(namespace, [keys[i] for i in missing]))
-        at_peers = list(itertools.compress(missing, known))
-        if len(at_peers) < len(missing):
-            on_nobody([i for i, found in zip(missing, known, strict=True) if not found])
-        if not at_peers:
+        wanted = keys if len(missing) == len(keys) else [keys[i] for i in missing]
+        known = self._index.contains_any(index_keys(namespace, wanted))
+        if 0 in known:
+            at_peers = list(itertools.compress(missing, known))
+            on_fetched(Fetched(without(missing, at_peers), Status.MISS, False))
+            missing = at_peers
+        if not missing:
             return None
         return self.fetcher.fetch(
-            namespace, keys, deadline_s, on_fetched, positions=at_peers, places=places, until=until
+            namespace, keys, deadline_s, on_fetched, positions=missing, places=places, until=until
         )
 
     def cancel(self, fetching: asyncio.Future[None] | None) -> None:
@@ -281,44 +291,22 @@ class CacheService:
         if fetching is not None:
             self.fetcher.cancel(fetching)
 
-    def _settle(
-        self, namespace: int, keys: Sequence[bytes], settled: Sequence[Fetched], holder: int, *, more: bool
-    ) -> SettledBlocks:
-        """Hold what has come; what became of the rest."""
-        blocks = [(position, each.status, each.own) for each in settled for position in each.positions]
-        held = self.hold(namespace, [keys[position] for position, status, _ in blocks if status is Status.OK], holder)
-        extents = dict(zip(held.indices, held.extents, strict=True))
-        ready, came, given = SettledBlocks(held.lease, [], [], [], [], more), 0, []
-        for position, status, own in blocks:
-            extent = NOWHERE
-            if status is Status.OK:
-                extent, came = extents.get(came, NOWHERE), came + 1
-                if extent is NOWHERE:
-                    status = Status.BUSY  # it had to go again, or this engine may hold no more at once
-                else:
-                    given.append(position)
-            elif self.store.lookup(namespace, keys[position]) is not None:
-                status = Status.BUSY  # it was here all along, likewise
-            self.count(status, extent.length, own=own)
-            ready.indices.append(position)
-            ready.statuses.append(status)
-            ready.sources.append(Source.NONE if extent is NOWHERE else Source.LOCAL if own else Source.PEER)
-            ready.extents.append(extent)
-        self.savings.given(namespace, given)
-        return ready
-
-    def count(self, status: Status, length: int, *, own: bool = False) -> None:
-        """What became of a block that was not in memory. ``own``: it came from this node's disk."""
-        if status is Status.OK and own:
-            self.stats.hits_disk += 1
-            self.stats.bytes_disk += length
-        elif status is Status.OK:
-            self.stats.hits_peer += 1
-            self.stats.bytes_peer += length
-        elif status is Status.RECOMPUTE:
-            self.stats.recomputed += 1
+    def count(self, namespace: int, blocks: int, status: Status, source: Source, *, own: bool = False) -> None:
+        """What became of blocks that an engine has asked for. ``own``: they came from this node's disk."""
+        stats, size = self.stats, blocks * self.store.block_bytes(namespace)
+        if status is Status.RECOMPUTE:
+            stats.recomputed += blocks
+        elif status is not Status.OK:
+            stats.misses += blocks
+        elif source is Source.PEER:
+            stats.hits_peer += blocks
+            stats.bytes_peer += size
+        elif own:
+            stats.hits_disk += blocks
+            stats.bytes_disk += size
         else:
-            self.stats.misses += 1
+            stats.hits_local += blocks
+            stats.bytes_local += size
 
     def totals(self) -> ServiceStats:
         """All counters since the start, with what engines say that they read by themselves."""
@@ -326,6 +314,13 @@ class CacheService:
         return msgspec.structs.replace(
             self.stats, hits_local=self.stats.hits_local + blocks, bytes_local=self.stats.bytes_local + size
         )
+
+
+def without(positions: Sequence[int], some: Sequence[int]) -> Sequence[int]:
+    """The positions that are not among ``some`` of them."""
+    if len(some) == len(positions):
+        return ()
+    return list(itertools.filterfalse(set(some).__contains__, positions)) if some else positions
 
 
 def _prefix(flags: Sequence[int | bool]) -> int:

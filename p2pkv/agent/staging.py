@@ -108,8 +108,9 @@ class Stager:
         missing = [key for key, there in zip(hashes, here, strict=True) if not there]
         came: list[bytes] = []
 
-        def on_fetched(settled: Sequence[Fetched]) -> None:
-            came.extend(missing[i] for each in settled if each.status is Status.OK for i in each.positions)
+        def on_fetched(fetched: Fetched) -> None:
+            if fetched.status is Status.OK:
+                came.extend(missing[i] for i in fetched.positions)
 
         if missing:
             await ended(self.fetcher.fetch(namespace, missing, deadline_s, on_fetched, background=background))

@@ -35,10 +35,13 @@ async def store_blocks(
     deadline = time.monotonic() + deadline_s
     addresses = region.addresses(slots)
     statuses: list[Status] = []
-    with region:  # between slices, too
+    region.use()  # between slices, too
+    try:
         for first in range(0, len(keys), SLICE_BLOCKS):
             now = slice(first, first + SLICE_BLOCKS)
             statuses += await _store_some(service, namespace, keys[now], region, addresses[now], deadline, still_there)
+    finally:
+        region.leave()
     service.store.touch(namespace, keys, time.monotonic())  # so that of the chain the tail is evicted first
     for i, status in enumerate(statuses):
         if status is Status.BUSY and service.store.lookup(namespace, keys[i]) is not None:

@@ -193,7 +193,7 @@ class _Pull(Generic[B]):
         """In a thread: read these blocks, one after another; those that are in their slots, with their checksums."""
         good = []
         for i in run:
-            block, slot = self._blocks[i], self._request.destinations[i].slot
+            block, slot = self._blocks[i], self._request.slots[i]
             assert block is not None  # runs are made of what was found
             if self.ended:
                 break
@@ -210,7 +210,7 @@ class _Pull(Generic[B]):
         request = self._request
         self.waited_s = self.waited_s or time.monotonic() - self._began
         proven = await self._io.prove(
-            [request.destinations[i] for i in read],
+            *request.some(read),
             b"".join(checksum for _, checksum in found),
             deadline_s=max(0.0, self._began + request.deadline_s - time.monotonic()),
         )
@@ -221,7 +221,7 @@ class _Pull(Generic[B]):
                 self._on_bad(request.namespace, request.hashes[i])
             self.statuses[i] = Status(statuses[n])
         self.settled.update(read)
-        self.bytes_moved += sum(request.destinations[i].slot.length for i in read)
+        self.bytes_moved += sum(request.slots[i].length for i in read)
         request.on_news(read, bytes(statuses), proven.placed, self.bytes_moved)
 
 

@@ -195,10 +195,10 @@ class Transports:
         """The transport for a pull from this node's memory, now."""
         if self.nixl is None or not self.nixl.ready:
             return self.tcp
-        peer = self._network.peer(node)
-        if peer is None or "nixl" not in peer.card.transports:
+        card = self._network.card_of(node)
+        if card is None or "nixl" not in card.transports:
             return self.tcp
-        return self.nixl if self._settings.kind == "nixl" or "rdma" in peer.card.transports else self.tcp
+        return self.nixl if self._settings.kind == "nixl" or "rdma" in card.transports else self.tcp
 
     def setup_s(self, node: int) -> float:
         """How long it will take until this node can be asked; 0: we are connected."""

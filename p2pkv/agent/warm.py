@@ -147,10 +147,9 @@ class Ahead:
         statuses = [Status.MISS] * len(keys)
         if keys:
 
-            def on_fetched(settled: Sequence[Fetched]) -> None:
-                for each in settled:
-                    for position in each.positions:
-                        statuses[position] = each.status
+            def on_fetched(fetched: Fetched) -> None:
+                for position in fetched.positions:
+                    statuses[position] = fetched.status
 
             fetching = self._service.fetcher.fetch(namespace, keys, deadline_s, on_fetched, background=True)
             await ended(fetching)

@@ -15,6 +15,8 @@ from p2pkv.wire.engine_types import Pace
 from p2pkv.wire.limits import KEYS_MAX, REPLICAS_MAX
 
 U32_MAX: Final = 0xFFFFFFFF
+UNKNOWN_PACE: Final = Pace()
+_NO_LISTS: Final = (str, bytes, bytearray, memoryview)
 _PACE_NAMES: Final = tuple(f"pace.{name}" for name in Pace._fields)
 
 
@@ -44,7 +46,7 @@ def _key(key: Any, i: int) -> bytes:
 
 
 def _listed(values: Iterable[Any], name: str, hint: str) -> list[Any]:
-    if not isinstance(values, str | bytes | bytearray | memoryview):
+    if not isinstance(values, _NO_LISTS):
         try:
             return list(values)
         except TypeError:
@@ -99,6 +101,8 @@ def clamped_ms(value: Any) -> int:
 
 def pace_of(pace: Pace) -> Pace:
     """What computing takes an engine."""
+    if pace is UNKNOWN_PACE:
+        return pace
     if not isinstance(pace, tuple) or len(pace) != len(Pace._fields):
         raise InvalidArgument("pace is no Pace", value=repr(pace)[:80])
     return Pace(*map(whole, pace, _PACE_NAMES))

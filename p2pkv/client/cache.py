@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv import _native
 from p2pkv.client.arguments import (
+    UNKNOWN_PACE,
     block_keys,
     buffer_of,
     clamped_ms,
@@ -42,7 +43,6 @@ PREFETCH_MS: Final = 60_000
 LATE_S: Final = 1.0
 """The agent answers at its deadline; the answer may come a little later."""
 
-UNKNOWN_PACE: Final = Pace()
 STATUSES: Final[dict[int, Status]] = {status: status for status in Status}
 
 

@@ -96,16 +96,16 @@ class Link:
 
     def poll(self, timeout_ms: float = 0) -> list[JobResult]:
         """Results of jobs that have ended since the last call; waits at most ``timeout_ms`` for the first one."""
-        jobs = self.jobs
-        if not jobs.running and (results := jobs.take()):
-            return results  # nothing else is under way: no need to look at the socket
         deadline = time.monotonic() + timeout_ms / 1000
         while True:
+            if not self.jobs.running and (results := self.jobs.take()):
+                return results  # nothing else is under way: no need to look at the socket
             connection, left = self._connection, deadline - time.monotonic()
             if connection is not None:
                 if left <= 0 or not self.jobs.running:
                     connection.pump()  # else waiting takes in what is there already
-                self._give_up_stuck(connection)
+                if self._job_deadlines:
+                    self._give_up_stuck(connection)
                 if connection.broken is not None:
                     self._collect_lost(connection)
             running = self.jobs.running  # before the results are taken: another thread may be reading the last one
@@ -219,10 +219,10 @@ class Link:
             self._loads.discard(job_id)
             self.jobs.finish(job_id, kind, keys, answer)
 
-        if kind != "load":
-            self._job_deadlines[job_id] = time.monotonic() + (deadline_ms + ABANDON_MS) / 1000
         if kind == "load":
             self._loads.add(job_id)
+        else:
+            self._job_deadlines[job_id] = time.monotonic() + (deadline_ms + ABANDON_MS) / 1000
         try:
             connection.submit(message, on_answer)
         except BaseException:

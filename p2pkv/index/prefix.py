@@ -13,7 +13,9 @@ can see part of a batch that is being written.
 
 from __future__ import annotations
 
+import functools
 import itertools
+import struct
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
@@ -38,6 +40,7 @@ _TIERS: Final = tuple(Tier)
 T = TypeVar("T")
 _ROW_WORDS: Final = 8
 _WORD_BYTES: Final = 4
+_OFFSETS: Final = struct.Struct("<II")
 _ROW_BYTES: Final = _WORD_BYTES * _ROW_WORDS
 
 
@@ -113,49 +116,46 @@ class Holder(NamedTuple):
     tier: Tier
 
 
+@functools.lru_cache(maxsize=1024)
+def _holders(entries: bytes) -> tuple[Holder, ...]:
+    return tuple([Holder(entry >> 8, _TIERS[entry & 0xFF]) for entry in memoryview(entries).cast("I")])
+
+
 class Holders:
     """For each key of a chain, in order, who holds it. A lazy view; owns its bytes; immutable."""
 
-    __slots__ = ("_entries", "_offsets", "packed")
+    __slots__ = ("_entries", "_keys", "packed")
 
     def __init__(self, packed: bytes, keys: int) -> None:
-        words = memoryview(packed).cast("I")
         self.packed = packed
         """``keys + 1`` little-endian u32 offsets into the entries that follow; an entry is ``node << 8 | tier``."""
-        self._offsets = words[: keys + 1]
-        self._entries = words[keys + 1 :]
+        self._keys = keys
+        self._entries = packed[(keys + 1) * _WORD_BYTES :]
 
     def __len__(self) -> int:
-        return len(self._offsets) - 1
+        return self._keys
 
     def __getitem__(self, i: int) -> tuple[Holder, ...]:
-        n = len(self)
-        if not -n <= i < n:
+        if not -self._keys <= i < self._keys:
             raise IndexError(i)
-        i %= n
-        return self._between(self._offsets[i], self._offsets[i + 1])
-
-    def _between(self, first: int, last: int) -> tuple[Holder, ...]:
-        return tuple([Holder(entry >> 8, _TIERS[entry & 0xFF]) for entry in self._entries[first:last]])
+        first, last = _OFFSETS.unpack_from(self.packed, i % self._keys * _WORD_BYTES)
+        return _holders(self._entries[first * _WORD_BYTES : last * _WORD_BYTES])
 
     def __iter__(self) -> Iterator[tuple[Holder, ...]]:
         return iter(self.map(lambda holders: holders))
 
     def map(self, make: Callable[[tuple[Holder, ...]], T]) -> list[T]:
         """What ``make`` makes of each key's holders. Most of a chain has the same few: they share one."""
-        packed, start = self.packed, _WORD_BYTES * len(self._offsets)
-        count = len(self)
+        entries, count = self._entries, self._keys
+        if not count:
+            return []
         # No key has a holder twice: where all entries repeat those of the first key, each key has just these.
-        if count and packed[start:] == packed[start : start + _WORD_BYTES * self._offsets[1]] * count:
-            return [make(self[0])] * count
-        made: dict[bytes, T] = {}
-        results = []
-        for first, last in pairwise(self._offsets):
-            name = packed[start + _WORD_BYTES * first : start + _WORD_BYTES * last]
-            if name not in made:
-                made[name] = make(self._between(first, last))
-            results.append(made[name])
-        return results
+        if entries == (first := entries[: _OFFSETS.unpack_from(self.packed)[1] * _WORD_BYTES]) * count:
+            return [make(_holders(first))] * count
+        offsets = memoryview(self.packed).cast("I")[: count + 1]
+        each = [entries[begin * _WORD_BYTES : end * _WORD_BYTES] for begin, end in pairwise(offsets)]
+        made = {some: make(_holders(some)) for some in set(each)}
+        return [made[some] for some in each]
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Holders):

@@ -1,7 +1,6 @@
 // Python bindings of p2pkv._native. Memory is named by address where it is the arena's (its owner keeps it mapped for
 // the life of the process) and by buffer where it is a caller's.
 #include <nanobind/nanobind.h>
-#include <nanobind/stl/pair.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/tuple.h>
 #include <nanobind/stl/vector.h>
@@ -85,30 +84,33 @@ CopyDeadline to_deadline(double deadline_s) {
     return deadline_s < 0 ? CopyDeadline::max() : Clock::now() + to_duration(deadline_s);
 }
 
-std::vector<Landing> to_landings(uintptr_t arena, const std::vector<std::pair<store::Block*, uintptr_t>>& blocks,
-                                 double deadline_s) {
+using Blocks = std::vector<store::Block*>;
+using Places = std::vector<uintptr_t>;  // one for each block, or none
+
+std::vector<Landing> to_landings(uintptr_t arena, const Blocks& blocks, const Places& places, double deadline_s) {
+    if (!places.empty() && places.size() != blocks.size()) throw nb::value_error("a place for each block is needed, or none");
     const CopyDeadline until = to_deadline(deadline_s);
     std::vector<Landing> out;
     out.reserve(blocks.size());
-    for (const auto& [block, place] : blocks)
-        out.push_back({block, reinterpret_cast<unsigned char*>(arena) + block->offset,
-                       reinterpret_cast<unsigned char*>(place), until});
+    for (size_t i = 0; i < blocks.size(); ++i)
+        out.push_back({blocks[i], reinterpret_cast<unsigned char*>(arena) + blocks[i]->offset,
+                       reinterpret_cast<unsigned char*>(places.empty() ? 0 : places[i]), until});
     return out;
 }
 
 bool submit_receive(IoEngine& engine, uint64_t job, int fd, nb::bytes request, store::Store& store, uintptr_t arena,
-                    const std::vector<std::pair<store::Block*, uintptr_t>>& blocks, double deadline_s, uint64_t news_bytes) {
+                    const Blocks& blocks, const Places& places, double deadline_s, uint64_t news_bytes) {
     return engine.submit(std::make_unique<Receive>(job, fd, to_deadline(deadline_s),
                                                    std::string(request.c_str(), request.size()), store,
-                                                   to_landings(arena, blocks, deadline_s), news_bytes));
+                                                   to_landings(arena, blocks, places, deadline_s), news_bytes));
 }
 
-void submit_prove(Workers& workers, uint64_t job, store::Store& store, uintptr_t arena,
-                  const std::vector<std::pair<store::Block*, uintptr_t>>& blocks, nb::bytes checksums, double deadline_s) {
+void submit_prove(Workers& workers, uint64_t job, store::Store& store, uintptr_t arena, const Blocks& blocks,
+                  const Places& places, nb::bytes checksums, double deadline_s) {
     std::vector<Digest> expected(blocks.size());
     if (checksums.size() != expected.size() * sizeof(Digest)) throw nb::value_error("prove: a checksum per block is needed");
     std::memcpy(expected.data(), checksums.c_str(), checksums.size());
-    workers.prove(job, store, to_landings(arena, blocks, deadline_s), std::move(expected));
+    workers.prove(job, store, to_landings(arena, blocks, places, deadline_s), std::move(expected));
 }
 
 }  // namespace
@@ -136,7 +138,8 @@ NB_MODULE(_native, m) {
                 self.submit(job, to_work(work), to_items(items), to_deadline(deadline_s));
             },
             "job"_a, "work"_a, "items"_a, "deadline_s"_a = -1.0)
-        .def("prove", submit_prove, "job"_a, "store"_a, "arena"_a, "blocks"_a, "checksums"_a, "deadline_s"_a)
+        .def("prove", submit_prove, "job"_a, "store"_a, "arena"_a, "blocks"_a, "places"_a, "checksums"_a,
+             "deadline_s"_a)
         .def("drain",
              [](Workers& self) {
                  nb::list out;
@@ -149,8 +152,8 @@ NB_MODULE(_native, m) {
     nb::class_<IoEngine>(m, "IoEngine")
         .def(nb::init<size_t>(), "transfers_max"_a)
         .def_prop_ro("fd", &IoEngine::fd)
-        .def("receive", submit_receive, "job"_a, "fd"_a, "request"_a, "store"_a, "arena"_a, "blocks"_a, "deadline_s"_a,
-             "news_bytes"_a)
+        .def("receive", submit_receive, "job"_a, "fd"_a, "request"_a, "store"_a, "arena"_a, "blocks"_a, "places"_a,
+             "deadline_s"_a, "news_bytes"_a)
         .def("cancel", &IoEngine::cancel, "job"_a)
         .def("drain",
              [](IoEngine& self) {

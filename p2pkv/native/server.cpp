@@ -296,8 +296,8 @@ void ServerThread::send_answer(Connection& connection, std::string header, std::
     if (connection.lease == 0) connection.ends_at = seconds_now() + serving_.lease_ttl_s;
     check_at_ = std::min(check_at_, connection.ends_at);
     connection.block_bytes = block_bytes;
-    const unsigned char* const copy_from = serving_.by_reference ? nullptr : serving_.mapping;
-    connection.answer.emplace(connection.fd, std::move(header), serving_.file, copy_from, std::move(runs));
+    const int file = serving_.by_reference ? serving_.file : -1;
+    connection.answer.emplace(connection.fd, std::move(header), file, serving_.mapping, std::move(runs));
 }
 
 // A reader that breaks an answer off keeps the blocks that it has received, so they count too.

@@ -19,6 +19,7 @@ constexpr size_t kPiece = 256 << 10;       // hashed while still in L2
 constexpr uint64_t kTurnBytes = 4 << 20;   // then another transfer of this thread gets its turn
 constexpr size_t kPartsMax = 64;           // blocks that one receive fills
 constexpr size_t kSendfileBytes = 1 << 20;
+constexpr size_t kWithHeaderBytes = 64 << 10;  // one segment, as the kernel hands them to a NIC
 constexpr auto kNewsEvery = std::chrono::milliseconds(100);  // however little has come: else a slow peer looks like a silent one
 
 uint32_t load32(const unsigned char* p) {
@@ -197,14 +198,12 @@ Transfer::Want Send::step() {
     while (header_sent_ < header_.size()) {
         const size_t left = header_.size() - header_sent_;
         iovec parts[2] = {{header_.data() + header_sent_, left}, {nullptr, 0}};
-        if (mapping_ != nullptr && !runs_.empty()) {  // with what follows, in one system call
-            const size_t piece = std::min<uint64_t>(kSendfileBytes, runs_[0].length);
-            parts[1] = {const_cast<unsigned char*>(mapping_) + runs_[0].offset, piece};
-        }
+        if (!runs_.empty())
+            parts[1] = {const_cast<unsigned char*>(mapping_) + runs_[0].offset, std::min<uint64_t>(kWithHeaderBytes, runs_[0].length)};
         msghdr message{};
         message.msg_iov = parts;
         message.msg_iovlen = parts[1].iov_len != 0 ? 2 : 1;
-        const bool more = !runs_.empty() && message.msg_iovlen == 1;
+        const bool more = runs_.size() > 1 || (!runs_.empty() && runs_[0].length > parts[1].iov_len);
         const ssize_t n = sendmsg(fd, &message, MSG_NOSIGNAL | MSG_DONTWAIT | (more ? MSG_MORE : 0));
         if (n < 0 && errno == EINTR) continue;
         if (n < 0) return on_errno(Want::write);
@@ -224,8 +223,8 @@ Transfer::Want Send::step() {
         if (turn >= kTurnBytes) return Want::write;
         const size_t piece = std::min<uint64_t>(kSendfileBytes, run.length - run_sent_);
         off_t offset = static_cast<off_t>(run.offset + run_sent_);
-        const ssize_t n = mapping_ != nullptr ? send(fd, mapping_ + offset, piece, MSG_NOSIGNAL | MSG_DONTWAIT)
-                                              : sendfile(fd, file_, &offset, piece);
+        const ssize_t n =
+            file_ < 0 ? send(fd, mapping_ + offset, piece, MSG_NOSIGNAL | MSG_DONTWAIT) : sendfile(fd, file_, &offset, piece);
         if (n < 0 && errno == EINTR) continue;
         if (n < 0) return on_errno(Want::write);
         if (n == 0) return fail(Code::protocol, "a run lies behind the end of the arena");

@@ -117,7 +117,7 @@ struct FileRun {
 };
 
 // Send a ready-made header, then runs of the arena: by reference out of its memfd (sendfile), or by copying out of its
-// mapping (`mapping` not null).
+// mapping (`file` is -1). The first bytes are always copied, with the header: a small answer is one system call.
 class Send : public Transfer {
   public:
     Send(int fd, std::string header, int file, const unsigned char* mapping, std::vector<FileRun> runs);

@@ -18,8 +18,7 @@ A *pull* moves blocks that a peer holds into slots of the local arena. Contract 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from p2pkv.errors import DeadlineExceeded
@@ -76,18 +75,6 @@ class Slot(Protocol):
     def length(self) -> int: ...
 
 
-class Destination(NamedTuple):
-    """Where a block goes: its slot, and an address in an engine's region where its bytes are wanted, too (or 0)."""
-
-    slot: Slot
-    place: int = 0
-
-
-def destinations(slots: Iterable[Slot], places: Iterable[int]) -> list[Destination]:
-    """One for each slot, in half the time that the constructor takes."""
-    return list(map(tuple.__new__, repeat(Destination), zip(slots, places, strict=False)))
-
-
 OnNews = Callable[[Sequence[int], bytes, bytes, int], None]
 """(indices into the request that are settled, a Status for each, 1 for each that is in its place, too; payload bytes so
 far). Called on the loop's thread; each block is settled once, in any order."""
@@ -117,16 +104,24 @@ class CallOff:
 
 
 class PullRequest(NamedTuple):
-    """Blocks wanted from one node. ``destinations[i]`` is where ``hashes[i]`` goes; nothing is written there after the
-    deadline."""
+    """Blocks wanted from one node: ``hashes[i]`` goes into ``slots[i]``.
+
+    ``places[i]``: an address in an engine's region where its bytes are wanted, too; 0, or no places at all: nowhere.
+    Nothing is written there after the deadline.
+    """
 
     node: int
     namespace: int
     hashes: Sequence[bytes]
-    destinations: Sequence[Destination]
+    slots: Sequence[Slot]
     deadline_s: float  # from now
     on_news: OnNews
     call_off: CallOff
+    places: Sequence[int] = ()
+
+    def some(self, indices: Sequence[int]) -> tuple[list[Slot], list[int]]:
+        """Slots and places of these blocks."""
+        return [self.slots[i] for i in indices], [self.places[i] for i in indices] if self.places else []
 
 
 class PullResult(NamedTuple):

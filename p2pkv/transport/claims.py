@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from itertools import groupby, islice, repeat
+from itertools import groupby
 from typing import Final, Generic
 
-from p2pkv.transport.fetches import Fetches, Flight
+from p2pkv.transport.fetches import Fetches, Flights
 from p2pkv.transport.landing import Fetched, OnFetched, P
-from p2pkv.transport.plan import Source
 from p2pkv.transport.schedule import Schedule
 from p2pkv.types import Status
 
@@ -44,7 +43,7 @@ class Claims(Generic[P]):
         self._on_fetched = on_fetched
         self.background = background
         self.soon = soon
-        self._untold: list[Fetched] = []
+        self._untold: dict[tuple[Status, bool, bool], list[int]] = {}  # by status, placed, own
         self.left = dict.fromkeys(positions, True)  # not reported yet; an ordered set
         self._twins: dict[int, list[int]] = {}  # a key that is named again gets the answer of its first mention
         if len(set(hashes)) < len(hashes):
@@ -54,6 +53,7 @@ class Claims(Generic[P]):
                     self._twins.setdefault(twin, []).append(i)
                     del self.left[i]
         self.new = list(self.left)  # to be claimed: nobody is known to be bringing them
+        self._ours: dict[int, tuple[int, bytes]] = {}  # by position, the name in the fetcher's flights
         self._awaited: set[int] = set()  # others are bringing them
         self._watchers: dict[bytes, list[Callable[[Status], None]]] = {}  # whom to tell of ours
 
@@ -75,15 +75,15 @@ class Claims(Generic[P]):
         """Note what has become of blocks, of those that are not reported yet; :meth:`tell` passes it on."""
         left = self.left
         if new := [position for position in positions if left.pop(position, False)]:
-            self._untold.append(Fetched(new, status, placed, own))
+            self._untold.setdefault((status, placed, own), []).extend(new)
         if self._twins and (twins := [twin for position in new for twin in self._twins.get(position, ())]):
-            self._untold.append(Fetched(twins, status, False, own))
+            self._untold.setdefault((status, False, own), []).extend(twins)
 
     def tell(self) -> None:
         """Pass on what has been settled since the last time."""
-        untold, self._untold = self._untold, []
-        if untold:
-            self._on_fetched(untold)
+        while self._untold:
+            how = next(iter(self._untold))
+            self._on_fetched(Fetched(self._untold.pop(how), *how))
 
     def give_up(self, positions: Collection[int], status: Status) -> None:
         """Nobody is left to be asked, or there is no time: say so to the caller, and to those who wait for us."""
@@ -93,12 +93,12 @@ class Claims(Generic[P]):
     def let_go(self, positions: Collection[int], status: Status) -> None:
         """The blocks are not ours to bring any more."""
         self._schedule.withdraw(positions)
-        flights, namespace, hashes = self._fetcher.flights, self._namespace, self._hashes
-        for name in [(namespace, hashes[position]) for position in positions]:
-            if flights.get(name) is self:
+        flights, ours, watchers = self._fetcher.flights, self._ours, self._watchers
+        for position in positions:
+            if name := ours.pop(position, None):
                 del flights[name]
-                if self._watchers:
-                    for watcher in self._watchers.pop(name[1], ()):
+                if watchers:
+                    for watcher in watchers.pop(name[1], ()):
                         watcher(status)
 
     # --- claiming
@@ -107,49 +107,45 @@ class Claims(Generic[P]):
         """Wait for what others are bringing; the rest is ours, and others wait for us."""
         if not self.new:
             return
-        fetcher, new = self._fetcher, self.new[:CLAIM_BLOCKS]
-        self.new = self.new[CLAIM_BLOCKS:]
+        fetcher, namespace, hashes = self._fetcher, self._namespace, self._hashes
+        mine, self.new = list(filter(self.left.__contains__, self.new[:CLAIM_BLOCKS])), self.new[CLAIM_BLOCKS:]
         flights, beside = fetcher.flights, fetcher.beside.flights if fetcher.beside else {}
+        if flights or beside:
+            mine = [position for position in mine if not self._join(position, flights, beside)]
         # What is brought ahead of need leaves room for what is waited for.
-        flights_max = int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max
-        namespace, hashes, left = self._namespace, self._hashes, self.left
-        names = {(namespace, hashes[position]): position for position in new if position in left}
-        if not (flights.keys().isdisjoint(names) and beside.keys().isdisjoint(names)):
-            for name in list(names):
-                if (other := flights.get(name) or beside.get(name)) is not None:
-                    self._join(other, names.pop(name))
-        mine, room = list(names.values()), max(0, flights_max - len(flights))
-        if len(mine) > room:
+        room = (int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max) - len(flights)
+        if len(mine) > (room := max(0, room)):
             self.report(mine[room:], Status.BUSY)
             del mine[room:]
         if not mine:
             return
-        flights.update(zip(names, repeat(self, len(mine)), strict=False))
-        keys = [hashes[position] for position in mine]
-        usable, exclusions = fetcher.peers.usable, fetcher.exclusions
-        groups: dict[int, tuple[Sequence[Source], list[int]]] = {}  # by the identity of the list: most share one
-        in_turn = iter(mine)
-        for identity, run in groupby(fetcher.holders(self._namespace, keys), id):
-            same = list(run)
-            groups.setdefault(identity, (same[0], []))[1].extend(islice(in_turn, len(same)))
-        for sources, positions in groups.values():
+        keys, ours = [], self._ours
+        for position in mine:
+            keys.append(key := hashes[position])
+            ours[position] = name = namespace, key
+            flights[name] = self
+        usable, exclusions, first = fetcher.peers.usable, fetcher.exclusions, 0
+        for sources, same in groupby(fetcher.holders(namespace, keys)):  # most of a chain has the same
+            positions = mine[first : (first := first + len(list(same)))]
             some = [source for source in sources if usable(source.node)]
             if not exclusions:
                 self._schedule.offer(positions, some)
                 continue
             for position in positions:
-                key = self._hashes[position]
-                self._schedule.offer(
-                    [position], [each for each in some if not exclusions.has(each.node, self._namespace, key)]
-                )
+                key = hashes[position]
+                self._schedule.offer([position], [one for one in some if not exclusions.has(one.node, namespace, key)])
 
-    def _join(self, other: Flight, position: int) -> None:
-        """Somebody else is bringing this block: wait for it."""
+    def _join(self, position: int, flights: Flights, beside: Flights) -> bool:
+        """Wait for this block, if somebody else is bringing it."""
+        name = self._namespace, self._hashes[position]
+        if (other := flights.get(name) or beside.get(name)) is None:
+            return False
         if not self.background:
             other.hurry()
         self._awaited.add(position)
         self._fetcher.stats.flights_joined += 1
-        other.tell_of(self._hashes[position], partial(self._on_flight, position))
+        other.tell_of(name[1], partial(self._on_flight, position))
+        return True
 
     def tell_of(self, key: bytes, watcher: Callable[[Status], None]) -> None:
         """Tell somebody else what becomes of a block that is ours to bring."""

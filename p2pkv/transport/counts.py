@@ -11,7 +11,7 @@ from p2pkv.transport.plan import Source
 from p2pkv.types import Status
 
 
-class Pulled(NamedTuple):
+class Pulled(msgspec.Struct, frozen=True):
     """One request to one source, over. ``failed``: why each block that it was to give and did not give is missing."""
 
     source: Source

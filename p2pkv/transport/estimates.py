@@ -15,6 +15,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+import msgspec
+
 from p2pkv.transport.plan import Estimate, Source
 from p2pkv.types import Tier
 
@@ -37,7 +39,7 @@ FAILING_MAX: Final = 0.9
 """A source that fails more often than this is its circuit breaker's affair."""
 
 
-class RateSample(NamedTuple):
+class RateSample(msgspec.Struct, frozen=True):
     """One transfer from one source that went through."""
 
     first_byte_s: float

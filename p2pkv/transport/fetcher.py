@@ -30,7 +30,7 @@ TRY_S: Final = 10.0
 """For a block that is pulled only to see: on a slow link it takes seconds."""
 
 
-def _nobody_waits(settled: Sequence[Fetched]) -> None:
+def _nobody_waits(fetched: Fetched) -> None:
     """Of what is pulled to see."""
 
 

@@ -27,6 +27,10 @@ class Flight(Protocol):
     def tell_of(self, key: bytes, watcher: Callable[[Status], None]) -> None: ...
 
 
+Flights = dict[tuple[int, bytes], Flight]
+"""By namespace and hash."""
+
+
 class Running(Protocol):
     """A fetch, for news of the cell."""
 
@@ -79,7 +83,7 @@ class Fetches(Generic[P]):
         self.transport = transport
         self.blocks_max = blocks_max
         self.salt = salt
-        self.flights: dict[tuple[int, bytes], Flight] = {}
+        self.flights: Flights = {}
         """Blocks that are being brought, or will be, and by which fetch."""
         self._fetches: dict[asyncio.Future[None], Running] = {}
         self.peers = peers
@@ -100,6 +104,13 @@ class Fetches(Generic[P]):
         self.peers.good(node)
         for fetch in self._fetches.values():
             fetch.answers(node)
+
+    def gave(self, node: int) -> None:
+        """A node has given what it was asked for."""
+        if self.peers.usable(node):
+            self.peers.good(node)
+        else:
+            self.answers(node)  # other fetches wait for that
 
     def gone(self, node: int, *, left: bool = False) -> None:
         """A node is not heard any more; or it has ``left``, and still sends what it was asked for."""

@@ -16,9 +16,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+import msgspec
+
 from p2pkv import _native
 from p2pkv.errors import Busy
-from p2pkv.transport.base import CallOff, Destination
+from p2pkv.transport.base import CallOff, Slot
 from p2pkv.types import CHECKSUM_BYTES
 
 log = logging.getLogger(__name__)
@@ -57,7 +59,7 @@ class Work(enum.IntEnum):
     HASH = 2
 
 
-class Moved(NamedTuple):
+class Moved(msgspec.Struct, frozen=True):
     """End of a transfer. ``detail`` is text, or the owner's ERROR body where ``code`` is REFUSED.
 
     ``waited_s``: until the first byte of the answer; 0 when there was none.
@@ -93,10 +95,11 @@ OnReceived = Callable[[int, bytes, bytes, int], None]
 """(first block that is settled, a Status per block, 1 per block that is in its place, payload bytes so far)."""
 
 
-class _Transfer(NamedTuple):
+class _Transfer(msgspec.Struct, frozen=True):
     future: asyncio.Future[Moved]
     on_received: OnReceived | None
-    blocks: Sequence[Destination]  # kept alive for the native thread
+    slots: Sequence[Slot]  # kept alive for the native thread
+    receiver: _native.IoEngine
 
 
 class IoWorkers:
@@ -112,7 +115,8 @@ class IoWorkers:
         self._store = store
         self._arena = arena
         self._copiers = _native.Workers(copy_threads or threads_here())
-        self._receivers = [_native.IoEngine(TRANSFERS_MAX) for _ in range(io_threads or threads_here())]
+        self._receivers = {_native.IoEngine(TRANSFERS_MAX): 0 for _ in range(io_threads or threads_here())}
+        """With the number of transfers that each has."""
         self._ids = itertools.count(1)
         self._transfers: dict[int, _Transfer] = {}
         self._jobs: dict[int, tuple[asyncio.Future[Copied | Proven], object]] = {}
@@ -144,7 +148,8 @@ class IoWorkers:
         self,
         sock: socket.socket,
         request: bytes,
-        blocks: Sequence[Destination],
+        slots: Sequence[Slot],
+        places: Sequence[int],
         *,
         deadline_s: float,
         on_received: OnReceived,
@@ -160,12 +165,13 @@ class IoWorkers:
             Busy: too many transfers at once; nothing was sent.
         """
         job = next(self._ids)
-        receiver = self._receivers[job % len(self._receivers)]
+        receiver = min(self._receivers, key=self._receivers.__getitem__)
         future: asyncio.Future[Moved] = asyncio.get_running_loop().create_future()
-        self._transfers[job] = _Transfer(future, on_received, blocks)
-        if not receiver.receive(job, sock.fileno(), request, self._store, self._arena, blocks, deadline_s, NEWS_BYTES):
-            del self._transfers[job]
+        fd = sock.fileno()
+        if not receiver.receive(job, fd, request, self._store, self._arena, slots, places, deadline_s, NEWS_BYTES):
             raise Busy("too many transfers at once", limit=TRANSFERS_MAX)
+        self._transfers[job] = _Transfer(future, on_received, slots, receiver)
+        self._receivers[receiver] += 1
         if call_off is not None:
             call_off.on_call(partial(receiver.cancel, job))
         try:
@@ -173,22 +179,24 @@ class IoWorkers:
         except asyncio.CancelledError:
             if job in self._transfers:  # memory and socket are in use until its final event
                 ended: asyncio.Future[Moved] = asyncio.get_running_loop().create_future()
-                self._transfers[job] = _Transfer(ended, None, blocks)
+                self._transfers[job] = _Transfer(ended, None, slots, receiver)
                 receiver.cancel(job)
                 await _uncancelled(ended)
             raise
 
     def cancel_receives(self) -> None:
         """End every receive under way as cancelled; their futures follow when the I/O thread has let go of them."""
-        for job in self._transfers:
-            self._receivers[job % len(self._receivers)].cancel(job)
+        for job, transfer in self._transfers.items():
+            transfer.receiver.cancel(job)
 
-    async def prove(self, blocks: Sequence[Destination], checksums: bytes, *, deadline_s: float) -> Proven:
+    async def prove(
+        self, slots: Sequence[Slot], places: Sequence[int], checksums: bytes, *, deadline_s: float
+    ) -> Proven:
         """The bytes of these blocks are in their slots: checksum them, commit or give up each, and copy them to their
         places. Cancelling the caller does not stop that, and the call still waits for it."""
         job = next(self._ids)
-        self._copiers.prove(job, self._store, self._arena, blocks, checksums, deadline_s)
-        proven = await self._job(job, blocks)
+        self._copiers.prove(job, self._store, self._arena, slots, places, checksums, deadline_s)
+        proven = await self._job(job, slots)
         assert isinstance(proven, Proven)
         return proven
 
@@ -225,6 +233,7 @@ class IoWorkers:
                     log.exception("news of a transfer could not be handled")
             if final:
                 del self._transfers[job]
+                self._receivers[receiver] -= 1
                 if not transfer.future.done():
                     transfer.future.set_result(Moved(_CODES[code], moved, detail, waited))
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Protocol, TypeVar
+
+import msgspec
 
 from p2pkv.transport.base import Slot, Transport
 from p2pkv.transport.plan import Source
 from p2pkv.types import Status
 
 
-class Fetched(NamedTuple):
+class Fetched(msgspec.Struct, frozen=True):
     """What became of some of the asked hashes, by their positions. OK: the blocks are in the local store now;
     ``placed``: and in their places."""
 
@@ -49,5 +51,5 @@ HoldersOf = Callable[[int, Sequence[bytes]], Sequence[Sequence[Source]]]
 PickTransport = Callable[[Source], Transport]
 """The transport to pull from a source with, now."""
 
-OnFetched = Callable[[Sequence[Fetched]], None]
+OnFetched = Callable[[Fetched], None]
 """Called with what is settled, as it is settled; each of the asked hashes once."""

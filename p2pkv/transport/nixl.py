@@ -348,7 +348,7 @@ class _Landing:
             if (status := lease.pinned.statuses[i]) != Status.OK:
                 self.statuses[i] = STATUSES.get(status, Status.INVALID)
                 continue
-            slot = request.destinations[i].slot
+            slot = request.slots[i]
             if extent.length != slot.length or lease.owner.base + extent.offset + extent.length > ADDRESS_MAX:
                 self.statuses[i] = Status.INVALID
                 self.refusal = "the peer's blocks are not as long as the layout says"
@@ -361,14 +361,13 @@ class _Landing:
         """These runs are here whole."""
         blocks = self.wanted[some.start : some.stop]
         self._missing.difference_update(blocks)
-        self.bytes += sum(self._request.destinations[i].slot.length for i in blocks)
+        self.bytes += sum(self._request.slots[i].length for i in blocks)
         self._proofs.append(asyncio.get_running_loop().create_task(self._prove(blocks, self.bytes)))
 
     async def _prove(self, blocks: list[int], landed_bytes: int) -> None:
         checksums = b"".join(self._checksums[i * CHECKSUM_BYTES : (i + 1) * CHECKSUM_BYTES] for i in blocks)
-        destinations = [self._request.destinations[i] for i in blocks]
         left_s = max(0.0, self._deadline - time.monotonic())
-        proven = await self._io.prove(destinations, checksums, deadline_s=left_s)
+        proven = await self._io.prove(*self._request.some(blocks), checksums, deadline_s=left_s)
         for i, status in zip(blocks, proven.statuses, strict=True):
             self.statuses[i] = Status(status)
         self._request.on_news(blocks, proven.statuses, proven.placed, landed_bytes)

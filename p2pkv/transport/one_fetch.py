@@ -12,10 +12,9 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import repeat
 from typing import Final, Generic
 
-from p2pkv.transport.base import PullRequest, PullResult, destinations
+from p2pkv.transport.base import PullRequest, PullResult, Transport
 from p2pkv.transport.claims import Claims
 from p2pkv.transport.counts import PullCounts, Pulled
 from p2pkv.transport.estimates import RateSample
@@ -32,6 +31,8 @@ EARLY_S: Final = 0.005
 """Before the deadline a pull may have been ended by it: the event loop's clock counts whole milliseconds."""
 LATE_S: Final = 0.05
 """What a transport may take beyond the deadline to clean up before it is called late in the log."""
+WATCH_S: Final = 0.002
+"""From a turn until it is looked what is late or silent: once for all turns meanwhile, and not for a quick fetch."""
 
 
 class OneFetch(Generic[P]):
@@ -63,6 +64,8 @@ class OneFetch(Generic[P]):
         self._error: Exception | None = None
         self._next: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
+        self._watching: asyncio.Handle | None = None
+        self._turned = 0.0, True  # when the last turn was, and whether there was room to ask
         self._overtaken = False
         self._cancelled = False
         self._worst: dict[int, Status] = {}  # what the last holder that was asked did with a block
@@ -122,6 +125,8 @@ class OneFetch(Generic[P]):
             except Exception as error:
                 self._error = error
             self._ending = True
+            if self._watching is not None:
+                self._watching.cancel()
             try:
                 self._end()
             except Exception as error:
@@ -143,24 +148,24 @@ class OneFetch(Generic[P]):
             self._fetcher.stats.blocks_overtaken += len(self._claims.left)
             return False
         self._claims.claim()
-        # A pull that the deadline has ended excludes its source: what else that has is late, not missing.
-        unasked = Status.MISS if now < self._deadline - EARLY_S else Status.TIMEOUT
         for position in self.schedule.hopeless():
+            # A pull that the deadline has ended excludes its source: what else that has is late, not missing.
+            unasked = Status.MISS if now < self._deadline - EARLY_S else Status.TIMEOUT
             self._claims.give_up([position], self._worst.get(position, unasked))
-        room = self._ask(now)
+        self._turned = now, self._ask(now)
         self._claims.tell()
         if self._claims.new:
             self._soon()  # after others' turn
         if not self._claims.left:
             return False
-        self._timer = self._loop.call_soon(self._watch, now, room)  # behind the new pulls, which go out first
+        if self._watching is None:
+            self._watching = self._loop.call_later(min(WATCH_S, self._deadline - now), self._watch)
         return True
 
-    def _watch(self, now: float, room: bool) -> None:
-        """Call off what is late, if there is ``room`` to ask others, and see to the next turn.
-
-        ``now``: of the turn. A pause that has ended since then must still wake the fetch.
-        """
+    def _watch(self) -> None:
+        """Call off what is late, if there is room to ask others, and see to the next turn."""
+        self._watching = None
+        now, room = self._turned  # a pause that has ended since then must still wake the fetch
         try:
             for piece in self.schedule.late(now) if room else ():
                 self._pulls[piece].call_off()
@@ -228,56 +233,55 @@ class OneFetch(Generic[P]):
         return Pull(piece, keys, slots, len(slots) * self._block_bytes, background, now) if slots else None
 
     async def _pull(self, pull: Pull[P], admitted: int) -> None:
-        """One piece, and the turn that follows."""
+        """One transport call, and the turn that follows."""
         try:
-            await self._transfer(pull, admitted)
+            fetcher, piece = self._fetcher, pull.piece
+            transport, started = fetcher.transport(piece.source), time.monotonic()
+            request = PullRequest(
+                piece.source.node,
+                self._namespace,
+                pull.keys,
+                pull.slots,
+                max(0.001, self._deadline - started),
+                partial(self._on_news, pull),
+                pull.call_off,
+                list(map(self._places.__getitem__, piece.positions)) if self._places else (),
+            )
+            fetcher.peers.began(piece.source, pull.size)
+            result: PullResult | None = None
+            try:
+                result = await transport.pull(request)
+            finally:
+                self._close(pull, admitted, transport, result, time.monotonic() - started)
         except Exception as error:
             self._error = error
         finally:
             self._pulls.pop(pull.piece, None)
             self._turn()
 
-    async def _transfer(self, pull: Pull[P], admitted: int) -> None:
-        """One transport call; whatever happens, every slot of it ends committed, given up or quarantined."""
+    def _close(
+        self, pull: Pull[P], admitted: int, transport: Transport, result: PullResult | None, took_s: float
+    ) -> None:
+        """Whatever has happened, every slot of a pull ends committed, given up or quarantined."""
         fetcher, piece = self._fetcher, pull.piece
-        fetcher.peers.began(piece.source, pull.size)
-        result: PullResult | None = None
-        transport = fetcher.transport(piece.source)
-        started = time.monotonic()
-        places = map(self._places.__getitem__, piece.positions) if self._places else repeat(0)
-        try:
-            result = await transport.pull(
-                PullRequest(
-                    node=piece.source.node,
-                    namespace=self._namespace,
-                    hashes=pull.keys,
-                    destinations=destinations(pull.slots, places),
-                    deadline_s=max(0.001, self._deadline - started),
-                    on_news=partial(self._on_news, pull),
-                    call_off=pull.call_off,
-                )
-            )
-        finally:
-            for i in pull.open:
-                slot = pull.slots[i]
-                if result is not None and i in result.unsafe:
-                    fetcher.landing.quarantine(slot, (transport.name, result.token))
-                else:
-                    fetcher.landing.abort(slot)
-            fetcher.admission.give_back(admitted, background=pull.background)
-            missing = [i for i, position in enumerate(piece.positions) if position in piece.left] if piece.left else []
-            # What our own side lost may come in another way: over TCP, while a NIXL process of ours is being restarted.
-            again = bool(missing) and fetcher.transport(piece.source) is not transport
-            took_s = time.monotonic() - started
-            self._settle(pull, result, missing, took_s, again)
-            if pull.call_off.called:  # as others were quicker, or since it did not answer
-                failed = [Status.TIMEOUT] * len(missing) if pull.lost else []
+        for i in pull.open:
+            if result is not None and i in result.unsafe:
+                fetcher.landing.quarantine(pull.slots[i], (transport.name, result.token))
             else:
-                failed = [] if result is None else [result.statuses[i] for i in missing]
-            came = len(piece.positions) - len(missing)
-            fetcher.on_pulled(Pulled(piece.source, transport.name, took_s, came, pull.came_bytes, failed))
-            if pull.open:
-                fetcher.landing.publish()  # what had to go for these slots
+                fetcher.landing.abort(pull.slots[i])
+        fetcher.admission.give_back(admitted, background=pull.background)
+        missing = [i for i, position in enumerate(piece.positions) if position in piece.left] if piece.left else []
+        # What our own side lost may come in another way: over TCP, while a NIXL process of ours is being restarted.
+        again = bool(missing) and fetcher.transport(piece.source) is not transport
+        self._settle(pull, result, missing, took_s, again)
+        if pull.call_off.called:  # as others were quicker, or since it did not answer
+            failed = [Status.TIMEOUT] * len(missing) if pull.lost else []
+        else:
+            failed = [result.statuses[i] for i in missing] if missing and result is not None else []
+        came = len(piece.positions) - len(missing)
+        fetcher.on_pulled(Pulled(piece.source, transport.name, took_s, came, pull.came_bytes, failed))
+        if pull.open:
+            fetcher.landing.publish()  # what had to go for these slots
         if time.monotonic() > self._deadline + LATE_S:
             log.warning("a pull over %s from %016x overran its deadline", transport.name, piece.source.node)
 
@@ -285,19 +289,18 @@ class OneFetch(Generic[P]):
         """Blocks of a pull are settled, or it has come further."""
         fetcher, piece, now = self._fetcher, pull.piece, time.monotonic()
         ok = Status.OK
-        came: tuple[list[int], list[int]] = [], []  # those in the store alone, and those in their places, too
         pull.open.difference_update(indices)
-        if statuses.count(ok) == placed.count(1) == len(piece.positions):  # small pieces come all at once
-            came[1].extend(piece.positions)
+        landed, own = [], piece.source.node == 0
+        if statuses.count(ok) == len(piece.positions) and placed.count(1) in (0, len(placed)):  # a small piece
+            landed = piece.positions
+            self._claims.report(landed, ok, 1 in placed, own=own)
         else:
             for i, status, there in zip(indices, statuses, placed, strict=True):
                 if status == ok:
-                    came[there].append(piece.positions[i])
-        for there, positions in enumerate(came):
-            if positions:
-                self._claims.report(positions, ok, bool(there), own=piece.source.node == 0)
+                    landed.append(piece.positions[i])
+                    self._claims.report(landed[-1:], ok, bool(there), own=own)
         self._claims.tell()  # first: somebody waits for it
-        if landed := came[0] + came[1]:
+        if landed:
             self.schedule.landed(piece, landed, now)
             self._claims.let_go(landed, ok)
             fetcher.landing.publish()
@@ -345,17 +348,16 @@ class OneFetch(Generic[P]):
             peers.ended(piece.source, lost_bytes, moved)
             return
         peers.ended(piece.source, lost_bytes, moved)
+        if not missing:
+            peers.answered(piece.source, len(piece.positions), 0)
+            self._fetcher.gave(node)
+            return
         silent = not pull.came_bytes and Status.TIMEOUT in statuses
         if not silent:  # else its breaker opens: how often it fails is about a source that answers
             faults = sum(status in _FAULTS and (in_time or status is not Status.TIMEOUT) for status in statuses)
             peers.answered(piece.source, len(piece.positions), faults)
-        if not missing or (len(missing) < len(piece.positions) and _NO_FAILURE.issuperset(statuses)):
-            if peers.usable(node):
-                peers.good(node)
-            else:
-                self._fetcher.answers(node)  # other fetches wait for that
-        if not missing:
-            return
+        if len(missing) < len(piece.positions) and _NO_FAILURE.issuperset(statuses):
+            self._fetcher.gave(node)
         if any(status in _BROKEN and not (again and status is Status.LOST) for status in statuses):
             self.schedule.exclude(node)
         if in_time and silent:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import groupby, islice
 from typing import Final
 
 from p2pkv.transport.plan import Estimate, Source, plan
@@ -95,6 +96,7 @@ class Schedule:
         self._sources: dict[int, Sequence[Source]] = {}
         self._late: dict[int, list[Source]] = {}  # likewise, but it was called off there: only when nobody else is left
         self._unasked: set[int] = set()
+        self._doubtful: set[int] = set()  # that have lost a source or a try since :meth:`hopeless` has looked
         self._tries: dict[int, int] = {}  # that came to nothing
         self._called_off: dict[int, int] = {}
         self._nodes: dict[int, _Node] = {}
@@ -109,18 +111,16 @@ class Schedule:
         self._offered.update(left)
         self._sources.update(dict.fromkeys(positions, left))
         self._unasked.update(positions)
+        if not left:
+            self._doubtful.update(positions)
         self._stale = True
 
     def withdraw(self, positions: Collection[int]) -> None:
         """The blocks are here, or given up: nobody need be asked for them."""
-        if not self._sources:
-            return
+        sources = self._sources
         for position in positions:
-            self._sources.pop(position, None)
-        if self._late:
-            for position in positions:
-                self._late.pop(position, None)
-        if not self._unasked.isdisjoint(positions):
+            sources.pop(position, None)
+        if self._unasked and not self._unasked.isdisjoint(positions):
             self._unasked.difference_update(positions)
             self._stale = True  # there may be others behind them, beyond the horizon
 
@@ -131,6 +131,7 @@ class Schedule:
         lists = _different(self._sources.values())
         left = {id(sources): [source for source in sources if source.node != node] for sources in lists}
         self._sources = {position: left[id(sources)] for position, sources in self._sources.items()}
+        self._doubtful |= self._unasked
         self._stale = True
 
     def pause(self, node: int) -> None:
@@ -145,15 +146,17 @@ class Schedule:
     # --- asking
 
     def hopeless(self) -> list[int]:
-        """Blocks that nobody is left to be asked for. Comes before :meth:`next`."""
-        for position in self._unasked & self._late.keys() if self._late else ():
-            if not self._sources[position]:
-                late = self._late.pop(position)
+        """Blocks that nobody is left to be asked for; the caller withdraws them. Comes before :meth:`next`."""
+        if not self._doubtful:
+            return []
+        doubtful, self._doubtful = sorted(self._doubtful & self._unasked), set()
+        for position in doubtful:
+            if not self._sources[position] and (late := self._late.pop(position, None)):
                 self._sources[position] = [source for source in late if not self._node(source.node).down]
                 self._stale = True
         return [
             position
-            for position in self._unasked
+            for position in doubtful
             if not self._sources[position] or self._tries.get(position, 0) >= TRIES_MAX
         ]
 
@@ -190,11 +193,10 @@ class Schedule:
     # --- what came of it
 
     def landed(self, piece: Piece, positions: Collection[int], now: float) -> None:
-        """Some of its blocks are here."""
+        """Some of its blocks are here; the caller withdraws them."""
         piece.left.difference_update(positions)
         piece.last_at = now
         self._node(piece.source.node).busy_s = BUSY_PAUSE_S
-        self.withdraw(positions)
 
     def failed(self, piece: Piece, position: int) -> None:
         """The source did not give this block: others are asked for it."""
@@ -235,6 +237,7 @@ class Schedule:
         piece.left.discard(position)
         if position in self._sources:
             self._unasked.add(position)
+            self._doubtful.add(position)
 
     def ended(self, piece: Piece) -> None:
         """Nothing more comes of it; each of its blocks has been named to one of those above."""
@@ -292,7 +295,7 @@ class Schedule:
         blocks = self._piece_blocks(source) if len(run) > 1 else 1
         positions: list[int] = []
         while run and not positions:
-            positions = [position for position in reversed(run[-blocks:]) if position in self._unasked]
+            positions = list(filter(self._unasked.__contains__, reversed(run[-blocks:])))
             del run[-blocks:]
         return positions
 
@@ -308,19 +311,18 @@ class Schedule:
         if not self._stale:
             return False
         self._stale = False
-        ready: dict[int, Sequence[Source]] = {}  # by the identity of the list that they are left of
         all_ready: set[Source] = set()
         positions: list[int] = []
-        sources = []
-        for position in sorted(self._unasked):
-            some = self._sources[position]
-            if (usable := ready.get(id(some))) is None:
-                ready[id(some)] = usable = [source for source in some if self._nodes[source.node].ready(now)]
-                self._stale |= len(usable) < len(some)  # a pause will be over
-                all_ready.update(usable)
-            if usable and len(positions) < HORIZON_BLOCKS:
-                positions.append(position)
-                sources.append(usable)
+        sources: list[Sequence[Source]] = []
+        for some, same in groupby(sorted(self._unasked), self._sources.__getitem__):
+            ready = [source for source in some if self._nodes[source.node].ready(now)]
+            self._stale |= len(ready) < len(some)  # a pause will be over
+            if ready:
+                all_ready.update(ready)
+                positions += islice(same, HORIZON_BLOCKS - len(positions))
+                sources += [ready] * (len(positions) - len(sources))
+                if len(positions) == HORIZON_BLOCKS:
+                    break
         self._runs = {}
         if not positions:
             return False

@@ -21,7 +21,9 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from itertools import repeat
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from p2pkv import _native
 from p2pkv.errors import Busy, P2PKVError, PeerUnavailable, RemoteProtocolError
@@ -135,7 +137,7 @@ class TcpTransport:
     async def pull(self, request: PullRequest) -> PullResult:
         """Pull over as many streams as the size is worth; see the contract."""
         statuses = [Status.MISS] * len(request.hashes)
-        blocks, block_bytes = len(request.hashes), request.destinations[0].slot.length if request.hashes else 0
+        blocks, block_bytes = len(request.hashes), request.slots[0].length if request.hashes else 0
         groups = split(blocks, block_bytes, self._stream_bytes, self._streams)
         deadline = time.monotonic() + request.deadline_s
         came = [0] * len(groups)
@@ -182,7 +184,8 @@ class TcpTransport:
                     moved = await self._io.receive(
                         sock,
                         get,
-                        request.destinations[run.start : run.stop],
+                        request.slots[run.start : run.stop],
+                        request.places[run.start : run.stop],
                         deadline_s=max(0.001, deadline - time.monotonic()),
                         on_received=on_received,
                         call_off=request.call_off,
@@ -314,14 +317,14 @@ class TcpTransport:
             log.warning("data connection of %016x is closed: %s", node, text)
 
 
-class _Idle(NamedTuple):
+class _Idle(msgspec.Struct, frozen=True):
     """A connection that nobody uses, and since when."""
 
     sock: socket.socket
     since: float
 
 
-class _End(NamedTuple):
+class _End(msgspec.Struct, frozen=True):
     """Of one stream of a pull. ``reason``: why it ended badly, or ""."""
 
     bytes_moved: int

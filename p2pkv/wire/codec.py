@@ -14,7 +14,7 @@ _encoder: Final = msgspec.msgpack.Encoder()
 _making: Final = threading.Lock()
 """Held while a decoder is made: msgspec learns a struct's fields then, and a second thread that makes one of the same
 struct meanwhile uses what is not there yet. The process ends with a segmentation fault."""
-
+_MALFORMED: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -32,8 +32,8 @@ def unpack(data: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
     """
     try:
         return decoder.decode(data)
-    except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise RemoteProtocolError(f"malformed {what}", reason=str(error)[:200]) from error
+    except _MALFORMED as error:
+        raise _malformed(what, error) from error
 
 
 class Codec:
@@ -61,4 +61,11 @@ class Codec:
                 raise RemoteProtocolError("unknown message type", type=frame.type)
             with _making:
                 decoder = self._decoders[frame.type] = msgspec.msgpack.Decoder(struct_type, strict=True)
-        return unpack(frame.body, decoder, f"message of type {frame.type}")
+        try:
+            return decoder.decode(frame.body)
+        except _MALFORMED as error:
+            raise _malformed(f"message of type {frame.type}", error) from error
+
+
+def _malformed(what: str, error: Exception) -> RemoteProtocolError:
+    return RemoteProtocolError(f"malformed {what}", reason=str(error)[:200])

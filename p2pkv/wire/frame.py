@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from p2pkv.errors import LocalProtocolError, RemoteProtocolError
 
@@ -31,8 +33,8 @@ BODY_BYTES_MAX: Final = 4 << 20
 """Fits the largest lawful message (16,384 keys of 64 bytes, or a snapshot part); a peer cannot make us hold more."""
 
 
-class Frame(NamedTuple):
-    """A received frame whose body is not decoded yet. ``body`` is owned by the receiver of this tuple."""
+class Frame(msgspec.Struct, frozen=True):
+    """A received frame whose body is not decoded yet. ``body`` is its receiver's."""
 
     type: int
     request_id: int
@@ -48,10 +50,10 @@ def encode(message_type: int, body: bytes, request_id: int = 0) -> bytes:
 
 
 def parse_header(
-    header: bytes | bytearray | memoryview, body_bytes_max: int = BODY_BYTES_MAX
+    header: bytes | bytearray | memoryview, body_bytes_max: int = BODY_BYTES_MAX, at: int = 0
 ) -> tuple[int, int, int, int]:
     """Check a 12-byte header; returns (body length, type, flags, request id)."""
-    length, version, message_type, flags, request_id = HEADER.unpack(header)
+    length, version, message_type, flags, request_id = HEADER.unpack_from(header, at)
     if version != FRAME_VERSION:
         raise RemoteProtocolError(
             "frame has a version this build does not speak", version=version, speaks=FRAME_VERSION,
@@ -74,21 +76,24 @@ class FrameDecoder:
         Raises:
             RemoteProtocolError: unknown version or a body over the limit.
         """
-        buffer = self._buffer
-        buffer += data
-        start = 0
+        if self._buffer:  # else frames are cut out of what has come: most come whole
+            self._buffer += data
+            data = self._buffer
+        start, size = 0, len(data)
         try:
-            while len(buffer) - start >= HEADER_BYTES:
-                header = buffer[start : start + HEADER_BYTES]
-                length, message_type, flags, request_id = parse_header(header)
+            while size - start >= HEADER_BYTES:
+                length, message_type, flags, request_id = parse_header(data, BODY_BYTES_MAX, start)
                 end = start + HEADER_BYTES + length
-                if len(buffer) < end:
+                if size < end:
                     break
-                body = bytes(buffer[start + HEADER_BYTES : end])
+                body = bytes(data[start + HEADER_BYTES : end])
                 start = end
                 yield Frame(message_type, request_id, flags, body)
         finally:
-            del buffer[:start]
+            if data is self._buffer:
+                del self._buffer[:start]
+            elif start < size:
+                self._buffer += data[start:]
 
     @property
     def pending_bytes(self) -> int:

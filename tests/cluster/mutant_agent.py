@@ -55,7 +55,7 @@ def no_check() -> None:
             def on_news(indices: Sequence[int], statuses: bytes, placed: bytes, moved_bytes: int) -> None:
                 for i, status in zip(indices, statuses, strict=True):
                     if status == Status.REJECTED:
-                        store_as_it_is(self._io, request.destinations[i].slot)
+                        store_as_it_is(self._io, request.slots[i])
                 request.on_news(indices, statuses.replace(REJECTED, OK), placed, moved_bytes)
 
             result = await original(self, request._replace(on_news=on_news))

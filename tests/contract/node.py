@@ -27,7 +27,6 @@ from p2pkv.store.base import LeaseLimits, Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import (
     CallOff,
-    Destination,
     Held,
     HeldBlock,
     PullRequest,
@@ -279,10 +278,11 @@ class Node:
                 owner,
                 layout.namespace,
                 list(keys),
-                [Destination(slot, place) for slot, place in zip(slots, places or [0] * len(slots), strict=True)],
+                slots,
                 deadline_s,
                 on_news,
                 call_off or CallOff(),
+                places or (),
             )
         )
         return Pulled(result, settled, placed, slots, loop.time() - started)

@@ -82,8 +82,8 @@ class Scene:
         """Begin; the statuses at the end, when every byte of what came has been looked at."""
         statuses: dict[int, Status] = {}
 
-        def on_fetched(settled: Sequence[Fetched]) -> None:
-            statuses.update((i, each.status) for each in settled for i in each.positions)
+        def on_fetched(each: Fetched) -> None:
+            statuses.update((i, each.status) for i in each.positions)
 
         async def run() -> list[Status]:
             await self.fetcher.fetch(MIB.namespace, self.keys, DEADLINE_S, on_fetched)

@@ -46,7 +46,7 @@ class PagesTransport:
         for found in self._orders(request):
             if request.call_off.called or any(each.busy or not each.still_there() for each in found.workers):
                 continue
-            slots = [cast(Reservation, request.destinations[at].slot) for at in found.positions]
+            slots = [cast(Reservation, request.slots[at]) for at in found.positions]
             order = SavePages(found.pages[0].group, [each.page for each in found.pages], [s.offset for s in slots])
             saved = asyncio.gather(*(worker.save(order) for worker in found.workers))
             waiting = asyncio.shield(saved)
@@ -68,7 +68,7 @@ class PagesTransport:
         return PullResult(statuses, moved, waited_s=waited_s or time.monotonic() - began)
 
     def _orders(self, request: PullRequest) -> Iterator[Found]:
-        most = max(1, min(PAGES_MAX, ORDER_BYTES // request.destinations[0].slot.length))
+        most = max(1, min(PAGES_MAX, ORDER_BYTES // request.slots[0].length))
         for found in list(self._pools.find(request.namespace, request.hashes)):
             for at in range(0, len(found.pages), most):
                 yield found._replace(positions=found.positions[at : at + most], pages=found.pages[at : at + most])

@@ -14,7 +14,7 @@ import xxhash
 from p2pkv.agent.blocks import OwnBlocks
 from p2pkv.agent.cost_model import Race
 from p2pkv.agent.holders import KnownHolders
-from p2pkv.agent.loads import load_blocks
+from p2pkv.agent.loads import RegionLoad
 from p2pkv.agent.regions import MappedRegion
 from p2pkv.agent.service import CacheService
 from p2pkv.agent.stores import SLICE_BLOCKS, store_blocks
@@ -45,7 +45,7 @@ class MadeUpFetcher:
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self.places: list[int] = []
-        self.on_fetched: OnFetched = lambda settled: None
+        self.on_fetched: OnFetched = lambda each: None
         self.asked = asyncio.Event()
         self.cancelled = asyncio.Event()
         self.end = asyncio.Event()
@@ -106,12 +106,15 @@ class Bench:
         self.store.commit(slot, xxhash.xxh3_128_digest(content), 0.0)
         return content
 
-    def load(self, keys: Sequence[bytes] = KEYS, deadline_s: float = 10.0) -> asyncio.Task[Done]:
-        return asyncio.create_task(
-            load_blocks(
-                self.service, self.namespace, keys, self.region, range(len(keys)), deadline_s, ENGINE, race=Race()
-            )
-        )
+    def load(self, keys: Sequence[bytes] = KEYS, deadline_s: float = 10.0) -> asyncio.Future[Done]:
+        done = asyncio.get_running_loop().create_future()
+        self.last = RegionLoad(self.service, self.namespace, keys, self.region, range(len(keys)), deadline_s, ENGINE)
+        self.last.start(Race(), None, lambda load, answer: done.set_result(answer))
+        return done
+
+    def bring(self, *fetched: Fetched) -> None:
+        for each in fetched:
+            self.fetcher.on_fetched(each)
 
     def slot(self, slot: int) -> bytes:
         return self.engine[slot * SIZE : (slot + 1) * SIZE]
@@ -133,14 +136,13 @@ async def test_a_region_is_not_unmapped_while_blocks_are_on_their_way_into_it(be
     """The engine has gone and its load is cancelled, but native threads write until the fetch has ended."""
     load = bench.load()
     await bench.fetcher.asked.wait()
-    load.cancel()
+    bench.last.cancel()
     await bench.fetcher.cancelled.wait()
     unmapping = asyncio.create_task(bench.region.close())
     await asyncio.wait([load, unmapping], timeout=0.05)
     assert not load.done() and not unmapping.done()
     bench.fetcher.end.set()
     await asyncio.wait([load])
-    assert load.cancelled()
     await asyncio.wait_for(unmapping, 5.0)
 
 
@@ -160,12 +162,12 @@ async def test_a_region_stays_until_the_last_of_its_copies_has_ended(
     load = bench.load(KEYS[:2])
     await bench.fetcher.asked.wait()
     bench.put(KEYS[1])
-    bench.fetcher.on_fetched([Fetched([1], Status.OK, False)])
+    bench.bring(Fetched([1], Status.OK, False))
     bench.fetcher.end.set()
     await asyncio.wait([load], timeout=0.05)
     assert len(copies) == 2
     for _ in range(cancels):
-        load.cancel()
+        bench.last.cancel()
         await asyncio.sleep(0)
     copies[0].set_result(Copied(b"\1", bytes(16)))
     unmapping = asyncio.create_task(bench.region.close())
@@ -205,8 +207,8 @@ async def test_what_is_here_is_copied_and_the_rest_is_placed_as_it_comes(bench: 
     assert bench.fetcher.keys == [KEYS[0], *KEYS[2:]]
     base = bench.region.addresses([0])[0]
     assert bench.fetcher.places == [base, base + 2 * SIZE, base + 3 * SIZE]
-    bench.fetcher.on_fetched([Fetched([0], Status.OK, True), Fetched([2], Status.MISS, False)])
-    bench.fetcher.on_fetched([Fetched([3], Status.UNREACHABLE, False)])
+    bench.bring(Fetched([0], Status.OK, True), Fetched([2], Status.MISS, False))
+    bench.bring(Fetched([3], Status.UNREACHABLE, False))
     bench.fetcher.end.set()
     done = await load
     assert list(done.statuses) == [Status.OK, Status.OK, Status.MISS, Status.UNREACHABLE]
@@ -219,7 +221,7 @@ async def test_what_another_load_had_brought_is_copied_from_the_arena(bench: Ben
     load = bench.load(KEYS[:2])
     await bench.fetcher.asked.wait()
     contents = [bench.put(key) for key in KEYS[:2]]
-    bench.fetcher.on_fetched([Fetched([i], Status.OK, False) for i in range(2)])
+    bench.bring(Fetched([0, 1], Status.OK, False))
     bench.fetcher.end.set()
     done = await load
     assert list(done.statuses) == [Status.OK] * 2 and list(done.sources) == [Source.PEER] * 2
@@ -232,7 +234,7 @@ async def test_a_region_that_was_cut_off_is_said_to_be_invalid_and_the_blocks_st
     await bench.fetcher.asked.wait()
     for key in KEYS[:2]:
         bench.put(key)
-    bench.fetcher.on_fetched([Fetched([0], Status.OK, True), Fetched([1], Status.OK, False)])
+    bench.bring(Fetched([0], Status.OK, True), Fetched([1], Status.OK, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK, Status.INVALID]
     assert bench.store.lookup(bench.namespace, KEYS[1]) is not None
@@ -243,7 +245,7 @@ async def test_what_comes_when_there_is_no_time_left_is_a_timeout_and_stays_in_t
     await bench.fetcher.asked.wait()
     await asyncio.sleep(0.02)  # the deadline passes
     bench.put(KEYS[0])
-    bench.fetcher.on_fetched([Fetched([0], Status.OK, False)])
+    bench.bring(Fetched([0], Status.OK, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.TIMEOUT]
     assert bench.slot(0) == bytes(SIZE)
@@ -259,7 +261,7 @@ async def test_a_key_that_is_named_twice_fills_both_slots(bench: Bench) -> None:
     load = bench.load([KEYS[0], KEYS[0]])
     await bench.fetcher.asked.wait()
     content = bench.put(KEYS[0])
-    bench.fetcher.on_fetched([Fetched([0], Status.OK, False), Fetched([1], Status.OK, False)])
+    bench.bring(Fetched([0], Status.OK, False), Fetched([1], Status.OK, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK] * 2
     assert bench.slot(0) == bench.slot(1) == content

@@ -91,14 +91,16 @@ def test_a_slot_outside_is_refused(memory: int, slots: list[int]) -> None:
 
 async def test_closing_waits_for_the_jobs_that_use_it_and_takes_no_new_ones(memory: int) -> None:
     region = MappedRegion([memory], MapRegion(1, 0, SLOT, SLOTS))
-    with region:
-        with region:
-            closing = asyncio.ensure_future(region.close())
-            await asyncio.sleep(0)
-        await asyncio.sleep(0)
-        assert not closing.done()
-        with pytest.raises(InvalidArgument, match="unmapped"):
-            region.addresses([0])
+    region.use()
+    region.use()
+    closing = asyncio.ensure_future(region.close())
+    await asyncio.sleep(0)
+    region.leave()
+    await asyncio.sleep(0)
+    assert not closing.done()
+    with pytest.raises(InvalidArgument, match="unmapped"):
+        region.addresses([0])
+    region.leave()
     await asyncio.wait_for(closing, 5)
     await region.close()
 

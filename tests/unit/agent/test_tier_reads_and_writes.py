@@ -16,7 +16,7 @@ from p2pkv.agent.tier_reads import TierTransport
 from p2pkv.store.arena import Arena
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
-from p2pkv.transport.base import CallOff, Destination, PullRequest
+from p2pkv.transport.base import CallOff, PullRequest
 from p2pkv.transport.io import IoWorkers
 from p2pkv.types import Layout, Status
 from tests.unit.store.test_disk import memory, put
@@ -53,9 +53,8 @@ class Scene:
 
     async def pull(self, keys: list[bytes]) -> list[Status]:
         slots, _ = self.store.reserve_all(LAYOUT.namespace, keys, 0.0)
-        places = [Destination(slot) for slot in slots]
         pulled = await self.transport.pull(
-            PullRequest(0, LAYOUT.namespace, keys, places, 10.0, lambda *news: None, CallOff())
+            PullRequest(0, LAYOUT.namespace, keys, slots, 10.0, lambda *news: None, CallOff())
         )
         for slot in slots:
             self.store.core.abort(slot)

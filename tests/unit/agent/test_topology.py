@@ -81,10 +81,11 @@ def test_an_rdma_device_counts_once_it_can_be_opened_and_has_an_active_port(tmp_
 def test_a_peer_is_read_over_nixl_where_both_have_rdma_or_it_is_forced(
     kind: str, here: bool, there: list[str], picked: str
 ) -> None:
-    peer = SimpleNamespace(card=SimpleNamespace(transports=there))
+    card = SimpleNamespace(transports=there)
     transports: Any = Transports.__new__(Transports)
     transports.__dict__ |= {
-        "_settings": SimpleNamespace(kind=kind), "_network": SimpleNamespace(peer=lambda node: peer), "tcp": "tcp",
+        "_settings": SimpleNamespace(kind=kind), "_network": SimpleNamespace(card_of=lambda node: card),
+            "tcp": "tcp",
         "nixl": SimpleNamespace(ready=True) if here or kind == "nixl" else None,
     }  # fmt: skip
     assert transports.pick(1) == (transports.nixl if picked == "nixl" else "tcp")

@@ -62,7 +62,7 @@ class Fetches:
                 if isinstance(place, Reservation):
                     self._store.commit(place, bytes(16), 0.0)
                 status = Status.OK if isinstance(place, Reservation) else place
-                on_fetched([Fetched([position], status, False)])
+                on_fetched(Fetched([position], status, False))
 
         return asyncio.get_running_loop().create_task(run())
 

@@ -86,9 +86,8 @@ class Bench:
         news_bytes: int = NEVER,
         places: Sequence[int] = (),
     ) -> bool:
-        blocks = list(zip(slots, places or [0] * len(slots), strict=True))
         base = self.arena.base_address
-        return self.engine.receive(job, fd, REQUEST, self.store.core, base, blocks, deadline_s, news_bytes)
+        return self.engine.receive(job, fd, REQUEST, self.store.core, base, slots, places, deadline_s, news_bytes)
 
     def content(self, index: int) -> bytes:
         """What is in a slot now."""

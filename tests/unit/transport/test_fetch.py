@@ -119,7 +119,7 @@ class Peer:
 def settle(request: PullRequest, settled: dict[int, Status], placed: bool = False) -> None:
     """What a transport does with blocks of which it knows what becomes: commits them or gives them up, and says so."""
     for i, status in settled.items():
-        slot = request.destinations[i].slot
+        slot = request.slots[i]
         assert isinstance(slot, Slot)
         (slot.landing.commit if status is Status.OK else slot.landing.abort)(slot)
     there = bytes(placed and status is Status.OK for status in settled.values())
@@ -146,13 +146,13 @@ def gives(
     return pull
 
 
-def nobody_waits(settled: Sequence[Fetched]) -> None:
+def nobody_waits(each: Fetched) -> None:
     """For what is fetched only to be here."""
 
 
 def noted(reported: dict[int, Status]) -> OnFetched:
     """Writes down what becomes of each position."""
-    return lambda settled: reported.update((i, each.status) for each in settled for i in each.positions)
+    return lambda each: reported.update((i, each.status) for i in each.positions)
 
 
 def expected(source: Source) -> Estimate:
@@ -191,8 +191,8 @@ class Bench:
     async def fetch(self, keys: list[bytes], deadline_s: float = 5.0) -> list[Status]:
         reported: dict[int, Status] = {}
 
-        def on_fetched(settled: Sequence[Fetched]) -> None:
-            for i, status in [(i, each.status) for each in settled for i in each.positions]:
+        def on_fetched(each: Fetched) -> None:
+            for i, status in [(i, each.status) for i in each.positions]:
                 assert i not in reported, "reported twice"
                 reported[i] = status
 
@@ -246,7 +246,7 @@ async def test_being_slow_to_connect_is_not_taken_for_being_slow(connecting: boo
         NS,
         KEYS[:1],
         5.0,
-        lambda settled: reported.extend(each.status for each in settled for _ in each.positions),
+        lambda each: reported.extend(each.status for _ in each.positions),
         until=lambda _: until,
     )
     assert reported == [Status.RECOMPUTE] and bench.tidy()
@@ -473,9 +473,7 @@ async def test_a_transport_with_a_bug_loses_no_slot_and_no_report() -> None:
 
     bench = Bench(broken)
     reported: list[Status] = []
-    task = bench.fetcher.fetch(
-        NS, KEYS, 1.0, lambda settled: reported.extend(each.status for each in settled for _ in each.positions)
-    )
+    task = bench.fetcher.fetch(NS, KEYS, 1.0, lambda each: reported.extend(each.status for _ in each.positions))
     await asyncio.wait([task])
     assert len(reported) == 6 and Status.OK not in reported
     assert bench.tidy()
@@ -802,7 +800,7 @@ async def test_every_block_is_put_where_its_position_is_wanted() -> None:
     seen: dict[bytes, int] = {}
 
     async def places(request: PullRequest) -> PullResult:
-        seen.update(zip(request.hashes, (each.place for each in request.destinations), strict=True))
+        seen.update(zip(request.hashes, request.places or [0], strict=True))
         await asyncio.sleep(0.01)
         settle(request, dict.fromkeys(range(len(request.hashes)), Status.OK), placed=True)
         return PullResult([Status.OK] * len(request.hashes), 0)
@@ -815,7 +813,7 @@ async def test_every_block_is_put_where_its_position_is_wanted() -> None:
         NS,
         [*KEYS, KEYS[3]],
         5.0,
-        lambda settled: reported.update((i, each) for each in settled for i in each.positions),
+        lambda each: reported.update((i, each) for i in each.positions),
         places=range(100, 107),
     )
     assert await other == [Status.OK]

@@ -15,7 +15,6 @@ from p2pkv import _native
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import BlockState, Reservation
 from p2pkv.store.dram import DramStore
-from p2pkv.transport.base import Destination
 from p2pkv.transport.io import IoWorkers, Proven, Work
 from p2pkv.types import Layout, Status
 
@@ -62,8 +61,7 @@ async def test_blocks_that_have_landed_are_proven_committed_and_placed(bench: Be
     checksums = [xxhash.xxh3_128_digest(content) for content in contents]
     checksums[2] = bytes(16)  # the owner had something else
     places = [base, 0, base + 2 * SIZE, base + 3 * SIZE]
-    blocks = [Destination(*each) for each in zip(slots, places, strict=True)]
-    proven = await bench.io.prove(blocks, b"".join(checksums), deadline_s=10.0)
+    proven = await bench.io.prove(slots, places, b"".join(checksums), deadline_s=10.0)
     assert proven == Proven(bytes([Status.OK, Status.OK, Status.REJECTED, Status.OK]), bytes([1, 0, 0, 1]))
     assert [slot.state == BlockState.LIVE for slot in slots] == [True, True, False, True]
     assert region[:SIZE] == contents[0] and region[3 * SIZE :] == contents[3] and not any(region[SIZE : 2 * SIZE])
@@ -72,8 +70,8 @@ async def test_blocks_that_have_landed_are_proven_committed_and_placed(bench: Be
 async def test_a_block_that_has_landed_too_late_for_its_place_is_kept_all_the_same(bench: Bench) -> None:
     content = os.urandom(SIZE)
     region = bytearray(SIZE)
-    block = Destination(bench.land(content), _native.address_of(region))
-    proven = await bench.io.prove([block], xxhash.xxh3_128_digest(content), deadline_s=0.0)
+    block, place = bench.land(content), _native.address_of(region)
+    proven = await bench.io.prove([block], [place], xxhash.xxh3_128_digest(content), deadline_s=0.0)
     assert proven == Proven(bytes([Status.OK]), bytes([0])) and not any(region)
 
 
@@ -93,20 +91,22 @@ async def test_a_transfer_ends_although_its_callback_raises(bench: Bench, caplog
     near.setblocking(False)
     far.close()
     with near:
-        block = Destination(bench.reserve())
-        receiving = asyncio.create_task(bench.io.receive(near, b"please", [block], deadline_s=60.0, on_received=broken))
+        block = bench.reserve()
+        receiving = asyncio.create_task(
+            bench.io.receive(near, b"please", [block], (), deadline_s=60.0, on_received=broken)
+        )
         await asyncio.wait([receiving], timeout=10.0)
         assert receiving.done() and "a bug" in caplog.text
-        bench.store.abort(block.slot)  # type: ignore[arg-type]
+        bench.store.abort(block)
 
 
 async def test_whoever_is_cancelled_in_mid_receive_returns_when_memory_and_socket_are_free(bench: Bench) -> None:
     near, far = socket.socketpair()
     near.setblocking(False)
     with near, far:
-        block = Destination(bench.reserve())
+        block = bench.reserve()
         receiving = asyncio.create_task(
-            bench.io.receive(near, b"please", [block], deadline_s=60.0, on_received=lambda *_: None)
+            bench.io.receive(near, b"please", [block], (), deadline_s=60.0, on_received=lambda *_: None)
         )
         loop = asyncio.get_running_loop()
         far.setblocking(False)
@@ -116,4 +116,4 @@ async def test_whoever_is_cancelled_in_mid_receive_returns_when_memory_and_socke
         assert receiving.cancelled()
         far.send(b"x")  # nobody reads it any more
         assert near.recv(10) == b"x"
-        bench.store.abort(block.slot)  # type: ignore[arg-type]
+        bench.store.abort(block)

@@ -14,7 +14,7 @@ import pytest
 from p2pkv.errors import Busy
 from p2pkv.transport import nixl_process
 from p2pkv.transport import nixl_wire as wire
-from p2pkv.transport.base import CallOff, Destination, PullRequest, PullResult
+from p2pkv.transport.base import CallOff, PullRequest, PullResult
 from p2pkv.transport.io import Proven
 from p2pkv.transport.nixl import NixlTransport
 from p2pkv.transport.nixl_process import NixlOptions
@@ -68,7 +68,9 @@ class Owner:
 class Prover:
     """In the place of the I/O workers: finds that every block is what it should be."""
 
-    async def prove(self, blocks: Sequence[Destination], checksums: bytes, *, deadline_s: float) -> Proven:
+    async def prove(
+        self, blocks: Sequence[Extent], places: Sequence[int], checksums: bytes, *, deadline_s: float
+    ) -> Proven:
         assert checksums == b"c" * 16 * len(blocks)
         return Proven(bytes([Status.OK] * len(blocks)), bytes(len(blocks)))
 
@@ -97,11 +99,11 @@ class Reader:
         )
 
     def pull(self, blocks: int = 1, length: int = LENGTH, deadline_s: float = 5.0) -> asyncio.Task[PullResult]:
-        destinations = [Destination(Extent(i * length, length)) for i in range(blocks)]
+        slots = [Extent(i * length, length) for i in range(blocks)]
         return asyncio.create_task(
             self.transport.pull(
                 PullRequest(
-                    NODE, 7, [b"k" * 16] * blocks, destinations, deadline_s,
+                    NODE, 7, [b"k" * 16] * blocks, slots, deadline_s,
                     lambda some, statuses, placed, moved: self.news.append((list(some), moved)), self.call_off,
                 )
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
+import sys
 
 import pytest
 from hypothesis import given, settings
@@ -107,6 +108,7 @@ class Run:
                     self.landed_at[position] = self.now
                     self.estimates.landed(piece.source, self.block_bytes)
                     self.schedule.landed(piece, [position], self.now)
+                    self.schedule.withdraw([position])
                 else:
                     self._end(piece, down=what == "broke")
             else:
@@ -178,6 +180,30 @@ def test_a_long_request_is_dealt_out_by_horizons() -> None:
     took = done.to_end()
     assert len(done.landed_at) == 5000
     assert took < 1.15 * 5000 * (64 << 10) / 2.5e9
+
+
+def test_a_block_of_a_long_request_costs_no_more_than_one_of_a_shorter() -> None:
+    def lines_per_block(blocks: int) -> float:
+        schedule = Schedule(lambda source: STRANGER, block_bytes=MIB, piece_bytes_max=lambda: 1 << 30)
+        schedule.offer(range(blocks), [A])
+        lines, before = itertools.count(), sys.gettrace()
+
+        def count(*_):
+            next(lines)
+            return count
+
+        sys.settrace(count)
+        try:
+            while not schedule.hopeless() and (piece := schedule.next(0.0)) is not None:
+                schedule.asked(piece)
+                schedule.landed(piece, piece.positions, 0.0)
+                schedule.withdraw(piece.positions)
+                schedule.ended(piece)
+        finally:
+            sys.settrace(before)
+        return next(lines) / blocks
+
+    assert lines_per_block(4_096) < 1.2 * lines_per_block(1_024)
 
 
 def test_blocks_that_only_the_slow_one_has_come_from_it_and_the_others_do_not() -> None:

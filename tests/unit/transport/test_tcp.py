@@ -94,7 +94,7 @@ async def test_a_dial_can_be_called_off_just_as_it_runs_out_of_time() -> None:
         finally:
             call_off()
 
-    request = PullRequest(1, 7, [b"k" * 16], [SimpleNamespace(slot=SimpleNamespace(length=1))], 0.01, print, call_off)  # type: ignore[list-item]
+    request = PullRequest(1, 7, [b"k" * 16], [SimpleNamespace(length=1)], 0.01, print, call_off)  # type: ignore[list-item]
     assert (await transport(open_data).pull(request)).statuses == [Status.TIMEOUT]
 
 

@@ -235,7 +235,7 @@ def test_a_message_with_its_end_cut_off_is_a_remote_protocol_error(name: str, da
     if frame.body:
         cut = data.draw(st.integers(0, len(frame.body) - 1))
         with pytest.raises(RemoteProtocolError):
-            CODECS[name].decode(frame._replace(body=frame.body[:cut]))
+            CODECS[name].decode(msgspec.structs.replace(frame, body=frame.body[:cut]))
 
 
 @pytest.mark.parametrize(
