@@ -1,4 +1,4 @@
-"""The agent process: makes the parts, connects them, runs until told to stop, and stops in bounded time.
+"""The agent process: makes the parts, connects them, and stops in bounded time.
 
 Start: identity, arena, store, native threads, peers, transports, engines, HTTP: each step either works or names what is
 wrong. Stop (SIGTERM, SIGINT): refuse new work, say goodbye to peers, let reads under lease end, close everything.
@@ -78,7 +78,7 @@ DRAIN_S: Final = 5.0
 
 
 class Agent:
-    """One agent. ``start``, then ``stop``, on one event loop; ``run`` does both around a wait.
+    """One agent. ``start``, then ``stop``, on one event loop.
 
     Attributes are the parts, for the HTTP endpoint, the metrics and tests.
     """
@@ -88,7 +88,6 @@ class Agent:
         self.started_at = time.monotonic()
         self.ready = False
         self.draining = False
-        self._stopped = asyncio.Event()
         self._exits = contextlib.AsyncExitStack()
         self._identity = identity
 
@@ -372,18 +371,6 @@ class Agent:
             self.transports.peer_gone(int(peer.node))
             self.sources.gone(int(peer.node))
             self.fetcher.gone(int(peer.node), left=peer.state is State.LEFT)
-
-    def request_stop(self) -> None:
-        """Make :meth:`run` end; safe from a signal handler."""
-        self._stopped.set()
-
-    async def run(self) -> None:
-        """Start, wait for :meth:`request_stop`, stop."""
-        await self.start()
-        try:
-            await self._stopped.wait()
-        finally:
-            await self.stop()
 
     async def stop(self) -> None:
         """Drain and close; bounded by ``peer.hand_over_s``, :data:`DRAIN_S` and some."""

@@ -51,6 +51,7 @@ class RegionLoad:
         self._addresses = region.addresses(slots)
         self._deadline = time.monotonic() + deadline_s
         self._holder = holder
+        self._block_bytes = service.store.block_bytes(namespace)
         self._fetching: asyncio.Future[None] | None = None
         self._writers: set[asyncio.Future[None]] = set()  # into the region: the fetch, and copies
         self._runner: Runner | None = None
@@ -134,15 +135,20 @@ class RegionLoad:
         self._region.leave()
         if self._runner is not None:
             self._runner.leave()
-        if self._error is not None:
-            self._on_done(self, self._error)
-            return
+        try:
+            answer = self._error or self._counted()
+        except Exception as error:  # a bug: an engine waits for a load until it hears of it
+            answer = error
+        self._on_done(self, answer)
+
+    def _counted(self) -> Done:
+        """What has become of the blocks; counted, if the engine still waits."""
         service, namespace, statuses = self._service, self._namespace, bytes(self._statuses)
         local, peer = self._sources.count(Source.LOCAL), self._sources.count(Source.PEER)
-        size, recomputed = service.store.block_bytes(namespace), statuses.count(Status.RECOMPUTE)
-        self._on_done(self, Done(statuses, bytes(self._sources), local * size, peer * size))
+        done = Done(statuses, bytes(self._sources), local * self._block_bytes, peer * self._block_bytes)
         if not self._wanted:
-            return
+            return done
+        recomputed = statuses.count(Status.RECOMPUTE)
         for blocks, status, source, own in (
             (peer, Status.OK, Source.PEER, False),
             (local - self._from_disk, Status.OK, Source.LOCAL, False),
@@ -154,6 +160,7 @@ class RegionLoad:
                 service.count(namespace, blocks, status, source, own=own)
         usable = len(statuses) - len(statuses.lstrip(_OK))  # what follows a gap is computed all the same
         service.savings.given(namespace, range(usable), self._prefill)
+        return done
 
     # --- what is in the arena
 

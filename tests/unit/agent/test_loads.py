@@ -252,6 +252,13 @@ async def test_what_comes_when_there_is_no_time_left_is_a_timeout_and_stays_in_t
     assert bench.store.lookup(bench.namespace, KEYS[0]) is not None
 
 
+async def test_a_load_whose_end_fails_is_answered_with_the_error(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench.service, "count", lambda *args, **options: 1 // 0)
+    load = bench.load()
+    bench.fetcher.end.set()
+    assert isinstance(await asyncio.wait_for(load, 5.0), ZeroDivisionError)
+
+
 async def test_what_nobody_has_is_a_miss_at_once(bench: Bench) -> None:
     done = await bench.load([b"x" * 16, b"y" * 16])
     assert list(done.statuses) == [Status.MISS] * 2 and not bench.fetcher.asked.is_set()

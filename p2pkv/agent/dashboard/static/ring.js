@@ -30,7 +30,7 @@ function label(angle, radius, text, size) {
   return svg("text", { x, y: y + down * size, "text-anchor": anchor, "font-size": size }, text);
 }
 
-// Each node's angle, and that between neighbours.
+// Each node's angle, and that from one to the next.
 function angles(nodes) {
   const racks = new Set(nodes.map((node) => node.rack)).size;
   const gap = racks > 1 ? Math.max(1, nodes.length / 60) : 0; // between racks, in nodes
