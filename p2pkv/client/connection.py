@@ -8,6 +8,7 @@ import logging
 import os
 import socket
 import time
+from typing import Final
 
 from p2pkv import _native
 from p2pkv.client.channel import Channel
@@ -17,6 +18,10 @@ from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
 from p2pkv.wire.frame import FrameDecoder
 
 log = logging.getLogger("p2pkv.client")
+
+SEND_BYTES: Final = 1 << 20
+"""Room for requests that the agent has not read yet: one step of an engine may submit hundreds, and never waits. The
+kernel gives ``net.core.wmem_max`` at most."""
 
 
 class Connection(Channel):
@@ -88,6 +93,7 @@ def _introduce(sock: socket.socket, path: str, name: str, deadline: float) -> tu
     sock.settimeout(max(0.001, deadline - time.monotonic()))
     descriptors: list[int] = []
     try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BYTES)
         sock.connect(path)
         with contextlib.suppress(ConnectionError):  # it may have said why, and gone
             sock.sendall(CODEC.encode(Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid()), 1))

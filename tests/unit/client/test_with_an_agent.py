@@ -44,6 +44,20 @@ def client(agent: AgentProcess) -> Iterator[AgentClient]:
         yield made
 
 
+def test_a_burst_of_jobs_is_taken_before_the_agent_has_read_any(agent: AgentProcess, client: AgentClient) -> None:
+    """One step of an engine asks for many long prompts; what is refused is computed."""
+    cache, keys = client.open(LAYOUT), new_keys(60)
+    agent.stop_tree()
+    try:
+        jobs = {cache.submit_match(keys, deadline_ms=30_000) for _ in range(80)}
+    finally:
+        agent.continue_tree()
+    while jobs:
+        results = client.poll(30_000)
+        assert results and not any(result.error for result in results)
+        jobs -= {result.job_id for result in results}
+
+
 def test_every_kind_of_buffer_round_trips_bit_for_bit(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
     contents = blocks_of(keys := new_keys(5), BLOCK)
