@@ -209,7 +209,7 @@ class Transport(Section, frozen=True):
     stream_bytes: Annotated[str, size(4_096, 1 << 40)] = "8MiB"
     """A pull uses one more TCP connection for each so many bytes."""
     idle_connections: Annotated[int, number(1, 1_024)] = 8
-    """Connections kept open for each peer."""
+    """Connections kept open for each peer. More of them are kept while bursts of pulls use them."""
     allow_bbr: bool = False
     """Blocks are sent with the host's congestion control, but with CUBIC or Reno in place of BBR, which stalls on
     bursts. Allow it for long links that lose packets."""

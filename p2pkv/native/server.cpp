@@ -20,6 +20,7 @@ namespace {
 constexpr size_t kReceiveBytes = 64 << 10;
 constexpr uint64_t kTurnBytes = 4 << 20;  // then another connection gets its turn
 constexpr size_t kEventsUnreadMax = 256;  // a peer that reconnects to be wrong again must not fill memory
+constexpr size_t kBeyondMax = 64;  // connections over the bound that wait to take the place of idle ones
 constexpr int kEventsMax = 64;
 constexpr uint64_t kWakeId = 0;
 constexpr double kNever = std::numeric_limits<double>::infinity();
@@ -121,17 +122,33 @@ bool ServerThread::add(int fd, uint64_t node) {
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
     {
         std::lock_guard lock(mutex_);
-        if (!stopping_ && serving_.active < serving_.connections_max) {
+        if (const size_t active = serving_.active; !stopping_ && active < serving_.connections_max + kBeyondMax) {
             ++serving_.active;
-            incoming_.push_back({fd, node});
+            incoming_.push_back({fd, node, active >= serving_.connections_max});
             wake();
-            return true;
+            return active < serving_.connections_max;
         }
     }
+    refuse(fd);
+    return false;
+}
+
+void ServerThread::refuse(int fd) {
+    ++serving_.counters.connections_refused;
     if (!stopping_) say_last(fd, "busy", "this peer has as many data connections as it may");
     close(fd);
-    ++serving_.counters.connections_refused;
-    return false;
+}
+
+// The one that has been unused for longest. Its reader dials again when it needs one; but not after a first GET that
+// failed, so one that was never asked stays.
+bool ServerThread::end_an_idle_one() {
+    std::pair<double, uint64_t> oldest{kNever, 0};
+    for (const auto& [id, connection] : connections_)
+        if (!connection.answer && connection.lease == 0 && connection.inbox.queued() == 0)
+            oldest = std::min(oldest, {connection.asked_at, id});
+    if (oldest.first == kNever) return false;
+    end(oldest.second, connections_.at(oldest.second), false);
+    return true;
 }
 
 void ServerThread::stop() {
@@ -171,6 +188,11 @@ void ServerThread::take_incoming() {
         incoming.swap(incoming_);
     }
     for (Incoming& in : incoming) {
+        if (in.beyond && !end_an_idle_one()) {
+            --serving_.active;
+            refuse(in.fd);
+            continue;
+        }
         const uint64_t id = ++last_id_;
         epoll_event event{};
         event.events = EPOLLIN;
@@ -265,6 +287,7 @@ bool ServerThread::afford(Connection& connection, const store::Pinned& pinned) {
 
 void ServerThread::answer_get(Connection& connection) {
     ++serving_.counters.gets;
+    connection.asked_at = seconds_now();
     store::Pinned pinned;
     if (!hold(connection, &pinned) || !afford(connection, pinned)) return;
     std::string header = frame::begin(kTypeGot, pinned.places.size() * kGotRecordBytes);

@@ -81,17 +81,21 @@ class ServerThread {
         std::optional<Send> answer;  // on its way
         uint64_t block_bytes = 0;  // of each block of the answer
         uint64_t lease = 0;
+        double asked_at = std::numeric_limits<double>::infinity();  // the last GET
         double ends_at = std::numeric_limits<double>::infinity();  // the lease, or the wait for room for an answer
     };
     struct Incoming {
         int fd;
         uint64_t node;
+        bool beyond;  // the bound on connections
     };
 
     enum class Next { read, write, end, cut };  // what a connection waits for, or how it is over
 
     void run();
     void take_incoming();
+    void refuse(int fd);
+    bool end_an_idle_one();
     void sweep();
     void end_all();
     void turn(uint64_t id, Connection& connection);
@@ -133,7 +137,7 @@ class Server {
            double bytes_per_s = 0, unsigned threads = 1);
 
     // Serve a connected, non-blocking socket that `node` has introduced itself on; owns it from here on. False:
-    // stopped, or full and the reader has been told so; the socket is closed.
+    // stopped, or full. Then it takes the place of an idle one, or else its reader is told "busy" and it is closed.
     bool add(int fd, uint64_t node);
 
     // Whether so many bytes may be read from here now, in whatever way; they are counted if so.

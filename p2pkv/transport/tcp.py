@@ -13,12 +13,10 @@ lease's expiry, whichever comes first.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import socket
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable
 from itertools import repeat
 from typing import Final
@@ -29,27 +27,22 @@ from p2pkv import _native
 from p2pkv.errors import Busy, P2PKVError, PeerUnavailable, RemoteProtocolError
 from p2pkv.transport.base import STATUSES, CallOff, PullRequest, PullResult, is_silence
 from p2pkv.transport.congestion import avoid_bbr
+from p2pkv.transport.idle import IdleConnections
 from p2pkv.transport.io import Code, IoWorkers, Moved
 from p2pkv.transport.setup_time import SetupTime
 from p2pkv.types import Status
 from p2pkv.wire.frame import HEADER, Frame
-from p2pkv.wire.peer import CODEC, Get, PeerError, PeerType, Release
+from p2pkv.wire.peer import CODEC, Get, PeerError, PeerType
 
 log = logging.getLogger(__name__)
 
 OpenData = Callable[[int, float], Awaitable[socket.socket]]
 """(node, deadline in seconds) -> a connected, non-blocking data connection that has been introduced."""
 
-RELEASE_NOW: Final = CODEC.encode(Release(0))
 DIAL_S: Final = 0.002
 """What a connection is expected to take before there was one."""
 PREPARE_S: Final = 1.0
 """For a connection that nobody waits for."""
-RELEASE_S: Final = 0.02
-"""For so long, or twice as long, an owner goes on holding what it has sent. The next GET releases that as well as a
-message of its own, which costs both sides as much as a small answer."""
-IDLE_S: Final = 60.0
-"""Then an unused connection is closed: an owner has room for some thousands, of all its readers."""
 SAY_FULL_S: Final = 60.0
 """Between two lines that say that others find no room."""
 
@@ -96,14 +89,10 @@ class TcpTransport:
         self._open_data = open_data
         self._streams = streams
         self._stream_bytes = stream_bytes
-        self._idle_connections = idle_connections
         self._lease_ttl_s = lease_ttl_s
         self._allow_bbr = allow_bbr
         self._setup = SetupTime(DIAL_S)
-        self._idle: dict[int, deque[_Idle]] = {}  # by node, the warmest last
-        self._closing: asyncio.TimerHandle | None = None  # of those that idle for too long
-        self._unreleased: dict[socket.socket, float] = {}  # idle ones whose last answer is still held, and since when
-        self._releasing: asyncio.TimerHandle | None = None
+        self._idle = IdleConnections(idle_connections)
         self._said_full_at = -math.inf
         self._dialing: set[asyncio.Timeout] = set()
         self._stopped = False
@@ -118,19 +107,14 @@ class TcpTransport:
         for dialing in self._dialing:
             _end_now(dialing)
         self._io.cancel_receives()
-        for node in list(self._idle):
-            self.peer_gone(node)
-        for timer in (self._closing, self._releasing):
-            if timer is not None:
-                timer.cancel()
+        self._idle.close()
         self._server.stop()
         asyncio.get_running_loop().remove_reader(self._server.fd)
         self._on_server_events()
 
     def peer_gone(self, node: int) -> None:
         """Close the idle connections to a node."""
-        for idle in self._idle.pop(node, ()):
-            idle.sock.close()
+        self._idle.close_those_to(node)
 
     # --- reader ---
 
@@ -170,7 +154,7 @@ class TcpTransport:
 
         moved, setup_s = Moved(Code.CLOSED, 0, b""), 0.0
         for fresh in (False, True):
-            sock = None if fresh else self._idle_connection(request.node)
+            sock = None if fresh else self._idle.take(request.node)
             pooled = sock is not None
             try:
                 if sock is None:
@@ -238,63 +222,22 @@ class TcpTransport:
 
     def setup_s(self, node: int) -> float:
         """A dial, unless a connection is idle."""
-        return 0.0 if self._idle.get(node) else self._setup.expected_s
+        return 0.0 if self._idle.has(node) else self._setup.expected_s
 
     async def prepare(self, node: int) -> None:
         """Have an idle data connection to a node, if one can be had."""
-        if self._stopped or self._idle.get(node):
+        if self._stopped or self._idle.has(node):
             return
         try:
             self._give_back(node, await self._dial(node, PREPARE_S))
         except (P2PKVError, OSError, TimeoutError) as error:
             log.debug("no data connection to %016x: %s", node, error)
 
-    def _idle_connection(self, node: int) -> socket.socket | None:
-        idle = self._idle.get(node)
-        if not idle:
-            return None
-        sock = idle.pop().sock
-        self._unreleased.pop(sock, None)
-        return sock
-
     def _give_back(self, node: int, sock: socket.socket) -> None:
-        """Keep a connection. The owner lets go of its last answer when it is asked again, or told soon."""
         if self._stopped:
             sock.close()  # the owner sees the close and releases
-            return
-        idle, now = self._idle.setdefault(node, deque()), time.monotonic()
-        idle.append(_Idle(sock, now))
-        self._unreleased[sock] = now
-        if len(idle) > self._idle_connections:
-            idle.popleft().sock.close()
-        if self._releasing is None:
-            self._releasing = asyncio.get_running_loop().call_later(RELEASE_S, self._release)
-        if self._closing is None:
-            self._closing = asyncio.get_running_loop().call_later(IDLE_S, self._close_idle)
-
-    def _release(self) -> None:
-        """Have owners let go of answers after which nothing was asked for a while."""
-        now = time.monotonic()
-        for sock in [sock for sock, since in self._unreleased.items() if now - since >= RELEASE_S]:
-            del self._unreleased[sock]
-            with contextlib.suppress(OSError):  # closed, here or there: the owner has let go
-                sock.send(RELEASE_NOW, socket.MSG_NOSIGNAL)
-        self._releasing = None
-        if self._unreleased:
-            self._releasing = asyncio.get_running_loop().call_later(RELEASE_S, self._release)
-
-    def _close_idle(self) -> None:
-        """Close what was not used for a while, and look again when the next one may be due."""
-        now = time.monotonic()
-        for node, idle in list(self._idle.items()):
-            while idle and now - idle[0].since >= IDLE_S:
-                idle.popleft().sock.close()
-            if not idle:
-                del self._idle[node]
-        self._closing = None
-        if self._idle:
-            left_s = min(idle[0].since for idle in self._idle.values()) + IDLE_S - now
-            self._closing = asyncio.get_running_loop().call_later(left_s, self._close_idle)
+        else:
+            self._idle.put(node, sock)
 
     # --- owner ---
 
@@ -310,18 +253,11 @@ class TcpTransport:
         now = time.monotonic()
         if not self._server.add(sock.detach(), node) and now - self._said_full_at >= SAY_FULL_S:
             self._said_full_at = now
-            log.warning("data connection of %016x is refused: this agent has too many, or stops", node)
+            log.warning("data connection of %016x is one too many: it is refused unless an idle one can go", node)
 
     def _on_server_events(self) -> None:
         for node, text in self._server.drain():
             log.warning("data connection of %016x is closed: %s", node, text)
-
-
-class _Idle(msgspec.Struct, frozen=True):
-    """A connection that nobody uses, and since when."""
-
-    sock: socket.socket
-    since: float
 
 
 class _End(msgspec.Struct, frozen=True):

@@ -254,6 +254,22 @@ def test_a_connection_over_the_bound_is_told_busy_and_closed() -> None:
             assert four.get(SPACE, [key]).payloads == [content]
 
 
+def test_a_connection_over_the_bound_takes_the_place_of_the_longest_idle_one_without_a_lease() -> None:
+    with Owner(connections_max=3) as owner:
+        [(key, content)] = owner.put(LAYOUT).items()
+        with owner.connect() as holding, owner.connect() as older, owner.connect() as newer:
+            for reader in (holding, older, newer):
+                reader.get(SPACE, [key])
+            for reader in (newer, older):
+                reader.release()
+            until(lambda: owner.store.stats().leases == 1)
+            with owner.connect() as four:
+                assert older.rest() == b""
+                for reader in (four, holding, newer):
+                    assert reader.get(SPACE, [key]).payloads == [content]
+                assert owner.server.connections_refused == 0
+
+
 def test_stop_under_load_ends_everything_and_gives_every_lease_back() -> None:
     with Owner() as owner:
         blocks = owner.put(MIB, 8)

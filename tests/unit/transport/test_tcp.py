@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.transport import tcp
+from p2pkv.transport import idle
 from p2pkv.transport.base import CallOff, PullRequest
 from p2pkv.transport.io import Code, Moved
 from p2pkv.transport.tcp import OpenData, TcpTransport, split
@@ -43,8 +43,9 @@ def transport(open_data: OpenData, **io: object) -> TcpTransport:
 
 
 async def test_a_connection_that_nobody_uses_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp, "RELEASE_S", 0.005)
-    monkeypatch.setattr(tcp, "IDLE_S", 0.1)
+    monkeypatch.setattr(idle, "RELEASE_S", 0.005)
+    monkeypatch.setattr(idle, "IDLE_S", 0.1)
+    monkeypatch.setattr(idle, "SURPLUS_S", 0.05)
     ours, owners = socket.socketpair()
 
     async def open_data(node: int, deadline_s: float) -> socket.socket:
@@ -57,13 +58,56 @@ async def test_a_connection_that_nobody_uses_is_closed(monkeypatch: pytest.Monke
         while reader.setup_s(1) == 0.0:
             await asyncio.sleep(0.001)
     with owners:
-        assert owners.recv(100) == tcp.RELEASE_NOW and owners.recv(100) == b""
+        assert owners.recv(100) == idle.RELEASE_NOW and owners.recv(100) == b""
+
+
+async def test_bursts_of_pulls_dial_once_and_their_surplus_is_closed_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each connection that is closed keeps its port for a minute: dialling for every burst uses them all up."""
+    monkeypatch.setattr(idle, "SURPLUS_S", 1.0)
+    dialed: list[tuple[socket.socket, socket.socket]] = []
+
+    async def open_data(node: int, deadline_s: float) -> socket.socket:
+        dialed.append(socket.socketpair())
+        return dialed[-1][0]
+
+    async def receive(*_: object, **__: object) -> Moved:
+        await asyncio.sleep(0)
+        return Moved(Code.OK, 0, b"")
+
+    reader = transport(open_data, receive=receive)
+    for _ in range(5):
+        await asyncio.gather(*(reader.pull(PullRequest(1, 7, [], [], 10.0, print, CallOff())) for _ in range(40)))
+    assert len(dialed) == 40
+    async with asyncio.timeout(20.0):
+        while (left := sum(ours.fileno() >= 0 for ours, _ in dialed)) > 8:
+            await asyncio.sleep(0.01)
+    assert left == 8
+    reader.peer_gone(1)
+    for _, owners in dialed:
+        owners.close()
+
+
+async def test_surplus_connections_are_bounded_over_all_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idle, "SURPLUS_MAX", 3)
+    kept = idle.IdleConnections(2)
+
+    def still_open_of_four(node: int) -> int:
+        sockets = [socket.socket() for _ in range(4)]
+        for sock in sockets:
+            kept.put(node, sock)
+        return sum(sock.fileno() >= 0 for sock in sockets)
+
+    assert [still_open_of_four(node) for node in (1, 2, 3)] == [4, 3, 2]
+    kept.close_those_to(1)
+    kept.take(2).close()
+    assert [still_open_of_four(node) for node in (4, 5)] == [4, 3]
+    kept.close()
 
 
 async def test_an_owner_is_told_to_let_go_of_an_answer_unless_it_is_asked_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tcp, "RELEASE_S", 0.01)
+    monkeypatch.setattr(idle, "RELEASE_S", 0.01)
     ours, owners = socket.socketpair()
     owners.setblocking(False)
 
@@ -71,7 +115,7 @@ async def test_an_owner_is_told_to_let_go_of_an_answer_unless_it_is_asked_soon(
         return ours
 
     async def receive(*_: object, **__: object) -> Moved:
-        await asyncio.sleep(5 * tcp.RELEASE_S)
+        await asyncio.sleep(5 * idle.RELEASE_S)
         with pytest.raises(BlockingIOError):  # in the middle of an answer it would end the lease
             owners.recv(100)
         return Moved(Code.OK, 0, b"")
@@ -80,7 +124,7 @@ async def test_an_owner_is_told_to_let_go_of_an_answer_unless_it_is_asked_soon(
     await reader.prepare(1)
     await reader.pull(PullRequest(1, 7, [], [], 10.0, lambda *news: None, CallOff()))
     async with asyncio.timeout(10.0):
-        assert await asyncio.get_running_loop().sock_recv(owners, 100) == tcp.RELEASE_NOW
+        assert await asyncio.get_running_loop().sock_recv(owners, 100) == idle.RELEASE_NOW
     reader.peer_gone(1)
     owners.close()
 
