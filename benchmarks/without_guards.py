@@ -42,10 +42,10 @@ from p2pkv.transport.io import IoWorkers, Work
 
 prove = IoWorkers.prove
 
-async def unchecked(self, blocks, checksums, *, deadline_s):
-    landed = [(0, self._arena + slot.offset, slot.length) for slot, _ in blocks]
+async def unchecked(self, slots, places, checksums, *, deadline_s):
+    landed = [(0, self._arena + slot.offset, slot.length) for slot in slots]
     found = await self.copy(Work.HASH, landed)
-    return await prove(self, blocks, found.digests, deadline_s=deadline_s)
+    return await prove(self, slots, places, found.digests, deadline_s=deadline_s)
 
 IoWorkers.prove = unchecked
 """
