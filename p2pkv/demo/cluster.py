@@ -149,6 +149,12 @@ class Cluster:
 
         agent.child.wait_until(ready, AGENT_S)
 
+    def stop_agent(self, agent: AgentNode) -> None:
+        """End one agent."""
+        agent.child.stop()
+        self._children.remove(agent.child)
+        self.agents.remove(agent)
+
     def _start_agent(self, i: int, peer_port: int, http_port: int, cores: str) -> AgentNode:
         socket = str(self.directory / f"agent{i}.sock")
         command = [
