@@ -366,7 +366,6 @@ class Agent:
         return len(self.engines.connections) if hasattr(self, "engines") else 0  # peers may ask before there are any
 
     def _on_peer_change(self, peer: PeerView) -> None:
-        self.pull_record.changed(int(peer.node))
         if not peer.alive:
             self.transports.peer_gone(int(peer.node))
             self.sources.gone(int(peer.node))

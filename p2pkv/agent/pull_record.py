@@ -40,7 +40,6 @@ class PullRecord:
 
     def __init__(self, network: PeerNetwork) -> None:
         self._network = network
-        self._places: dict[int, str] = {}  # of members
         self.times: dict[tuple[str, str], Times] = {}
         """By transport and place."""
         self.blocks: Counter[tuple[str, str, str]] = Counter()
@@ -56,7 +55,7 @@ class PullRecord:
         node, tier = pulled.source
         if node == 0:
             return  # this node's own disk has counters of its own
-        where = (pulled.transport, self._places.get(node) or self._place(node))
+        where = (pulled.transport, self._place(node))
         if (times := self.times.get(where)) is None:
             times = self.times[where] = Times()
         times.add(pulled.took_s)
@@ -71,16 +70,9 @@ class PullRecord:
         if len(self.peers) > PEERS_MAX:
             self.peers.popitem(last=False)
 
-    def changed(self, node: int) -> None:
-        """The node has gone, or may be somewhere else now."""
-        self._places.pop(node, None)
-
     def _place(self, node: int) -> str:
         """The nearest that a node shares with this one: "host", "rack", or just the "cell"."""
         ours, theirs = self._network.card, self._network.card_of(node)
-        if theirs is None:
-            return "cell"
-        near = "rack" if ours.rack and theirs.rack == ours.rack else "cell"
-        if len(self._places) >= PEERS_MAX:
-            self._places.clear()
-        return self._places.setdefault(node, "host" if theirs.host_id == ours.host_id else near)
+        if theirs is not None and theirs.host_id == ours.host_id:
+            return "host"
+        return "rack" if theirs is not None and ours.rack and theirs.rack == ours.rack else "cell"

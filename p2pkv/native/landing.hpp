@@ -14,9 +14,6 @@ constexpr unsigned char kMiss = 1;
 constexpr unsigned char kRejected = 2;
 constexpr unsigned char kBusy = 5;
 
-// Smaller blocks are placed through the caches: each copy past them ends with a wait for memory.
-constexpr size_t kPastCachesBytes = 32 << 10;
-
 struct Landing {
     store::Block* block;         // reserved, and kept alive by the caller; whoever proves it commits or aborts it
     unsigned char* slot;         // its bytes in the arena
@@ -35,8 +32,7 @@ class Proof {
         unsigned char* const at = landing.slot + got_;
         hash_ops().update(&hash_, at, length);
         if (landing.place != nullptr && landing.placed)
-            landing.placed = guarded_copy(landing.place + got_, at, length, landing.place_until,
-                                          landing.block->length >= kPastCachesBytes);
+            landing.placed = guarded_copy(landing.place + got_, at, length, landing.place_until, true);
         got_ += length;
     }
     size_t got() const { return got_; }

@@ -139,8 +139,8 @@ void ServerThread::refuse(int fd) {
     close(fd);
 }
 
-// The one that has been unused for longest. Its reader dials again when it needs one; but not after a first GET that
-// failed, so one that was never asked stays.
+// Closes the connection that has been unused for longest; its reader dials again. One that has had no GET yet stays:
+// a reader does not try again when a connection that it has just dialled is closed.
 bool ServerThread::end_an_idle_one() {
     std::pair<double, uint64_t> oldest{kNever, 0};
     for (const auto& [id, connection] : connections_)

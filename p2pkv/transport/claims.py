@@ -113,8 +113,9 @@ class Claims(Generic[P]):
         if flights or beside:
             mine = [position for position in mine if not self._join(position, flights, beside)]
         # What is brought ahead of need leaves room for what is waited for.
-        room = (int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max) - len(flights)
-        if len(mine) > (room := max(0, room)):
+        flights_max = int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max
+        room = max(0, flights_max - len(flights))
+        if len(mine) > room:
             self.report(mine[room:], Status.BUSY)
             del mine[room:]
         if not mine:
@@ -126,7 +127,8 @@ class Claims(Generic[P]):
             flights[name] = self
         usable, exclusions, first = fetcher.peers.usable, fetcher.exclusions, 0
         for sources, same in groupby(fetcher.holders(namespace, keys)):  # most of a chain has the same
-            positions = mine[first : (first := first + len(list(same)))]
+            positions = mine[first : first + len(list(same))]
+            first += len(positions)
             some = [source for source in sources if usable(source.node)]
             if not exclusions:
                 self._schedule.offer(positions, some)
