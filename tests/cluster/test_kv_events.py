@@ -49,6 +49,8 @@ def test_a_consumer_that_misses_messages_ends_with_what_the_agent_has(cluster: C
     agent = start(cluster)
     caches = [agent.open(layout) for layout in LAYOUTS]
     with Consumer(*endpoints(cluster), topic="kv@") as consumer:
+        # What is published before the subscription has arrived is dropped.
+        eventually(lambda: put(caches[0], new_keys(1)) or consumer.sub.poll(100), why="the consumer is subscribed")
         for turn in range(60):
             put(caches[turn % 2], new_keys(10))
             assert consumer.sub.poll(10_000)
