@@ -3,13 +3,15 @@
 1. vLLM gives a page its hash when it *schedules* the step that fills it. It is shared once all workers have done it.
 2. A page is withdrawn when it loses its hash or is handed out, which is before any worker hears of its new use.
 3. Nothing is pinned for a reader. Only pages that a late read of our own may write to are kept out of use.
+4. vLLM may free a page that a step in flight still reads. A load into such a page waits for the device.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections import Counter, deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 from vllm.v1.core.block_pool import BlockPool
@@ -41,7 +43,12 @@ class PoolWatch:
         self._steps: deque[tuple[int, list[_Hashed]]] = deque()
         self._unwritten: dict[int, _Hashed] = {}  # of all these, what still holds, by page
         self._unsafe: Counter[int] = Counter()
+        self._scheduled = self._done = 0  # step numbers
+        self._idle_after = [0] * len(pool.blocks)  # by page: the first step scheduled after it was freed
+        self._last_idle_after = 0
         try:
+            queue = pool.free_block_queue
+            append, prepend = queue.append_n, queue.prepend_n
             self._cache, self._unhash = pool.cache_full_blocks, pool._remove_cached_block_hashes
             self._take, self._reset = pool.get_new_blocks, pool.reset_prefix_cache
             inspect.signature(self._cache).bind_partial(request=0, blocks=0, num_cached_blocks=0, num_full_blocks=0)
@@ -49,6 +56,7 @@ class PoolWatch:
             raise ConfigError(f"p2pkv does not know this vLLM's block pool: {error}", hint="Use P2PKVTier.") from error
         pool.cache_full_blocks, pool._remove_cached_block_hashes = self._on_cache, self._on_unhash
         pool.get_new_blocks, pool.reset_prefix_cache = self._on_take, self._on_reset_asked
+        queue.append_n, queue.prepend_n = partial(self._on_free, append), partial(self._on_free, prepend)
 
     @property
     def waits(self) -> bool:
@@ -56,17 +64,23 @@ class PoolWatch:
         return bool(self._unwritten)
 
     def scheduled(self, step: int, preempted: Collection[str]) -> bool:
-        """A step is planned; whether it fills pages. A request may have been taken out of it again."""
+        """Record a scheduled step. Return whether the workers must report when the device has finished it."""
+        self._scheduled = step
         new, self._new = self._new, []
         for each in new:
             if each.request_id in preempted and self._unwritten.get(each.page) is each:
                 del self._unwritten[each.page]
         if new:
             self._steps.append((step, new))
-        return bool(new)
+        return bool(new) or self._last_idle_after == step
+
+    def busy(self, pages: Iterable[int]) -> bool:
+        """Return whether an unfinished step may still use one of these pages for the request that freed it."""
+        return self._last_idle_after > self._done and any(self._idle_after[page] > self._done for page in pages)
 
     def written(self, done: int) -> list[tuple[int, int, bytes]]:
         """Page, group and key of what the steps up to this one have filled."""
+        self._done = max(self._done, done)
         filled = []
         while self._steps and self._steps[0][0] <= done:
             for each in self._steps.popleft()[1]:
@@ -94,6 +108,11 @@ class PoolWatch:
             if block.block_hash is not None:
                 self._new.append(_Hashed(request.request_id, block.block_id, block.block_hash))
                 self._unwritten[block.block_id] = self._new[-1]
+
+    def _on_free(self, enqueue: Callable[[list[Any]], None], blocks: list[Any]) -> None:
+        for block in blocks:
+            self._idle_after[block.block_id] = self._last_idle_after = self._scheduled + 1
+        enqueue(blocks)
 
     def _withdraw(self, block: Any) -> None:
         self._unwritten.pop(block.block_id, None)

@@ -34,6 +34,13 @@ def _pages_may_move(config: VllmConfig) -> bool:
     return "expandable_segments:True" in told.replace(" ", "") and not config.model_config.enable_cumem_allocator
 
 
+def _may_load(request: Any) -> bool:
+    """A request that another replica has prefilled is left to the connector that fetches it from there."""
+    prefilled = (request.kv_transfer_params or {}).get("do_remote_prefill")
+    renamed = hasattr(request, "skip_reading_external_kv")  # 0.34
+    return not (prefilled or (request.skip_reading_external_kv if renamed else request.skip_reading_prefix_cache))
+
+
 def _check(config: VllmConfig, options: ConnectorOptions) -> None:
     parallel = config.parallel_config
     refused = {
@@ -56,6 +63,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     """
 
     requires_kv_delivery = False
+    supports_transfer_polling = True  # vLLM 0.35 then collects finished loads during a step, not only after it
     p2pkv_worker: WorkerSide
     _scheduler: SchedulerSide
 
@@ -104,12 +112,13 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         super().bind_kv_cache_manager(kv_cache_manager)
         self._scheduler = SchedulerSide(self._vllm_config, self._kv_cache_config, self._options, kv_cache_manager)
 
+    def may_load_async(self, request: Any) -> bool:
+        """Return whether the request may load its prefix, which vLLM 0.35 can start while its batch is full."""
+        return _may_load(request) and self._scheduler.pool.connection is not None
+
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """A request that another replica has prefilled is left to the connector that brings it from there."""
-        prefilled = (request.kv_transfer_params or {}).get("do_remote_prefill")
-        renamed = hasattr(request, "skip_reading_external_kv")  # 0.34
-        skips = request.skip_reading_external_kv if renamed else request.skip_reading_prefix_cache
-        if prefilled or skips or not self._scheduler.knows_weights():
+        """Return how many further tokens can be loaded (None: ask again), and whether the load is asynchronous."""
+        if not _may_load(request) or not self._scheduler.knows_weights():
             return 0, False
         tokens = self._scheduler.requests.loadable(request, num_computed_tokens)
         return tokens, bool(tokens)

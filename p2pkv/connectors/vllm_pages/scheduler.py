@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from typing import Any, Final, NamedTuple
 
@@ -35,7 +34,6 @@ class _Prefill(NamedTuple):
     """One step: its tokens of prompts, and their mean position."""
 
     step: int
-    began: float
     tokens: int
     position: float
 
@@ -102,7 +100,6 @@ class SchedulerSide:
         self._told_node: int | None = None
         self._step = 0
         self._prefills: deque[_Prefill] = deque(maxlen=STEPS_MAX)
-        self._answered_at = 0.0
 
     def knows_weights(self) -> bool:
         """Before blocks are looked for or shared: the namespaces follow from the weights that there are now."""
@@ -120,9 +117,10 @@ class SchedulerSide:
             starts = dict(zip(running.req_ids, running.num_computed_tokens, strict=True))
             starts |= {new.req_id: new.num_computed_tokens for new in planned.scheduled_new_reqs}
             position = sum((starts[name] + n / 2) * n for name, n in prompts.items()) / tokens
-            self._prefills.append(_Prefill(self._step, time.monotonic(), tokens, position))
-        fills = self.watch.scheduled(self._step, planned.preempted_req_ids or ())
-        return Step(self._step, self.requests.take_loads(), fills)
+            self._prefills.append(_Prefill(self._step, tokens, position))
+        tracked = self.watch.scheduled(self._step, planned.preempted_req_ids or ())
+        loads = [load._replace(pages_busy=self.watch.busy(load.pages)) for load in self.requests.take_loads()]
+        return Step(self._step, loads, tracked or bool(prompts))
 
     def stepped(self, output: Any) -> None:
         """For vLLM's ``KVConnectorOutput``."""
@@ -134,11 +132,11 @@ class SchedulerSide:
         self.watch.quarantine(report)
         if (filled := self.watch.written(report.done)) and self.knows_weights():
             self.pool.fill(filled)
-        now, size = time.monotonic(), self._layouts[0].hash_block_tokens
-        while self._prefills and self._prefills[0].step <= report.number:
-            _, began, tokens, position = self._prefills.popleft()
-            self._pace.sample(position / size, (now - max(began, self._answered_at)) * size / tokens)
-        self._answered_at = now
+        size = self._layouts[0].hash_block_tokens
+        while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
+            step, tokens, position = self._prefills.popleft()
+            if step in report.step_s:
+                self._pace.sample(position / size, report.step_s[step] * size / tokens)
 
     def news(self) -> State | None:
         """For metrics, if there are any."""

@@ -1,4 +1,4 @@
-"""What the scheduler and its workers tell each other with every step, through vLLM."""
+"""The messages between the connector's scheduler side and its workers, which vLLM carries with every step."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pkv.types import Layout
 
 
 class Blocks(NamedTuple):
-    """Of one KV-cache group, and the pages that they are to fill."""
+    """The blocks to load for one KV cache group, and their destination pages."""
 
     layout: Layout
     keys: list[bytes]
@@ -19,34 +19,46 @@ class Blocks(NamedTuple):
 
 
 class Load(NamedTuple):
-    """All that one request waits for. ``within_s``: from when a worker hears of it."""
+    """All blocks that one request waits for."""
 
     request_id: str
     groups: list[Blocks]
     within_s: float
+    """The timeout, counted from when a worker receives the load."""
+    pages_busy: bool = True
+    """Whether an earlier step may still use the destination pages, so that the load has to wait for the device."""
+
+    @property
+    def pages(self) -> list[int]:
+        """The destination pages of all groups."""
+        return [page for group in self.groups for page in group.pages]
 
 
 @dataclass
 class Step(KVConnectorMetadata):  # type: ignore[misc]
-    """``fills``: the scheduler wants to hear when the device has done this step."""
+    """The scheduler's message for one step."""
 
     number: int
     loads: list[Load]
-    fills: bool
+    tracked: bool
+    """Whether workers report when the device has finished this step, and how long it took."""
 
 
 @dataclass
 class Report(KVConnectorWorkerMetadata):  # type: ignore[misc]
-    """The answer to step ``number``. ``done``: the last step that filled pages and that the device has finished.
+    """A worker's progress since its last report. vLLM merges reports across workers, and across polls of one worker."""
 
-    ``unsafe``: pages that a late read may still write to; ``safe``: those of which that is over. Once for each worker.
-    """
-
-    number: int
     done: int
+    """The last tracked step that the device has finished."""
+    step_s: dict[int, float]
+    """The device time of the tracked steps that have finished since the last report, by step number."""
     unsafe: list[int]
+    """Pages that a timed-out read may still write to, listed once by each worker concerned."""
     safe: list[int]
+    """Pages reported as unsafe earlier whose read has ended."""
 
     def aggregate(self, other: Report) -> Report:
-        """Of two workers."""
-        return Report(self.number, min(self.done, other.done), self.unsafe + other.unsafe, self.safe + other.safe)
+        """Merge two reports."""
+        return Report(
+            min(self.done, other.done), self.step_s | other.step_s, self.unsafe + other.unsafe, self.safe + other.safe
+        )

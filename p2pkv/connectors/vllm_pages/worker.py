@@ -1,4 +1,4 @@
-"""The connector in one of vLLM's workers. Loads run in threads of their own, beside the model's steps."""
+"""The connector in one of vLLM's workers. Loads run in background threads, concurrently with the model's steps."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import uuid
 from collections import deque
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from vllm.config import VllmConfig
@@ -27,11 +27,35 @@ from p2pkv.errors import ConfigError
 from p2pkv.wire.pages import WorkerPages
 
 LOADS: Final = 4
-"""At once. One fills a link; the others hide its waits, and pass one whose source is slow."""
+"""Concurrent loads. One saturates a link; the others hide its latency, and overtake one whose source is slow."""
+
+
+class _HostEvent:
+    """The counterpart of ``torch.cuda.Event`` on a CPU, where all earlier work has already finished."""
+
+    def __init__(self) -> None:
+        self._at = time.monotonic()
+
+    def query(self) -> bool:
+        return True
+
+    def synchronize(self) -> None:
+        pass
+
+    def elapsed_time(self, end: _HostEvent) -> float:
+        return (end._at - self._at) * 1000
+
+
+class _TrackedStep(NamedTuple):
+    """A step number, with the events before and after the step's work."""
+
+    number: int
+    start: Any
+    end: Any
 
 
 class WorkerSide:
-    """For the model's thread."""
+    """One worker's loads and step tracking. Call its methods on the model's thread."""
 
     def __init__(
         self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, tensors: Mapping[str, torch.Tensor]
@@ -55,30 +79,33 @@ class WorkerSide:
             saved=[group.saved for group in groups],
             allocations=[(address, each.nbytes()) for address, each in self._storages.items() if options.direct],
         )
-        self._threads = ThreadPoolExecutor(LOADS, thread_name_prefix="p2pkv-load")
+        # A new thread is on GPU 0, where its first CUDA call, even a wait for an event, would create a context.
+        self._threads = ThreadPoolExecutor(LOADS, thread_name_prefix="p2pkv-load", initializer=device.enter)
         self._loads: dict[Future[bool], Load] = {}
         self._step = Step(0, [], False)
-        self._filling: deque[tuple[int, Any]] = deque()  # steps, each with the event behind it
+        self._step_start: Any = None
+        self._unfinished: deque[_TrackedStep] = deque()
         self._done = 0
         self._unsafe: list[int] = []
         self._late: dict[threading.Event, list[int]] = {}
 
     def begin(self, step: Step) -> None:
-        """Before the model runs. Idempotent."""
+        """Start the step's loads, before the model runs. Idempotent."""
         if step.number == self._step.number:
             return
         self._step = step
-        earlier = self._event() if step.loads else None  # earlier steps may still use the pages, for other requests
+        self._step_start = self._record_event() if step.loads or step.tracked else None
         for load in step.loads:
-            self._loads[self._threads.submit(self._load, load, earlier, time.monotonic() + load.within_s)] = load
+            deadline = time.monotonic() + load.within_s
+            self._loads[self._threads.submit(self._load, load, self._step_start, deadline)] = load
 
     def launched(self) -> None:
-        """The device has been given all of this step's work, the drafter's too."""
-        if self._step.fills:
-            self._filling.append((self._step.number, self._event()))
+        """Mark the end of the step's work, including the drafter's, on the model's stream."""
+        if self._step.tracked:
+            self._unfinished.append(_TrackedStep(self._step.number, self._step_start, self._record_event()))
 
     def results(self) -> KVConnectorTransferResults:
-        """Of the loads that have ended since the last call."""
+        """Return the loads that have ended since the last call."""
         results = KVConnectorTransferResults()
         for ended in [each for each in self._loads if each.done()]:
             load, error = self._loads.pop(ended), ended.exception()
@@ -86,32 +113,37 @@ class WorkerSide:
             if error is not None or not ended.result():
                 results.failed_recving.add(load.request_id)
             if isinstance(error, LateRead):
-                self._late[error.ended] = [page for group in load.groups for page in group.pages]
-                self._unsafe += self._late[error.ended]
+                self._late[error.ended] = load.pages
+                self._unsafe += load.pages
             elif error is not None:
                 log.error("p2pkv: a load failed", exc_info=error)
         return results
 
     def report(self) -> Report:
-        """After :meth:`results`, in the same step."""
-        while self._filling and ((event := self._filling[0][1]) is None or event.query()):
-            self._done = self._filling.popleft()[0]
+        """Return the progress since the last call. Call it after :meth:`results`."""
+        step_s = {}
+        while self._unfinished and self._unfinished[0].end.query():
+            self._done, start, end = self._unfinished.popleft()
+            step_s[self._done] = start.elapsed_time(end) / 1000
         if self._late:
             self._pages.progress()
         safe = [page for ended in list(self._late) if ended.is_set() for page in self._late.pop(ended)]
         unsafe, self._unsafe = self._unsafe, []
-        return Report(self._step.number, self._done, unsafe, safe)
+        return Report(self._done, step_s, unsafe, safe)
 
     def close(self) -> None:
-        """Returns when no thread uses the pages any more."""
+        """Detach from the agent, and wait until no thread uses the pages."""
         self._pages.close()
         self._threads.shutdown(cancel_futures=True)
 
-    def _event(self) -> Any:
-        """Behind all that the model's stream has been given. A CPU has done that already."""
-        return torch.cuda.current_stream().record_event() if self._on_gpu else None
+    def _record_event(self) -> Any:
+        """Return an event that completes after all work queued on the model's stream so far."""
+        if not self._on_gpu:
+            return _HostEvent()
+        # With blocking=True a waiting thread sleeps instead of spinning for a whole step.
+        return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True, blocking=True))
 
-    def _load(self, load: Load, earlier: Any, deadline: float) -> bool:
-        if earlier is not None:
-            earlier.synchronize()
+    def _load(self, load: Load, step_start: Any, deadline: float) -> bool:
+        if load.pages_busy:
+            step_start.synchronize()
         return all(self._pages.load(*group, deadline) for group in load.groups)
