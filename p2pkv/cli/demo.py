@@ -11,12 +11,17 @@ from typing import Annotated
 import msgspec
 import typer
 
+from p2pkv.demo.cluster import Cluster, Connector
+
 
 def demo(
     replicas: Annotated[int, typer.Option(min=2, max=8, help="vLLM replicas, each with an agent.")] = 2,
     prompts: Annotated[int, typer.Option(min=1, max=64, help="Prompts, each with a prefix of its own.")] = 3,
     prompt_tokens: Annotated[int, typer.Option(help="Tokens of each prefix.")] = 4096,
     transport: Annotated[str, typer.Option(help="auto, tcp or nixl.")] = "auto",
+    connector: Annotated[
+        Connector, typer.Option(help="tier: P2PKVTier. pages: P2PKVConnector, which shares vLLM's own KV pages.")
+    ] = Connector.TIER,
     model: Annotated[Path, typer.Option(help="Directory of a model. Where there is none, a small one is made.")] = Path(
         ".cache/demo-model"
     ),
@@ -32,7 +37,6 @@ def demo(
 
     Exits 1 when anything is not as promised, 2 when something does not start.
     """
-    from p2pkv.demo.cluster import Cluster
     from p2pkv.demo.report import Outcome, table
     from p2pkv.demo.run import run_demo, wait_for_interrupt
 
@@ -61,6 +65,7 @@ def demo(
         transport=transport,
         model_dir=model,
         progress=say,
+        connector=connector,
         scale_out=scale_out,
         keep=show_and_wait if keep else None,
     )

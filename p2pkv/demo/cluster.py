@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import importlib.util
 import json
 import os
@@ -13,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Final
+from typing import Any, Final
 
 from p2pkv.demo.measure import ask_agent
 from p2pkv.demo.processes import Child, ProcessFailed, answers, free_ports
@@ -36,6 +37,16 @@ THREADS_MAX: Final = 16
 ENGINE_TIMER_SLACK_S: Final = 0.010
 """PyTorch's Gloo looks for news every 10 ms in each of vLLM's 13 process groups: an idle engine uses 1.7 to 2 % of a
 core for that, with or without p2pkv. Timers that may be late fire together: half of it. (systemd: TimerSlackNSec.)"""
+KV_CACHE_BYTES_MIN: Final = 1 << 30
+GPU_FREE_SHARE_MIN: Final = 0.05
+"""With a KV cache of a fixed size, vLLM uses its memory utilization only to check at startup that so much is free."""
+
+
+class Connector(enum.StrEnum):
+    """How the replicas use p2pkv: through ``P2PKVTier``, or through ``P2PKVConnector``."""
+
+    TIER = "tier"
+    PAGES = "pages"
 
 
 @dataclass
@@ -80,6 +91,7 @@ class Cluster:
     disk: str = ""
     engines_may_be_stopped: bool = False
     progress: Progress = lambda _: None
+    connector: Connector = Connector.TIER
     agents: list[AgentNode] = field(default_factory=list)
     replicas: list[Replica] = field(default_factory=list)
 
@@ -88,6 +100,11 @@ class Cluster:
         self._children: list[Child] = []
         self._gpus = gpus() if self.gpu is None else gpus() if self.gpu else 0
         self._started = 0
+
+    @property
+    def on_gpu(self) -> bool:
+        """Whether the engines compute on GPUs."""
+        return bool(self._gpus)
 
     def __enter__(self) -> Cluster:
         return self
@@ -184,7 +201,7 @@ class Cluster:
     def start_replica(
         self, agent: AgentNode | None, *, name: str, cores: str = "", flags: Sequence[str] = ()
     ) -> Replica:
-        """Start a vLLM server, with p2pkv's tier when an agent is given. Does not wait; see :meth:`wait_for`.
+        """Start a vLLM server, with p2pkv's connector when an agent is given. Does not wait; see :meth:`wait_for`.
 
         Args:
             cores: CPU list for taskset, e.g. "0"; empty = all.
@@ -199,12 +216,14 @@ class Cluster:
             "--enable-prompt-tokens-details", "--disable-uvicorn-access-log", "--enable-scale-out",
         ]  # fmt: skip
         if agent is not None:
-            config = kv_transfer_config(agent.socket, f"{self.directory.name}-{port}", gpu=bool(self._gpus))
+            engine_id = f"{self.directory.name}-{port}"
+            config = kv_transfer_config(agent.socket, engine_id, gpu=self.on_gpu, connector=self.connector)
             command += ["--kv-transfer-config", json.dumps(config)]
         env = engine_environment() | {"TMPDIR": str(self.directory)}  # sockets and locks that vLLM forgets to remove
         if self._gpus:
-            # Two of the demo's models fit on any GPU; vLLM would otherwise take all of it for one.
-            command += ["--gpu-memory-utilization", "0.3"]
+            # A fixed size skips vLLM's memory profiling, which fails if another replica starts on the same GPU.
+            command += ["--kv-cache-memory-bytes", str(kv_cache_bytes(self.model))]
+            command += ["--gpu-memory-utilization", str(GPU_FREE_SHARE_MIN)]
             if "CUDA_VISIBLE_DEVICES" not in os.environ:
                 env["CUDA_VISIBLE_DEVICES"] = str(self._started % self._gpus)
         else:
@@ -246,13 +265,26 @@ def pinned(cores: str) -> list[str]:
     return ["taskset", "-c", cores] if cores else []
 
 
-def kv_transfer_config(socket: str, engine_id: str, *, gpu: bool) -> dict[str, object]:
-    """vLLM's ``--kv-transfer-config`` for a replica beside the agent at ``socket``.
+def kv_transfer_config(
+    socket: str, engine_id: str, *, gpu: bool, connector: Connector = Connector.TIER
+) -> dict[str, object]:
+    """Return vLLM's ``--kv-transfer-config`` for a replica beside the agent at ``socket``.
 
     Args:
         engine_id: names the replica's file in /dev/shm.
-        gpu: vLLM's own offloading spec instead of the one for CPUs.
+        gpu: the engine computes on a GPU.
     """
+    # A GPU recomputes the demo's small model faster than any pull, so the cost model would rightly refuse to pull.
+    options = {"socket": socket, **({"cost_aware": False} if gpu else {})}
+    if connector is Connector.PAGES:
+        return {
+            "engine_id": engine_id,
+            "kv_connector": "P2PKVConnector",
+            "kv_connector_module_path": "p2pkv.connectors.vllm",
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": options,
+        }
     cpu_spec = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
     return {
         "engine_id": engine_id,
@@ -263,13 +295,7 @@ def kv_transfer_config(socket: str, engine_id: str, *, gpu: bool) -> dict[str, o
             "cpu_bytes_to_use": 512 << 20,
             "block_size": CHUNK_TOKENS,
             "offload_prompt_only": False,  # answers, too: the next turn of a chat begins with them
-            "secondary_tiers": [
-                {
-                    "type": "P2PKVTier",
-                    "module_path": "p2pkv.connectors.vllm",
-                    "socket": socket,
-                }
-            ],
+            "secondary_tiers": [{"type": "P2PKVTier", "module_path": "p2pkv.connectors.vllm", **options}],
         },
     }
 
@@ -352,10 +378,22 @@ def missing_modules(python: Path) -> list[str]:
 
 
 def context_tokens(model: Path) -> int:
-    """Of one request: as many as the model can take, and no more than the demo wants."""
-    config = json.loads((model / "config.json").read_bytes())
-    told = config.get("max_position_embeddings") or config.get("text_config", {}).get("max_position_embeddings")
-    return min(MODEL_TOKENS_MAX, told or MODEL_TOKENS_MAX)
+    """Return the context length to serve: the model's own, up to the demo's limit."""
+    return min(MODEL_TOKENS_MAX, _text_config(model).get("max_position_embeddings") or MODEL_TOKENS_MAX)
+
+
+def kv_cache_bytes(model: Path) -> int:
+    """Return a KV cache size that holds two full contexts of the model in float32."""
+    config = _text_config(model)
+    heads = config.get("num_attention_heads") or 1
+    head_size = config.get("head_dim") or config.get("hidden_size", 0) // heads
+    token_bytes: int = config.get("num_hidden_layers", 0) * (config.get("num_key_value_heads") or heads) * head_size * 8
+    return max(KV_CACHE_BYTES_MIN, 2 * context_tokens(model) * token_bytes)
+
+
+def _text_config(model: Path) -> dict[str, Any]:
+    config: dict[str, Any] = json.loads((model / "config.json").read_bytes())
+    return {**config.get("text_config", {}), **config}
 
 
 def make_model(python: Path, directory: Path, progress: Progress = lambda _: None) -> Path:

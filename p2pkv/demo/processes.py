@@ -68,6 +68,7 @@ class Child:
         may_be_stopped: it may stand still when this process dies. SIGTERM, which lets others clean up then, would never
             arrive, and whatever it started would stand still for good. So it is killed, with its group, by a shell
             that waits for the end of this process.
+        pass_fds: descriptors that the child inherits.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class Child:
         env: Mapping[str, str] | None = None,
         timer_slack_s: float = 0.0,
         may_be_stopped: bool = False,
+        pass_fds: Sequence[int] = (),
     ) -> None:
         self.name = name
         self.log = log
@@ -91,6 +93,7 @@ class Child:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
+                pass_fds=pass_fds,
                 preexec_fn=partial(
                     before_exec, int(timer_slack_s * 1e9), signal.SIGKILL if may_be_stopped else signal.SIGTERM
                 ),

@@ -23,8 +23,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     from_local_tokens: int  # out of the node's own agent
     from_peer_tokens: int  # out of another node's agent
     bytes_moved: int  # between nodes
-    pull_s: float  # that the loads took, as the engine saw it
+    pull_s: float  # the duration of the loads: by the engine's metrics, else by the agent's
     tokens: list[int]
+    via: str = ""  # the transports that carried the bytes; "direct" is page to page
 
 
 class Promise(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,7 +55,13 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def promises(
-    runs: Sequence[Run], *, full_blocks: int, block_tokens: int, asked: str = "auto", used: str = ""
+    runs: Sequence[Run],
+    *,
+    full_blocks: int,
+    block_tokens: int,
+    asked: str = "auto",
+    used: str = "",
+    judge_ttft: bool = True,
 ) -> list[Promise]:
     """Judge the runs: tokens of every run of a prompt, blocks of the worst pull, time of the worst pull.
 
@@ -71,9 +78,10 @@ def promises(
     found = [
         _promise("demo.tokens_differ", len(unequal), 0, "prompts", most=True),
         _promise("demo.pulled_share_of_full_blocks", share, PULLED_SHARE_MIN, "ratio", most=False),
-        _promise("demo.ttft_pulled_over_recomputed", ratio, TTFT_RATIO_MAX, "ratio", most=True),
         _promise("demo.other_transport_than_asked", asked not in ("auto", used), 0, "transports", most=True),
     ]
+    if judge_ttft:
+        found.insert(2, _promise("demo.ttft_pulled_over_recomputed", ratio, TTFT_RATIO_MAX, "ratio", most=True))
     if warmed:
         here = min(run.from_local_tokens / (full_blocks * block_tokens) for run in warmed)
         found.append(_promise("demo.warmed_share_of_full_blocks", here, PULLED_SHARE_MIN, "ratio", most=False))
@@ -108,7 +116,7 @@ def table(outcome: Outcome) -> str:
             str(run.from_peer_tokens),
             f"{run.bytes_moved / 2**20:.0f} MiB" if run.bytes_moved else "-",
             f"{run.bytes_moved / run.pull_s / 1e9:.2f}" if run.bytes_moved and run.pull_s else "-",
-            outcome.transport if run.bytes_moved else "-",
+            run.via or "-",
             "equal" if run.tokens == first[run.prompt] else "DIFFER",
         )
         for run in outcome.runs

@@ -14,6 +14,7 @@ from p2pkv.demo.cluster import (
     MODEL_TOKENS_MAX,
     AgentNode,
     Cluster,
+    Connector,
     Replica,
     context_tokens,
     find_vllm_python,
@@ -40,6 +41,7 @@ def run_demo(
     transport: str,
     model_dir: Path,
     progress: Progress,
+    connector: Connector = Connector.TIER,
     scale_out: bool = False,
     keep: Callable[[Cluster, Outcome], None] | None = None,
 ) -> Outcome:
@@ -73,7 +75,7 @@ def run_demo(
     texts = [prompt_of(1_000 + i, prompt_tokens + QUESTION_TOKENS) for i in range(prompts)]
     full_tokens = prompt_tokens // CHUNK_TOKENS * CHUNK_TOKENS
     runs = []
-    with Cluster(python=python, model=model, transport=transport, progress=progress) as cluster:
+    with Cluster(python=python, model=model, transport=transport, progress=progress, connector=connector) as cluster:
         progress(f"starting {replicas} agents")
         cluster.start_agents(replicas)
         agents = cluster.agents
@@ -101,7 +103,16 @@ def run_demo(
                     runs.append(measure_run(number, "pulled", name_of(i), with_p2pkv[i], agents[i], text))
         if scale_out:
             runs += join(cluster, texts, progress)
-        outcome = judge(runs, prompt_tokens, asked=transport, used=transport_used(agents[1]))
+        if cluster.on_gpu:
+            progress("TTFT is reported but not judged: a GPU recomputes a small model faster than any pull")
+        outcome = judge(
+            runs,
+            prompt_tokens,
+            asked=transport,
+            used=transport_used(agents[1]),
+            block_tokens=block_tokens_of(agents[0]),
+            judge_ttft=not cluster.on_gpu,
+        )
         if not outcome.ok:  # the logs go away with the cluster
             for name, tail in cluster.logs():
                 progress(f"the end of the log of {name}:\n{tail}")
@@ -132,22 +143,38 @@ def join(cluster: Cluster, texts: Sequence[list[int]], progress: Progress) -> li
     return runs
 
 
-def judge(runs: Sequence[Run], prompt_tokens: int, *, asked: str, used: str) -> Outcome:
-    """What was measured, and whether it is as promised; ``prompt_tokens``: of each prefix."""
-    full_blocks = prompt_tokens // CHUNK_TOKENS
+def judge(
+    runs: Sequence[Run],
+    prompt_tokens: int,
+    *,
+    asked: str,
+    used: str,
+    block_tokens: int = CHUNK_TOKENS,
+    judge_ttft: bool = True,
+) -> Outcome:
+    """Check the runs against the demo's promises. ``prompt_tokens`` is the length of each prefix."""
+    full_blocks = prompt_tokens // block_tokens
     return Outcome(
         prompt_tokens=prompt_tokens + QUESTION_TOKENS,
         full_blocks=full_blocks,
-        block_tokens=CHUNK_TOKENS,
+        block_tokens=block_tokens,
         transport=used,
         runs=sorted(runs, key=lambda run: run.prompt),
-        promises=promises(runs, full_blocks=full_blocks, block_tokens=CHUNK_TOKENS, asked=asked, used=used),
+        promises=promises(
+            runs, full_blocks=full_blocks, block_tokens=block_tokens, asked=asked, used=used, judge_ttft=judge_ttft
+        ),
     )
 
 
 def name_of(replica: int) -> str:
     """A, B, C, ..."""
     return chr(ord("A") + replica)
+
+
+def block_tokens_of(agent: AgentNode) -> int:
+    """Return the block size of an agent's engine. With ``P2PKVConnector``, vLLM chooses it by platform and model."""
+    namespaces = ask_agent(agent.http, "/v1/blocks?limit=0")["namespaces"]
+    return max((int(each["layout"]["block_tokens"]) for each in namespaces), default=CHUNK_TOKENS)
 
 
 def transport_used(agent: AgentNode) -> str:
@@ -187,18 +214,21 @@ def measure_run(
     def grew(metric: str, **labels: str) -> int:
         return round(total(agent_after, metric, **labels) - total(agent_before, metric, **labels))
 
-    load = "vllm:p2pkv_load_seconds_sum"
+    block_tokens = block_tokens_of(agent) if agent else 0
+    load, pull = "vllm:p2pkv_load_seconds_sum", "p2pkv_pull_seconds_sum"
+    pull_s = total(engine_after, load) - total(engine_before, load)  # only the tier times its loads
     return Run(
         prompt=number,
         how=how,
         replica=name,
         ttft_s=answer.ttft_s,
         cached_tokens=answer.cached_tokens,
-        from_local_tokens=grew("p2pkv_get_blocks_total", source="local") * CHUNK_TOKENS,
-        from_peer_tokens=grew("p2pkv_get_blocks_total", source="peer") * CHUNK_TOKENS,
+        from_local_tokens=grew("p2pkv_get_blocks_total", source="local") * block_tokens,
+        from_peer_tokens=grew("p2pkv_get_blocks_total", source="peer") * block_tokens,
         bytes_moved=grew("p2pkv_get_bytes_total", source="peer"),
-        pull_s=total(engine_after, load) - total(engine_before, load),
+        pull_s=pull_s or total(agent_after, pull) - total(agent_before, pull),
         tokens=answer.tokens,
+        via="+".join(name for name in ("direct", "nixl", "tcp") if grew("p2pkv_peer_blocks_total", transport=name)),
     )
 
 

@@ -16,8 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.demo.cluster import CHUNK_TOKENS
 from p2pkv.demo.run import judge, measure_run, transport_used
-from tests.e2e.pair import Pair, say, shm_files, unused_shm_files
+from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files
 
 pytestmark = pytest.mark.e2e
 
@@ -117,6 +118,25 @@ def test_the_demo_keeps_its_promises_shows_its_cluster_and_leaves_nothing(model:
         assert time.monotonic() < deadline, left
         time.sleep(0.05)
     assert demo.left_in_shm() == set()
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.long
+def test_the_demo_passes_with_the_pages_connector(model: Path, tmp_path: Path) -> None:
+    transport = "nixl" if has_nixl() else "tcp"
+    arguments = ["--prompts", "1", "--prompt-tokens", "2048", "--transport", transport, "--model", str(model)]
+    demo = Demo(tmp_path, "--json", "--connector", "pages", *arguments)
+    try:
+        code, output = demo.end()
+    finally:
+        demo.process.terminate()
+        demo.process.wait(60)
+    assert code == 0, demo.said() + output
+    outcome = json.loads(output)
+    (pulled,) = (run for run in outcome["runs"] if run["how"] == "pulled")
+    assert (pulled["cached_tokens"], pulled["from_peer_tokens"]) == (2048, 2048)
+    assert outcome["block_tokens"] < CHUNK_TOKENS, "these are the tier's chunks, not vLLM's pages"
+    assert len(outcome["promises"]) == 4 and outcome["ok"]
 
 
 @pytest.mark.timeout(180)
