@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import socket
 from pathlib import Path
 from typing import Final
 
 from p2pkv.gossip.own_address import interface_address
+from p2pkv.transport.rails import ROOT, rails, usable_ports
 
 BITS: Final = 8
 NET: Final = Path("/sys/class/net")
@@ -38,16 +38,9 @@ def link_bytes_per_s(host: str, net: Path = NET) -> float | None:
     return fastest * 1e6 / BITS if fastest > 0 else None
 
 
-def rdma_bytes_per_s(rdma: Path = RDMA) -> float | None:
-    """Of all active RDMA ports together; None: there is none."""
-    total = 0.0
-    for rate in rdma.glob("*/ports/*/rate") if rdma.is_dir() else ():
-        with contextlib.suppress(OSError):
-            active = "ACTIVE" in (rate.parent / "state").read_text()
-            found = re.match(r"([\d.]+) Gb/sec", rate.read_text())
-            if active and found:
-                total += float(found[1]) * 1e9 / BITS
-    return total or None
+def rdma_bytes_per_s(root: Path = ROOT) -> float | None:
+    """Return the total speed of the RDMA ports that the agent uses, or None if there are none."""
+    return sum(port.gbps for port in rails(usable_ports(root))) * 1e9 / BITS or None
 
 
 def why_no_rdma(rdma: Path = RDMA, verbs: Path = VERBS, devices: Path = VERBS_DEVICES) -> str:

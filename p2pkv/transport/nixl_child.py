@@ -24,7 +24,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib.metadata import version
 from types import ModuleType
 from typing import Any, Final
@@ -36,8 +36,9 @@ from p2pkv.transport import nixl_wire as wire
 from p2pkv.transport.rails import load_verbs
 from p2pkv.wire.frame import FrameDecoder
 
-PACKAGES: Final = ("nixl_cu12", "nixl_cu13")
-"""Never the meta package ``nixl``: it imports torch when neither is there."""
+PACKAGES: Final = ("nixl_cu13", "nixl_cu12")
+"""NIXL's builds, in the order that its meta package tries them. That package is not used because it may import
+torch."""
 INSTALL_HINT: Final = "Install it (make nixl, or pip install --no-deps nixl-cu12 numpy), or set transport.kind to tcp"
 
 SETTLE_S: Final = 0.25
@@ -207,14 +208,26 @@ def describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"[:1_000]
 
 
+def _compatible_builds() -> Sequence[str]:
+    """Return the builds that this process may import.
+
+    Only one build can be loaded, and an engine that imports NIXL itself takes the one for torch's CUDA version.
+    """
+    if loaded := [package for package in PACKAGES if sys.modules.get(package) is not None]:
+        return loaded
+    cuda = getattr(getattr(sys.modules.get("torch"), "version", None), "cuda", None)
+    return [f"nixl_cu{cuda.partition('.')[0]}"] if cuda else PACKAGES
+
+
 def load_nixl() -> ModuleType:
-    """The NIXL build that is installed.
+    """Import the NIXL build that suits this process.
 
     Raises:
-        ImportError: none is, or the one that is cannot be loaded."""
+        ImportError: it is not installed, or cannot be loaded.
+    """
     load_verbs()
     reasons = []
-    for package in PACKAGES:
+    for package in _compatible_builds():
         try:
             return importlib.import_module(package)
         except ImportError as error:

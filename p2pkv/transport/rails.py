@@ -1,7 +1,7 @@
 """Which RDMA ports a process should use, from sysfs.
 
-GPU hosts have two networks: one port beside each GPU (its *rail*), and slower ones for storage. UCX would stripe over
-both. So an agent uses all rails, and a worker those nearest to its GPU.
+GPU hosts have two networks: one port beside each GPU (its *rail*), and others for storage, which may be as fast. UCX
+would stripe over both. So an agent uses all rails, and a worker those nearest to its GPU.
 """
 
 from __future__ import annotations
@@ -18,15 +18,23 @@ from typing import Final, NamedTuple
 ROOT: Final = Path("/")
 RAILS_MAX: Final = 4
 """That one transfer is striped over. Each costs a queue pair for every peer."""
+GPU_VENDORS: Final = ("0x10de", "0x1002")
+GPU_CLASSES: Final = ("0x03", "0x12")
+"""PCI identifiers: NVIDIA and AMD; display controllers and processing accelerators."""
 
 
 class Port(NamedTuple):
-    """``name`` as UCX writes it (``mlx5_0:1``); ``device``: its place in the PCI tree."""
+    """``name`` as UCX writes it (``mlx5_0:1``); ``device``: its place in the PCI tree; ``subnet``: its GID prefix.
+
+    ``beside_gpu``: no port is closer to some GPU, and the two share a PCI bridge.
+    """
 
     name: str
     gbps: float
     link_layer: str
     device: Path
+    subnet: str = ""
+    beside_gpu: bool = False
 
 
 def usable_ports(root: Path = ROOT) -> list[Port]:
@@ -39,15 +47,53 @@ def usable_ports(root: Path = ROOT) -> list[Port]:
             for port in sorted(device.glob("ports/*")):
                 if _text(port / "state").endswith("ACTIVE"):
                     gbps, layer = float(_text(port / "rate").split()[0]), _text(port / "link_layer")
-                    ports.append(Port(f"{device.name}:{port.name}", gbps, layer, (device / "device").resolve()))
-    return ports
+                    name = f"{device.name}:{port.name}"
+                    ports.append(Port(name, gbps, layer, (device / "device").resolve(), _subnet(port)))
+    beside = {port for gpu in (_gpus(root) if ports else ()) for port in _behind_same_bridge(ports, gpu)}
+    return [port._replace(beside_gpu=port in beside) for port in ports]
+
+
+def _subnet(port: Path) -> str:
+    try:
+        return ":".join(_text(port / "gids/0").split(":")[:4])
+    except OSError:
+        return ""
+
+
+def _gpus(root: Path) -> list[Path]:
+    gpus = []
+    for device in root.glob("sys/bus/pci/devices/*"):
+        with contextlib.suppress(OSError):
+            if _text(device / "vendor") in GPU_VENDORS and _text(device / "class").startswith(GPU_CLASSES):
+                gpus.append(device.resolve())
+    return gpus
+
+
+def _behind_same_bridge(ports: Sequence[Port], gpu: Path) -> list[Port]:
+    """Return the ports below the lowest PCI bridge that has both the GPU and a port below it."""
+    for bridge in gpu.parents:
+        if bridge.name.startswith("pci"):  # the root complex
+            break
+        if below := [port for port in ports if bridge in port.device.parents]:
+            return below
+    return []
 
 
 def rails(ports: Sequence[Port]) -> list[Port]:
-    """The ports of one speed and link layer that together carry most."""
+    """Return the ports of the GPU fabric.
+
+    These are the ports of the speed and link layer with the most total bandwidth. Of those, a minority is left out if
+    it is not beside a GPU, or is on another subnet. Only a minority, because each rail may have a subnet of its own.
+    """
     kinds = Counter((port.gbps, port.link_layer) for port in ports)
     best = max(kinds, key=lambda kind: (kind[0] * kinds[kind], kind), default=None)
-    return [port for port in ports if (port.gbps, port.link_layer) == best]
+    ports = [port for port in ports if (port.gbps, port.link_layer) == best]
+    if 2 * len(beside := [port for port in ports if port.beside_gpu]) >= len(ports):
+        ports = beside
+    for subnet, count in Counter(port.subnet for port in ports).items():
+        if 2 * count > len(ports):
+            return [port for port in ports if port.subnet == subnet]
+    return list(ports)
 
 
 def nearest(ports: Sequence[Port], pci_address: str, root: Path = ROOT) -> list[Port]:
@@ -96,6 +142,15 @@ def with_ports(devices: str, root: Path = ROOT) -> str:
     """A list of devices as UCX wants it. People leave the port of an RDMA device out, as NCCL allows."""
     names = devices.replace(",", " ").split()
     return ",".join(f"{name}:1" if (root / "sys/class/infiniband" / name).is_dir() else name for name in names)
+
+
+def with_cuda_copy(transports: str) -> str:
+    """Return a ``UCX_TLS`` list that allows ``cuda_copy``, without which UCX takes GPU memory for host memory."""
+    names, providing = transports.removeprefix("^").split(","), ("cuda", "cuda_copy")
+    if transports.startswith("^"):
+        excluded = ["cuda_ipc" if name == "cuda" else name for name in names if name != "cuda_copy"]
+        return "^" + ",".join(excluded) if excluded else "all"
+    return transports if {"all", *providing} & set(names) else f"{transports},cuda_copy"
 
 
 def _text(path: Path) -> str:

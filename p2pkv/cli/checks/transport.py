@@ -22,25 +22,22 @@ ACCESS: Final = 1 | 4
 """IBV_ACCESS_LOCAL_WRITE and IBV_ACCESS_REMOTE_READ; pyverbs has moved its names between versions."""
 
 NIXL_PROBE: Final = """
-import importlib, importlib.metadata, json, os, sys
-from p2pkv.transport import rails
-rails.load_verbs()
+import importlib.metadata, importlib.util, json, os, sys
+from p2pkv.transport import nixl_child, rails
 os.environ.update(rails.ucx_settings() | os.environ)
 answer = {"wheel": "", "error": ""}
-for name in ("nixl_cu13", "nixl_cu12"):
-    if importlib.util.find_spec(name) is None:
-        continue
-    wheel = name.replace("_", "-")
+def wheel(package):
+    name = package.replace("_", "-")
+    return name + " " + importlib.metadata.version(name)
+if installed := list(filter(importlib.util.find_spec, nixl_child.PACKAGES)):
     try:
-        answer["wheel"] = wheel + " " + importlib.metadata.version(wheel)
-        api = importlib.import_module(name + "._api")
-        agent = api.nixl_agent("doctor", api.nixl_agent_config(False, False, 0, backends=[]))
+        answer["wheel"] = wheel(installed[0])
+        nixl = nixl_child.load_nixl()  # the build that the agent uses
+        answer["wheel"] = wheel(nixl.__name__)
+        agent = nixl.nixl_agent("doctor", nixl.nixl_agent_config(False, False, 0, backends=[]))
         agent.create_backend("UCX", {"ucx_error_handling_mode": "peer"})
     except Exception as error:
         answer["error"] = type(error).__name__ + ": " + str(error).splitlines()[0][:200]
-    else:
-        answer["error"] = ""
-        break
 sys.stdout.write("\\n" + json.dumps(answer) + "\\n")
 sys.stdout.flush()
 os._exit(0)  # tearing UCX down can hang, and nothing here needs it

@@ -24,6 +24,7 @@ from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.runs import Overlap, Runs, overlaps, runs_of
 from p2pkv.errors import DeadlineExceeded, PeerUnavailable
 from p2pkv.transport.nixl_child import PROBE_BYTES, SETTLE_S, describe, load_nixl
+from p2pkv.transport.rails import with_cuda_copy
 from p2pkv.wire.pages import Memory, WorkerPages
 
 PROBE_S: Final = 2.0
@@ -36,6 +37,9 @@ HOLDERS_MAX: Final = 256
 WORK_S: Final = 50e-6
 """A call into NIXL that takes longer has moved something."""
 NAP_S: Final = 0.001
+POST_RUNS: Final = 4_096
+"""Descriptors per transfer. A read has up to 160 for each page, and the thread that saves pages needs the lock
+between."""
 
 
 class LateRead(DeadlineExceeded):
@@ -65,6 +69,7 @@ class _Read:
     failed: list[Any] = field(default_factory=list)
     error: str = ""
     settled_at: float = 0.0
+    posting: bool = True  # more transfers may follow
     late: bool = False
     ended: threading.Event = field(default_factory=threading.Event)
 
@@ -90,6 +95,8 @@ class Direct:
         self._nixl = module.nixl_agent(own.name, module.nixl_agent_config(enable_prog_thread=False, backends=[]))
         _native.never_free(self)  # UCX's destructors may wait for peers
         added = {name: value for name, value in ucx.items() if name not in os.environ}
+        if own.memory == "VRAM" and "UCX_TLS" in added:  # the agent's list is for host memory
+            added["UCX_TLS"] = with_cuda_copy(added["UCX_TLS"])
         os.environ.update(added)
         try:
             self._nixl.create_backend("UCX", {"ucx_error_handling_mode": "peer"})
@@ -141,7 +148,7 @@ class Direct:
             for read in self._reads:
                 for handle in list(read.open):
                     self._look(read, handle, self._nixl.check_xfer_state)
-                if not read.open and now >= read.settled_at:
+                if not read.posting and not read.open and now >= read.settled_at:
                     read.failed.clear()
                     read.ended.set()
             self._reads = [read for read in self._reads if not read.ended.is_set()]
@@ -183,23 +190,31 @@ class Direct:
         return True
 
     def _post(self, holder: _Holder, by_rank: Mapping[int, Runs], *, into_pages: bool) -> _Read:
+        """Post a read in batches. The lock is free while each batch's descriptors are built."""
         read, own = _Read(holder, into_pages), self._own
+        memory: Memory = own.memory if into_pages else "DRAM"
         with self._lock:
             if not self.usable:
                 raise PeerUnavailable("an earlier read has stalled")
             self._reads.append(read)
-            try:
-                for rank, runs in by_rank.items():
-                    worker = holder.workers[rank]
-                    if worker.name not in holder.connected:
-                        self._nixl.add_remote_agent(worker.nixl)
-                        holder.connected.add(worker.name)
-                    ours = self._list(runs, 0, own.memory, own.device) if into_pages else self._list(runs, 0, "DRAM", 0)
-                    theirs = self._list(runs, 1, worker.memory, worker.device)
-                    read.open.append(self._nixl.initialize_xfer("READ", ours, theirs, worker.name))
-                    self._look(read, read.open[-1], self._nixl.transfer)
-            except Exception as error:  # NIXL's have no common base
-                read.error = describe(error)
+        try:
+            for rank, runs in by_rank.items():
+                worker = holder.workers[rank]
+                for at in range(0, len(runs), POST_RUNS):
+                    ours = self._list(runs[at : at + POST_RUNS], 0, memory, own.device if into_pages else 0)
+                    theirs = self._list(runs[at : at + POST_RUNS], 1, worker.memory, worker.device)
+                    with self._lock:
+                        if read.error or self.abandoned:
+                            raise RuntimeError("an earlier read has stalled")
+                        if worker.name not in holder.connected:
+                            self._nixl.add_remote_agent(worker.nixl)
+                            holder.connected.add(worker.name)
+                        read.open.append(self._nixl.initialize_xfer("READ", ours, theirs, worker.name))
+                        self._look(read, read.open[-1], self._nixl.transfer)
+        except Exception as error:  # NIXL's have no common base
+            read.error = read.error or describe(error)
+        finally:
+            read.posting = False
         return read
 
     def _list(self, runs: Runs, column: int, memory: Memory, device: int) -> Any:

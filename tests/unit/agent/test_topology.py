@@ -42,18 +42,6 @@ def test_a_containers_end_of_a_veth_pair_does_not_know_the_links_speed(
     assert topology.link_bytes_per_s("10.0.0.1", tmp_path) == 10e9 / 8
 
 
-def test_active_rdma_ports_count_together(tmp_path: Path) -> None:
-    assert topology.rdma_bytes_per_s(tmp_path / "none") is None
-    for port, state in (
-        ("mlx5_0/ports/1", "4: ACTIVE"),
-        ("mlx5_1/ports/1", "4: ACTIVE"),
-        ("mlx5_2/ports/1", "1: DOWN"),
-    ):
-        make(tmp_path, f"{port}/rate", "400 Gb/sec (4X NDR)\n")
-        make(tmp_path, f"{port}/state", state)
-    assert topology.rdma_bytes_per_s(tmp_path) == 2 * 400e9 / 8
-
-
 def test_an_rdma_device_counts_once_it_can_be_opened_and_has_an_active_port(tmp_path: Path) -> None:
     """As in a container: sysfs shows the host's devices, and /dev/infiniband is not there."""
     rdma, verbs, devices = tmp_path / "infiniband", tmp_path / "infiniband_verbs", tmp_path / "dev"

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
 from p2pkv.transport import nixl_wire as wire
-from p2pkv.transport.nixl_child import IDLE_S, NAP_MAX_S, SETTLE_S, Worker
+from p2pkv.transport.nixl_child import IDLE_S, NAP_MAX_S, PACKAGES, SETTLE_S, Worker, load_nixl
 
 SCRATCH = 1 << 30
 
@@ -167,3 +171,25 @@ def test_it_sleeps_unless_something_is_in_flight_or_a_peer_reads(room: Room) -> 
     room.ask(READ, 2, 30.0)
     assert room.worker.wait_s(30.0) == 0.0
     assert NAP_MAX_S < room.worker.wait_s(35.0) < IDLE_S  # a stalled read is looked at now and then
+
+
+@pytest.mark.parametrize(
+    ("cuda", "imported", "loaded"),
+    [("13.0", "", "nixl_cu13"), ("12.8", "", "nixl_cu12"), (None, "", "nixl_cu13"), ("13.0", "nixl_cu12", "nixl_cu12"),
+     ("14.0", "", None)],
+)  # fmt: skip
+def test_the_build_follows_torch_unless_one_is_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cuda: str | None, imported: str, loaded: str | None
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(version=SimpleNamespace(cuda=cuda)))
+    for package in PACKAGES:
+        (tmp_path / f"{package}.py").touch()
+        monkeypatch.setitem(sys.modules, package, SimpleNamespace(__name__=package))
+        if package != imported:
+            del sys.modules[package]
+    if loaded is None:
+        with pytest.raises(ImportError, match="nixl_cu14"):
+            load_nixl()
+    else:
+        assert load_nixl().__name__ == loaded

@@ -2,7 +2,8 @@
 
 import pytest
 
-from p2pkv.transport.rails import ucx_settings, with_ports
+from p2pkv.agent.topology import rdma_bytes_per_s
+from p2pkv.transport.rails import ucx_settings, with_cuda_copy, with_ports
 
 PORTS = [  # place in the PCI tree, NUMA node, Gb/s, state, given to this container
     ("pci0/switch0/nic", 0, 400, "4: ACTIVE", True),
@@ -27,7 +28,11 @@ def place(root, link, where, numa):
 
 @pytest.fixture
 def root(tmp_path):
-    for n, (where, numa, gbps, state, given) in enumerate(PORTS):
+    return make_host(tmp_path, PORTS)
+
+
+def make_host(tmp_path, ports):
+    for n, (where, numa, gbps, state, given) in enumerate(ports):
         place(tmp_path, f"sys/class/infiniband/mlx5_{n}/device", where, numa)
         for name, text in {"state": state, "rate": f"{gbps} Gb/sec (4X)", "link_layer": "InfiniBand"}.items():
             write(tmp_path / f"sys/class/infiniband/mlx5_{n}/ports/1/{name}", text)
@@ -60,3 +65,47 @@ def test_a_worker_uses_the_rail_of_its_gpu_or_else_those_of_its_numa_node(root, 
 
 def test_devices_may_be_named_as_for_nccl(root):
     assert with_ports("mlx5_0, mlx5_1:1,eth0", root) == "mlx5_0:1,mlx5_1:1,eth0"
+
+
+def test_the_link_speed_is_that_of_the_rails(root):
+    assert rdma_bytes_per_s(root) == 3 * 400e9 / 8
+    assert rdma_bytes_per_s(root / "no rdma") is None
+
+
+@pytest.mark.parametrize(
+    ("gpus", "subnets", "used"),
+    [
+        ([f"pci{n}/root/switch/gpu" for n in range(8)], "aaaaaaaaaa", 8),
+        ([f"pci{n}/root/switch/gpu" for n in range(8)], "abcdefghii", 8),
+        ([f"pci20/gpu{n}" for n in range(8)], "aaaaaaaabb", 8),
+        ([f"pci20/gpu{n}" for n in range(8)], "aaaaabbbbb", 10),
+        (["pci0/root/gpu", *(f"pci20/gpu{n}" for n in range(7))], "aaaaaaaaaa", 10),
+    ],
+    ids=["by PCI bridge", "a subnet for each rail", "by subnet", "two planes", "few ports are beside a GPU"],
+)
+def test_a_storage_fabric_of_the_same_speed_is_left_out(tmp_path, gpus, subnets, used):
+    places = [f"pci{n}/root/switch/nic" for n in range(8)] + ["pci0/root/storage", "pci9/root/storage"]
+    root = make_host(tmp_path, [(where, 0, 400, "4: ACTIVE", True) for where in places])
+    for n, subnet in enumerate(subnets):
+        write(root / f"sys/class/infiniband/mlx5_{n}/ports/1/gids/0", f"fe80:0000:0000:{ord(subnet):04x}:0:0:0:{n}")
+    for n, where in enumerate(gpus):
+        place(root, f"sys/bus/pci/devices/0000:{n:02x}:00.0", where, 0)
+        write(root / "sys/devices" / where / "vendor", "0x10de")
+        write(root / "sys/devices" / where / "class", "0x030200")
+    assert ucx_settings(root=root)["UCX_NET_DEVICES"].split(",") == [f"mlx5_{n}:1" for n in range(used)]
+
+
+@pytest.mark.parametrize(
+    ("given", "used"),
+    [
+        ("rc", "rc,cuda_copy"),
+        ("rc,cuda_ipc", "rc,cuda_ipc,cuda_copy"),
+        ("rc,cuda", "rc,cuda"),
+        ("all", "all"),
+        ("^tcp", "^tcp"),
+        ("^cuda,tcp", "^cuda_ipc,tcp"),
+        ("^cuda_copy", "all"),
+    ],
+)
+def test_transports_for_gpu_memory_include_cuda_copy(given, used):
+    assert with_cuda_copy(given) == used
