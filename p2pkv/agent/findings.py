@@ -132,7 +132,12 @@ def _cell(agent: Known) -> Iterator[Finding]:
         todo = CLUSTER if looks else "Name other agents in peer.seeds or peer.dns (docs/joining.md)."
         yield Finding("alone", WARNING if looks else NOTE, "no other agent is known: nothing is shared", todo)
     quick = sum(peer.alive and "rdma" in peer.card.transports for peer in peers)
-    if quick and "rdma" not in agent.transports.names():
+    if agent.transports.rdma_unused:
+        nixl = agent.transports.nixl
+        starting = nixl is not None and not nixl.process.failure
+        text = f"this node has RDMA, but pulls use TCP: {agent.transports.why_no_nixl}"
+        yield Finding("rdma-unused", NOTE if starting else WARNING, text, "Wait." if starting else "p2pkv doctor")
+    elif quick and "rdma" not in agent.transports.names():
         why = agent.transports.why_no_nixl or "it has no RDMA device that can be opened"
         text = f"{quick} peers can be read over RDMA, and this node reads and gives over TCP: {why}"
         yield Finding("rdma-differs", WARNING, text, "p2pkv doctor")

@@ -76,6 +76,7 @@ class AgentCollector(Collector):
         yield from metrics_blocks.pulls(agent.service, agent.pull_record, agent.sources, agent.corruption)
         yield from metrics_blocks.ahead(agent.ahead)
         yield from metrics_blocks.served(agent.transports)
+        yield from _fallback(agent.transports)
         yield from _events(agent.events)
         yield from _cell(agent.network, agent.index)
         yield from _gone()
@@ -130,6 +131,13 @@ def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:
     # Of no declared type, because sizes of this moment are among them, the two above for instance.
     name, text = "p2pkv_cell_events_total", "What happened on the connections between agents."
     yield unknown(name, text, dict(sorted(stats.items())), by="event")
+
+
+def _fallback(transports: Transports) -> Iterator[Metric]:
+    failures = 0 if transports.nixl is None else transports.nixl.process.start_failures
+    yield counter("p2pkv_nixl_start_failures", "Times the NIXL process failed to start.", failures)
+    text = "1 while pulls use TCP although the host has RDMA and the settings allow it."
+    yield gauge("p2pkv_rdma_unused", text, int(transports.rdma_unused))
 
 
 def _events(events: KvEvents | None) -> Iterator[Metric]:

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import logging
 import os
 import socket
@@ -20,12 +21,12 @@ from p2pkv.agent.holders import IN_PAGES
 from p2pkv.agent.staging import Staged
 from p2pkv.config import Transport as TransportSettings
 from p2pkv.config import is_loopback, parse_size
-from p2pkv.errors import TransportUnavailable
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.store.arena import Arena
 from p2pkv.transport.base import Transport
 from p2pkv.transport.io import IoWorkers, threads_here
 from p2pkv.transport.nixl import NixlTransport
+from p2pkv.transport.nixl_child import INSTALL_HINT, PACKAGES
 from p2pkv.transport.nixl_process import NixlOptions
 from p2pkv.transport.plan import SHARED_NODE, Source
 from p2pkv.transport.rails import ucx_settings, with_ports
@@ -36,6 +37,9 @@ from p2pkv.wire.peer import Hello
 log = logging.getLogger(__name__)
 
 STOP_S: Final = 3.0
+
+NIXL_WAIT_S: Final = 5.0
+"""With ``auto``, the agent waits this long for NIXL and then starts on TCP: registering a large arena takes minutes."""
 
 UNKNOWN_LINK_BYTES_PER_S: Final = 1.25e9
 """10 Gb/s, where the host does not say."""
@@ -141,8 +145,21 @@ class Transports:
         """Reads shared storage."""
         self._staged: dict[Transport, Transport] = {}
         self.nixl: NixlTransport | None = None
-        """The NIXL transport, while this agent runs it."""
-        self.why_no_nixl = "transport.kind is tcp"
+        """The NIXL transport, if this agent uses it. Its process may not be ready."""
+
+    @property
+    def why_no_nixl(self) -> str:
+        """Why pulls cannot use NIXL now; empty if they can."""
+        if self.nixl is not None:
+            return "" if self.nixl.ready else self.nixl.process.failure or "the NIXL process is registering the arena"
+        if self._settings.kind == "tcp":
+            return "transport.kind is tcp"
+        return self._why_no_rdma or "NIXL is not installed"
+
+    @property
+    def rdma_unused(self) -> bool:
+        """Whether pulls fall back to TCP although the host has RDMA and the settings allow it."""
+        return self.rdma and self._settings.kind != "tcp" and bool(self.why_no_nixl)
 
     async def start(self) -> None:
         """Start what the settings ask for.
@@ -152,20 +169,15 @@ class Transports:
         """
         await self.tcp.start()
         kind = self._settings.kind
-        if kind == "tcp":
+        if kind == "tcp" or (kind == "auto" and not self.rdma):
             return
-        if kind == "auto" and not self.rdma:
-            self.why_no_nixl = self._why_no_rdma
+        if kind == "auto" and not any(map(importlib.util.find_spec, PACKAGES)):
+            log.warning("this host has RDMA, but NIXL is not installed, so pulls use TCP. %s", INSTALL_HINT)
             return
-        try:
-            await self._nixl.start()
-        except TransportUnavailable as error:
-            self.why_no_nixl = error.message
-            if kind == "nixl":
-                raise
-            log.info("no NIXL, so TCP it is: %s", error)
-            return
-        self.nixl, self.why_no_nixl = self._nixl, ""
+        await self._nixl.start(wait_s=NIXL_WAIT_S if kind == "auto" else None)
+        self.nixl = self._nixl
+        if not self._nixl.ready and not self._nixl.process.failure:
+            log.info("pulls use TCP until the NIXL process has registered the arena")
 
     async def stop(self) -> None:
         """Stop all; bounded."""

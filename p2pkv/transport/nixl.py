@@ -16,6 +16,7 @@ import asyncio
 import functools
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -23,7 +24,7 @@ from p2pkv.errors import Busy, DeadlineExceeded, P2PKVError, PeerUnavailable, Tr
 from p2pkv.transport.base import STATUSES, BlockSource, PullRequest, PullResult, is_silence
 from p2pkv.transport.io import IoWorkers
 from p2pkv.transport.nixl_process import NixlOptions, NixlProcess
-from p2pkv.transport.nixl_reads import Reads, Run
+from p2pkv.transport.nixl_reads import PIECE_BYTES_MAX, Reads, Run
 from p2pkv.transport.setup_time import SetupTime
 from p2pkv.types import CHECKSUM_BYTES, Status
 from p2pkv.wire.fields import Extent
@@ -113,13 +114,13 @@ class NixlTransport:
         """Whether the NIXL process runs."""
         return self.process.ready is not None
 
-    async def start(self) -> None:
-        """Start the NIXL process and begin to answer readers.
+    async def start(self, *, wait_s: float | None = None) -> None:
+        """Start the NIXL process and begin to answer readers. See :meth:`NixlProcess.start` for ``wait_s``.
 
         Raises:
             TransportUnavailable: NIXL is missing or does not work on this host.
         """
-        await self.process.start()
+        await self.process.start(wait_s=wait_s)
         self._network.on(Pin, self._on_pin)
         self._network.on(Release, self._on_release)
         self._network.on(NixlConnect, self._on_connect)
@@ -331,6 +332,7 @@ class _Landing:
     """The blocks of one pull as they land, and the proofs under way.
 
     ``runs``: what to read; ``wanted``: to which of the request's blocks each belongs. ``bytes``: so many have landed.
+    A large block is several runs, so that its progress is reported and its source is not taken for silent.
     """
 
     def __init__(self, io: IoWorkers, request: PullRequest, lease: _Lease, deadline: float) -> None:
@@ -353,16 +355,24 @@ class _Landing:
                 self.statuses[i] = Status.INVALID
                 self.refusal = "the peer's blocks are not as long as the layout says"
                 continue
-            self.wanted.append(i)
-            self.runs.append(Run(extent.offset, slot.offset, extent.length))
-        self._missing = set(self.wanted)
+            for at in range(0, extent.length, PIECE_BYTES_MAX):
+                self.wanted.append(i)
+                self.runs.append(Run(extent.offset + at, slot.offset + at, min(PIECE_BYTES_MAX, extent.length - at)))
+        self._missing = Counter(self.wanted)  # by block, its runs that have not landed
 
     def on_landed(self, some: range) -> None:
         """These runs are here whole."""
-        blocks = self.wanted[some.start : some.stop]
-        self._missing.difference_update(blocks)
-        self.bytes += sum(self._request.slots[i].length for i in blocks)
-        self._proofs.append(asyncio.get_running_loop().create_task(self._prove(blocks, self.bytes)))
+        blocks = []
+        for run in some:
+            self.bytes += self.runs[run].length
+            self._missing[block := self.wanted[run]] -= 1
+            if not self._missing[block]:
+                del self._missing[block]
+                blocks.append(block)
+        if blocks:
+            self._proofs.append(asyncio.get_running_loop().create_task(self._prove(blocks, self.bytes)))
+        else:
+            self._request.on_news([], b"", b"", self.bytes)
 
     async def _prove(self, blocks: list[int], landed_bytes: int) -> None:
         checksums = b"".join(self._checksums[i * CHECKSUM_BYTES : (i + 1) * CHECKSUM_BYTES] for i in blocks)

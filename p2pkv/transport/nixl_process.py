@@ -2,7 +2,8 @@
 
 Everything runs on the event loop. When the process dies, all that it was asked for fails within milliseconds, and has
 ended once the process has been reaped. The next one (a new *incarnation*, with a new name, connected to nobody) follows
-after a pause that doubles up to a limit.
+after a pause that doubles up to a limit. The limit is higher for processes that fail to start, because each attempt
+may pin the whole arena.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ STABLE_S: Final = 10.0
 """A process that lived this long resets the pause before its successor."""
 
 REGISTER_BYTES_PER_S: Final = 2e9
-"""RDMA pins the arena, at about 10 GB a second where its pages are there; at least at this rate."""
+"""UCX registers the arena with each RDMA port in turn, at about 10 GB/s if its pages are resident. The start timeout
+assumes this rate."""
 
 RECEIVE_BYTES: Final = 1 << 14
 
@@ -52,6 +54,12 @@ class NixlOptions:
     quarantine_s: float = 30.0  # in quarantine for longer than this: likewise
     backoff_s: float = 0.05  # before the first restart; doubles
     backoff_max_s: float = 10.0
+    start_backoff_max_s: float = 300.0  # the same limit after a process that never became ready
+
+    def start_timeout_s(self, arena_bytes: int) -> float:
+        """Return how long a process may take to become ready."""
+        ports = len(self.ucx.get("UCX_NET_DEVICES", "").split(","))
+        return self.start_s + ports * arena_bytes / REGISTER_BYTES_PER_S
 
 
 class Request(NamedTuple):
@@ -93,12 +101,16 @@ class NixlProcess:
         self.ready: NixlEndpoint | None = None
         """What peers need in order to read from here; None while there is no process, or not yet."""
         self.incarnation = 0
+        self.start_failures = 0
+        self.failure = ""
+        """Why the last process ended or did not start; empty during the first start and while one is ready."""
         self._process: subprocess.Popen[bytes] | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._ids = itertools.count(1)
         self._requests: dict[int, Request] = {}
         self._readers: dict[Hashable, float] = {}  # peers that read from here, and until when
         self._serve_until = 0.0
+        self._was_ready = False  # the current incarnation
         self._ping: asyncio.TimerHandle | None = None
         self._supervisor: asyncio.Task[None] | None = None
 
@@ -114,16 +126,18 @@ class NixlProcess:
 
     # --- life
 
-    async def start(self) -> None:
+    async def start(self, *, wait_s: float | None = None) -> None:
         """Start the first process and wait until it is ready.
 
+        With ``wait_s``, return after that time or the first failure, and keep trying in the background.
+
         Raises:
-            TransportUnavailable: NIXL is missing, UCX does not work here, or it did not get ready in time.
+            TransportUnavailable: without ``wait_s``, if NIXL is missing, UCX does not work, or the start times out.
         """
         first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._supervisor = asyncio.get_running_loop().create_task(self._supervise(first))
+        self._supervisor = asyncio.get_running_loop().create_task(self._supervise(first, retry=wait_s is not None))
         try:
-            await first
+            await (first if wait_s is None else asyncio.wait([first], timeout=wait_s))
         except BaseException:
             await self.stop()
             raise
@@ -134,22 +148,31 @@ class NixlProcess:
             self._supervisor.cancel()
             await asyncio.gather(self._supervisor, return_exceptions=True)
 
-    async def _supervise(self, first: asyncio.Future[None]) -> None:
-        pause = self._options.backoff_s
+    async def _supervise(self, first: asyncio.Future[None], *, retry: bool) -> None:
+        options, pause = self._options, self._options.backoff_s
         while True:
             self.incarnation += 1
-            began = time.monotonic()
+            self._was_ready, began = False, time.monotonic()
             try:
                 await self._live(first)
             except (P2PKVError, OSError) as error:
                 if not first.done():
-                    first.set_exception(error)
-                    return
-                log.warning("the NIXL process died (%s); the next one starts in %.2f s", error, pause)
-            if time.monotonic() - began > STABLE_S:
-                pause = self._options.backoff_s
+                    if not retry:
+                        first.set_exception(error)
+                        return
+                    first.set_result(None)
+                if self._was_ready:
+                    log.warning("the NIXL process died (%s); pulls use TCP until it has restarted", error)
+                else:
+                    self.start_failures += 1
+                    if str(error) != self.failure:
+                        log.warning("the NIXL process failed to start (%s); pulls use TCP, and it is retried", error)
+                self.failure = str(error)
+            if self._was_ready and time.monotonic() - began > STABLE_S:
+                pause = options.backoff_s
+            pause = min(pause, options.backoff_max_s if self._was_ready else options.start_backoff_max_s)
             await asyncio.sleep(pause)
-            pause = min(2 * pause, self._options.backoff_max_s)
+            pause *= 2
 
     async def _live(self, first: asyncio.Future[None]) -> None:
         """One incarnation, from its start until it has been reaped.
@@ -162,7 +185,7 @@ class NixlProcess:
         reader, writer = await asyncio.open_connection(sock=sock)
         self._process, self._writer = process, writer
         died = TransportUnavailable("the NIXL process died")
-        start_s = self._options.start_s + self._arena_bytes / REGISTER_BYTES_PER_S
+        start_s = self._options.start_timeout_s(self._arena_bytes)
         try:
             decoder = FrameDecoder()
             async with asyncio.timeout(start_s) as starting:
@@ -173,6 +196,7 @@ class NixlProcess:
                             starting.reschedule(None)
                             log.info("NIXL process %d is ready: %s (%s)", process.pid, name, message.version)
                             self.ready = NixlEndpoint(name, message.metadata, message.base, self._arena_bytes)
+                            self.failure, self._was_ready = "", True
                             self._tell_serve()
                             self._on_ready()
                             if not first.done():

@@ -24,16 +24,18 @@ PIECES: Final = 16
 """A read is cut into about so many, of whole runs: the first are proven while the rest is on its way, and little is
 left to prove after the last. Each costs some 100 us of two processes' time."""
 PIECE_BYTES_MIN: Final = 1 << 20
-PIECE_BYTES_MAX: Final = 8 << 20
+PIECE_BYTES_MAX: Final = 64 << 20
 PIECE_RUNS_MAX: Final = 512
 
-WINDOW_BYTES: Final = 16 << 20
-"""In flight per read, and so what one that is left keeps in quarantine; two pieces at least. A 400 Gbit/s link with
-100 us of delay holds 5 MB."""
+WINDOW_BYTES_MIN: Final = 16 << 20
+WINDOW_BYTES_MAX: Final = 256 << 20
+"""A read has an eighth of its bytes in flight, within these limits, and at least two pieces. That is also what an
+abandoned read keeps in quarantine. The event loop refills the window, and a link of 400 Gb/s moves 250 MB while the
+loop is busy for 5 ms."""
 
 
 class Run(NamedTuple):
-    """One block of a read. Offsets are bytes from the start of the owner's and of the own arena."""
+    """A block of a read, or part of one. Offsets are bytes from the start of the owner's and of the own arena."""
 
     remote_offset: int
     local_offset: int
@@ -58,6 +60,8 @@ class Read:
         self._runs = runs
         self._on_landed = on_landed
         self._waiting = deque(cut([run.length for run in runs]))
+        total = sum(run.length for run in runs)
+        self._window_bytes = min(max(WINDOW_BYTES_MIN, 2 * total // PIECES), WINDOW_BYTES_MAX)
         self._flying: dict[range, int] = {}  # pieces, and how long they are
 
     @property
@@ -80,7 +84,7 @@ class Read:
 
     def advance(self) -> None:
         """Have more pieces in flight, if there is room."""
-        while self._waiting and (len(self._flying) < 2 or self.flying_bytes < WINDOW_BYTES):
+        while self._waiting and (len(self._flying) < 2 or self.flying_bytes < self._window_bytes):
             piece = self._waiting.popleft()
             runs = self._runs[piece.start : piece.stop]
             self._flying[piece] = sum(run.length for run in runs)

@@ -14,8 +14,8 @@ from p2pkv.transport.schedule import Piece, Schedule
 
 DEAD_FACTOR: Final = 6
 """Where the node answers elsewhere, a connection is taken for dead when it is silent for so many times as long as a
-node that is not asked for more: what has come in part would be lost, and over NIXL nothing is heard before 32 MiB or
-more are here."""
+node that is not asked for more: what has come in part would be lost, and over NIXL nothing is heard before a whole
+transfer of up to 64 MiB has arrived."""
 
 
 class Silence(Generic[P]):

@@ -248,3 +248,29 @@ async def test_an_owner_whose_process_was_replaced_is_connected_to_and_asked_aga
     await reader.connect()
     reader.script.say((wire.Ended(), await reader.read()))
     assert (await pull).statuses == [Status.OK]
+
+
+async def test_a_block_of_a_gibibyte_reports_progress_and_is_verified_when_all_of_it_has_landed(reader: Reader) -> None:
+    """Without progress, a source that shares its link among a few such blocks would be taken for silent."""
+    reader.owner.length, part = 1 << 30, 64 << 20
+    pull = reader.pull(1, 1 << 30)
+    await reader.connect()
+    for n in range(16):
+        message, request_id = await reader.script.hear()
+        assert isinstance(message, wire.Read)
+        assert (message.local, message.remote) == (
+            [((1 << 40) + n * part, part, 0)],
+            [(OWNER.base + n * part, part, 0)],
+        )
+        reader.script.say((wire.Ended(), request_id))
+    assert (await pull).statuses == [Status.OK]
+    assert reader.news == [([], n * part) for n in range(1, 16)] + [([0], 1 << 30)]
+
+
+async def test_a_large_block_that_has_landed_in_part_fails_and_is_quarantined(reader: Reader) -> None:
+    reader.owner.length = 1 << 30
+    pull = reader.pull(1, 1 << 30)
+    await reader.connect()
+    reader.script.say((wire.Ended(), await reader.read()), (wire.Failed("because"), await reader.read()))
+    result = await pull
+    assert (result.statuses, result.unsafe) == ([Status.UNREACHABLE], {0})

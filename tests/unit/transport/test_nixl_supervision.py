@@ -16,7 +16,16 @@ from p2pkv.errors import DeadlineExceeded, PeerUnavailable, TransportUnavailable
 from p2pkv.transport import nixl_process
 from p2pkv.transport import nixl_wire as wire
 from p2pkv.transport.nixl_process import NixlOptions, NixlProcess
-from p2pkv.transport.nixl_reads import PIECE_BYTES_MAX, PIECE_RUNS_MAX, WINDOW_BYTES, Read, Reads, Run, cut
+from p2pkv.transport.nixl_reads import (
+    PIECE_BYTES_MAX,
+    PIECE_RUNS_MAX,
+    WINDOW_BYTES_MAX,
+    WINDOW_BYTES_MIN,
+    Read,
+    Reads,
+    Run,
+    cut,
+)
 from p2pkv.wire.frame import FrameDecoder
 from p2pkv.wire.peer import NixlEndpoint
 
@@ -34,6 +43,7 @@ class Script:
         self.decoder = FrameDecoder()
         self.frames: list[Any] = []
         self.spawned = asyncio.Event()
+        self.greeting: msgspec.Struct | None = wire.Ready(b"metadata", 1 << 40, "0")
 
     def spawn(self, name: str, *_: object) -> tuple[Script, socket.socket]:
         self.sock.close()
@@ -41,7 +51,8 @@ class Script:
         ours.setblocking(False)
         self.sock.setblocking(False)
         self.decoder, self.frames = FrameDecoder(), []
-        self.say((wire.Ready(b"metadata", 1 << 40, "0"), 0))
+        if self.greeting is not None:
+            self.say((self.greeting, 0))
         self.spawned.set()
         return self, ours
 
@@ -127,7 +138,7 @@ async def test_what_is_in_flight_is_bounded_and_the_rest_follows(monkeypatch: py
         lengths = [MIB] * 64
         read = it.reads.begin(OWNER, [Run(i * MIB, i * MIB, MIB) for i in range(64)], it.events.append)
         for _ in cut(lengths):
-            assert 0 < read.flying_bytes < WINDOW_BYTES + PIECE_BYTES_MAX
+            assert 0 < read.flying_bytes <= WINDOW_BYTES_MIN
             _, request_id = await it.script.hear()
             it.script.say((wire.Ended(), request_id))
         assert await read.over is None
@@ -279,3 +290,15 @@ def test_pieces_are_whole_runs_in_order_and_keep_their_bounds(lengths: list[int]
     for piece in pieces:
         assert 0 < len(piece) <= PIECE_RUNS_MAX
         assert len(piece) == 1 or sum(lengths[i] for i in piece) <= PIECE_BYTES_MAX
+
+
+async def test_a_read_at_400_gbps_has_milliseconds_of_data_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        read = it.reads.begin(OWNER, [Run(0, 0, 5 * MIB)] * 1_000, it.events.append)
+        assert 0.005 * 50e9 <= read.flying_bytes < WINDOW_BYTES_MAX + PIECE_BYTES_MAX
+
+
+@pytest.mark.parametrize("arena_bytes", [256 << 30, 3 * 10**12])
+def test_the_start_timeout_allows_for_registering_with_each_port(arena_bytes: int) -> None:
+    options = NixlOptions(ucx={"UCX_NET_DEVICES": ",".join(f"mlx5_{n}:1" for n in range(8))})
+    assert options.start_timeout_s(arena_bytes) > 2 * 8 * arena_bytes / 10e9
