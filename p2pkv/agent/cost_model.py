@@ -1,17 +1,12 @@
-"""Whether pulling pays: plans of chains for engines that say what computing a block takes them, and for people who ask.
+"""Decides whether pulling beats computing, from this node's index and estimates, without network I/O.
 
-Two questions, both answered from this node's own index and estimates, without any network:
-
-* Before: how far does it pay to pull? (:meth:`CostModel.plan`) A prompt's pull is compared with its own prefill,
-  whatever else this node pulls: prompts that wait for each other's blocks would wait for each other's prefills, too. So
-  each that is quicker to pull than to compute makes all behind it quicker. The engine does not hear of blocks beyond.
-* Meanwhile: until when may the first block that is still missing come? (:class:`Race`) A pull races against the
-  prefill that it replaces. It may be as late as was planned, and half as late again; and it may lag behind the prefill
-  by a twentieth of all of it. So an estimate that was wrong costs about that, and a good one is not given up early.
-  The loads of one engine race together, because it would compute them one after another.
-
-What was not worth it is looked at again: the estimates of sources that nothing comes from grow old, and a single block
-is then pulled in the background, to see.
+* Before a load, :meth:`CostModel.plan` decides how much of a prompt to pull. Each prompt is compared with its own
+  prefill, regardless of other pulls: prompts that wait for each other's blocks would wait for each other's prefills,
+  too.
+* During a load, :class:`Race` gives the first missing block a deadline. The block may take 1.5 times as long as
+  planned, or lag behind the prefill that it replaces by 5 % of that prefill, which bounds the cost of a wrong estimate.
+* After a refusal, :meth:`CostModel.refuse` has a stale or unmeasured source probed in the background. Otherwise a
+  source that is estimated too low would never be used, and so never measured.
 """
 
 from __future__ import annotations
@@ -19,34 +14,39 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from itertools import accumulate, groupby, takewhile
 from typing import Final
 
-from p2pkv.agent.holders import HERE
 from p2pkv.transport.peers import Peers
 from p2pkv.transport.plan import Estimate, Limit, Plan, Prefill, Source, plan
+from p2pkv.transport.schedule import PIECE_S
 
-HERE_ESTIMATE: Final = Estimate(first_byte_s=0.0003, bytes_per_s=5e9)
-"""A copy within this host."""
 LAG_SHARE: Final = 0.05
 LATE_FACTOR: Final = 1.5
 LATE_S: Final = 0.005
 TRY_AGAIN_S: Final = 15.0
 TRIED_MAX: Final = 8_192
+PROBE_S: Final = 0.2
+"""A probe pulls what the source is expected to deliver in this time, and no more than the engine computes in it. A
+single block would measure one stream or one disk read, which is slower than a GPU's prefill even if the source is
+not."""
+PROBE_SHARE: Final = 0.1
+"""Probes of all sources together take at most this share of the time."""
 PREPARE_MAX: Final = 8
 """Sources of one plan that are connected to ahead."""
-PLAN_BLOCKS_MAX: Final = 4_096
-"""Of one plan: some 5 ms of the event loop. Longer chains are planned as far as that."""
 
 
 def race_s(planned: Plan, blocks: int, prefill: Prefill) -> list[float]:
-    """Until when, from now, each of a chain's blocks may come where nothing else is loaded."""
-    lag_s = LAG_SHARE * prefill.of(0, blocks)
-    last_s = planned.ends_s[-1] if planned.ends_s else 0.0
-    out = []
-    for position in range(blocks):
-        expected_s = planned.ends_s[position] if position < len(planned.ends_s) else last_s
-        out.append(max(prefill.of(0, position) + lag_s, LATE_FACTOR * expected_s + LATE_S))
-    return out
+    """Return each block's deadline, in seconds from now, for a load that runs alone.
+
+    The blocks of one request to a source travel on parallel streams, so any of them may arrive with the last.
+    """
+    last_s = LATE_FACTOR * planned.pull_s + LATE_S
+    late_s = [LATE_FACTOR * (end_s + PIECE_S) + LATE_S for end_s in planned.ends_s if end_s + PIECE_S < planned.pull_s]
+    late_s += [last_s] * (blocks - len(late_s))
+    block_s, more_s, _ = prefill
+    computed_s = accumulate((block_s + n * more_s for n in range(blocks)), initial=LAG_SHARE * prefill.of(0, blocks))
+    return [late if late > computed else computed for late, computed in zip(late_s, computed_s, strict=False)]
 
 
 class Race:
@@ -121,19 +121,19 @@ class CostModel:
         self._prepare = prepare
         self._clock = clock
         self._tried: OrderedDict[Source, float] = OrderedDict()
+        self._next_probe_at = float("-inf")
         self.refused_blocks = 0
         """Blocks that a peer has and that were not worth pulling."""
 
     def estimate(self, source: Source) -> Estimate:
-        """Of a peer, or of this node's own memory, for one prompt by itself."""
-        return HERE_ESTIMATE if source == HERE else self._peers.estimate(source, behind_ours=False)
+        """Return the estimate of a source for one prompt, ignoring this node's other pulls."""
+        return self._peers.estimate(source, behind_ours=False)
 
     def plan(
         self, sources: Sequence[Sequence[Source]], *, block_bytes: int, prefill: Prefill | None, deadline_s: float
     ) -> Plan:
         """From whom each block of a chain would come, and how far that pays; peers that do not answer are left out."""
         usable = self._peers.usable
-        sources = sources[:PLAN_BLOCKS_MAX]
         lists = {id(each): each for each in sources}  # most blocks of a chain share one
         left = {key: [s for s in each if s.node == 0 or usable(s.node)] for key, each in lists.items()}
         return plan(
@@ -153,23 +153,40 @@ class CostModel:
                 self._prepare(run.source.node)
 
     def refuse(
-        self, planned: Plan, namespace: int, hashes: Sequence[bytes], sources: Sequence[Sequence[Source]]
-    ) -> None:
-        """The rest of a chain is computed though peers have it: count, and see whether that is still right."""
-        if planned.limit is not Limit.RECOMPUTE:
-            return
-        self.refused_blocks += sum(any(source.node for source in each) for each in sources[planned.stop :])
-        if any(run.source.node for run in planned.runs):
-            return  # what is pulled shows how they are now
-        first = planned.stop  # before it is what is here
-        if first < len(sources) and sources[first]:
-            best = min(sources[first], key=lambda source: 1.0 / self.estimate(source).bytes_per_s)
-            if self._may_try(best):
-                self._try_one(namespace, hashes[first])
+        self,
+        planned: Plan,
+        namespace: int,
+        hashes: Sequence[bytes],
+        sources: Sequence[Sequence[Source]],
+        *,
+        block_bytes: int,
+    ) -> Sequence[bytes]:
+        """Count the blocks that are computed although a source has them, and probe that source if it is due.
 
-    def _may_try(self, source: Source) -> bool:
+        A probe of one block is started here. Returns the hashes of a longer one, which the caller pulls in the
+        background.
+        """
+        if planned.limit is not Limit.RECOMPUTE:
+            return ()
+        first, rest = planned.stop, sources[planned.stop :]
+        self.refused_blocks += sum(len(list(same)) for each, same in groupby(rest) if any(s.node for s in each))
+        usable = [source for source in rest[0] if self._peers.usable(source.node)]
+        best = max(usable, key=lambda source: self.estimate(source).bytes_per_s, default=None)
+        if best is None or any(run.source == best for run in planned.runs) or not self._is_due(best):
+            return ()
+        pull_block_s = block_bytes / self.estimate(best).bytes_per_s
+        most = max(1, int(PROBE_S / max(pull_block_s, planned.rest_s / len(rest))))
+        blocks = len(list(takewhile(lambda each: best in each, rest[:most])))
+        self._next_probe_at = self._clock() + min(TRY_AGAIN_S, blocks * pull_block_s / PROBE_SHARE)
+        if blocks > 1:
+            return hashes[first : first + blocks]
+        self._try_one(namespace, hashes[first])
+        return ()
+
+    def _is_due(self, source: Source) -> bool:
+        """Return whether the source may be probed now, and if so record that it is."""
         now = self._clock()
-        if source.node == 0 or self._peers.age_s(source) < TRY_AGAIN_S:
+        if now < self._next_probe_at or self._peers.age_s(source) < TRY_AGAIN_S:
             return False
         if now - self._tried.get(source, -TRY_AGAIN_S) < TRY_AGAIN_S:
             return False

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from p2pkv.agent.blocks import SELF_SLOT
-from p2pkv.agent.cost_model import PLAN_BLOCKS_MAX
 from p2pkv.agent.holders import HERE
 from p2pkv.agent.http_types import PlanAnswer, PlanRun, PlanSource
 from p2pkv.agent.prompts import Prompt
@@ -19,6 +18,7 @@ from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.transport.plan import SHARED_NODE, Limit, Plan, Prefill, Source
 from p2pkv.types import Layout, NodeId
+from p2pkv.wire.limits import KEYS_MAX
 
 
 class Planner(Protocol):
@@ -38,7 +38,7 @@ def explain(planner: Planner, prompts: Iterable[Prompt], *, prefill_ms: float | 
 def _explain(planner: Planner, layout: Layout, keys: bytes, prefill_ms: float | None) -> PlanAnswer:
     service = planner.service
     prefill = service.paces.get(layout.namespace) if prefill_ms is None else Prefill(prefill_ms / 1e3)
-    planned_keys = keys[: PLAN_BLOCKS_MAX * KEY_BYTES]
+    planned_keys = keys[: KEYS_MAX * KEY_BYTES]  # as many as an engine asks for in one message
     here = planner.index.presence(planned_keys).get(SELF_SLOT, 0)
     holders = service.holders.of(planned_keys)
     sources = [[HERE] if here >> i & 1 else there for i, there in enumerate(holders)]
@@ -75,7 +75,7 @@ def _explain(planner: Planner, layout: Layout, keys: bytes, prefill_ms: float | 
 def _source(planner: Planner, source: Source, blocks: int) -> PlanSource:
     peers, cost_model = planner.sources.peers, planner.service.cost_model
     known = cost_model.estimate(source)
-    age_s = 0.0 if source.node == 0 else peers.age_s(source)
+    age_s = 0.0 if source == HERE else peers.age_s(source)
     return PlanSource(
         node=_name(planner, source),
         tier=source.tier.name.lower(),
@@ -95,7 +95,7 @@ def _why(planned: Plan, blocks: int, sources: Sequence[Sequence[Source]], prefil
     if planned.limit is Limit.NOBODY and planned.stop < len(sources) and sources[planned.stop]:
         return "who has the next block does not answer now"
     if planned.limit is Limit.COMPLETE and blocks > len(sources):
-        return f"the first {len(sources)} blocks are in it; a plan looks no further, and what is behind them comes, too"
+        return f"the first {len(sources)} blocks are in it; an engine asks for the rest in another message"
     if planned.limit is Limit.COMPLETE and prefill is None:
         return "all blocks are in it; what computing them would take is not known"
     return planned.limit.value

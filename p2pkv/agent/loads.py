@@ -21,6 +21,8 @@ from p2pkv.wire.engine_types import Source
 TURN_S: Final = 0.002
 """Until a load looks again whether its engine may hold more; for each TURN_BLOCKS that wait, since it looks at all."""
 TURN_BLOCKS: Final = 256
+COPY_BYTES: Final = 4 << 30
+"""Copied under one lease. A long prompt has tens of gigabytes, and a copy that outlasts its lease is discarded."""
 
 _OK: Final = bytes([Status.OK])
 
@@ -175,8 +177,7 @@ class RegionLoad:
         """As many at once as the engine may hold; the others in turn."""
         while True:
             if held.indices:
-                await self._write(held)
-                waiting = without(waiting, held.indices)
+                waiting = without(waiting, await self._write(held))
             if not waiting or not self._wanted or time.monotonic() >= self._deadline:
                 return
             if not any(self._service.store.present(self._namespace, [self._keys[i] for i in waiting])):
@@ -187,12 +188,13 @@ class RegionLoad:
                 await asyncio.sleep(min(TURN_S * (1 + len(waiting) // TURN_BLOCKS), self._deadline - time.monotonic()))
             held = self._hold(waiting, held.source)
 
-    async def _write(self, held: SettledBlocks) -> None:
-        """Copy what is held to its places, and let go of it."""
-        service, base, positions = self._service, self._service.blocks.arena.base_address, held.indices
+    async def _write(self, held: SettledBlocks) -> Sequence[int]:
+        """Copy the first of the held blocks into the region, and release the lease. Returns their positions."""
+        service, base = self._service, self._service.blocks.arena.base_address
+        positions = held.indices[: max(1, COPY_BYTES // self._block_bytes)]
         items = [
             (self._addresses[i], base + extent.offset, extent.length)
-            for i, extent in zip(positions, held.extents, strict=True)
+            for i, extent in zip(positions, held.extents, strict=False)
         ]
         try:
             copied = await service.io.copy(Work.COPY, items, deadline_s=max(0.0, self._deadline - time.monotonic()))
@@ -204,3 +206,4 @@ class RegionLoad:
             elif in_force and time.monotonic() < self._deadline:
                 self._statuses[i] = Status.INVALID
                 self._region.fail()
+        return positions

@@ -18,17 +18,17 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from p2pkv.agent.blocks import SELF_SLOT, OwnBlocks
-from p2pkv.agent.cost_model import PLAN_BLOCKS_MAX, CostModel
+from p2pkv.agent.cost_model import CostModel
 from p2pkv.agent.holders import KnownHolders
 from p2pkv.agent.savings import Savings
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import NAMESPACES_MAX
-from p2pkv.transport.fetcher import Fetcher
+from p2pkv.transport.fetcher import TRY_S, Fetcher
 from p2pkv.transport.io import IoWorkers
 from p2pkv.transport.landing import Fetched, OnFetched
-from p2pkv.transport.plan import Limit, Plan, Prefill
+from p2pkv.transport.plan import Plan, Prefill
 from p2pkv.types import Status
 from p2pkv.wire.engine import Matched, NodeMatch
 from p2pkv.wire.engine_types import Source
@@ -132,7 +132,7 @@ class CacheService:
     ) -> Plan:
         """How a chain would be pulled now, and, where the engine's pace is known, how far that pays."""
         return self.cost_model.plan(
-            self.holders.anywhere(namespace, hashes[:PLAN_BLOCKS_MAX]),
+            self.holders.anywhere(namespace, hashes),
             block_bytes=self.store.block_bytes(namespace),
             prefill=prefill,
             deadline_s=deadline_s,
@@ -183,16 +183,13 @@ class CacheService:
         return Matched(present, _prefix(local), _prefix(present), nodes, statuses)
 
     def _worth_pulling(self, namespace: int, hashes: Sequence[bytes], present: bytes, prefill: Prefill) -> bytes:
-        """``present`` without the blocks of peers that are sooner computed."""
-        sources = self.holders.anywhere(namespace, hashes[:PLAN_BLOCKS_MAX])
-        planned = self.cost_model.plan(
-            sources, block_bytes=self.store.block_bytes(namespace), prefill=prefill, deadline_s=math.inf
-        )
+        """Return ``present`` without the blocks that are quicker to compute than to pull."""
+        sources, block_bytes = self.holders.anywhere(namespace, hashes), self.store.block_bytes(namespace)
+        planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         self.cost_model.promise(planned)
-        self.cost_model.refuse(planned, namespace, hashes, sources)
-        if planned.limit is Limit.COMPLETE:
-            return present  # of a longer chain what is behind the plan, too: pulling pays as far as was looked
-        behind = bytes(Source.NONE if source == Source.PEER else source for source in present[planned.stop :])
+        if probe := self.cost_model.refuse(planned, namespace, hashes, sources, block_bytes=block_bytes):
+            self.fetcher.fetch(namespace, probe, TRY_S, lambda fetched: None, background=True)
+        behind = present[planned.stop :].replace(bytes([Source.PEER]), bytes([Source.NONE]))
         return present[: planned.stop] + behind
 
     # --- engines: get ---

@@ -12,8 +12,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from p2pkv.agent.holders import ON_DISK
 from p2pkv.agent.topology import BITS
-from p2pkv.agent.transports import Transports, link_bytes_per_s
+from p2pkv.agent.transports import UNKNOWN_LINK_BYTES_PER_S, Transports, known_link_bytes_per_s, link_bytes_per_s
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.transport.base import CallOff, PullRequest
 from p2pkv.transport.default_estimates import Place, expected
@@ -27,10 +28,10 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 0.1
 """How often it is looked whether a peer is worth a probe; only while one is not asked."""
 PROBE_S: Final = 0.5
-DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=1e9, spread=DEFAULT_SPREAD)
-"""Of this node's disk, until it has been read."""
-PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=5e9, spread=DEFAULT_SPREAD)
-"""Of its engines' pages, likewise."""
+DISK_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=3e9, spread=DEFAULT_SPREAD)
+"""This node's disk until it has been measured: one NVMe drive of PCIe 3."""
+PAGES_ESTIMATE: Final = Estimate(first_byte_s=0.001, bytes_per_s=20e9, spread=DEFAULT_SPREAD)
+"""Its engines' pages, and for display its arena: one GPU's link of PCIe 4."""
 SHARED_ESTIMATE: Final = Estimate(first_byte_s=0.02, bytes_per_s=5e8, spread=DEFAULT_SPREAD)
 """Of shared storage, likewise. Being unsure keeps the first read small: blocks that are read side by side come
 together, and a load whose first block is late is given up."""
@@ -45,6 +46,7 @@ class Sources:
         self._probing: dict[int, asyncio.Task[None]] = {}
         self.link_bytes_per_s = link_bytes_per_s(host, transports.rdma)
         """What this host's own link can receive, as far as is known."""
+        self._tcp_bytes_per_s = known_link_bytes_per_s(host, rdma=False)
         self.peers = Peers(
             self.stranger,
             heard_at=self._heard_at,
@@ -56,17 +58,26 @@ class Sources:
         """Called with a node that answers again."""
 
     def stranger(self, source: Source) -> Estimate:
-        """What to expect of a source that nothing was pulled from yet."""
+        """Return the estimate of a source that has not been measured."""
         if source.node == 0:
-            return PAGES_ESTIMATE if source.tier is Tier.HBM else DISK_ESTIMATE
+            return DISK_ESTIMATE if source == ON_DISK else PAGES_ESTIMATE
         if source.node == SHARED_NODE:
             return SHARED_ESTIMATE
         card, peer = self._network.card, self._network.peer(source.node)
-        ours = Place(card.host_id, card.rack, self.link_bytes_per_s)
+        ours = Place(card.host_id, card.rack, self._path_bytes_per_s(source.node))
         if peer is None:
             return expected(ours, None, rtt_s=0.0)
         theirs = Place(peer.card.host_id, peer.card.rack, peer.card.link_mbps * 1e6 / BITS)
-        return expected(ours, theirs, rtt_s=(peer.rtt_ms or 0.0) / 1000)
+        estimate = expected(ours, theirs, rtt_s=(peer.rtt_ms or 0.0) / 1000)
+        if source.tier is Tier.SSD:  # nodes of one fleet have similar disks
+            return estimate._replace(bytes_per_s=min(estimate.bytes_per_s, self.peers.estimate(ON_DISK).bytes_per_s))
+        return estimate
+
+    def _path_bytes_per_s(self, node: int) -> float:
+        """Return the speed of the link that a pull from this node uses: TCP does not run over the RDMA ports."""
+        if self._transports.rdma and self._transports.pick(node) is not self._transports.tcp:
+            return self.link_bytes_per_s
+        return self._tcp_bytes_per_s or max(UNKNOWN_LINK_BYTES_PER_S, self.peers.estimates.typical_bytes_per_s())
 
     @property
     def not_asked(self) -> int:

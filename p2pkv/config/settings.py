@@ -88,7 +88,7 @@ class Store(Section, frozen=True):
     """Holds at once; more are refused."""
     copy_threads: Annotated[int, number(0, 64)] = 0
     """Threads that move bytes between engines and the arena. More fill more memory channels, and take more
-    processors. 0: a quarter of the host's processors, two at least and eight at most."""
+    processors. 0: a quarter of the host's processors, two at least and 16 at most."""
 
 
 class Disk(Section, frozen=True):
@@ -204,7 +204,7 @@ class Transport(Section, frozen=True):
     is waited for, as long as the deadline allows, computing would take longer, and it answers within
     `peer.silence_ms`."""
     streams: Annotated[int, number(0, 64)] = 0
-    """TCP connections used for one large pull. More fill fat links, fewer spare sockets. 0: four, and up to eight on
+    """TCP connections used for one large pull. More fill fat links, fewer spare sockets. 0: four, and up to 16 on
     hosts with many processors."""
     stream_bytes: Annotated[str, size(4_096, 1 << 40)] = "8MiB"
     """A pull uses one more TCP connection for each so many bytes."""
@@ -216,7 +216,8 @@ class Transport(Section, frozen=True):
     nixl_devices: Annotated[str, text("as UCX_NET_DEVICES")] = ""
     """Network devices for NIXL, such as `mlx5_0:1`. Empty: [the rails](hbm.md#rdma); `lo` on loopback."""
     nixl_tls: Annotated[str, text("as UCX_TLS")] = ""
-    """Transports for NIXL. Empty: UCX chooses."""
+    """Transports for NIXL, in the agent and in engines' workers. Workers with pages on a GPU add `cuda_copy`. Empty:
+    UCX chooses."""
     quarantine: Annotated[str, size(percent_of="the arena")] = "25%"
     """Memory that given-up NIXL reads may hold; beyond it the NIXL process is replaced."""
     quarantine_s: Annotated[float, number(0.1, 86_400, "s", whole=False)] = 30.0

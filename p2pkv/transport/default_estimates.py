@@ -12,6 +12,8 @@ from p2pkv.transport.plan import Estimate
 
 SAME_HOST_BYTES_PER_S: Final = 3e9
 """Loopback TCP, or a one-sided read, of one processor."""
+AGENT_BYTES_PER_S: Final = 50e9
+"""What one agent is assumed to receive and verify at most, however many ports its host has."""
 SAME_HOST_FIRST_BYTE_S: Final = 0.0003
 SAME_RACK_FIRST_BYTE_S: Final = 0.0005
 ELSEWHERE_FIRST_BYTE_S: Final = 0.001
@@ -31,7 +33,7 @@ def expected(ours: Place, theirs: Place | None, *, rtt_s: float) -> Estimate:
     """Of a stranger. ``theirs`` None: it is not known at all. ``rtt_s`` 0: not measured. Our own link must be known."""
     if theirs is not None and theirs.host_id == ours.host_id:
         return Estimate(SAME_HOST_FIRST_BYTE_S, SAME_HOST_BYTES_PER_S, spread=DEFAULT_SPREAD)
-    bytes_per_s, first_byte_s = ours.bytes_per_s, ELSEWHERE_FIRST_BYTE_S
+    bytes_per_s, first_byte_s = min(ours.bytes_per_s, AGENT_BYTES_PER_S), ELSEWHERE_FIRST_BYTE_S
     if theirs is not None:
         bytes_per_s = min(bytes_per_s, theirs.bytes_per_s or bytes_per_s)
         if ours.rack and theirs.rack:

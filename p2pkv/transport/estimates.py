@@ -11,6 +11,7 @@ its age, back to that of a stranger, so that an old opinion is checked before mu
 from __future__ import annotations
 
 import math
+import statistics
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
@@ -32,6 +33,12 @@ WEIGHT_S: Final = 0.1
 """So does one that took so long: that little came in all that time is as telling as that much came."""
 SURPRISE_MAX: Final = 32.0
 """One transfer counts as at most so many times slower or faster than was expected: it may have met a pause of ours."""
+STREAM_BYTES_PER_S: Final = 3e9
+SHORT_S: Final = 0.01
+"""One stream or one read delivers about ``STREAM_BYTES_PER_S``. A transfer shorter than this cannot measure a faster
+source: it uses few streams, and its fixed costs dominate."""
+TYPICAL_PEERS: Final = 9
+"""The typical peer is the median of this many, the most recently measured."""
 SECONDS_MIN: Final = 1e-6
 WEIGHT_BLOCKS: Final = 8.0
 """What so many blocks show moves the share of those that fail by ``1 - 1/e`` of the way."""
@@ -99,6 +106,7 @@ class Estimates:
     def __init__(self, stranger: Callable[[Source], Estimate]) -> None:
         self._stranger = stranger
         self._known: OrderedDict[Source, _Known] = OrderedDict()  # the one longest without a transfer first
+        self._recent: dict[int, float] = {}  # bytes per second of peers' arenas, by node, the latest last
 
     def of(self, source: Source, now: float) -> Estimate:
         """What is expected of it now."""
@@ -114,6 +122,10 @@ class Estimates:
             spread=sure + stale * max(0.0, DEFAULT_SPREAD - sure),
             failing=min(FAILING_MAX, known.failing_at(now)),
         )
+
+    def typical_bytes_per_s(self) -> float:
+        """Return the median rate of recently measured peers' arenas, or 0 if there are none."""
+        return statistics.median_low(self._recent.values()) if self._recent else 0.0
 
     def age_s(self, source: Source, now: float) -> float:
         """Since the last transfer that showed something; infinite: there was none."""
@@ -149,8 +161,13 @@ class Estimates:
         shared, known.shared = known.shared, known.shared and known.transfers > 0
         if moved is None or moved.bytes_moved <= 0:
             return
+        if source.is_peer and source.tier is not Tier.DRAM:
+            # The peer stages the whole request in its arena before the first byte, so that wait grows with the size.
+            moved = msgspec.structs.replace(moved, first_byte_s=min(moved.first_byte_s, known.first_byte_s))
         known.first_byte_s += FIRST_BYTE_WEIGHT * (moved.first_byte_s - known.first_byte_s)
         seconds, size = moved.seconds - moved.first_byte_s, moved.bytes_moved
+        if known.pace < 1.0 / STREAM_BYTES_PER_S and max(seconds, size * known.pace) < SHORT_S:
+            return
         if shared:
             seconds, size = self._since(known, moved, now)
             if size == 0:
@@ -168,6 +185,11 @@ class Estimates:
         known.variance = (1.0 - weight) * (known.variance + weight * off * off)
         known.at = now
         self._known.move_to_end(source)
+        if source.is_peer and source.tier is Tier.DRAM:
+            self._recent.pop(source.node, None)
+            self._recent[source.node] = 1.0 / known.pace
+            if len(self._recent) > TYPICAL_PEERS:
+                del self._recent[next(iter(self._recent))]
 
     def answered(self, source: Source, asked: int, failed: int, now: float) -> None:
         """Of so many blocks asked of it, at least one, so many did not come for a reason that is the source's."""

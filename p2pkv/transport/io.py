@@ -29,7 +29,8 @@ TRANSFERS_MAX: Final = 4_096
 """At once, per thread; each is a socket and some hundred bytes."""
 NEWS_BYTES: Final = 4 << 20
 """The loop hears of a transfer each time so many bytes have come, and ten times a second while any do."""
-THREADS_MAX: Final = 8
+THREADS_MAX: Final = 16
+"""A thread moves about 3 GB/s over TCP, so this many fill a link of 400 Gb/s."""
 
 
 def threads_here() -> int:

@@ -5,17 +5,19 @@ scheduling, Graham 1966): four equal holders get every fourth block, one of a hu
 whatever arrives, arrives in about the order in which the engine can use it. A source is asked once, for all of its
 blocks; what it takes until its first byte counts once.
 
-How far: a request that pulls the first ``k`` blocks waits for them and computes the rest. The ``k`` with the least of
-both is taken, if that is clearly less than computing everything. Estimates of uncertain sources count with their
-spread, because a pull that is late costs the engine more than a prefill that was not needed; a block of a source that
-fails one time in two is asked for twice.
+A request that pulls the first ``k`` blocks waits for them and computes the rest. The plan takes the ``k`` that
+minimizes the sum, with a margin for the risk of pulling. Blocks in the local arena cost nothing in this comparison: the
+engine loads them whether or not anything is pulled. An uncertain source counts as slower by its spread, because a late
+pull costs more than an unnecessary prefill, and a source that fails every other block counts as half as fast.
 """
 
 from __future__ import annotations
 
 import enum
 import heapq
+import math
 from collections.abc import Callable, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from p2pkv.types import Tier, mix64
@@ -25,7 +27,9 @@ SOURCES_MAX: Final = 8
 ASK_S: Final = 0.0005
 """What one more request costs this node: a source that saves less than this is left in peace."""
 SAVING_MIN: Final = 0.05
-"""Of the time that computing takes: what pulling must save to be worth its risk."""
+"""A pull must save this share of the prefill that it replaces to be worth its risk."""
+STEPS: Final = 1_024
+"""A longer chain is assigned several blocks at a time, in about this many steps, which bounds the time to plan it."""
 
 
 SHARED_NODE: Final = 1
@@ -42,6 +46,9 @@ class Source(NamedTuple):
     def is_peer(self) -> bool:
         """It is another node."""
         return self.node > SHARED_NODE
+
+
+_ARENA: Final = Source(0, Tier.DRAM)
 
 
 class Prefill(NamedTuple):
@@ -136,32 +143,26 @@ def plan(
         link_bytes_per_s: what this node can receive, of all sources together.
         salt: of this node, so that not all nodes ask the same few of many equal holders.
     """
-    assigned = _schedule(sources, _Sources(estimate, block_bytes, salt), block_bytes / link_bytes_per_s, deadline_s)
-    stop, limit = len(assigned.ends_s), assigned.limit
+    steps, limit = _schedule(sources, _Sources(estimate, block_bytes, salt), block_bytes / link_bytes_per_s, deadline_s)
     blocks = len(sources)
-    without_s = float("inf")
-    if prefill is not None:
-        without_s = prefill.of(0, blocks)
-
-        def with_s(k: int) -> float:
-            return prefill.of(k, blocks) + (prefill.overhead_s + assigned.ends_s[k - 1] if k else 0.0)
-
-        best = min(range(stop + 1), key=lambda k: (with_s(k), -k))
-        if best and with_s(best) > without_s * (1.0 - SAVING_MIN):
-            best = 0
-        if best < stop:
-            stop, limit = best, Limit.RECOMPUTE
+    if prefill is not None and (worthwhile := _worthwhile(steps, prefill)) < len(steps):
+        steps, limit = steps[:worthwhile], Limit.RECOMPUTE
     runs: dict[Source, list[int]] = {}
-    for position in range(stop):
-        runs.setdefault(assigned.chosen[position], []).append(position)
+    run_ends_s: dict[Source, float] = {}
+    ends_s: list[float] = []
+    for source, first, last, own_end_s, end_s in steps:
+        runs.setdefault(source, []).extend(range(first, last))
+        run_ends_s[source] = own_end_s
+        ends_s += [end_s] * (last - first)
+    stop = len(ends_s)
     return Plan(
-        runs=[Run(source, positions, assigned.own_end_s[positions[-1]]) for source, positions in runs.items()],
+        runs=[Run(source, positions, run_ends_s[source]) for source, positions in runs.items()],
         stop=stop,
         limit=limit,
-        pull_s=assigned.ends_s[stop - 1] if stop else 0.0,
+        pull_s=ends_s[-1] if stop else 0.0,
         rest_s=prefill.of(stop, blocks) if prefill is not None else 0.0,
-        without_s=without_s,
-        ends_s=assigned.ends_s[:stop],
+        without_s=prefill.of(0, blocks) if prefill is not None else float("inf"),
+        ends_s=ends_s,
     )
 
 
@@ -197,38 +198,55 @@ class _Sources:
         return best
 
 
-class _Assigned(NamedTuple):
-    chosen: list[Source]
-    own_end_s: list[float]  # when this block is here
-    ends_s: list[float]  # when it and all before it are
-    limit: Limit
+_Step = tuple[Source, int, int, float, float]
+"""Adjacent blocks assigned to one source: the source, their first position and the one after their last, when they have
+arrived, and when all before them have, too. A plain tuple, which is several times cheaper to make than a named one."""
 
 
 def _schedule(
     sources: Sequence[Sequence[Source]], known: _Sources, link_block_s: float, deadline_s: float
-) -> _Assigned:
-    assigned = _Assigned([], [], [], Limit.COMPLETE)
+) -> tuple[list[_Step], Limit]:
+    steps: list[_Step] = []
     free_at: dict[Source, float] = {}
     latest = received = 0.0
-    for holders in sources:
+    stride, stop = max(1, -(-len(sources) // STEPS)), 0
+    for holders, same in groupby(sources):
         if not holders:
-            return assigned._replace(limit=Limit.NOBODY)
-        end_s, chosen = float("inf"), None
-        ask_s = ASK_S if free_at else 0.0
-        for source in known.best(holders):
-            start_s, block_s = known.pace(source)
-            at = free_at.get(source, start_s + ask_s) + block_s
-            if at < end_s:
-                end_s, chosen = at, source
-        if chosen is None:
-            return assigned._replace(limit=Limit.DEADLINE)
-        if chosen.node != 0:
-            received += link_block_s
-        if max(latest, end_s, received) > deadline_s:
-            return assigned._replace(limit=Limit.DEADLINE)
-        latest = max(latest, end_s, received)
-        free_at[chosen] = end_s
-        assigned.chosen.append(chosen)
-        assigned.own_end_s.append(max(end_s, received))
-        assigned.ends_s.append(latest)
-    return assigned
+            return steps, Limit.NOBODY
+        start, stop = stop, stop + len(list(same))
+        if _ARENA in holders:
+            steps.append((_ARENA, start, stop, received, latest))
+            continue
+        paces = [(source, *known.pace(source)) for source in known.best(holders)]
+        for first in range(start, stop, stride):
+            count = stride if first + stride <= stop else stop - first
+            end_s, chosen = math.inf, None
+            ask_s = ASK_S if free_at else 0.0
+            for source, start_s, block_s in paces:
+                at = free_at.get(source, start_s + ask_s) + count * block_s
+                if at < end_s:
+                    end_s, chosen = at, source
+            if chosen is None:
+                return steps, Limit.DEADLINE
+            free_at[chosen] = end_s
+            if chosen.node != 0:
+                received += count * link_block_s
+            end_s = end_s if end_s > received else received
+            latest = latest if latest > end_s else end_s
+            if latest > deadline_s:
+                return steps, Limit.DEADLINE
+            steps.append((chosen, first, first + count, end_s, latest))
+    return steps, Limit.COMPLETE
+
+
+def _worthwhile(steps: Sequence[_Step], prefill: Prefill) -> int:
+    """Return how many of the steps to take for the shortest TTFT."""
+    best = next((n for n, (source, *_) in enumerate(steps) if source != _ARENA), len(steps))
+    local = steps[best - 1][2] if best else 0
+    overhead_s = 0.0 if local else prefill.overhead_s  # a local prefix is loaded in any case
+    best_saving_s = 0.0
+    for count, (_, _, last, _, end_s) in enumerate(steps[best:], best + 1):
+        saving_s = (1.0 - SAVING_MIN) * prefill.of(local, last) - end_s - overhead_s
+        if saving_s >= best_saving_s:
+            best, best_saving_s = count, saving_s
+    return best

@@ -27,7 +27,9 @@ PIECE_S: Final = 0.1
 short beside what a person waits for."""
 UNSURE_SPREAD: Final = 0.4
 UNSURE_BYTES: Final = 8 << 20
-"""A source that is little known shows itself on a small piece first."""
+UNSURE_GROWTH: Final = 4
+"""The first piece from an uncertain source is small. Each piece that arrives whole allows one this many times as large,
+until a piece is long enough to measure the source."""
 HORIZON_BLOCKS: Final = 1024
 """Blocks that are assigned at once, the first of the chain: assigning costs a microsecond or two for each."""
 TRIES_MAX: Final = 4
@@ -102,6 +104,7 @@ class Schedule:
         self._nodes: dict[int, _Node] = {}
         self._flying: dict[Source, Piece] = {}
         self._runs: dict[Source, list[int]] = {}  # assigned, not asked for; the next block last
+        self._unsure_bytes: dict[Source, int] = {}  # the limit of its next piece, while its estimate is uncertain
         self._offered: set[Source] = set()  # that are not down
         self._stale = True  # there is news that assigning anew could make something of
 
@@ -196,6 +199,8 @@ class Schedule:
         """Some of its blocks are here; the caller withdraws them."""
         piece.left.difference_update(positions)
         piece.last_at = now
+        if not piece.left:
+            self._unsure_bytes[piece.source] = UNSURE_GROWTH * len(piece.positions) * self._block_bytes
         self._node(piece.source.node).busy_s = BUSY_PAUSE_S
 
     def failed(self, piece: Piece, position: int) -> None:
@@ -303,7 +308,7 @@ class Schedule:
         known = self._estimate(source)
         size = PIECE_S * known.bytes_per_s
         if known.spread >= UNSURE_SPREAD:
-            size = min(size, UNSURE_BYTES)
+            size = min(size, max(UNSURE_BYTES, self._unsure_bytes.get(source, 0)))
         return max(1, int(min(size, self._piece_bytes_max())) // self._block_bytes)
 
     def _assign(self, now: float) -> bool:

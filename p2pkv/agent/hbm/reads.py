@@ -81,8 +81,10 @@ class PageReads:
         fetcher.stats.pulls += 1
         fetcher.stats.blocks_pulled += blocks
         fetcher.stats.bytes_pulled += size
-        fetcher.peers.began(source, size)
-        fetcher.peers.ended(source, size, RateSample(0.0, took_s, size))
+        # Ranks read their parts in parallel, so one rank's time is that of the whole blocks, overwritten ones included.
+        moved = len(intact) * service.store.block_bytes(message.namespace)
+        fetcher.peers.began(source, moved)
+        fetcher.peers.ended(source, moved, RateSample(0.0, took_s, moved))
         fetcher.on_pulled(Pulled(source, "direct", took_s, blocks, size, [Status.MISS] * intact.count(0)))
 
     async def _ask(self, node: int, message: msgspec.Struct, kind: type[A]) -> A:

@@ -43,7 +43,7 @@ class Scene:
 
     def plan(self, sources: list[list[Source]], prefill: Prefill | None = PREFILL) -> object:
         planned = self.cost_model.plan(sources, block_bytes=MIB, prefill=prefill, deadline_s=60.0)
-        self.cost_model.refuse(planned, 3, [bytes([i]) * 16 for i in range(len(sources))], sources)
+        self.cost_model.refuse(planned, 3, [bytes([i]) * 16 for i in range(len(sources))], sources, block_bytes=MIB)
         return planned
 
 

@@ -11,6 +11,7 @@ from typing import Any, cast
 import pytest
 import xxhash
 
+from p2pkv.agent import loads
 from p2pkv.agent.blocks import OwnBlocks
 from p2pkv.agent.cost_model import Race
 from p2pkv.agent.holders import KnownHolders
@@ -272,3 +273,15 @@ async def test_a_key_that_is_named_twice_fills_both_slots(bench: Bench) -> None:
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK] * 2
     assert bench.slot(0) == bench.slot(1) == content
+
+
+async def test_a_long_local_load_is_copied_under_several_leases(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the lease of a 62 GB prompt could expire during the copy, and all of it would be discarded."""
+    monkeypatch.setattr(loads, "COPY_BYTES", 3 * SIZE)
+    contents, released, release = [bench.put(key) for key in KEYS], [], bench.service.blocks.release
+    monkeypatch.setattr(
+        bench.service.blocks, "release", lambda lease, holder: released.append(lease) or release(lease, holder)
+    )
+    assert (await bench.load()).statuses == bytes([Status.OK]) * SLOTS
+    assert [bench.slot(slot) for slot in range(SLOTS)] == contents
+    assert len(set(released)) == 2

@@ -1,0 +1,190 @@
+"""Plans, deadlines and estimates for a 70B model at TP8: blocks of 5 MiB and 16 tokens, at 25,000 tokens/s (8 GB/s)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from p2pkv.agent import sources as sources_module
+from p2pkv.agent.cost_model import PROBE_S, TRY_AGAIN_S, CostModel, race_s
+from p2pkv.agent.holders import HERE, IN_PAGES, ON_DISK
+from p2pkv.agent.sources import Sources
+from p2pkv.transport.estimates import RateSample
+from p2pkv.transport.peers import Peers
+from p2pkv.transport.plan import STEPS, Estimate, Limit, Plan, Prefill, Source
+from p2pkv.transport.schedule import PIECE_S, Schedule
+from p2pkv.transport.tcp import split
+from p2pkv.types import Tier
+
+BLOCK = 5 << 20
+LONG = 12_500
+"""Blocks of a prompt of 200,000 tokens."""
+PREFILL = Prefill(16 / 25_000, 0.0, 0.005)
+PEER, OTHER = Source(7, Tier.DRAM), Source(8, Tier.DRAM)
+
+
+def transfer(peers: Peers, source: Source, size: int, bytes_per_s: float, first_byte_s: float = 0.0005) -> None:
+    peers.began(source, size)
+    peers.ended(source, size, RateSample(first_byte_s, first_byte_s + size / bytes_per_s, size))
+
+
+class Node:
+    """A cost model whose unmeasured sources have these rates."""
+
+    def __init__(self, rates: dict[Source, float], spread: float = 0.0) -> None:
+        self.now = 0.0
+        self.peers = Peers(
+            lambda source: Estimate(0.001, rates[source], spread=spread),
+            heard_at=lambda node: 0.0,
+            clock=lambda: self.now,
+        )
+        self.model = CostModel(
+            self.peers, link_bytes_per_s=400e9, salt=1, try_one=lambda namespace, key: None,
+            clock=lambda: self.now,
+        )  # fmt: skip
+
+    def plan(self, sources: list[list[Source]], prefill: Prefill = PREFILL, block_bytes: int = BLOCK) -> Plan:
+        return self.model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=float("inf"))
+
+    def probe(self, sources: list[list[Source]]) -> Sequence[bytes]:
+        hashes = [position.to_bytes(8) for position in range(len(sources))]
+        return self.model.refuse(self.plan(sources), 1, hashes, sources, block_bytes=BLOCK)
+
+
+@pytest.mark.parametrize(("here", "blocks"), [(0, 2_000), (1_200, 2_000), (1_600, 2_000), (LONG - 20, LONG)])
+def test_a_local_prefix_does_not_count_against_a_fast_peer(here: int, blocks: int) -> None:
+    planned = Node({PEER: 50e9}).plan([[HERE]] * here + [[PEER]] * (blocks - here))
+    assert (planned.stop, planned.limit) == (blocks, Limit.COMPLETE)
+
+
+@pytest.mark.parametrize("here", [100, 5_000, LONG - 20])
+def test_a_slow_peer_is_refused_behind_a_local_prefix_of_any_length(here: int) -> None:
+    planned = Node({PEER: 1.25e9}).plan([[HERE]] * here + [[PEER]] * (LONG - here))
+    assert (planned.stop, planned.limit) == (here, Limit.RECOMPUTE)
+
+
+def test_a_system_prompt_is_pulled_although_it_is_a_small_part_of_a_long_prompt() -> None:
+    assert Node({PEER: 50e9}).plan([[PEER]] * 500 + [[]] * (LONG - 500)).stop == 500
+
+
+def test_a_link_that_loses_on_the_first_blocks_wins_on_a_long_prompt() -> None:
+    node, attention = Node({PEER: 4e9}), PREFILL._replace(more_s=190e-9)
+    assert node.plan([[PEER]] * 4_096, attention).stop == 0
+    assert node.plan([[PEER]] * LONG, attention).stop == LONG
+
+
+def test_a_long_prompt_is_striped_evenly_in_a_bounded_number_of_steps() -> None:
+    holders = [Source(node, Tier.DRAM) for node in range(2, 6)]
+    planned = Node(dict.fromkeys(holders, 12.5e9)).plan([holders] * LONG)
+    assert sorted(position for run in planned.runs for position in run.positions) == list(range(LONG))
+    assert planned.pull_s == pytest.approx(LONG * BLOCK / 50e9, rel=0.01)
+    assert len(set(planned.ends_s)) <= STEPS
+
+
+@pytest.mark.parametrize("blocks", [64, 256, 2_000, LONG])
+@pytest.mark.parametrize("streams", [4, 16])
+def test_a_pull_on_parallel_streams_that_runs_as_planned_is_not_given_up(blocks: int, streams: int) -> None:
+    rate = 12.5e9
+    planned = Node({PEER: rate}).plan([[PEER]] * blocks)
+    assert planned.stop == blocks
+    deadlines, piece = race_s(planned, blocks, PREFILL), int(PIECE_S * rate / BLOCK)
+    for first in range(0, blocks, piece):
+        count = min(piece, blocks - first)
+        for run in split(count, BLOCK, 8 << 20, streams):
+            for done, position in enumerate(run, 1):
+                assert 0.001 + (first + count * done / len(run)) * BLOCK / rate < deadlines[first + position]
+
+
+@pytest.mark.parametrize("source", [ON_DISK, IN_PAGES, PEER])
+def test_an_underestimated_source_is_measured_by_a_probe_and_then_used(source: Source) -> None:
+    node, chain = Node({source: 1.25e9}, spread=0.5), [[source]] * LONG
+    assert node.plan(chain).stop == 0
+    blocks = len(node.probe(chain))
+    assert 0 < blocks * BLOCK <= PROBE_S * 1.25e9
+    transfer(node.peers, source, blocks * BLOCK, min(25e9, blocks * 2e9))  # 2 GB/s for each parallel read
+    assert node.plan(chain).stop == LONG
+
+
+def test_probes_of_a_thousand_slow_peers_leave_the_link_free() -> None:
+    peers = [Source(node, Tier.DRAM) for node in range(2, 1_002)]
+    node, probed = Node(dict.fromkeys(peers, 1.25e9)), 0
+    for peer in peers:
+        node.now += TRY_AGAIN_S / len(peers)
+        probed += len(node.probe([[peer]] * 100))
+    assert 0 < probed * BLOCK < 0.12 * TRY_AGAIN_S * 1.25e9
+
+
+def test_a_disk_is_probed_while_the_blocks_before_its_own_come_from_a_peer() -> None:
+    probe = Node({PEER: 50e9, ON_DISK: 1e9}).probe([[PEER]] * 20 + [[ON_DISK]] * 10 + [[]] * 10)
+    assert [int.from_bytes(key) for key in probe] == list(range(20, 30))
+
+
+def test_a_short_pull_does_not_replace_the_estimate_of_a_fast_link() -> None:
+    node = Node({PEER: 50e9})
+    transfer(node.peers, PEER, 1_000 * BLOCK, 25e9)
+    transfer(node.peers, PEER, BLOCK, 2e9)
+    assert node.plan([[PEER]] * LONG).stop == LONG
+    transfer(node.peers, PEER, 100 * BLOCK, 2e9)
+    assert node.plan([[PEER]] * LONG).stop == 0, "a long pull does"
+
+
+def test_the_time_that_a_peer_takes_to_stage_blocks_counts_for_every_block() -> None:
+    disk = Source(7, Tier.SSD)
+    node = Node({disk: 50e9})
+    transfer(node.peers, disk, 100 * BLOCK, 50e9, first_byte_s=100 * BLOCK / 3e9)
+    assert node.plan([[disk]] * LONG).stop == 0
+
+
+@pytest.mark.parametrize("block_bytes", [BLOCK, 80 << 20, 1 << 30])
+def test_pieces_from_an_unmeasured_peer_grow_to_full_size(block_bytes: int) -> None:
+    schedule = Schedule(
+        lambda source: Estimate(0.001, 50e9, spread=0.5), block_bytes=block_bytes, piece_bytes_max=lambda: 1 << 39
+    )
+    schedule.offer(range(LONG), [PEER])
+    sizes = []
+    for _ in range(7):
+        piece = schedule.next(0.0)
+        assert piece is not None
+        schedule.asked(piece)
+        schedule.landed(piece, piece.positions, 0.0)
+        schedule.withdraw(piece.positions)
+        schedule.ended(piece)
+        sizes.append(len(piece.positions))
+    assert (sizes[0], sizes[-1]) == (1, int(PIECE_S * 50e9) // block_bytes)
+
+
+def make_sources(monkeypatch: pytest.MonkeyPatch, *, tcp: float, rdma: float) -> Sources:
+    """Build the sources of a host with these links. Only PEER is reached over RDMA."""
+    monkeypatch.setattr(sources_module, "known_link_bytes_per_s", lambda host, rdma: tcp)
+    monkeypatch.setattr(sources_module, "link_bytes_per_s", lambda host, has_rdma: max(tcp, rdma))
+    peer = SimpleNamespace(card=SimpleNamespace(host_id="b", rack="", link_mbps=0), rtt_ms=0.1)
+    network: Any = SimpleNamespace(
+        card=SimpleNamespace(host_id="a", rack=""), peer=lambda node: peer, load_of=lambda node: 0
+    )
+    transports: Any = SimpleNamespace(
+        rdma=bool(rdma), tcp="tcp", setup_s=lambda node: 0.0, pick=lambda node: "nixl" if node == PEER.node else "tcp"
+    )
+    return Sources(network, transports, "10.0.0.1")
+
+
+def test_an_unmeasured_peer_is_estimated_by_the_path_that_its_blocks_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    sources = make_sources(monkeypatch, tcp=12.5e9, rdma=400e9)
+    transfer(sources.peers, ON_DISK, 100 * BLOCK, 6e9)
+    rates = [sources.stranger(source).bytes_per_s for source in (PEER, OTHER, Source(PEER.node, Tier.SSD))]
+    assert rates == pytest.approx([50e9, 12.5e9, 6e9])
+
+
+def test_where_the_link_speed_is_unknown_a_new_peer_is_like_the_measured_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    sources = make_sources(monkeypatch, tcp=0.0, rdma=0.0)
+    assert sources.stranger(OTHER).bytes_per_s == 1.25e9
+    transfer(sources.peers, PEER, 100 * BLOCK, 20e9)
+    assert sources.stranger(OTHER).bytes_per_s == pytest.approx(20e9)
+
+
+def test_pages_of_a_local_replica_are_used_before_they_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node({})
+    node.peers.estimates = make_sources(monkeypatch, tcp=0.0, rdma=0.0).peers.estimates
+    assert node.plan([[IN_PAGES]] * LONG).stop == LONG
