@@ -3,7 +3,8 @@
 A request's prefill begins when it is scheduled, and ends at the last step before its blocks are offered to the tier.
 Blocks that are offered together were computed side by side: they share the time from the first one's beginning to the
 last one's end. What a block takes grows with the blocks before it (attention), so the pace is a line: time per block
-over the position, fitted by least squares in which old samples fade. For the scheduler's thread.
+over the position, fitted by weighted least squares in which old samples fade. A sample weighs by its blocks, because a
+small batch on a GPU mostly measures the step's fixed cost. For the scheduler's thread.
 """
 
 from __future__ import annotations
@@ -18,9 +19,14 @@ FADE: Final = 0.9
 """Per sample: what an engine does under today's load counts, not last week's."""
 REQUESTS_MAX: Final = 4_096
 SAMPLES_MIN: Final = 2
-SPREAD: Final = 1.0
+SPREAD: Final = 2.0
 """In blocks squared: positions have to vary by more than that for a slope to be believed. What few near ones differ by
 is noise, and a line through it ends at nothing for the first block: a pull would seem to be slower than computing."""
+SLOPE_ERRORS: Final = 2.0
+"""The slope is reduced by this many standard errors. Noise among short prompts would otherwise be extrapolated to a
+prompt that is hundreds of times as long."""
+FIRST_SHARE_MIN: Final = 0.1
+"""The first block of a prompt takes at least this share of the mean sample."""
 US_MAX: Final = 0xFFFFFFFF
 OVERHEAD_FIRST_S: Final = 0.005
 """Until a load has shown it: a scheduler's step or two."""
@@ -46,7 +52,8 @@ class PrefillPace:
         self._begun: OrderedDict[str, float] = OrderedDict()  # request -> since when its next blocks are computed
         self._loaded: OrderedDict[str, float] = OrderedDict()  # request -> when its load was over
         self._step_at = 0.0
-        self._sums = (0.0, 0.0, 0.0, 0.0, 0.0)  # of weight, position, position squared, seconds, position times seconds
+        self._sums = [0.0] * 6  # weighted, of 1, x, x * x, y, x * y and y * y: x is the position, y the seconds
+        self._squared_weights = 0.0
         self._samples = 0
         self._prompts: OrderedDict[str, float] = OrderedDict()  # request -> blocks that are prefilled
         self._offered: list[_Offered] = []  # since the last step
@@ -96,12 +103,13 @@ class PrefillPace:
         seconds = (max(one.until for one in self._offered) - min(one.since for one in self._offered)) / blocks
         x = sum((one.first + (one.blocks - 1) / 2) * one.blocks for one in self._offered) / blocks
         self._offered.clear()
-        self.sample(x, seconds)
+        self.sample(x, seconds, blocks)
 
-    def sample(self, x: float, seconds: float) -> None:
-        """Blocks around this position have taken so long each."""
-        added = (1.0, x, x * x, seconds, x * seconds)
-        self._sums = tuple(FADE * old + new for old, new in zip(self._sums, added, strict=True))  # type: ignore[assignment]
+    def sample(self, x: float, seconds: float, blocks: float = 1.0) -> None:
+        """Record that ``blocks`` blocks around position ``x`` took ``seconds`` each."""
+        added = (1.0, x, x * x, seconds, x * seconds, seconds * seconds)
+        self._sums = [FADE * old + blocks * new for old, new in zip(self._sums, added, strict=True)]
+        self._squared_weights = FADE * FADE * self._squared_weights + blocks * blocks
         self._samples += 1
 
     def finished(self, request_id: str) -> None:
@@ -121,13 +129,16 @@ class PrefillPace:
 
     def of(self, position: int, at_once: int = 1) -> Pace:
         """The pace from the block at ``position`` of a chain on, for ``at_once`` blocks taken as one."""
-        weight, sum_x, sum_xx, sum_y, sum_xy = self._sums
         if self._samples < SAMPLES_MIN:
             return Pace()
-        mean_x, mean_y = sum_x / weight, sum_y / weight
-        variance = sum_xx / weight - mean_x * mean_x
-        slope = (sum_xy / weight - mean_x * mean_y) / (variance + SPREAD)
-        slope = min(max(0.0, slope), mean_y / mean_x if mean_x > 0 else 0.0)  # at position 0 it takes some time, too
+        weight = self._sums[0]
+        mean_x, mean_xx, mean_y, mean_xy, mean_yy = (each / weight for each in self._sums[1:])
+        variance, covariance = max(0.0, mean_xx - mean_x * mean_x), mean_xy - mean_x * mean_y
+        slope = covariance / max(variance, SPREAD)
+        residual = max(0.0, mean_yy - mean_y * mean_y - (covariance * covariance / variance if variance else 0.0))
+        freedom = max(1.0, weight * weight / self._squared_weights - 2.0)
+        slope -= SLOPE_ERRORS * math.sqrt(residual / freedom / max(variance, SPREAD))
+        slope = min(max(0.0, slope), (1.0 - FIRST_SHARE_MIN) * mean_y / mean_x if mean_x > 0 else 0.0)
         first_s = mean_y + slope * (position - mean_x)
         return Pace(
             block_us=min(max(1, round(first_s * at_once * 1e6)), US_MAX),

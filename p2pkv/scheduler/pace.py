@@ -27,6 +27,9 @@ OLD_S: Final = 60.0
 """An engine that was slow so long ago gets another chance."""
 TOKENS_MIN: Final = 256
 """Shorter prefills say little of the pace."""
+STEP_S: Final = 0.05
+"""A request's TTFT includes up to this much besides its prefill: tokenizing, and waiting for the running step. On a GPU
+that exceeds the prefill of a few hundred tokens, so it is not taken as evidence of a slower engine."""
 REST_TOKENS: Final = 16
 """A request computes the end of its prompt at least."""
 
@@ -63,7 +66,7 @@ class Pace:
         requests, seconds, tokens = (new - old for new, old in zip(sums, self._told, strict=True))
         self._told = sums
         if requests > 0 and seconds > 0 and tokens >= requests * TOKENS_MIN:
-            self._learn(seconds / tokens, now)
+            self._learn(seconds / requests, tokens / requests, now)
 
     def queue_s(self, now: float) -> float:
         """Until what was sent there has been computed. What is late is expected to be as late again: an engine that
@@ -93,9 +96,12 @@ class Pace:
         alone = len(self._sent) == 1 and sent.at >= self._ended_at  # beside others it is not known who took how long
         self._forget(number, now)
         if alone and tokens >= TOKENS_MIN and sent.over_at == float("inf"):
-            self._learn((now - sent.at) / tokens, now)
+            self._learn(now - sent.at, tokens, now)
 
-    def _learn(self, token_s: float, now: float) -> None:
+    def _learn(self, seconds: float, tokens: float, now: float) -> None:
+        token_s = seconds / tokens
+        if token_s > self.token_s > 0.0:
+            token_s = max(self.token_s, (seconds - STEP_S) / tokens)
         # Prompts of one batch each count its whole time, so a slow one says less than a quick one.
         known_s = self.token_s or token_s
         self.token_s = known_s + NEW * (min(token_s, ALIKE * known_s) - known_s)

@@ -193,3 +193,30 @@ def test_requests_that_never_end_are_forgotten() -> None:
         pace.scheduled(f"r{i}", 0.0)
         pace.loaded(f"r{i}", 0.0)
     assert len(pace._begun) == len(pace._loaded) == REQUESTS_MAX
+
+
+GPU_BLOCK_S = 16 / 25_000
+
+
+def test_small_batches_do_not_make_a_gpu_look_slow() -> None:
+    pace = PrefillPace()
+    for _ in range(5):
+        pace.sample(256, GPU_BLOCK_S, 512)
+        for _ in range(9):
+            pace.sample(256, 0.020 / 4, 4)  # 64 tokens in a step of 20 ms
+    assert pace.seconds(0, 512) < 2 * 512 * GPU_BLOCK_S
+
+
+def test_noise_among_short_prompts_is_not_extrapolated_to_a_long_one() -> None:
+    rng, pace, inflated = random.Random(0), PrefillPace(), 0
+    for step in range(500):
+        pace.sample(rng.uniform(10, 60), GPU_BLOCK_S * rng.uniform(0.7, 1.3))
+        inflated += step > 10 and pace.seconds(0, 12_500) > 2 * 12_500 * GPU_BLOCK_S
+    assert inflated < 25
+
+
+def test_the_line_of_a_long_prompt_on_a_gpu_is_found() -> None:
+    engine = Engine(GPU_BLOCK_S, 190e-9, noise=0.03)
+    engine.prefill(12_500, chunk=512)
+    assert engine.says(0, 12_500) == pytest.approx(engine.takes(0, 12_500), rel=0.05)
+    assert engine.says(0, 512) == pytest.approx(engine.takes(0, 512), rel=0.25)
