@@ -14,7 +14,8 @@ BLOCK_HASH_BYTES_MIN: Final = 8
 BLOCK_HASH_BYTES_MAX: Final = 64
 """Engines use 16 to 32 bytes; the bounds leave room without letting a peer send megabytes as a key."""
 
-BLOCK_BYTES_MAX: Final = 128 << 20
+BLOCK_BYTES_MAX: Final = 1 << 30
+"""Lengths have 32 bits on the wire, in the arena's directory and on disk. Chunks of Mamba hybrids exceed 200 MiB."""
 CHECKSUM_BYTES: Final = 16
 """xxh3_128 in canonical (big-endian) order, as ``xxhash.xxh3_128_digest`` gives it."""
 

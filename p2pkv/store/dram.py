@@ -58,6 +58,9 @@ _TIERS: Final = tuple(Tier)
 _DONE: Final = 0
 _DROPPED: Final = 1
 
+ALWAYS_ACCEPTED_BYTES: Final = 128 << 20
+"""Blocks up to this size need only fit into the arena, as in p2pkv 1.0.0. Larger ones must also fit into a lease."""
+
 
 class Changes(NamedTuple):
     """The last word on each index key that changed: packed 64-bit keys (``array('Q')``), each key in one of them."""
@@ -125,6 +128,7 @@ class DramStore:
             )
         except ValueError as error:
             raise InvalidArgument(str(error), capacity_bytes=capacity_bytes, extent_bytes=extent_bytes) from error
+        self._lease_bytes_max = limits.bytes_per_holder_max
         self._layouts: dict[int, Layout] = {}
         self._identities: dict[tuple[object, ...], Layout] = {}
         self._tokens: dict[Hashable, int] = {}
@@ -138,7 +142,7 @@ class DramStore:
         Raises:
             InvalidArgument: the layout is malformed.
             LayoutMismatch: another layout of the same cache is registered; names the fields that differ.
-            OutOfSpace: one block is larger than the arena, or too many namespaces.
+            OutOfSpace: a block is too large for the arena, or there are too many namespaces.
         """
         namespace = layout.namespace
         known = self._layouts.get(namespace)
@@ -158,6 +162,13 @@ class DramStore:
         if len(self._layouts) >= NAMESPACES_MAX:
             raise OutOfSpace("too many namespaces", hint="Drop those that no engine uses", namespaces=NAMESPACES_MAX)
         slot_bytes = slot_bytes_for(layout.block_bytes)
+        if layout.block_bytes > max(self._lease_bytes_max, ALWAYS_ACCEPTED_BYTES):
+            raise OutOfSpace(
+                "a block of this layout is larger than one reader may hold, which is half of the arena",
+                hint="Give the agent a larger arena, or the engine smaller blocks",
+                block_bytes=layout.block_bytes,
+                lease_bytes_max=self._lease_bytes_max,
+            )
         if not self.core.open(namespace, layout.block_bytes, slot_bytes):
             raise OutOfSpace(
                 "a block of this layout does not fit into the arena",
@@ -229,6 +240,18 @@ class DramStore:
         if ended == _DROPPED:
             return None
         raise _over(reservation)
+
+    def commit_all(self, reservations: Sequence[Reservation], checksums: bytes, now: float) -> None:
+        """:meth:`commit` each reservation. ``checksums`` holds their checksums back to back.
+
+        Raises:
+            InvalidArgument: the checksums do not match the reservations in number; nothing is committed.
+            LocalProtocolError: a reservation is over already; those before it are committed.
+        """
+        if len(checksums) != len(reservations) * CHECKSUM_BYTES:
+            raise InvalidArgument("each reservation needs a checksum of 16 bytes", length=len(checksums))
+        if (done := self.core.commit_all(reservations, checksums, now)) < len(reservations):
+            raise _over(reservations[done])
 
     def abort(self, reservation: Reservation) -> None:
         """Give a slot back whose bytes will not come, and into which nothing can land any more.

@@ -1,0 +1,75 @@
+"""Blocks above 128 MiB, as the chunks of Mamba hybrids are: between nodes, and in the tiers below memory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from p2pkv.errors import InvalidArgument, P2PKVError
+from p2pkv.types import BLOCK_BYTES_MAX
+from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
+
+pytestmark = pytest.mark.cluster
+
+LAYOUT = make_layout(204 << 20)
+KEY = b"a chunk of 16 blocks"
+
+
+@pytest.fixture(scope="module")
+def block() -> bytes:
+    return (bytes(range(251)) * (LAYOUT.block_bytes // 251 + 1))[: LAYOUT.block_bytes]
+
+
+def read(agent: AgentProcess) -> bytearray:
+    cache, buffer = agent.open(LAYOUT), bytearray(LAYOUT.block_bytes)
+    eventually(lambda: cache.match([KEY]).anywhere == 1, why="the block is known")
+    assert cache.get_into([KEY], [buffer], deadline_ms=60_000) == [True]
+    return buffer
+
+
+@pytest.mark.parametrize("transport", ["tcp", pytest.param("nixl", marks=[pytest.mark.nixl, pytest.mark.long])])
+def test_a_block_above_the_budget_for_pulls_in_flight_is_pulled(cluster: Cluster, block: bytes, transport: str) -> None:
+    if transport == "nixl":
+        pytest.importorskip("nixl_cu12")
+    holder, reader = cluster.start(2, capacity="512MiB", transport=transport, settings={"transport.in_flight": "64MiB"})
+    assert holder.open(LAYOUT).put([KEY], [block], deadline_ms=60_000) == [True]
+    assert (read(reader) == block) is True
+
+
+@pytest.mark.parametrize("tier", ["disk", "shared"])
+def test_it_is_read_back_from_a_lower_tier_after_a_restart(
+    cluster: Cluster, block: bytes, tier: str, tmp_path: Path
+) -> None:
+    place = {"disk.path": tmp_path, "disk.capacity": "512MiB"} if tier == "disk" else {"shared.url": tmp_path}
+    (agent,) = cluster.start(capacity="512MiB", settings={**place, f"{tier}.write": "through"})
+    assert agent.open(LAYOUT).put([KEY], [block], deadline_ms=60_000) == [True]
+    eventually(lambda: agent.metric(f"p2pkv_{tier}_written_blocks_total") == 1, 60)
+    assert agent.terminate() == 0
+    agent.launch()
+    assert (read(agent.ready()) == block) is True
+    assert agent.metric(f"p2pkv_{tier}_read_blocks_total") == 1
+
+
+def test_a_peer_with_the_limit_of_128_mib_goes_on_sharing_small_blocks(cluster: Cluster, block: bytes) -> None:
+    """As an agent of p2pkv 1.0.0 in a mixed cell."""
+    lowered = "import sys, p2pkv.types as t; t.BLOCK_BYTES_MAX = 128 << 20; from p2pkv.cli import main"
+    (new,) = cluster.start(capacity="512MiB")
+    (old,) = cluster.start(seeds=(new.address,), program=["-c", f"{lowered}; main(['agent', *sys.argv[1:]])"])
+    assert new.open(LAYOUT).put([KEY], [block], deadline_ms=60_000) == [True]
+    small = make_layout(4096)
+    assert new.open(small).put([KEY], [block[:4096]]) == [True]
+    with pytest.raises(InvalidArgument, match="block_bytes"):
+        old.open(LAYOUT)
+    cache, buffer = old.open(small), bytearray(4096)
+    eventually(lambda: cache.get_into([KEY], [buffer]) == [True])
+    assert buffer == block[:4096]
+    assert "Traceback" not in old.log()
+
+
+def test_a_block_above_the_limit_or_half_of_the_arena_is_refused(cluster: Cluster) -> None:
+    (agent,) = cluster.start(capacity="256MiB")
+    with pytest.raises(P2PKVError, match="larger arena"):
+        agent.open(LAYOUT)  # no reader could ever get a lease on it
+    with pytest.raises(InvalidArgument, match="block_bytes"):
+        agent.open(make_layout(BLOCK_BYTES_MAX + 1))
