@@ -22,6 +22,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadingSpec
 
 from p2pkv.connectors._vllm_fields import values_of
+from p2pkv.connectors._vllm_sizes import require_chunk_fits
 from p2pkv.connectors._vllm_workers import Workers
 from p2pkv.connectors.weights import model_identity, weights_identity
 from p2pkv.errors import ConfigError
@@ -35,6 +36,11 @@ except ImportError:  # vLLM 0.32
 
 FORMAT_MAX: Final = 500
 """Characters; a layout's field has room for 512."""
+SEVERAL_HOSTS: Final = (
+    "this engine has workers on several hosts (or in a container with another /dev/shm), each with a piece of every "
+    "block, which p2pkv cannot share yet"
+)
+ONE_HOST_HINT: Final = "Use one host per engine replica, or run this engine without p2pkv."
 
 
 def layouts_of(
@@ -69,6 +75,7 @@ def layouts_of(
             hint="This vLLM builds tiers differently from 0.32; run a version that p2pkv supports.",
         )
     config = spec.config
+    require_chunk_fits(block_bytes_of(config), config.cache.blocks_per_chunk)
     common = common_fields(vllm_config, workers, model, revision, tenant)
     return {
         group.group_id: checked(
@@ -89,6 +96,11 @@ def layouts_of(
     }
 
 
+def block_bytes_of(config: Any) -> int:
+    """Return the bytes that one of vLLM's blocks takes in the pool of an ``OffloadingConfig``, for all workers."""
+    return int(config.worker_kv_bytes_per_block * (1 if config.replicated_layout else config.parallel.world_size))
+
+
 def common_fields(
     vllm_config: VllmConfig, workers: Workers | None, model: str | None, revision: str | None, tenant: str
 ) -> dict[str, Any]:
@@ -98,8 +110,8 @@ def common_fields(
     """
     own_model, own_revision = model_identity(vllm_config, need_revision=revision is None)
     algorithm, seed = hash_identity(vllm_config)
+    require_shareable(vllm_config)
     require_one_host(vllm_config, workers)
-    require_media_named_by_content(vllm_config)
     values = values_of(vllm_config)
     # Replicas may well differ in length, also beside one agent: where that matters they have caches of their own.
     positions = values.pop("max_model_len", "")
@@ -128,26 +140,33 @@ def with_weights(layout: Layout, name: str) -> Layout:
     return layout.replace(revision=name + (at and at + positions))
 
 
-def require_one_host(vllm_config: VllmConfig, workers: Workers | None) -> None:
-    """An engine's blocks are whole only where all its workers write into the memory that the tier reads.
+def require_shareable(vllm_config: VllmConfig) -> None:
+    """Check what the configuration alone shows, so that workers and the scheduler refuse for the same reason.
 
     Raises:
-        ConfigError: they do not, or it is not known: Ray places workers wherever the cluster has room.
+        ConfigError: this engine's KV cache cannot be shared.
+    """
+    if vllm_config.parallel_config.nnodes_within_dp > 1:
+        raise ConfigError(SEVERAL_HOSTS, hint=ONE_HOST_HINT)
+    require_media_named_by_content(vllm_config)
+
+
+def require_one_host(vllm_config: VllmConfig, workers: Workers | None) -> None:
+    """Check where the workers run. A block is complete only if all of them write into this host's memory.
+
+    Raises:
+        ConfigError: some run elsewhere, or it is not known: Ray places workers wherever the cluster has room.
     """
     parallel = vllm_config.parallel_config
     backend = parallel.distributed_executor_backend
-    hint = "Use one host per engine replica, or leave the p2pkv tier out."
-    if parallel.nnodes_within_dp > 1 or (workers is not None and workers.are_here(parallel.world_size) is False):
-        raise ConfigError(
-            "this engine has workers on several hosts (or in a container with another /dev/shm), each with a piece of "
-            "every block, which p2pkv cannot share yet",
-            hint=hint,
-        )
-    if (workers is None or workers.are_here(parallel.world_size) is None) and backend not in ("mp", "uni"):
+    here = None if workers is None else workers.are_here(parallel.world_size)
+    if here is False:
+        raise ConfigError(SEVERAL_HOSTS, hint=ONE_HOST_HINT)
+    if here is None and backend not in ("mp", "uni"):
         raise ConfigError(
             f"distributed_executor_backend={backend!s} may spread the workers over several hosts, and where they "
             "are is not known",
-            hint=hint + " On one host, distributed_executor_backend=mp does the same.",
+            hint=ONE_HOST_HINT + " On one host, distributed_executor_backend=mp does the same.",
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 KEYS_MAX: Final = 16_384
-"""Most blocks in one message: 4 million tokens at the default block of 256."""
+"""Most blocks in one message. A prompt may have more (262,144 tokens in blocks of 16): callers send several."""
 
 NAME_CHARS_MAX: Final = 256
 TEXT_CHARS_MAX: Final = 1_024

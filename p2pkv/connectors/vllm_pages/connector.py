@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from typing import Any
 
 import torch
@@ -24,14 +23,8 @@ from p2pkv.connectors.options import options_of
 from p2pkv.connectors.vllm_pages.metrics import Metrics, State
 from p2pkv.connectors.vllm_pages.scheduler import SchedulerSide
 from p2pkv.connectors.vllm_pages.steps import Report, Step
+from p2pkv.connectors.vllm_pages.support import require_supported
 from p2pkv.connectors.vllm_pages.worker import WorkerSide
-from p2pkv.errors import ConfigError
-
-
-def _pages_may_move(config: VllmConfig) -> bool:
-    """A network card goes on reading the memory that was registered. vLLM knows only the first of these variables."""
-    told = ",".join(os.environ.get(f"PYTORCH_{kind}ALLOC_CONF", "") for kind in ("CUDA_", "HIP_", ""))
-    return "expandable_segments:True" in told.replace(" ", "") and not config.model_config.enable_cumem_allocator
 
 
 def _may_load(request: Any) -> bool:
@@ -39,20 +32,6 @@ def _may_load(request: Any) -> bool:
     prefilled = (request.kv_transfer_params or {}).get("do_remote_prefill")
     renamed = hasattr(request, "skip_reading_external_kv")  # 0.34
     return not (prefilled or (request.skip_reading_external_kv if renamed else request.skip_reading_prefix_cache))
-
-
-def _check(config: VllmConfig, options: ConnectorOptions) -> None:
-    parallel = config.parallel_config
-    refused = {
-        "--no-enable-prefix-caching": not config.cache_config.enable_prefix_caching,
-        "--enable-sleep-mode": config.model_config.enable_sleep_mode,  # unmaps pages that others may be reading
-        "PyTorch's expandable_segments:True": options.direct and _pages_may_move(config),
-        "--pipeline-parallel-size": parallel.pipeline_parallel_size > 1,
-        "--decode-context-parallel-size": parallel.decode_context_parallel_size > 1,
-        "--prefill-context-parallel-size": parallel.prefill_context_parallel_size > 1,
-    }
-    if flags := ", ".join(flag for flag, given in refused.items() if given):
-        raise ConfigError(f"P2PKVConnector does not work with {flags}", hint="Leave that out, or use P2PKVTier.")
 
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
@@ -71,7 +50,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         super().__init__(vllm_config, role, kv_cache_config)
         check_version(type(self))
         self._options = options_of(ConnectorOptions, self._kv_transfer_config.kv_connector_extra_config, "connector")
-        _check(vllm_config, self._options)
+        require_supported(vllm_config, kv_cache_config, self._options)
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:

@@ -5,15 +5,17 @@ The scheduler says how things stand whenever that changes; vLLM carries it to it
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
-from p2pkv.connectors._vllm_metrics import AGENT_CONNECTED, AGENT_NODE, LOAD_FAILURES, definitions
+from p2pkv.connectors._vllm_metrics import AGENT_CONNECTED, AGENT_NODE, LOAD_FAILURES, LOOKUP_FAILURES, definitions
 
 
 class State(KVConnectorStats):  # type: ignore[misc]
-    """``data``: ``agent`` (node, cache and tenant; empty without one), and ``failed`` blocks since the last one."""
+    """``data``: ``agent`` (node, cache and tenant; empty without one), and since the last state the blocks that
+    ``failed`` to load and those whose lookup went ``unanswered``, by reason."""
 
     data: dict[str, Any]
 
@@ -23,7 +25,9 @@ class State(KVConnectorStats):  # type: ignore[misc]
 
     def aggregate(self, other: State) -> State:
         """With a later one."""
-        return State(self.data | other.data | {"failed": self.data.get("failed", 0) + other.data.get("failed", 0)})
+        failed = self.data.get("failed", 0) + other.data.get("failed", 0)
+        unanswered = Counter(self.data.get("unanswered")) + Counter(other.data.get("unanswered"))
+        return State(self.data | other.data | {"failed": failed, "unanswered": dict(unanswered)})
 
     def reduce(self) -> dict[str, int]:
         """For vLLM's log."""
@@ -48,6 +52,7 @@ class Metrics(KVConnectorPromMetrics):  # type: ignore[misc]
         self._connected = make(self._gauge_cls, AGENT_CONNECTED, multiprocess_mode="mostrecent")
         self._node = make(self._gauge_cls, AGENT_NODE, multiprocess_mode="mostrecent")
         self._failures = make(self._counter_cls, LOAD_FAILURES)
+        self._lookup_failures = make(self._counter_cls, LOOKUP_FAILURES)
         self._agents: dict[int, list[str]] = {}
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
@@ -55,6 +60,8 @@ class Metrics(KVConnectorPromMetrics):  # type: ignore[misc]
         labels, agent = self.per_engine_labelvalues[engine_idx], transfer_stats_data["agent"]
         self._connected.labels(*labels).set(bool(agent))
         self._failures.labels(*labels, "missing").inc(transfer_stats_data["failed"])
+        for reason, blocks in transfer_stats_data.get("unanswered", {}).items():
+            self._lookup_failures.labels(*labels, reason).inc(blocks)
         if agent:
             self._node.labels(*labels, *self._agents.get(engine_idx, agent)).set(0)
             self._node.labels(*labels, *agent).set(1)

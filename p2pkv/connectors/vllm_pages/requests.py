@@ -1,23 +1,24 @@
-"""What waiting requests load: asked of the agent once, decided by what every KV-cache group needs. Scheduler's thread.
+"""Looks up the prefixes of waiting requests at the agent, and plans their loads. For the scheduler's thread.
 
-After a load that failed, a request is offered what has reached the arena meanwhile; after that, nothing.
+After a failed load, a request is offered only what has reached the arena meanwhile; after a second one, nothing.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from p2pkv.client.connection import Connection
 from p2pkv.connectors._vllm_options import ConnectorOptions
 from p2pkv.connectors._vllm_pace import PrefillPace
 from p2pkv.connectors.pages.direct import PROBE_S
 from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.vllm_pages.search import GroupBlocks, PrefixSearch
 from p2pkv.connectors.vllm_pages.steps import Blocks, Load
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.types import Layout
@@ -29,19 +30,29 @@ LOAD_S_MIN: Final = PROBE_S + 1.0
 """However short the prefill: enough to find that a holder's pages cannot be read, and to go through the arenas."""
 
 
+_LOCAL_ONLY: Final = bytes.maketrans(bytes([Source.PEER]), bytes([Source.NONE]))
+
+
 @dataclass
 class _Lookup:
-    """Of the blocks behind ``start`` tokens. ``answers``: by group, a ``Source`` for each."""
+    """One request's search, and its questions in the current round. Any thread may deliver an answer."""
 
     layouts: Sequence[Layout]
-    start: int
-    until: float
-    asked: int = 0  # groups
-    answers: dict[int, bytes] = field(default_factory=dict)
-    offer: tuple[int, int] | None = None  # tokens that the engine had last, and up to which it can load then
+    search: PrefixSearch
+    patience_s: float  # for each answer
+    until: float = 0.0
+    have: int = -1  # tokens that the engine had when the search was last advanced
+    unsent: dict[int, list[range]] = field(default_factory=dict)
+    in_flight: int = 0
+    answers: deque[tuple[int, list[range], object]] = field(default_factory=deque)
+    abandoned: bool = False
 
-    def take(self, group: int, answer: object) -> None:
-        self.answers[group] = answer.present if isinstance(answer, Matched) else b""
+    @property
+    def waits(self) -> bool:
+        return self.in_flight > len(self.answers)
+
+    def take(self, group: int, runs: list[range], answer: object) -> None:
+        self.answers.append((group, runs, answer))
 
 
 class _Loading(NamedTuple):
@@ -50,10 +61,17 @@ class _Loading(NamedTuple):
     prefill_s: float
 
 
-def keys_of(request: Any, layout: Layout) -> list[bytes]:
-    """Of the blocks that a request can load: its last token is always computed."""
+def keys_of(request: Any, layout: Layout, blocks: range | None = None) -> list[bytes]:
+    """Return the keys of these blocks of a request; by default of all that it can load."""
     step = layout.block_tokens // layout.hash_block_tokens
-    return list(request.block_hashes[step - 1 :: step][: (request.num_tokens - 1) // layout.block_tokens])
+    blocks = range(_loadable_blocks(request, layout)) if blocks is None else blocks
+    return list(request.block_hashes[(blocks.start + 1) * step - 1 : blocks.stop * step : step])
+
+
+def _loadable_blocks(request: Any, layout: Layout) -> int:
+    """A request's last token is always computed."""
+    hashed_tokens = len(request.block_hashes) * layout.hash_block_tokens
+    return int(min(hashed_tokens, request.num_tokens - 1) // layout.block_tokens)
 
 
 class Requests:
@@ -70,35 +88,37 @@ class Requests:
         self._failures: Counter[str] = Counter()
         self._loading: dict[str, _Loading] = {}
         self.failed_blocks = 0
+        self.unanswered_blocks: Counter[str] = Counter()
+        """Blocks that counted as misses because their lookup failed, by reason. The caller takes and clears it."""
         self._new: list[Load] = []
         self._wait_left_s = options.lookup_wait_ms / 1000
         self._overdue: tuple[int, _Lookup] | None = None  # with the id of its connection
 
     def loadable(self, request: Any, have: int) -> int | None:
-        """How many tokens behind the first ``have`` can be loaded. None: ask again."""
+        """Return how many tokens after the first ``have`` can be loaded. None: ask again in the next step."""
         name, layouts = request.request_id, self._pool.layouts
         if self._failures[name] > 1:
             return 0
         lookup = self._lookups.get(name)
-        if lookup is None or have < lookup.start or lookup.layouts is not layouts:
-            wait_s = min(self._options.lookup_deadline_ms / 1000, self._prefill_s(have, request.num_tokens))
-            lookup = self._lookups[name] = _Lookup(layouts, have, time.monotonic() + wait_s)
-        if len(lookup.answers) < len(layouts) and not self._answered(request, lookup):
-            return None if time.monotonic() < lookup.until else 0
-        if lookup.offer is None or lookup.offer[0] != have:
-            sources = [Source.LOCAL] if self._failures[name] else [Source.LOCAL, Source.PEER]
-            lookup.offer = have, self._reach(lookup, have, sources)
-        tokens = lookup.offer[1] - have
+        if lookup is None or lookup.layouts is not layouts:
+            groups = [
+                GroupBlocks(
+                    _loadable_blocks(request, layout), layout.block_tokens, bool(layout.window_tokens), unneeded
+                )
+                for layout, unneeded in zip(layouts, self._unneeded, strict=True)
+            ]
+            patience_s = min(self._options.lookup_deadline_ms / 1000, self._prefill_s(have, request.num_tokens))
+            lookup = self._lookups[name] = _Lookup(layouts, PrefixSearch(groups), patience_s)
+        if not self._resolve(request, lookup, have):
+            return 0 if lookup.abandoned else None
+        tokens = lookup.search.end - have
         if tokens and any(self._first_hash(request, have) == each.first_hash for each in self._loading.values()):
             return None  # another request is loading the same prefix, and this one will find it in those pages
         return tokens
 
     def from_peers(self, request: Any, tokens: int) -> int:
-        """How many of the tokens that it loads were not in the arena."""
-        lookup = self._lookups[request.request_id]
-        lead = min(lookup.layouts, key=lambda layout: layout.window_tokens)
-        first, last = ((at - lookup.start) // lead.block_tokens for at in lookup.offer or (0, 0))
-        return min(tokens, lookup.answers[lead.group][first:last].count(Source.PEER) * lead.block_tokens)
+        """Return how many of the tokens that the request loads were not in the arena."""
+        return min(tokens, self._lookups[request.request_id].search.tokens_at_peers())
 
     def allocated(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
         """The request has pages, by group, and is to load so many tokens."""
@@ -106,8 +126,7 @@ class Requests:
             self._lookups.pop(request.request_id, None)
             return
         lookup, groups = self._lookups[request.request_id], []
-        assert lookup.offer is not None
-        have = lookup.offer[0]
+        have = lookup.have
         for layout, its in zip(lookup.layouts, blocks, strict=True):
             keys, size = keys_of(request, layout), layout.block_tokens
             needed = [at for at in range(have // size, (have + tokens) // size) if not its[at].is_null]
@@ -146,55 +165,78 @@ class Requests:
         size = self._pool.layouts[0].hash_block_tokens
         return self._pace.seconds(first // size, (last - first) // size) if self._options.cost_aware else math.inf
 
-    def _answered(self, request: Any, lookup: _Lookup) -> bool:
-        """Ask, and give the answer the moment that it takes. Nobody waits for an agent that owes an older one."""
-        if (connection := self._pool.connection) is None:
-            lookup.until = 0.0
-            return False
-        connection.pump()
+    def _resolve(self, request: Any, lookup: _Lookup, have: int) -> bool:
+        """Advance a lookup as far as this step may wait. Returns whether its search has ended."""
+        connection = self._pool.connection
+        if connection is not None:
+            connection.pump()
+        while True:
+            self._record_answers(request, lookup)
+            if not lookup.unsent and not lookup.in_flight:
+                lookup.have, lookup.unsent = have, lookup.search.advance(have)
+                lookup.until = time.monotonic() + lookup.patience_s
+                if not lookup.unsent:
+                    return True
+            if lookup.abandoned:
+                return False
+            if connection is None:
+                return self._abandon(lookup, "unavailable")
+            if reason := self._send(connection, request, lookup):
+                return self._abandon(lookup, reason)
+            if not self._await_answers(connection, lookup):
+                return self._abandon(lookup, "timeout") if time.monotonic() >= lookup.until else False
+
+    def _abandon(self, lookup: _Lookup, reason: str) -> bool:
+        lookup.abandoned = True
+        self.unanswered_blocks[reason] += (lookup.search.end - lookup.have) // lookup.layouts[0].block_tokens
+        return False
+
+    def _record_answers(self, request: Any, lookup: _Lookup) -> None:
+        while lookup.answers:
+            group, runs, answer = lookup.answers.popleft()
+            lookup.in_flight -= 1
+            lookup.until = time.monotonic() + lookup.patience_s
+            sources = answer.present if isinstance(answer, Matched) else b""
+            if not sources:
+                self.unanswered_blocks["lost"] += sum(map(len, runs))
+            lookup.search.record(
+                group, runs, sources.translate(_LOCAL_ONLY if self._failures[request.request_id] else None)
+            )
+
+    def _send(self, connection: Connection, request: Any, lookup: _Lookup) -> str:
+        """Send the questions that the socket takes. Returns the reason if the lookup cannot go on.
+
+        No request waits for an agent that has owed an answer for longer than the deadline.
+        """
         owed = self._overdue
-        if owed is None or owed[0] != id(connection) or len(owed[1].answers) == owed[1].asked:
+        if owed is None or owed[0] != id(connection) or not owed[1].waits:
             self._overdue = id(connection), lookup
         elif time.monotonic() > owed[1].until + self._options.lookup_deadline_ms / 1000:
-            lookup.until = 0.0
-            return False
-        try:
-            for layout in lookup.layouts[lookup.asked :]:
-                connection.submit(self._question(request, layout, lookup.start), partial(lookup.take, layout.group))
-                lookup.asked += 1
-        except P2PKVError as error:
-            lookup.until = lookup.until if isinstance(error, Busy) else 0.0
-            return False
+            return "timeout"
+        for group, runs in list(lookup.unsent.items()):
+            try:
+                connection.submit(self._question(request, lookup, group, runs), partial(lookup.take, group, runs))
+            except P2PKVError as error:
+                return "" if isinstance(error, Busy) else "unavailable"
+            del lookup.unsent[group]
+            lookup.in_flight += 1
+        return ""
 
-        def whole() -> bool:
-            return len(lookup.answers) == len(lookup.layouts)
-
+    def _await_answers(self, connection: Connection, lookup: _Lookup) -> bool:
+        """Wait for the questions in flight, within this step's budget. Returns whether there is an answer to record."""
         until = min(lookup.until, time.monotonic() + self._wait_left_s)
-        while not whole() and (now := time.monotonic()) < until:
-            connection.wait_readable(until - now, unless=whole)
+        while lookup.waits and (now := time.monotonic()) < until:
+            connection.wait_readable(until - now, unless=lambda: not lookup.waits)
             self._wait_left_s -= time.monotonic() - now
-        return whole()
+        return bool(lookup.answers)
 
-    def _question(self, request: Any, layout: Layout, start: int) -> MatchKeys:
-        keys, first, pace = keys_of(request, layout), start // layout.block_tokens, Pace()
-        if self._options.cost_aware and not layout.window_tokens:  # a window's blocks are no chain
-            pace = self._pace.of(start // layout.hash_block_tokens, layout.block_tokens // layout.hash_block_tokens)
-        before = keys[:first] if first <= KEYS_MAX and not layout.window_tokens else []
-        return MatchKeys(layout.namespace, keys[first : first + KEYS_MAX], False, *pace, first, before)
-
-    def _reach(self, lookup: _Lookup, have: int, sources: Collection[int]) -> int:
-        """The most tokens of which every group can have what it needs."""
-        sizes = [layout.block_tokens for layout in lookup.layouts]
-        missing = [
-            list(itertools.accumulate((source not in sources for source in lookup.answers[group]), initial=0))
-            for group in range(len(sizes))
-        ]
-        step, start = math.lcm(*sizes), lookup.start
-        known = start + min((len(before) - 1) * size for before, size in zip(missing, sizes, strict=True))
-        for end in range(known - known % step, have, -step):
-            if all(
-                before[(end - start) // size] == before[(max(have, unneeded(end)) - start) // size]
-                for before, size, unneeded in zip(missing, sizes, self._unneeded, strict=True)
-            ):
-                return end
-        return have
+    def _question(self, request: Any, lookup: _Lookup, group: int, runs: list[range]) -> MatchKeys:
+        layout, first, pace, before = lookup.layouts[group], runs[0].start, Pace(), []
+        if not layout.window_tokens:  # a window's blocks are no chain
+            hashes_per_block = layout.block_tokens // layout.hash_block_tokens
+            if self._options.cost_aware:
+                pace = self._pace.of(first * hashes_per_block, hashes_per_block)
+            if first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
+                before = keys_of(request, layout, range(first))
+        keys = [key for run in runs for key in keys_of(request, layout, run)]
+        return MatchKeys(layout.namespace, keys, False, *pace, first, before)

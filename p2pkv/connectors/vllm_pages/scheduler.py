@@ -18,12 +18,11 @@ from p2pkv.connectors.vllm_pages.blocks import PoolWatch
 from p2pkv.connectors.vllm_pages.metrics import State
 from p2pkv.connectors.vllm_pages.requests import Requests
 from p2pkv.connectors.vllm_pages.steps import Report, Step
+from p2pkv.connectors.vllm_pages.support import USE_OFFLOADING, require_recompute_policy
 from p2pkv.connectors.vllm_pages.tensors import Shape
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
-MANAGERS: Final = ("FullAttentionManager", "SlidingWindowManager", "ChunkedLocalAttentionManager")
-"""Kinds of KV cache of which a page never changes once it has a hash."""
 PREFILL_TOKENS_MIN: Final = 64
 """Fewer of one request in a step are decoding, or too few to tell the engine's pace."""
 STEPS_MAX: Final = 16
@@ -60,18 +59,11 @@ class SchedulerSide:
     def __init__(self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, manager: Any) -> None:
         executor, groups, pool = find_executor(), manager.coordinator.single_type_managers, manager.block_pool
         if executor is None:
-            raise ConfigError("this engine's workers were not found", hint="Use P2PKVTier.")
-        if executor.vllm_config.kv_transfer_config.kv_load_failure_policy != "recompute":
-            raise ConfigError(
-                "vLLM would fail every request whose blocks are evicted while it loads them",
-                hint='Add "kv_load_failure_policy": "recompute" at the top of --kv-transfer-config.',
-            )
-        kinds = sorted({type(group).__name__ for group in groups})
-        if not set(kinds) <= set(MANAGERS) or len(cache.prefix_cacheable_group_ids) < len(groups):
-            raise ConfigError("p2pkv cannot share the pages of this model", kinds=kinds, hint="Use P2PKVTier.")
+            raise ConfigError("this engine's workers were not found", hint=USE_OFFLOADING)
+        require_recompute_policy(executor.vllm_config)  # a child of MultiConnector does not see it
         names, shapes = zip(*executor.collective_rpc(_introduce), strict=True)
         if "" in names or len(names) != config.parallel_config.world_size or shapes.count(shapes[0]) < len(shapes):
-            raise ConfigError("this engine's workers do not all have the same pages", hint="Use P2PKVTier.")
+            raise ConfigError("this engine's workers do not all have the same pages", hint=USE_OFFLOADING)
         self._workers = Workers(executor, weights_change=options.new_weights_on_reset)
         common = common_fields(config, self._workers, options.model, options.revision, options.tenant)
         dtype = config.cache_config.cache_dtype
@@ -119,8 +111,8 @@ class SchedulerSide:
             position = sum((starts[name] + n / 2) * n for name, n in prompts.items()) / tokens
             self._prefills.append(_Prefill(self._step, tokens, position))
         tracked = self.watch.scheduled(self._step, planned.preempted_req_ids or ())
-        loads = [load._replace(pages_busy=self.watch.busy(load.pages)) for load in self.requests.take_loads()]
-        return Step(self._step, loads, tracked or bool(prompts))
+        loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in self.requests.take_loads()]
+        return Step(self._step, loads, tracked or bool(prompts), timed=bool(prompts))
 
     def stepped(self, output: Any) -> None:
         """For vLLM's ``KVConnectorOutput``."""
@@ -143,7 +135,10 @@ class SchedulerSide:
         connection, layout = self.pool.connection, self._layouts[0]
         node = 0 if connection is None else connection.ready.node
         failed, self.requests.failed_blocks = self.requests.failed_blocks, 0
-        if node == self._told_node and not failed:
+        unanswered = dict(+self.requests.unanswered_blocks)
+        self.requests.unanswered_blocks.clear()
+        if node == self._told_node and not failed and not unanswered:
             return None
         self._told_node = node
-        return State({"agent": [f"{node:016x}", layout.model, layout.tenant] if node else [], "failed": failed})
+        agent = [f"{node:016x}", layout.model, layout.tenant] if node else []
+        return State({"agent": agent, "failed": failed, "unanswered": unanswered})
