@@ -9,6 +9,7 @@ nav:
   - Use it:
       - Getting started: getting-started.md
       - Attaching engines: engines.md
+      - Models: models.md
       - HBM to HBM: hbm.md
       - Other engines:
           - Overview: other-engines.md

@@ -35,10 +35,8 @@ spec:
             - --enable-prompt-tokens-details
             - --kv-transfer-config
             - |
-              {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {
-                "spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 8589934592,
-                "block_size": 256, "offload_prompt_only": false,
-                "secondary_tiers": [{"type": "P2PKVTier", "module_path": "p2pkv.connectors.vllm"}]}}
+              {"kv_connector": "P2PKVOffloadingConnector", "kv_role": "kv_both",
+                "kv_connector_module_path": "p2pkv.connectors.vllm"}
           env:
             - {name: PYTHONPATH, value: /p2pkv}
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
@@ -61,7 +59,7 @@ spec:
           hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}
         - name: package
           emptyDir: {}
-        - name: shm # cpu_bytes_to_use, and what vLLM's processes tell each other
+        - name: shm # the offloading pool (8 GiB for this model), and vLLM's own messages
           emptyDir: {medium: Memory, sizeLimit: 12Gi}
 ---
 apiVersion: v1

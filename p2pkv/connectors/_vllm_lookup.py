@@ -51,7 +51,7 @@ class _Question(NamedTuple):
 
 
 class _Request:
-    __slots__ = ("answers", "asked_below", "deadlines", "failed", "hits", "loaded", "promised", "room", "worth_s")
+    __slots__ = ("answers", "asked_from", "deadlines", "failed", "hits", "loaded", "promised", "room", "worth_s")
 
     def __init__(self) -> None:
         self.answers: dict[bytes, Answer] = {}
@@ -59,7 +59,7 @@ class _Request:
         self.failed: set[bytes] = set()
         self.promised: set[bytes] = set()
         self.loaded: set[bytes] = set()
-        self.asked_below: set[int] = set()  # groups whose earlier positions were asked for too
+        self.asked_from: dict[int, int] = {}  # by group: the position of its first question
         self.hits = 0
         self.room = 0  # slots of the primary tier that are left to it
         self.worth_s = 0.0  # what computing all that was asked for would take
@@ -116,12 +116,13 @@ class LookupTable:
         self.timeouts += self._resolve(request, late, Answer.MISS)
         return Answer.MISS
 
-    def to_ask(self, request_id: str, key: bytes, positions: Mapping[bytes, int], group: int) -> list[bytes]:
-        """The keys to put into one question when ``key`` is unknown: it and what will be looked up after it.
+    def to_ask(
+        self, request_id: str, key: bytes, positions: Mapping[bytes, int], group: int, *, windowed: bool = False
+    ) -> list[bytes]:
+        """Return an unknown key and the unknown keys that vLLM will look up after it, in the order of ``positions``.
 
-        A group with full attention is scanned forward from the first block that the engine lacks, so only later
-        positions are of interest. A windowed group is scanned backward: the second unknown key of a group shows it, and
-        then all its keys are asked for.
+        vLLM scans a full-attention group forward from the first block that the engine lacks, and a windowed group
+        backward. A key below the group's first question also shows a backward scan.
 
         Args:
             positions: end token of each key of the request and group, as far as the engine tells; may lack ``key``.
@@ -131,10 +132,17 @@ class LookupTable:
         start = positions.get(key)
         if start is None:
             return [key]
-        everything = group in request.asked_below
-        request.asked_below.add(group)
-        skip = request.answers.keys() | request.deadlines.keys() | request.failed
-        return [k for k, position in positions.items() if (everything or position >= start) and k not in skip]
+        backward = windowed or start < request.asked_from.setdefault(group, start)
+        return [
+            k
+            for k, position in positions.items()
+            if (position <= start if backward else position >= start)
+            and not (k in request.answers or k in request.deadlines or k in request.failed)
+        ]
+
+    def expects_answer(self, now: float) -> bool:
+        """Return whether a question is in flight and none is past the deadline."""
+        return bool(self._questions) and not self.silent(now)
 
     def silent(self, now: float) -> bool:
         """Whether the agent owes an answer for longer than the deadline."""
@@ -246,7 +254,7 @@ class LookupTable:
         self._leave_room(request_id, request)
         if request.failed:
             request.hits, request.worth_s = 0, 0.0
-            for table in (request.answers, request.deadlines, request.asked_below, request.promised, request.loaded):
+            for table in (request.answers, request.deadlines, request.asked_from, request.promised, request.loaded):
                 table.clear()
         else:
             del self._requests[request_id]

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from vllm.logger import init_logger
@@ -41,7 +42,7 @@ STUCK_AFTER_S: Final = 10.0
 """Beyond a load's deadline: then the agent hangs."""
 
 KEYS_PER_MESSAGE: Final = 1024
-"""Keys of one question or job at the agent, well below what a message may hold; more are split."""
+"""Keys of one job at the agent; more are split. What the socket cannot take at once follows as earlier parts end."""
 
 OnLoaded = Callable[[str, list[OffloadKey], list[OffloadKey]], None]
 """A load has ended: of which request, the keys that are in their slots, and those that are not."""
@@ -62,6 +63,7 @@ class _Job:
     due: float = 0.0  # of a load: when an agent that works has answered
     release: threading.Event | None = None  # of a load that was not answered by then: set once it is
     warned: bool = False
+    unsent: deque[tuple[list[OffloadKey], Callable[[], int]]] = field(default_factory=deque)  # with the call to send it
 
 
 @dataclass(slots=True)
@@ -106,29 +108,49 @@ class Transfers:
             keys.append(key)
             slots.append(slot)
         for group, (keys, slots) in by_group.items():
-            for batch, places in zip(in_messages(keys), in_messages(slots), strict=True):
-                try:
-                    if session is None:
-                        raise AgentUnavailable("no session with the agent")
-                    if len(self._parts) >= self._options.open_jobs_max:
-                        raise Busy("too many open jobs", limit=self._options.open_jobs_max)
-                    cache, hashes = session.caches[group], [get_offload_block_hash(key) for key in batch]
-                    if pace_from is None:
-                        part = cache.store(hashes, session.region, places)
-                    else:
-                        deadline_ms, pace = self._options.load_deadline_ms, pace_from(batch[0])
-                        job.due = time.monotonic() + deadline_ms / 1000 + LATE_S
-                        part = cache.load(hashes, session.region, places, deadline_ms=deadline_ms, pace=pace)
-                except P2PKVError as error:
-                    job.failed += batch
-                    self._count_failed(job, len(batch), self._stats.refusal(error))
-                else:
-                    job.parts += 1
-                    self._parts[part] = _Part(job, batch)
+            for batch, places in zip(_in_messages(keys), _in_messages(slots), strict=True):
+                pace = pace_from(batch[0]) if pace_from else None
+                job.unsent.append((batch, partial(self._start, job, session, group, batch, places, pace)))
+        self._send(job)
         if job.parts == 0:
             self._finish(job)
         elif is_load:
             self._loads[job.job_id] = job
+
+    def _start(
+        self,
+        job: _Job,
+        session: Session | None,
+        group: int,
+        keys: list[OffloadKey],
+        slots: list[int],
+        pace: Pace | None,
+    ) -> int:
+        """Submit one part of a job to the agent, and return its number."""
+        if session is None:
+            raise AgentUnavailable("no session with the agent")
+        if len(self._parts) >= self._options.open_jobs_max:
+            raise Busy("too many open jobs", limit=self._options.open_jobs_max)
+        cache, hashes = session.caches[group], [get_offload_block_hash(key) for key in keys]
+        if pace is None:
+            return cache.store(hashes, session.region, slots)
+        job.due = job.submitted + self._options.load_deadline_ms / 1000 + LATE_S
+        left_ms = max(1, self._options.load_deadline_ms - int((time.monotonic() - job.submitted) * 1000))
+        return cache.load(hashes, session.region, slots, deadline_ms=left_ms, pace=pace)
+
+    def _send(self, job: _Job) -> None:
+        """Submit a job's parts. While the agent is busy they wait for the end of one that is in flight."""
+        while job.unsent:
+            keys, start = job.unsent[0]
+            try:
+                self._parts[start()] = _Part(job, keys)
+                job.parts += 1
+            except P2PKVError as error:
+                if isinstance(error, Busy) and job.parts:
+                    return
+                job.failed += keys
+                self._count_failed(job, len(keys), self._stats.refusal(error))
+            job.unsent.popleft()
 
     def progressed(self, update: Update, now: float) -> None:
         """A client job has ended."""
@@ -159,6 +181,7 @@ class Transfers:
         elif not job.is_load:
             self._stats.count(metrics.STORE_BLOCKS, len(part.keys) - len(failed))
             self._stats.count(metrics.STORE_BYTES, moved_bytes)
+        self._send(job)
         if job.parts == 0:
             self._stats.observe(metrics.LOAD_SECONDS if job.is_load else metrics.STORE_SECONDS, now - job.submitted)
             self._finish(job)
@@ -167,6 +190,7 @@ class Transfers:
         """Let requests go on whose load the agent has not answered in time; their slots wait until it has."""
         for job in [job for job in self._loads.values() if versions.DEFERS_RELEASE and now > job.due]:
             late = [key for part in self._parts.values() if part.job is job for key in part.keys]
+            late += [key for keys, _ in job.unsent for key in keys]
             job.failed += late
             job.release = threading.Event()
             self._count_failed(job, len(late), "late")
@@ -204,6 +228,6 @@ class Transfers:
         self._stats.count(metrics.LOAD_FAILURES if job.is_load else metrics.STORE_REJECTED, blocks, reason)
 
 
-def in_messages(items: Sequence[T]) -> Iterator[list[T]]:
+def _in_messages(items: Sequence[T]) -> Iterator[list[T]]:
     """``items``, as many at a time as go into one message to the agent."""
     return (list(items[i : i + KEYS_PER_MESSAGE]) for i in range(0, len(items), KEYS_PER_MESSAGE))

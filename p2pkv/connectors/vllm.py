@@ -1,8 +1,7 @@
-"""vLLM's socket for p2pkv: an out-of-tree secondary tier of its ``OffloadingConnector`` (vLLM 0.32 to 0.35).
+"""p2pkv's connectors for vLLM 0.32 to 0.35, and the secondary tier behind ``P2PKVOffloadingConnector``.
 
-    --kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {
-        "spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": ..., "block_size": 256, "secondary_tiers": [
-            {"type": "P2PKVTier", "module_path": "p2pkv.connectors.vllm", "socket": "/run/p2pkv/agent.sock"}]}}'
+    --kv-transfer-config '{"kv_connector": "P2PKVOffloadingConnector", "kv_role": "kv_both",
+        "kv_connector_module_path": "p2pkv.connectors.vllm"}'
 
 vLLM copies finished blocks from the accelerator into its primary tier, a region of shared memory, and offers them here;
 the tier hands the region's descriptors to the node's agent once, and from then on passes block hashes and slot numbers
@@ -14,7 +13,8 @@ between steps it may be another thread, one at a time):
 * No call waits for anybody, but the constructor (once, for the client's deadline) and :meth:`P2PKVTier.drain_jobs`; and
   a step's lookups may wait for a millisecond in all (``lookup_wait_ms``), since to be answered a step later costs far
   more. After a call that may have changed the weights, the next use waits for the workers' checksum of them.
-* A request is asked for with one message; until the answer is there its keys are RETRY, after the deadline MISS.
+* A request is asked for with one message per KV-cache group, a very long one with one more in each step. Until the
+  answer is there its keys are RETRY, after the deadline MISS.
 * Whatever fails (no agent, queue full, job lost, block gone) becomes a MISS that vLLM computes, or a block not stored.
 * Open jobs and questions are bounded; with none open, the tier asks for no scheduler steps.
 """
@@ -65,7 +65,8 @@ try:
         positions_in,
     )
     from p2pkv.connectors._vllm_layout import layouts_of, with_weights
-    from p2pkv.connectors._vllm_transfers import Transfers, in_messages
+    from p2pkv.connectors._vllm_offloading import P2PKVOffloadingConnector
+    from p2pkv.connectors._vllm_transfers import Transfers
     from p2pkv.connectors._vllm_workers import OWN, WeightsWatch, Workers
     from p2pkv.connectors.vllm_pages.connector import P2PKVConnector
 except ImportError as error:
@@ -76,11 +77,14 @@ except ImportError as error:
 if TYPE_CHECKING:
     from p2pkv.client import AgentClient, Cache, JobResult
 
-__all__ = ["P2PKVConnector", "P2PKVTier"]
+__all__ = ["P2PKVConnector", "P2PKVOffloadingConnector", "P2PKVTier"]
 
 DRAIN_POLL_S: Final = 0.001
 SHUTDOWN_DRAIN_S: Final = 2.0
 """How long a leaving engine waits for its last stores. They are worth little more than that."""
+
+POLL_S: Final = 0.05
+"""vLLM polls its tiers once per step, and a step that scans a long prompt can outlast the lookup deadline."""
 
 WAITS_MAX: Final = 8
 WAIT_S_MIN: Final = 0.00005
@@ -155,6 +159,8 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
             promised_max=len(primary_kv_view),
             turn_s=self._options.load_deadline_ms / 1000,
         )
+        self._polled_at = time.monotonic()
+        self._postponed: set[tuple[str, int]] = set()  # requests and groups that ask no more in this step
         self._hinted: dict[int, tuple[Cache, list[bytes]]] = {}  # questions about blocks that a router wants here
         self._prefetches: set[int] = set()
         self._stats = metrics.TierStats(next(iter(self._layouts.values())).model, self._options.tenant)
@@ -183,9 +189,14 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
         """HIT if the agent has the block or knows a live peer that has it; RETRY while it has not answered yet."""
         now = time.monotonic()
+        if now - self._polled_at > POLL_S:
+            self._take_updates()
         answer = self._lookups.check(req_context.req_id, key, now)
         if answer is Answer.UNKNOWN:
-            self._ask(key, req_context, now)
+            if (req_context.req_id, get_offload_group_idx(key)) in self._postponed:
+                return LookupResult.RETRY
+            if not self._ask(key, req_context, now):
+                return LookupResult.RETRY
             answer = self._await_answer(req_context.req_id, key, now)
         if self._lookups.timeouts:
             self._stats.count(metrics.LOOKUP_FAILURES, self._lookups.timeouts, "timeout")
@@ -201,6 +212,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         """What was known of a request is out of date once it is scheduled or preempted."""
         now = time.monotonic()
         self._wait_left_s = self._options.lookup_wait_ms / 1000
+        self._postponed.clear()
         self._pace.stepped(now)
         if self._workers is not None:
             self._lookups.running(self._workers.running)  # in the step before: this one has only been planned
@@ -216,33 +228,40 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         self._lookups.finished(req_context.req_id)
         self._pace.finished(req_context.req_id)
 
-    def _ask(self, key: OffloadKey, req_context: ReqContext, now: float) -> None:
-        group = get_offload_group_idx(key)
-        positions = {k: position for k, position in positions_in(req_context).items() if k[-4:] == key[-4:]}
+    def _ask(self, key: OffloadKey, req_context: ReqContext, now: float) -> bool:
+        """Ask for a key and those that vLLM will look up next. Returns False if that has to wait for the next step."""
+        request_id, group, suffix = req_context.req_id, get_offload_group_idx(key), key[-4:]
+        positions = {k: position for k, position in positions_in(req_context).items() if k.endswith(suffix)}
         if positions:
-            self._pace.asked(req_context.req_id, len(positions))
-        keys = self._lookups.to_ask(req_context.req_id, key, positions, group)
-        session = self._session_of_own_weights()
-        is_chain = bool(keys) and keys[0] == key  # not a windowed group, which is scanned backward
-        for batch in in_messages(keys):
-            pace = self._pace_from(batch[0], positions) if is_chain else Pace()
-            first = self._position_of(batch[0], positions)
-            try:
-                if session is None:
-                    raise AgentUnavailable("no session with the agent")
-                if self._lookups.silent(now):
-                    raise Busy("the agent has not answered an earlier question")
-                hashes = [get_offload_block_hash(k) for k in batch]
-                before = _before(batch[0], positions, first) if is_chain else []
-                question = session.caches[group].submit_match(hashes, pace=pace, first=first, before=before)
-            except P2PKVError as error:
-                self._stats.count(metrics.LOOKUP_FAILURES, len(batch), self._stats.refusal(error))
-                self._lookups.refused(req_context.req_id, batch)
-            else:
-                worth_s = self._pace.seconds(first, len(keys))
-                self._lookups.asked(req_context.req_id, batch, question, now, worth_s)
-                if wants_prefetch(req_context.kv_hints):
-                    self._hinted[question] = (session.caches[group], hashes)
+            self._pace.asked(request_id, len(positions))
+        windowed = bool(self._layouts[group].window_tokens)
+        keys = self._lookups.to_ask(request_id, key, positions, group, windowed=windowed)
+        is_chain = keys[0] == key and not windowed
+        if len(keys) > KEYS_MAX:
+            keys = keys[:KEYS_MAX] if is_chain else keys[-KEYS_MAX:]
+            self._postponed.add((request_id, group))
+        session, first = self._session_of_own_weights(), self._position_of(keys[0], positions)
+        hashes = [get_offload_block_hash(k) for k in keys]
+        try:
+            if session is None:
+                raise AgentUnavailable("no session with the agent")
+            if self._lookups.silent(now):
+                raise Busy("the agent has not answered an earlier question")
+            pace = self._pace_from(key, positions) if is_chain else Pace()
+            before = _before(key, positions, first) if is_chain else []
+            question = session.caches[group].submit_match(hashes, pace=pace, first=first, before=before)
+        except P2PKVError as error:
+            if isinstance(error, Busy) and self._lookups.expects_answer(now):  # earlier questions fill the socket
+                self._postponed.add((request_id, group))
+                return False
+            self._stats.count(metrics.LOOKUP_FAILURES, len(keys), self._stats.refusal(error))
+            self._lookups.refused(request_id, keys)
+        else:
+            worth_s = self._pace.seconds(first, len(keys)) if is_chain else self._pace.seconds(0, first + len(keys))
+            self._lookups.asked(request_id, keys, question, now, worth_s)
+            if wants_prefetch(req_context.kv_hints):
+                self._hinted[question] = (session.caches[group], hashes)
+        return True
 
     def _await_answer(self, request_id: str, key: OffloadKey, now: float) -> Answer:
         """Give an answer that is on its way the moment that it takes, as far as this step may still wait."""
@@ -337,7 +356,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
 
     def _take_updates(self, timeout_ms: float = 0) -> None:
         updates = self._client.poll(timeout_ms)
-        now = time.monotonic()
+        self._polled_at = now = time.monotonic()
         for update in updates:
             if update.kind == "match":
                 self._answered(update, now)

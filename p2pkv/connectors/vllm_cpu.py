@@ -2,13 +2,8 @@
 
 vLLM's own offloading specs move blocks with CUDA streams and refuse every other platform. The spec here,
 :class:`CpuTieringOffloadingSpec`, replaces only the worker: the "GPU" blocks already lie in host memory, so a thread
-copies them to and from the shared offload region. Manager, tiers, region and metrics are vLLM's. Used by name::
-
-    "kv_connector": "OffloadingConnector",
-    "kv_connector_extra_config": {
-        "spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu", ...}
-
-For vLLM 0.32 and 0.33: later ones hand their workers pointers into a device's memory.
+copies them to and from the shared offload region. Manager, tiers, region and metrics are vLLM's.
+``P2PKVOffloadingConnector`` selects it on the CPU platform.
 
 Runs in vLLM's worker process (the spec also in the scheduler's); knows nothing of p2pkv's client or agent.
 """
@@ -19,13 +14,12 @@ import queue
 import threading
 import time
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from vllm.logger import init_logger
-from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.base import (
     BlockIDsLoadStoreSpec,
     CanonicalKVCaches,
@@ -34,6 +28,7 @@ from vllm.v1.kv_offload.base import (
     OffloadingWorker,
     TransferResult,
 )
+from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
@@ -121,24 +116,34 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
         self._thread = threading.Thread(target=self._run, name="p2pkv-cpu-offload", daemon=True)
         self._thread.start()
 
-    def submit_store(self, job_id: int, src_spec: GPULoadStoreSpec, dst_spec: LoadStoreSpec) -> bool:
+    def submit_store(self, job_id: int, src_spec: Any, dst_spec: LoadStoreSpec) -> bool:
         """Start to copy engine blocks into chunks of the region."""
         return self._submit(job_id, src_spec, dst_spec, is_store=True)
 
-    def submit_load(
-        self, job_id: int, src_spec: LoadStoreSpec, dst_spec: GPULoadStoreSpec, expedited: bool = False
-    ) -> bool:
+    def submit_load(self, job_id: int, src_spec: LoadStoreSpec, dst_spec: Any, expedited: bool = False) -> bool:
         """Start to copy chunks of the region into engine blocks. ``expedited`` (vLLM 0.33) changes nothing: a load may
         follow a store of the same chunk."""
         return self._submit(job_id, dst_spec, src_spec, is_store=False)
 
-    def _submit(self, job_id: int, engine: GPULoadStoreSpec, host: LoadStoreSpec, *, is_store: bool) -> bool:
+    def _submit(self, job_id: int, engine: Any, host: LoadStoreSpec, *, is_store: bool) -> bool:
         if not isinstance(host, BlockIDsLoadStoreSpec):
             raise TypeError(f"cannot copy to or from a {type(host).__name__}")
+        if not isinstance(engine, GPULoadStoreSpec):
+            engine = self._blocks_at(engine)
         with self._changed:
             self._open.add(job_id)
         self._jobs.put(_Copy(job_id, engine, host.block_ids, is_store))
         return True
+
+    def _blocks_at(self, pointers: Any) -> GPULoadStoreSpec:
+        """Convert the ``DevicePointers`` of vLLM 0.34 and later, ordered by group, tensor and block, to block ids."""
+        blocks, at = [], 0
+        for refs, count in zip(self._refs, pointers.group_block_counts, strict=True):
+            if count:
+                pages = self._engine[refs[0].tensor_idx]
+                blocks += ((pointers.ptrs[at : at + count] - pages.ctypes.data) // pages.strides[0]).tolist()
+                at += count * len(refs)
+        return GPULoadStoreSpec(blocks, group_sizes=pointers.group_block_counts, block_indices=pointers.block_indices)
 
     def get_finished(self) -> list[TransferResult]:
         """The transfers that ended since the last call."""
@@ -198,13 +203,10 @@ class CpuTieringOffloadingSpec(TieringOffloadingSpec):  # type: ignore[misc]
         """The worker of this rank; made on the first call.
 
         Raises:
-            ValueError: the offload region would hold no chunk, a layout was asked for that needs vLLM's own worker, or
-                this vLLM is too new.
+            ValueError: the offload region would hold no chunk, or a layout was asked for that needs vLLM's own worker.
         """
         worker = self._worker
         if worker is None:
-            if hasattr(offload, "DevicePointers"):
-                raise ValueError("CpuTieringOffloadingSpec is for vLLM 0.32 and 0.33: run one of these without a GPU")
             if self.config.canonical_layout:
                 raise ValueError("canonical_layout needs vLLM's own worker: leave it out on the CPU platform")
             if self.num_chunks < 1:
@@ -212,12 +214,14 @@ class CpuTieringOffloadingSpec(TieringOffloadingSpec):  # type: ignore[misc]
                     f"cpu_bytes_to_use={self.extra_config.get('cpu_bytes_to_use')} is less than one chunk of "
                     f"{self.kv_bytes_per_chunk} bytes"
                 )
+            segments = getattr(shared_offload_region, "REGION_SEGMENTS", None)  # vLLM 0.35 splits it into files
             region = SharedOffloadRegion(
                 engine_id=self.config.engine_id,
                 num_chunks=self.num_chunks,
                 rank=0 if self.replicated_layout else self.config.parallel.rank,
                 kv_bytes_per_chunk=self.kv_bytes_per_chunk,
                 cpu_page_size=self.cpu_page_size_per_worker,
+                **({"num_segments": segments} if segments else {}),
             )
             try:
                 self._worker = worker = CpuOffloadingWorker(kv_caches, self.blocks_per_chunk, region)

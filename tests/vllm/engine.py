@@ -24,8 +24,8 @@ import numpy.typing as npt
 import torch
 from safetensors.numpy import save_file
 from vllm.config import VllmConfig
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.models import ModelRegistry
 from vllm.platforms import CpuArchEnum
@@ -168,7 +168,9 @@ class Engine:
 
     def __init__(self, config: VllmConfig, cache: kv_cache.KVCacheConfig | None = None) -> None:
         config.cache_config.num_gpu_blocks = 64
-        self.connector = OffloadingConnector(config, KVConnectorRole.SCHEDULER, cache or make_kv_cache())
+        self.connector = KVConnectorFactory.create_connector(
+            config, KVConnectorRole.SCHEDULER, cache or make_kv_cache()
+        )
         assert self.connector.connector_scheduler is not None
         self.manager: TieringOffloadingManager = self.connector.connector_scheduler.manager
         (self.tier,) = self.manager.secondary_tiers

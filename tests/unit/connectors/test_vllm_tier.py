@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from p2pkv.errors import AgentUnavailable, ConfigError, LayoutMismatch
+from p2pkv.errors import AgentUnavailable, Busy, ConfigError, LayoutMismatch
 from p2pkv.types import Layout
 
 with warnings.catch_warnings():
@@ -202,17 +202,19 @@ def test_each_group_has_its_own_namespace_and_keys_lose_their_group_number(
     assert agent.questions == [HASHES[:2], HASHES[:2]]
 
 
-def test_a_long_prompt_is_asked_for_in_several_messages(
+def test_a_long_prompt_is_asked_for_with_one_message_in_each_step(
     start: Callable[..., Engine], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfers, "KEYS_PER_MESSAGE", 3)
+    monkeypatch.setattr("p2pkv.connectors.vllm.KEYS_MAX", 3)
     engine = start()
     engine.hold_everywhere(HASHES)
     request = engine.request("a")
-    engine.lookups(request)
-    agent.run()
+    for asked in ([3], [3, 3], [3, 3, 2]):
+        assert engine.lookups(request)[-1] is RETRY
+        assert [len(question) for question in agent.questions] == asked
+        agent.run()
+        engine.step_ends()
     assert engine.lookups(request) == [HIT] * 8
-    assert [len(question) for question in agent.questions] == [3, 3, 2]
 
 
 def test_a_scheduled_or_preempted_request_is_asked_for_again(start: Callable[..., Engine], agent: Any) -> None:
@@ -703,3 +705,44 @@ def test_where_costs_are_not_to_decide_the_agent_is_told_of_none(start: Callable
         computed(engine, f"r{number}", KEYS, 0.1 * len(KEYS))
     engine.lookups(engine.request("asks"))
     assert {pace.block_us for pace in agent.paces} == {0}
+
+
+def test_a_question_that_the_socket_cannot_take_waits_for_the_next_step(
+    start: Callable[..., Engine], agent: Any
+) -> None:
+    engine = start()
+    engine.hold_everywhere(HASHES)
+    first, second = engine.request("a"), engine.request("b")
+    engine.lookups(first)
+    agent.refusal = Busy("the agent does not read its socket")
+    assert engine.lookups(second) == [RETRY] * 8
+    agent.refusal = None
+    engine.step_ends()
+    engine.lookups(second)
+    agent.run()
+    assert engine.lookups(second) == [HIT] * 8
+
+
+def test_a_step_that_outlasts_the_deadline_still_finds_its_answer(start: Callable[..., Engine], agent: Any) -> None:
+    engine = start()
+    engine.hold_everywhere(HASHES)
+    request = engine.request("a")
+    assert engine.tier.lookup(KEYS[0], request) is RETRY
+    agent.run()
+    engine.clock.now += 5
+    assert engine.tier.lookup(KEYS[1], request) is HIT
+
+
+def test_the_parts_of_a_long_load_follow_as_earlier_ones_end(
+    start: Callable[..., Engine], agent: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfers, "KEYS_PER_MESSAGE", 3)
+    engine = start(open_jobs_max=1)
+    engine.hold_everywhere(HASHES)
+    job = engine.job(engine.request("a"), KEYS, range(8), load=True)
+    for _ in range(2):
+        agent.run()
+        assert engine.finished() == {}
+    agent.run()
+    assert engine.finished()[job].success
+    assert engine.memory[:8, 0].tolist() == [key[0] for key in HASHES]

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from p2pkv.connectors._vllm_options import TierOptions
-from p2pkv.connectors.options import options_of
 from tests.unit.docs.transfer_configs import transfer_configs
 
 PAGE = Path(__file__).parents[3] / "docs" / "engines.md"
@@ -18,16 +17,14 @@ ROW = re.compile(r"^\| `(\w+)` \| `([^`]+)` \|", re.MULTILINE)
 
 
 @pytest.mark.parametrize(("place", "text"), transfer_configs())
-def test_a_config_that_is_shown_is_json_with_options_that_the_tier_has(place: str, text: str) -> None:
+def test_a_config_that_is_shown_is_json_and_needs_no_sizes(place: str, text: str) -> None:
     config: dict[str, Any] = json.loads(text)
+    assert config["kv_connector_module_path"] == "p2pkv.connectors.vllm"
     if config["kv_connector"] == "P2PKVConnector":
         assert config["kv_load_failure_policy"] == "recompute"
         return
-    extra = config["kv_connector_extra_config"]
-    assert extra["offload_prompt_only"] is False, "the next turn of a chat begins with the last answer"
-    (tier,) = extra["secondary_tiers"]
-    assert (tier.pop("type"), tier.pop("module_path")) == ("P2PKVTier", "p2pkv.connectors.vllm")
-    options_of(TierOptions, tier, "tier")
+    assert config["kv_connector"] == "P2PKVOffloadingConnector"
+    assert "kv_connector_extra_config" not in config, "one line serves every model"
 
 
 def test_every_option_of_the_tier_is_on_the_page_with_its_default() -> None:
