@@ -1,7 +1,7 @@
 """``p2pkv doctor``: what works on this host, and what to do about what does not.
 
-Reads only, starts no agent, needs no network (but for ``--cluster``). Exit code 0 when an agent with this configuration
-would start (warnings included), 1 when it would not.
+By default it only reads, starts no agent and needs no network. It exits with 0 if an agent with this configuration
+would start, even with warnings, and with 1 if not. With ``--cluster`` or ``--gpu`` it exits with 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ from p2pkv.cli.doctor_cluster import examine_cluster
 from p2pkv.cli.endpoint import SYSTEM_FILE, AgentOption, settings
 from p2pkv.cli.status import show
 from p2pkv.config import Config, pairs
+from p2pkv.errors import InvalidArgument
 from p2pkv.paths import find_socket
 
 MARKS: Final = {Status.OK: "ok", Status.WARN: "warn", Status.FAIL: "FAIL"}
 COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"}
 NAME_WIDTH: Final = 15
 LINE_MAX: Final = 140
+AGENT_VERDICTS: Final = ("An agent would start.", "An agent would not start.")
+SIZE: Final = "256MiB"
 
 
 def doctor(
@@ -46,17 +49,48 @@ def doctor(
         bool, typer.Option("--cluster", help="Ask all nodes that this host's agent can see, instead of this host.")
     ] = False,
     agent: AgentOption = "",
+    gpu: Annotated[
+        bool, typer.Option("--gpu", help="Move KV pages through every GPU as an engine does, and verify every byte.")
+    ] = False,
+    devices: Annotated[str, typer.Option(metavar="0,1,...", help="With --gpu: test these GPUs only.")] = "",
+    host_ranks: Annotated[
+        int, typer.Option(min=0, max=16, metavar="N", help="With --gpu: use N processes on host memory, and no GPU.")
+    ] = 0,
+    size: Annotated[str, typer.Option(help="With --gpu: the size of one transfer for each GPU.")] = SIZE,
+    hold: Annotated[
+        int, typer.Option(min=0, max=3600, metavar="SECONDS", help="With --gpu: hold pages for another node's --peer.")
+    ] = 0,
+    peer: Annotated[
+        str, typer.Option(metavar="NODE", help="With --gpu: read from the node (ID or address) that runs --hold.")
+    ] = "",
 ) -> None:
-    """Say what works on this host, and what to do about what does not; with --cluster, between all nodes."""
+    """Say what works on this host, and what to do about what does not; with --cluster, between all nodes.
+
+    --gpu needs the engine's Python environment: run it there, or set P2PKV_VLLM_PYTHON to that interpreter.
+    """
+    if gpu and cluster:
+        raise InvalidArgument("--gpu and --cluster exclude each other", hint="To test two nodes, use --gpu --peer.")
+    if not gpu and (devices or host_ranks or size != SIZE or hold or peer):
+        raise InvalidArgument("--devices, --host-ranks, --size, --hold and --peer require --gpu")
     if cluster:
         raise typer.Exit(0 if examine_cluster(agent, config, as_json=json) else 1)
-    checks = examine(settings(config, pairs(set_)))
+    loaded, measured, verdicts = settings(config, pairs(set_)), {}, AGENT_VERDICTS
+    if gpu:
+        from p2pkv.cli.doctor_gpu import examine_gpus
+
+        checks, measured["measured"] = examine_gpus(
+            loaded, file=config, agent=agent, devices=devices, host_ranks=host_ranks, size=size, hold_s=hold, peer=peer
+        )
+        passed = "The pages were held." if hold else "Every byte was verified. Rates are for each rank."
+        verdicts = (passed, "The self-test failed.")
+    else:
+        checks = examine(loaded)
     failed = any(check.status is Status.FAIL for check in checks)
     if json:
-        report = {"version": p2pkv.__version__, "ok": not failed, "checks": checks}
+        report = {"version": p2pkv.__version__, "ok": not failed, "checks": checks, **measured}
         typer.echo(msgspec.json.encode(report))
     else:
-        show([table(checks, shutil.get_terminal_size((100, 24)).columns)])
+        show([table(checks, shutil.get_terminal_size((100, 24)).columns, verdicts)])
     raise typer.Exit(1 if failed else 0)
 
 
@@ -80,8 +114,8 @@ def examine(config: Config) -> list[Check]:
     )
 
 
-def table(checks: Sequence[Check], width: int) -> str:
-    """The report: findings by group, a hint under each that has one, and a last line that sums up."""
+def table(checks: Sequence[Check], width: int, verdicts: tuple[str, str] = AGENT_VERDICTS) -> str:
+    """Format the findings by group, with their hints and a summary. ``verdicts``: without and with failures."""
     wrap = partial(textwrap.wrap, width=max(40, min(width, LINE_MAX)), break_long_words=False, break_on_hyphens=False)
     margin = " " * (2 + 5 + NAME_WIDTH)
     lines = []
@@ -96,6 +130,6 @@ def table(checks: Sequence[Check], width: int) -> str:
             hint = wrap(check.hint, initial_indent=margin + "-> ", subsequent_indent=margin + "   ")
             lines += [typer.style(line, dim=True) for line in hint]
     counts = Counter(check.status for check in checks)
-    verdict = "An agent would not start." if counts[Status.FAIL] else "An agent would start."
+    verdict = verdicts[bool(counts[Status.FAIL])]
     summary = f"{counts[Status.OK]} ok, {counts[Status.WARN]} warnings, {counts[Status.FAIL]} failures. {verdict}"
     return "\n".join([*lines, "", summary])

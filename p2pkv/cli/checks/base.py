@@ -27,6 +27,8 @@ class Group(enum.StrEnum):
     HOST = "host"
     NETWORK = "network"
     TRANSPORT = "transport"
+    ENGINE = "engine"
+    TRANSFERS = "transfers"
 
 
 class Check(msgspec.Struct, frozen=True):

@@ -1,0 +1,57 @@
+"""Temporary agents for the self-test. They listen on loopback only and never join the node's cell."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from p2pkv.config import Config, Engine, Http, Peer, Store, Transport
+from p2pkv.demo.processes import Child
+
+START_S: Final = 600.0
+"""NIXL registers the whole arena with every RDMA port before the agent is ready."""
+
+
+class TemporaryAgent(NamedTuple):
+    """A running temporary agent. ``address`` is where another one reaches it."""
+
+    socket: str
+    node: str
+    address: str
+    transports: list[str]
+
+
+@contextlib.contextmanager
+def temporary_agent(
+    directory: Path, name: str, store: Store, transport: Transport, seeds: tuple[str, ...] = ()
+) -> Iterator[TemporaryAgent]:
+    """Run an agent without disk, shared storage, HTTP or saved state. Those of one ``directory`` can form a cell.
+
+    Raises:
+        ProcessFailed: it did not start.
+    """
+    socket, file, ready = (directory / f"{name}.{suffix}" for suffix in ("sock", "json", "ready"))
+    config = Config(
+        state_dir=":memory:",
+        engine=Engine(socket=str(socket)),
+        store=store,
+        transport=transport,
+        peer=Peer(port=0, cell=directory.name, seeds=seeds),
+        http=Http(enabled=False),
+    )
+    file.write_bytes(msgspec.json.encode(config))
+    with ready.open("wb") as pipe:
+        command = [sys.executable, "-m", "p2pkv.cli", "agent", "--config", str(file), "--ready-fd", str(pipe.fileno())]
+        child = Child("the temporary agent", command, directory / f"{name}.log", pass_fds=[pipe.fileno()])
+    try:
+        child.wait_until(lambda: ready.read_bytes().endswith(b"\n"), START_S)
+        told = json.loads(ready.read_bytes())
+        yield TemporaryAgent(str(socket), told["node"], f"127.0.0.1:{told['peer_port']}", told["transports"])
+    finally:
+        child.stop()
