@@ -108,6 +108,14 @@ def idle(quick: Quick = False, json: Json = False, check: Check = False) -> None
 
 
 @app.command()
+def saves(quick: Quick = False, json: Json = False, check: Check = False) -> None:
+    """The share of the agent's event loop that saving eight GPUs' KV pages takes (10 GiB of memory; quick: 5)."""
+    from p2pkv.bench import saves as bench
+
+    finish(bench.run(quick=quick), json=json, check=check)
+
+
+@app.command()
 def store(
     path: Annotated[Path | None, typer.Option(help="A directory on the disk to measure.")] = None,
     quick: Quick = False,
