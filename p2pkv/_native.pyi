@@ -192,6 +192,38 @@ class Block:
     def checksum(self) -> bytes:
         """xxh3_128 of its bytes, 16 bytes; empty until committed."""
 
+class PageTable:
+    """Which block is in which KV page of this node's engines (``native/page_table.hpp``). For one thread.
+
+    Its length is the number of distinct blocks. Index keys are packed, 8 bytes each.
+    """
+
+    def __init__(self) -> None: ...
+    def __len__(self) -> int: ...
+    def add_pool(self, namespaces: Sequence[int], generations: Buffer) -> int:
+        """Add an empty pool, and return its number. ``generations`` has 8 bytes per page, and is held until removal."""
+    def remove_pool(self, pool: int) -> None:
+        """Remove a pool; its number may be reused. ValueError: it still has filled pages."""
+    def apply(
+        self, pool: int, emptied: Sequence[int], filled: list[Any]
+    ) -> list[tuple[int, list[bytes], bytes, bytes, list[bytes]]]:
+        """Empty pages, then fill pages (``wire.pages.FilledPage``). ValueError: no such page or group; nothing changed.
+
+        Returns a row for each affected group: its number, the hashes of its filled pages, the index keys that were in
+        no page before, those that are in no page now, and the hashes of the latter.
+        """
+    def find(
+        self, pools: Sequence[int], namespace: int, keys: Sequence[bytes]
+    ) -> list[tuple[int, list[int], list[int], list[int]]]:
+        """Find each block in the first of ``pools`` that has it in a page whose generation is still current.
+
+        Returns a row for each pool with a hit: its number, positions in ``keys``, pages, and their generations.
+        """
+    def without(self, keys: Buffer) -> bytes:
+        """Return the index keys that no page holds."""
+    def filled_pages(self, pool: int) -> list[int]: ...
+    def filled_count(self, pool: int) -> int: ...
+
 class LeafPolicy:
     """``p2pkv.store.eviction.ours`` says what it does."""
 
@@ -251,6 +283,8 @@ class Store:
 
     def commit(self, block: Block, checksum: Buffer, now: float) -> int:
         """0 done, 1 the namespace was dropped, 2 the reservation was over already. ValueError: not 16 bytes."""
+    def commit_all(self, blocks: Sequence[Block], checksums: bytes, now: float) -> int:
+        """Commit in order, up to a reservation that is over. Return its position, or the number of blocks."""
 
     def abort(self, block: Block) -> int:
         """As :meth:`commit`."""

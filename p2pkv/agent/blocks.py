@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import time
+from array import array
 from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
 from typing import TYPE_CHECKING, Final, Protocol
 
+from p2pkv._native import PageTable
 from p2pkv.agent.demotion import Demotion, LatelyGone, next_to_go
 from p2pkv.agent.layouts import Layouts
 from p2pkv.agent.quotas import Quotas
 from p2pkv.errors import Busy, P2PKVError
-from p2pkv.index.hashing import hbm_keys, index_keys, pack_keys, unpack_keys
+from p2pkv.index.hashing import hbm_keys, pack_keys, unpack_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.arena import Arena
@@ -34,6 +37,8 @@ the namespace of each."""
 
 SELF_SLOT: Final = 0
 """The index's slot of this node's own blocks."""
+
+_NOT: Final = bytes([1]) + bytes(255)
 
 
 class TierBelow(Protocol):
@@ -80,7 +85,8 @@ class OwnBlocks:
         self.on_came: Callable[[Sequence[int]], None] = lambda keys: None
         self.on_told: OnTold | None = None
         self._told: list[int] = []
-        self._in_pages: set[int] = set()  # index keys; the cell hears of the quickest tier that has a block
+        self.pages = PageTable()
+        """The blocks in engines' shared pages. Only the fastest tier that has a block is announced."""
         self._index = index
         self._ownership = ownership
 
@@ -172,18 +178,17 @@ class OwnBlocks:
 
     @property
     def hbm_blocks(self) -> int:
-        """In the pages that engines share, each once."""
-        return len(self._in_pages)
+        """The number of distinct blocks in engines' shared pages."""
+        return len(self.pages)
 
-    def in_pages(self, namespace: int, gone: Sequence[bytes], came: Sequence[bytes]) -> None:
-        """Engines that share their pages have these blocks no more, or now."""
-        new, left = (unpack_keys(index_keys(namespace, hashes)).tolist() for hashes in (came, gone))
-        self._advertise(new, Tier.HBM)
-        self._in_pages.update(new)
-        self._in_pages.difference_update(left)
-        in_arena = self.store.present(namespace, gone)
-        self._advertise([key for key, there in zip(left, in_arena, strict=True) if there], Tier.DRAM)
-        self._advertise_next_tier([key for key, there in zip(left, in_arena, strict=True) if not there], self._below)
+    def on_pages_changed(self, namespace: int, came: bytes, gone: bytes, gone_hashes: Sequence[bytes]) -> None:
+        """Announce the packed index keys that entered :attr:`pages`, and the next tier of those that left it."""
+        self._announce(array("Q", came), Tier.HBM)
+        if left := array("Q", gone):
+            in_arena = self.store.present(namespace, gone_hashes)
+            self._announce(array("Q", compress(left, in_arena)), Tier.DRAM)
+            if 0 in in_arena:
+                self._advertise_next_tier(array("Q", compress(left, in_arena.translate(_NOT))), self._below)
         if self.on_told is not None:
             self.on_told(self._told, [(left, [namespace] * len(left))])
             self._told = []
@@ -214,8 +219,11 @@ class OwnBlocks:
         self._advertise(keys, Tier.GONE)
 
     def _advertise(self, keys: Sequence[int], tier: Tier) -> None:
-        if self._in_pages:
-            keys = [key for key in keys if key not in self._in_pages]
+        """Announce that these blocks are in ``tier``, except for those that an engine's page holds."""
+        if keys:
+            self._announce(array("Q", self.pages.without(pack_keys(keys))) if self.pages else keys, tier)
+
+    def _announce(self, keys: Sequence[int], tier: Tier) -> None:
         if keys:
             self._ownership.record(keys, tier, time.monotonic())
             self._index.apply(SELF_SLOT, pack_keys(keys), tier)

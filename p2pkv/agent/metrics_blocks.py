@@ -116,9 +116,15 @@ def hbm(tier: HbmTier) -> Iterator[Metric]:
     workers = {"direct": direct, "staged": len(tier.pools.workers) - direct}
     yield gauge("p2pkv_hbm_workers", "Engines' workers, by how peers get their pages.", workers, by="way")
     yield gauge("p2pkv_hbm_leases", "Reads of these pages by peers that are under way.", len(tier.leases))
+    text = "Direct reads that were refused because too many were in flight. They went through the arena."
+    yield counter("p2pkv_hbm_leases_refused", text, tier.leases.refused)
     text = "Pages that peers' workers have read. overwritten: reused meanwhile, so the read did not count."
     yield counter("p2pkv_hbm_served_pages", text, tier.leases.pages, by="result")
     yield counter("p2pkv_hbm_saved_pages", "Pages copied into the arena, likewise.", tier.transport.blocks, by="result")
+    backlog = sum(queue.backlog for queue in tier.save_queues.values())
+    yield gauge("p2pkv_hbm_save_backlog_blocks", "Blocks that wait to be saved from HBM to the arena.", backlog)
+    text = "Blocks that were not saved from HBM to the arena, by cause."
+    yield counter("p2pkv_hbm_dropped_saves", text, tier.dropped_saves.blocks, by="reason")
 
 
 def disk(tier: DiskTier | None) -> Iterator[Metric]:

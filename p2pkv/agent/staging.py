@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv.agent.blocks import OwnBlocks
-from p2pkv.agent.holders import KnownHolders
+from p2pkv.agent.holders import IN_PAGES, KnownHolders
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.store.base import Reservation
@@ -20,14 +20,23 @@ from p2pkv.transport.base import PullRequest, PullResult, Transport
 from p2pkv.transport.fetcher import Fetcher, ended
 from p2pkv.transport.landing import Fetched
 from p2pkv.transport.peers import Peers
-from p2pkv.transport.plan import Source
+from p2pkv.transport.plan import Estimate, Source
 from p2pkv.types import Status
 from p2pkv.wire.peer import Prepare, Prepared
 
 log = logging.getLogger(__name__)
 
-SHARE: Final = 8
-"""Of the arena an eighth is on its way from this node's other tiers, at most."""
+SHARE: Final = 4
+"""At most a quarter of the arena is in flight from this node's other tiers, and a quarter of that for background saves:
+16 GiB of 256 GiB, which is 0.3 s of what eight GPUs prefill."""
+CROWD_SHARE: Final = 4
+"""A piece may take the whole share of background saves. Each piece costs the event loop about a millisecond, and a
+prefill step is 1 GiB or more, which smaller pieces would split in an arena of less than 32 GiB."""
+BLOCKS_MAX: Final = 1 << 18
+"""In flight at once. Background saves may take half: a full fetch for each of 128 engines."""
+PAGES_PACE: Final = Estimate(first_byte_s=0.001, bytes_per_s=50e9, spread=0.0)
+"""A staged block has one source, so an estimate only sizes the pieces. The measured pace of pages varies with the
+engine and the batch, and an uncertain estimate would cut a save into pieces of a few blocks."""
 
 
 class Staged:
@@ -93,6 +102,9 @@ class Stager:
             transport=transport,
             peers=peers,
             in_flight_bytes=blocks.arena.capacity_bytes // SHARE,
+            blocks_max=BLOCKS_MAX,
+            crowd_share=CROWD_SHARE,
+            estimate=lambda source: PAGES_PACE if source == IN_PAGES else peers.estimate(source),
         )
         network.on(Prepare, self._on_prepare)
 
@@ -102,19 +114,18 @@ class Stager:
 
     async def stage(
         self, namespace: int, hashes: Sequence[bytes], deadline_s: float, *, background: bool = False
-    ) -> list[bytes]:
-        """Bring blocks of this node into its arena. Returns those that are new there."""
+    ) -> dict[Status, list[bytes]]:
+        """Bring blocks from this node's other tiers into its arena. Return those that were missing, by outcome."""
         here = self._blocks.store.present(namespace, hashes)
-        missing = [key for key, there in zip(hashes, here, strict=True) if not there]
-        came: list[bytes] = []
+        missing = [key for key, there in zip(hashes, here, strict=True) if not there] if 1 in here else hashes
+        results: dict[Status, list[bytes]] = {}
 
         def on_fetched(fetched: Fetched) -> None:
-            if fetched.status is Status.OK:
-                came.extend(missing[i] for i in fetched.positions)
+            results.setdefault(fetched.status, []).extend([missing[i] for i in fetched.positions])
 
         if missing:
             await ended(self.fetcher.fetch(namespace, missing, deadline_s, on_fetched, background=background))
-        return came
+        return results
 
     async def _on_prepare(self, asker: object, message: Prepare) -> Prepared:
         await self.stage(message.namespace, message.hashes, message.deadline_ms / 1000)

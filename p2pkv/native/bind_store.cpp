@@ -92,6 +92,18 @@ int commit(Store& store, Block& block, nb::handle checksum, double now) {
     return static_cast<int>(store.commit(block, digest, now));
 }
 
+// Returns how many blocks it got through: it stops at a reservation that is over.
+size_t commit_all(Store& store, const std::vector<Block*>& blocks, nb::bytes checksums, double now) {
+    Digest digest;
+    if (checksums.size() != blocks.size() * digest.size()) throw nb::value_error("a checksum has 16 bytes");
+    for (size_t i = 0; i < blocks.size(); ++i) {
+        if (blocks[i] == nullptr) throw nb::type_error("a reservation is a Block");
+        std::memcpy(digest.data(), checksums.c_str() + i * digest.size(), digest.size());
+        if (store.commit(*blocks[i], digest, now) == Ended::over) return i;
+    }
+    return blocks.size();
+}
+
 bool release(Store& store, uint64_t lease, double now, std::optional<uint64_t> holder) {
     return holder ? store.release(lease, now, *holder) : store.release_any(lease, now);
 }
@@ -267,6 +279,7 @@ void bind_store(nb::module_& m) {
         .def("reserve", &reserve, "namespace"_a, "key"_a, "now"_a)
         .def("reserve_all", &reserve_all, "namespace"_a, "keys"_a, "now"_a)
         .def("commit", &commit, "block"_a, "checksum"_a, "now"_a)
+        .def("commit_all", &commit_all, "blocks"_a, "checksums"_a, "now"_a)
         .def("abort", [](Store& store, Block& block) { return static_cast<int>(store.abort(block)); }, "block"_a)
         .def(
             "park",

@@ -21,6 +21,7 @@ void bind_server(nb::module_& m);
 void bind_directory(nb::module_& m);
 void bind_mapping(nb::module_& m);
 void bind_policy(nb::module_& m);
+void bind_page_table(nb::module_& m);
 
 namespace {
 
@@ -128,6 +129,7 @@ NB_MODULE(_native, m) {
     bind_directory(m);
     bind_mapping(m);
     bind_policy(m);
+    bind_page_table(m);
 
     nb::class_<Workers>(m, "Workers")
         .def(nb::init<unsigned>(), "threads"_a)

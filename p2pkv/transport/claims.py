@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import Final, Generic
 
 from p2pkv.transport.fetches import Fetches, Flights
@@ -110,7 +110,8 @@ class Claims(Generic[P]):
         fetcher, namespace, hashes = self._fetcher, self._namespace, self._hashes
         mine, self.new = list(filter(self.left.__contains__, self.new[:CLAIM_BLOCKS])), self.new[CLAIM_BLOCKS:]
         flights, beside = fetcher.flights, fetcher.beside.flights if fetcher.beside else {}
-        if flights or beside:
+        names = {position: (namespace, hashes[position]) for position in mine}
+        if any(each and not each.keys().isdisjoint(names.values()) for each in (flights, beside)):
             mine = [position for position in mine if not self._join(position, flights, beside)]
         # What is brought ahead of need leaves room for what is waited for.
         flights_max = int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max
@@ -120,11 +121,11 @@ class Claims(Generic[P]):
             del mine[room:]
         if not mine:
             return
-        keys, ours = [], self._ours
-        for position in mine:
-            keys.append(key := hashes[position])
-            ours[position] = name = namespace, key
-            flights[name] = self
+        if len(mine) < len(names):
+            names = {position: names[position] for position in mine}
+        self._ours.update(names)
+        flights.update(zip(names.values(), repeat(self)))
+        keys = [key for _, key in names.values()]
         usable, exclusions, first = fetcher.peers.usable, fetcher.exclusions, 0
         for sources, same in groupby(fetcher.holders(namespace, keys)):  # most of a chain has the same
             positions = mine[first : first + len(list(same))]

@@ -12,6 +12,7 @@ from p2pkv.transport.counts import FetchStats, PullCounts, Pulled
 from p2pkv.transport.exclusions import Exclusions
 from p2pkv.transport.landing import HoldersOf, Landing, P, PickTransport
 from p2pkv.transport.peers import Peers
+from p2pkv.transport.plan import Estimate, Source
 from p2pkv.types import Status
 
 log = logging.getLogger(__name__)
@@ -53,6 +54,8 @@ class Fetches(Generic[P]):
         lost_s: what it was asked for is given up when it is silent for so long, and it is not asked again.
         beside: another fetcher for the same store, which never waits for this one. What it brings is waited for.
         salt: of this node; see :func:`p2pkv.transport.plan.plan`.
+        crowd_share: with several fetches in flight, a piece is at most ``in_flight_bytes`` divided by this.
+        estimate: the expected pace of a source, for choosing sources and sizing pieces. Default: that of ``peers``.
     """
 
     def __init__(
@@ -62,7 +65,7 @@ class Fetches(Generic[P]):
         holders: HoldersOf,
         transport: PickTransport,
         peers: Peers,
-        blocks_max: int = 65_536,
+        blocks_max: int = 262_144,
         in_flight_bytes: int = 1 << 30,
         silent_s: float = 0.5,
         lost_s: float = 3.0,
@@ -71,6 +74,8 @@ class Fetches(Generic[P]):
         on_pulled: Callable[[Pulled], None] = lambda pulled: None,
         beside: Fetches[P] | None = None,
         salt: int = 0,
+        crowd_share: int = CROWD_SHARE,
+        estimate: Callable[[Source], Estimate] | None = None,
     ) -> None:
         self.beside = beside
         self.silent_s = silent_s
@@ -83,10 +88,12 @@ class Fetches(Generic[P]):
         self.transport = transport
         self.blocks_max = blocks_max
         self.salt = salt
+        self._crowd_share = crowd_share
         self.flights: Flights = {}
         """Blocks that are being brought, or will be, and by which fetch."""
         self._fetches: dict[asyncio.Future[None], Running] = {}
         self.peers = peers
+        self.estimate = estimate or peers.estimate
         self.admission = Admission(in_flight_bytes)
         self.stats = FetchStats()
 
@@ -97,7 +104,7 @@ class Fetches(Generic[P]):
 
     def piece_bytes_max(self) -> int:
         """No piece is larger now."""
-        return self.admission.limit_bytes // (CROWD_SHARE if len(self._fetches) > 1 else 1)
+        return self.admission.limit_bytes // (self._crowd_share if len(self._fetches) > 1 else 1)
 
     def answers(self, node: int) -> None:
         """A node that was silent is heard again."""

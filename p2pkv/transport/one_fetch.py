@@ -71,7 +71,7 @@ class OneFetch(Generic[P]):
         self._worst: dict[int, Status] = {}  # what the last holder that was asked did with a block
         self._block_bytes = max(1, fetcher.landing.block_bytes(namespace))
         self.schedule = Schedule(
-            fetcher.peers.estimate,
+            fetcher.estimate,
             block_bytes=self._block_bytes,
             piece_bytes_max=fetcher.piece_bytes_max,
             salt=fetcher.salt,
@@ -291,8 +291,9 @@ class OneFetch(Generic[P]):
         ok = Status.OK
         pull.open.difference_update(indices)
         landed, own = [], piece.source.node == 0
-        if statuses.count(ok) == len(piece.positions) and placed.count(1) in (0, len(placed)):  # a small piece
-            landed = piece.positions
+        if statuses.count(ok) == len(indices) and placed.count(1) in (0, len(placed)):  # one outcome for all
+            positions = piece.positions
+            landed = positions if len(indices) == len(positions) else [positions[i] for i in indices]
             self._claims.report(landed, ok, 1 in placed, own=own)
         else:
             for i, status, there in zip(indices, statuses, placed, strict=True):

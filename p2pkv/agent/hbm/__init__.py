@@ -1,5 +1,6 @@
 """Tier HBM: blocks in the KV pages of this node's engines (``docs/hbm.md``).
 
-``pools`` knows what lies where, ``workers`` gives orders, ``saves`` has pages copied into the arena, ``leases`` lets
-peers read them, ``reads`` finds peers' pages for our workers, and ``tier`` answers engines. All on the event loop.
+``pools`` tracks which page holds which block, ``workers`` sends orders, ``saves`` has pages copied into the arena,
+``save_queue`` batches the background saves, ``leases`` lets peers read pages, ``reads`` finds peers' pages for local
+workers, and ``tier`` answers engines. Everything runs on the event loop.
 """

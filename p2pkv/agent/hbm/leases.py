@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import time
 from collections import Counter, OrderedDict
@@ -11,6 +12,7 @@ from typing import Final
 from p2pkv.agent.hbm.pools import Found, Pool, Pools
 from p2pkv.errors import Busy
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.wire.pages import (
     DescribePool,
     LeasePages,
@@ -21,7 +23,10 @@ from p2pkv.wire.pages import (
     ReleasePages,
 )
 
+log = logging.getLogger(__name__)
+
 LEASES_MAX: Final = 1_024
+"""A rank holds one lease at a time for each load and pool, so this allows 128 concurrent loads at TP8."""
 
 
 class PageLeases:
@@ -36,6 +41,9 @@ class PageLeases:
         self._readers: Counter[Pool] = Counter()
         self.pages = Counter(intact=0, overwritten=0)
         """That peers' workers have read."""
+        self.refused = 0
+        """Leases that were refused at :data:`LEASES_MAX`."""
+        self._log = LimitedLog(log)
         network.on(LeasePages, self._lease)
         network.on(DescribePool, self._describe)
         network.on(ReleasePages, self._release)
@@ -53,15 +61,19 @@ class PageLeases:
         for found in self._pools.find(message.namespace, message.keys):
             if not all(worker.pages.nixl for worker in found.workers):
                 continue
-            if len(self._leases) >= LEASES_MAX or not self._may_send(len(found.pages) * message.read_bytes):
+            if len(self._leases) >= LEASES_MAX:
+                self.refused += 1
+                text = f"{LEASES_MAX} direct reads of HBM are in flight; further ones go through the arena"
+                self._log.say("leases", "", text, logging.WARNING)
+                break
+            if not self._may_send(len(found.pages) * message.read_bytes):
                 break
             number = secrets.randbits(63)
             self._leases[number] = time.monotonic() + self._ttl_s, found
             self._readers[found.pool] += 1
             for worker in found.workers:
                 worker.serve(self._ttl_s)
-            pages = [each.page for each in found.pages]
-            leases.append(PageLease(self._node, number, found.pool.told.workers[0], found.positions, pages))
+            leases.append(PageLease(self._node, number, found.pool.told.workers[0], found.positions, found.pages))
         return PagesLeased(leases)
 
     def _describe(self, asker: object, message: DescribePool) -> PoolDescribed:

@@ -1,33 +1,37 @@
-"""Which block lies in which page of which engine.
+"""Which block is in which page of which engine.
 
-News of a pool come late, but its generations are shared memory. So a read of a page counts only if
-:meth:`Pool.intact` says so *after* the read. No page is ever pinned, and no engine is ever asked.
+A scheduler's messages arrive late, but its pages' generations are shared memory. A read of a page therefore counts only
+if :meth:`Found.intact` confirms it *after* the read. The agent never pins a page, and never asks an engine.
 """
 
 from __future__ import annotations
 
 import fcntl
 import mmap
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from p2pkv._native import PageTable
 from p2pkv.agent.hbm.workers import Worker
 from p2pkv.errors import InvalidArgument
-from p2pkv.wire.pages import GENERATION_BYTES, AttachPool, FilledPage, PagesChanged
+from p2pkv.wire.pages import GENERATION_BYTES, AttachPool, PagesChanged
 
-OnChange = Callable[[int, Sequence[bytes], Sequence[bytes]], None]
-"""Gets a namespace, its blocks that no engine here has any more, and those that are new."""
+OnChange = Callable[[int, bytes, bytes, Sequence[bytes]], None]
+"""Receives a namespace, the packed index keys that are new in this node's pages, those that have left them, and the
+block hashes of the latter."""
 
 
 class Pool:
-    """One engine's pages. ``fd``: of its generations; stays the caller's.
+    """One engine's pages, registered in ``table``. ``fd`` is the file of its generations, and stays the caller's.
 
     Raises:
-        InvalidArgument: that file is too short, or could become so.
+        InvalidArgument: that file is too short or could shrink, or two groups have the same namespace.
     """
 
-    def __init__(self, told: AttachPool, fd: int, still_there: Callable[[], bool]) -> None:
+    def __init__(self, told: AttachPool, fd: int, still_there: Callable[[], bool], table: PageTable) -> None:
+        self.groups = {namespace: group for group, namespace in enumerate(told.namespaces)}
+        if len(self.groups) < len(told.namespaces):
+            raise InvalidArgument("two KV-cache groups of the pool have the same namespace")
         try:
             if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
                 raise ValueError("it is not sealed against shrinking")
@@ -36,87 +40,87 @@ class Pool:
             raise InvalidArgument("the pool's generations cannot be mapped", reason=error) from error
         self.told = told
         self.still_there = still_there
-        self.pages: dict[int, FilledPage] = {}
-        self.blocks: list[dict[bytes, list[FilledPage]]] = [{} for _ in told.namespaces]
-        """By group. Requests that compute a block side by side each have a page of it."""
-        self._generations = memoryview(memory).cast("Q")
+        self.generations = memoryview(memory).cast("Q")
+        self._table = table
+        self.number = table.add_pool(told.namespaces, self.generations)
 
-    def intact(self, page: FilledPage) -> bool:
-        """Whether the page has held this block ever since the engine said so."""
-        return self._generations[page.page] == page.generation
+    @property
+    def blocks(self) -> int:
+        """The number of pages that hold a block."""
+        return self._table.filled_count(self.number)
+
+    def holding(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Return those of the blocks that are in this pool's pages now, in order."""
+        return [keys[at] for _, positions, _, _ in self._table.find([self.number], namespace, keys) for at in positions]
 
 
 class Found(NamedTuple):
-    """Blocks of one question in one pool: their positions in the question, and their pages."""
+    """The blocks of one query in one pool: their positions in the query, their pages, and the pages' generations."""
 
     pool: Pool
     workers: list[Worker]
     positions: list[int]
-    pages: list[FilledPage]
+    pages: list[int]
+    generations: list[int]
 
     def intact(self) -> bytes:
-        """A byte for each page: 1 where whatever was read of it until now is its block."""
-        there = self.pool.still_there() and all(worker.still_there() for worker in self.workers)
-        return bytes(there and self.pool.intact(page) for page in self.pages)
+        """Return a byte for each page: 1 if it has held its block ever since the engine announced it."""
+        if not (self.pool.still_there() and all(worker.still_there() for worker in self.workers)):
+            return bytes(len(self.pages))
+        now = self.pool.generations
+        return bytes([now[page] == generation for page, generation in zip(self.pages, self.generations, strict=True)])
+
+    def part(self, start: int, stop: int) -> Found:
+        """Return a slice of these blocks."""
+        cut = slice(start, stop)
+        return Found(self.pool, self.workers, self.positions[cut], self.pages[cut], self.generations[cut])
 
 
 class Pools:
-    """All engines of this node that share their pages."""
+    """All engines of this node that share their pages. ``all``: the pools that may be read."""
 
-    def __init__(self, on_change: OnChange) -> None:
+    def __init__(self, table: PageTable, on_change: OnChange) -> None:
+        self.table = table
         self.all: list[Pool] = []
         self.workers: dict[str, Worker] = {}
         self._on_change = on_change
-        self._copies: defaultdict[int, Counter[bytes]] = defaultdict(Counter)  # pages of each block, by namespace
 
-    def apply(self, pool: Pool, news: PagesChanged) -> None:
-        """Take up what a scheduler says.
+    def apply(self, pool: Pool, news: PagesChanged) -> dict[int, list[bytes]]:
+        """Record a scheduler's changes. Return the hashes of the filled pages, by namespace.
 
         Raises:
-            InvalidArgument: it names a page or a group that it does not have. Nothing is changed then.
+            InvalidArgument: the message names a page or group that the pool does not have. Nothing is changed.
         """
-        if any(each.page >= pool.told.pages or each.group >= len(pool.blocks) for each in news.filled):
-            raise InvalidArgument("the pool has no such page or group")
-        changes: defaultdict[int, Counter[bytes]] = defaultdict(Counter)
+        try:
+            changes = self.table.apply(pool.number, news.emptied, news.filled)
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from error
+        namespaces = pool.told.namespaces
+        for group, _, came, gone, gone_hashes in changes:
+            self._on_change(namespaces[group], came, gone, gone_hashes)
+        return {namespaces[group]: filled for group, filled, *_ in changes if filled}
 
-        def empty(number: int) -> None:
-            if (old := pool.pages.pop(number, None)) is not None:
-                same = pool.blocks[old.group][old.key]
-                same.remove(old)
-                if not same:
-                    del pool.blocks[old.group][old.key]
-                changes[old.group][old.key] -= 1
+    def workers_of(self, pool: Pool) -> list[Worker]:
+        """Return the pool's workers by rank, or none unless all of them are attached."""
+        workers = [self.workers[name] for name in pool.told.workers if name in self.workers]
+        return workers if len(workers) == len(pool.told.workers) else []
 
-        for number in news.emptied:
-            empty(number)
-        for new in news.filled:
-            empty(new.page)
-            pool.pages[new.page] = new
-            pool.blocks[new.group].setdefault(new.key, []).append(new)
-            changes[new.group][new.key] += 1
-        for group, change in changes.items():
-            self._count(pool.told.namespaces[group], change)
+    def takes_orders(self, pool: Pool) -> bool:
+        """Return whether all of the pool's workers are attached and can take another order."""
+        workers = self.workers_of(pool)
+        return bool(workers) and not any(worker.busy for worker in workers)
 
-    def _count(self, namespace: int, change: Counter[bytes]) -> None:
-        copies = self._copies[namespace]
-        came = [key for key, more in change.items() if more > 0 and key not in copies]
-        copies.update(change)
-        gone = [key for key in change if not copies[key]]
-        for key in gone:
-            del copies[key]
-        if not copies:
-            del self._copies[namespace]
-        self._on_change(namespace, gone, came)
+    def find(self, namespace: int, keys: Sequence[bytes]) -> list[Found]:
+        """Return where these blocks are now, each once.
 
-    def find(self, namespace: int, keys: Sequence[bytes]) -> Iterator[Found]:
-        """Where these blocks lie now, each once. A pool counts while all its workers are attached."""
-        left = dict(enumerate(keys))
-        for pool in self.all:
-            workers = [self.workers[name] for name in pool.told.workers if name in self.workers]
-            if namespace not in pool.told.namespaces or len(workers) < len(pool.told.workers):
-                continue
-            blocks = pool.blocks[pool.told.namespaces.index(namespace)]
-            pages = {at: page for at, key in left.items() for page in blocks.get(key, ()) if pool.intact(page)}
-            if pages:
-                left = {at: key for at, key in left.items() if at not in pages}
-                yield Found(pool, workers, list(pages), list(pages.values()))
+        A pool counts only while all its workers are attached. Pools with a stalled worker are the last choice.
+        """
+        attached = self.workers.keys()
+        pools = [pool for pool in self.all if namespace in pool.groups and attached >= set(pool.told.workers)]
+        if busy := {name for name, worker in self.workers.items() if worker.busy}:
+            pools.sort(key=lambda pool: not busy.isdisjoint(pool.told.workers))
+        by_number = {pool.number: pool for pool in pools}
+        return [
+            Found(by_number[number], self.workers_of(by_number[number]), positions, pages, generations)
+            for number, positions, pages, generations in self.table.find(list(by_number), namespace, keys)
+        ]

@@ -1,7 +1,7 @@
 """Engines' pages as a source of blocks: their workers copy them into slots of the arena.
 
-Keeps the contract of :mod:`p2pkv.transport.base`. A page has no checksum: a copy is proven by the page's generation,
-and gets its checksum here.
+Implements the contract of :mod:`p2pkv.transport.base`. A page has no checksum, so a copy is verified by the page's
+generation, and is checksummed afterwards.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, cast
 
 from p2pkv.agent.blocks import OwnBlocks
@@ -21,12 +21,20 @@ from p2pkv.transport.io import IoWorkers, Work
 from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX, SavePages
 
-ORDER_BYTES: Final = 64 << 20
-"""Of one order: a few milliseconds of a GPU's link, in which its worker does not progress peers' reads."""
+ORDER_BYTES: Final = 1 << 30
+"""What one rank copies for one order: 20 ms of a GPU's link, during which its worker takes no other order. Each order
+costs the event loop several wake-ups, so a prefill step of 8,192 tokens should be one order."""
+
+
+def split_into_orders(found: Found, group: int) -> list[Found]:
+    """Split blocks of one KV-cache group by the bytes that the busiest rank has to copy."""
+    rank_bytes = max(worker.page_bytes(group) for worker in found.workers)
+    most = max(1, min(PAGES_MAX, ORDER_BYTES // max(1, rank_bytes)))
+    return [found.part(at, at + most) for at in range(0, len(found.pages), most)]
 
 
 class PagesTransport:
-    """``blocks``: counted by what became of them."""
+    """The transport for this node's own HBM. ``blocks`` counts the copied pages by outcome."""
 
     name = "hbm"
 
@@ -39,15 +47,15 @@ class PagesTransport:
 
     async def pull(self, request: PullRequest) -> PullResult:
         """Have blocks copied into their slots."""
-        began, moved, waited_s = time.monotonic(), 0, 0.0
+        began, moved, waited_s, ok = time.monotonic(), 0, 0.0, Status.OK
         statuses = [Status.MISS] * len(request.hashes)
         if not statuses:
             return PullResult([], 0, waited_s=time.monotonic() - began)
         for found in self._orders(request):
             if request.call_off.called or any(each.busy or not each.still_there() for each in found.workers):
                 continue
-            slots = [cast(Reservation, request.slots[at]) for at in found.positions]
-            order = SavePages(found.pages[0].group, [each.page for each in found.pages], [s.offset for s in slots])
+            slots = cast("list[Reservation]", [request.slots[at] for at in found.positions])
+            order = SavePages(found.pool.groups[request.namespace], found.pages, [slot.offset for slot in slots])
             saved = asyncio.gather(*(worker.save(order) for worker in found.workers))
             waiting = asyncio.shield(saved)
             request.call_off.on_call(waiting.cancel)
@@ -59,31 +67,31 @@ class PagesTransport:
                 continue
             waited_s = waited_s or time.monotonic() - began
             intact = found.intact()
-            self.blocks.update(intact=sum(intact), overwritten=intact.count(0))
+            self.blocks["intact"] += intact.count(1)
+            self.blocks["overwritten"] += intact.count(0)
             if good := list(itertools.compress(found.positions, intact)):
-                moved += await self._commit(list(itertools.compress(slots, intact)))
+                offsets = itertools.compress(order.offsets, intact)
+                moved += await self._commit(list(itertools.compress(slots, intact)), offsets)
                 for at in good:
-                    statuses[at] = Status.OK
-                request.on_news(good, bytes([Status.OK]) * len(good), bytes(len(good)), moved)
+                    statuses[at] = ok
+                request.on_news(good, bytes([ok]) * len(good), bytes(len(good)), moved)
         return PullResult(statuses, moved, waited_s=waited_s or time.monotonic() - began)
 
     def _orders(self, request: PullRequest) -> Iterator[Found]:
-        most = max(1, min(PAGES_MAX, ORDER_BYTES // request.slots[0].length))
-        for found in list(self._pools.find(request.namespace, request.hashes)):
-            for at in range(0, len(found.pages), most):
-                yield found._replace(positions=found.positions[at : at + most], pages=found.pages[at : at + most])
+        for found in self._pools.find(request.namespace, request.hashes):
+            yield from split_into_orders(found, found.pool.groups[request.namespace])
 
     def _clear_after(self, saved: asyncio.Future[list[bool]]) -> int:
         token = next(self._tokens)
         saved.add_done_callback(lambda _: self._own.clear_quarantine((self.name, token)))
         return token
 
-    async def _commit(self, slots: list[Reservation]) -> int:
-        base = self._own.arena.base_address
-        hashed = await self._io.copy(Work.HASH, [(0, base + slot.offset, slot.length) for slot in slots])
-        for n, slot in enumerate(slots):
-            self._own.store.commit(slot, hashed.digest(n), time.monotonic())
-        return sum(slot.length for slot in slots)
+    async def _commit(self, slots: list[Reservation], offsets: Iterable[int]) -> int:
+        """Checksum the slots on the copy threads, and commit them. Return their total size."""
+        base, length = self._own.arena.base_address, slots[0].length
+        hashed = await self._io.copy(Work.HASH, [(0, base + offset, length) for offset in offsets])
+        self._own.store.commit_all(slots, hashed.digests, time.monotonic())
+        return len(slots) * length
 
     async def start(self) -> None:
         """It is ready."""

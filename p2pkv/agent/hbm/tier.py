@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ import msgspec
 from p2pkv.agent.hbm.leases import PageLeases
 from p2pkv.agent.hbm.pools import Pool, Pools
 from p2pkv.agent.hbm.reads import PageReads
+from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
 from p2pkv.agent.hbm.saves import PagesTransport
 from p2pkv.agent.hbm.workers import Worker
 from p2pkv.agent.service import CacheService
@@ -35,9 +35,6 @@ from p2pkv.wire.pages import (
     WorkerPages,
 )
 
-SAVE_S: Final = 10.0
-SAVES_MAX: Final = 256
-"""Chains that are being saved. Beyond it, new blocks are in HBM alone until they are used again."""
 WORKERS_MAX: Final = 1_024
 
 PagesRequest = AskFabric | PagesChanged | LeasePages | DescribePool | ReleasePages
@@ -50,8 +47,9 @@ class HbmTier:
         self._service = service
         self._transports = transports
         self._stager = stager
-        self._saving: set[asyncio.Task[None]] = set()
-        self.pools = Pools(service.blocks.in_pages)
+        self.save_queues: dict[Pool, SaveQueue] = {}
+        self.dropped_saves = DroppedSaves()
+        self.pools = Pools(service.blocks.pages, service.blocks.on_pages_changed)
         self.transport = transports.hbm = PagesTransport(self.pools, service.blocks, service.io)
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
         self.reads = PageReads(service, network, lambda node: transports.pick(node) is transports.nixl)
@@ -59,12 +57,12 @@ class HbmTier:
     @property
     def blocks(self) -> int:
         """Pages that hold a block."""
-        return sum(len(pool.pages) for pool in self.pools.all)
+        return sum(pool.blocks for pool in self.pools.all)
 
     @property
     def live_bytes(self) -> int:
         """Of these pages."""
-        return sum(len(pool.pages) * pool.told.page_bytes for pool in self.pools.all)
+        return sum(pool.blocks * pool.told.page_bytes for pool in self.pools.all)
 
     @property
     def capacity_bytes(self) -> int:
@@ -93,26 +91,22 @@ class HbmTier:
             os.close(ours if sock is None else sock.detach())
             raise InvalidArgument("the worker's socket cannot be used", reason=error.strerror) from error
 
-    def save(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """Have blocks in the arena, too, so that they outlive their pages. In the background."""
-        missing = 0 in self._service.store.present(namespace, keys)
-        if missing and len(self._saving) < SAVES_MAX and not self._service.draining:
-            task = asyncio.get_running_loop().create_task(self._save(namespace, keys))
-            self._saving.add(task)
-            task.add_done_callback(self._saving.discard)
+    def add_pool(self, pool: Pool) -> None:
+        """Start sharing a pool, and saving its blocks if its engine asks for that."""
+        self.pools.all.append(pool)
+        if pool.told.save:
+            self.save_queues[pool] = SaveQueue(pool, self.pools, self._service, self._stager, self.dropped_saves)
 
-    async def _save(self, namespace: int, keys: Sequence[bytes]) -> None:
-        service = self._service
-        came = await self._stager.stage(namespace, keys, SAVE_S, background=True)
-        service.store.touch(namespace, keys, time.monotonic())  # so that of the chain the tail is evicted first
-        service.stats.stored += len(came)
-        service.stats.bytes_stored += len(came) * service.store.block_bytes(namespace)
-        service.blocks.stored(namespace, came)
+    def remove_pool(self, pool: Pool) -> None:
+        """Stop reading from a pool. The caller withdraws its blocks."""
+        self.pools.all.remove(pool)
+        if (queue := self.save_queues.pop(pool, None)) is not None:
+            queue.close()
 
     def stop(self) -> None:
-        """Let the workers go."""
-        for task in self._saving:
-            task.cancel()
+        """Stop saving, and disconnect the workers."""
+        for queue in self.save_queues.values():
+            queue.close()
         for worker in self.pools.workers.values():
             worker.close()
 
@@ -142,8 +136,8 @@ class PagesSession:
             raise InvalidArgument("this connection has a pool already")
         for namespace in message.namespaces:
             self._check(namespace)
-        self._pool = Pool(message, fd, self._still_there)
-        self._tier.pools.all.append(self._pool)
+        self._pool = Pool(message, fd, self._still_there, self._tier.pools.table)
+        self._tier.add_pool(self._pool)
 
     def answer(self, message: PagesRequest) -> msgspec.Struct | Coroutine[Any, Any, msgspec.Struct]:
         """The answer to a request."""
@@ -153,9 +147,10 @@ class PagesSession:
             case PagesChanged():
                 if self._pool is None:
                     raise InvalidArgument("this connection has no pool")
-                self._tier.pools.apply(self._pool, message)
-                for group, namespace in enumerate(self._pool.told.namespaces):
-                    self.used(namespace, [each.key for each in message.filled if each.group == group])
+                filled = self._tier.pools.apply(self._pool, message)
+                if (queue := self._tier.save_queues.get(self._pool)) is not None:
+                    for namespace, keys in filled.items():
+                        queue.add(namespace, keys)
                 return Ok()
             case LeasePages():
                 self._check(message.namespace)
@@ -166,16 +161,18 @@ class PagesSession:
                 return self._tier.reads.release(message, counted=self.counted)
 
     def used(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """The engine has made these blocks, or found them in its pages."""
-        if self._pool is not None and self._pool.told.save:
-            self._tier.save(namespace, keys)
+        """Save again what the engine found in its own pages, if the arena has evicted any of it."""
+        if keys and self._pool is not None and (queue := self._tier.save_queues.get(self._pool)) is not None:
+            queue.add_hit(namespace, keys)
 
     async def close(self) -> None:
-        """The engine has gone, and its blocks with it. Others are served in between."""
+        """Withdraw the blocks of a disconnected engine, in slices so that others are served in between."""
         if (pool := self._pool) is None:
             return
-        self._tier.pools.all.remove(pool)
-        pages = list(pool.pages)
+        self._pool, pools = None, self._tier.pools
+        self._tier.remove_pool(pool)
+        pages = pools.table.filled_pages(pool.number)
         for at in range(0, len(pages), PAGES_MAX):
-            self._tier.pools.apply(pool, PagesChanged(pages[at : at + PAGES_MAX], []))
+            pools.apply(pool, PagesChanged(pages[at : at + PAGES_MAX], []))
             await asyncio.sleep(0)
+        pools.table.remove_pool(pool.number)

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import logging
 import socket
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -18,8 +19,10 @@ log = logging.getLogger(__name__)
 
 SETTLE_S: Final = 5.0
 """The socket of a process that is killed may close before its device has ended the last copy."""
-SAVES_MAX: Final = 64
-"""Unanswered orders of one worker."""
+ORDERS_MAX: Final = 256
+"""Unanswered orders of one worker: one for its engine's saves, and one for each load or peer that reads its pages."""
+STALLED_S: Final = 2.0
+"""A worker with an order this old gets no more, because each would leave further slots in quarantine."""
 
 
 class Worker:
@@ -33,9 +36,10 @@ class Worker:
         self, pages: WorkerPages, sock: socket.socket, arena_fd: int, on_gone: Callable[[Worker], None]
     ) -> None:
         self.pages = pages
+        self._page_bytes = [sum(part.length for part in parts) for parts in pages.groups]
         self._on_gone = on_gone
         self._ids = itertools.count()
-        self._saves: dict[int, asyncio.Future[bool]] = {}
+        self._saves: dict[int, tuple[float, asyncio.Future[bool]]] = {}  # with the time sent, oldest first
         sock.setblocking(False)
         self._wire = EngineWire(sock, on_frame=self._on_frame, on_end=self._on_end, on_nonsense=lambda error: None)
         self._wire.send_fds(b"\0", [arena_fd])
@@ -44,13 +48,21 @@ class Worker:
 
     @property
     def busy(self) -> bool:
-        """Whether it has as many orders as it may."""
-        return len(self._saves) >= SAVES_MAX
+        """Whether it must not get another order now: it has too many, or it is stalled."""
+        if not self._saves:
+            return False
+        sent_at, _ = next(iter(self._saves.values()))
+        return len(self._saves) >= ORDERS_MAX or time.monotonic() - sent_at > STALLED_S
+
+    def page_bytes(self, group: int) -> int:
+        """Return the size of this worker's share of one page of a KV-cache group."""
+        return self._page_bytes[group] if group < len(self._page_bytes) else 0
 
     def save(self, order: SavePages) -> asyncio.Future[bool]:
-        """Done when nothing of this order can land any more; True if all of it has."""
+        """Send an order. The future is done once the worker can no longer write for it: True if it copied all."""
         number = next(self._ids) & 0xFFFFFFFF
-        saved = self._saves[number] = asyncio.get_running_loop().create_future()
+        saved: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._saves[number] = time.monotonic(), saved
         self._wire.send(ORDERS.encode(order, number))
         return saved
 
@@ -61,7 +73,7 @@ class Worker:
     def _on_frame(self, frame: Frame) -> None:
         if not isinstance(ORDERS.decode(frame), PagesSaved) or frame.request_id not in self._saves:
             raise RemoteProtocolError("an answer to no order")
-        self._saves.pop(frame.request_id).set_result(True)
+        self._saves.pop(frame.request_id)[1].set_result(True)
 
     def _on_end(self, reason: str) -> None:
         self._wire.close()
@@ -69,6 +81,6 @@ class Worker:
         if reason:  # it may still carry its orders out, so their slots stay in quarantine
             log.warning("worker %s is disconnected: %s", self.pages.name, reason)
             return
-        for saved in self._saves.values():
+        for _, saved in self._saves.values():
             asyncio.get_running_loop().call_later(SETTLE_S, saved.set_result, False)
         self._saves.clear()

@@ -1,0 +1,35 @@
+"""The holder's limit on direct reads."""
+
+from types import SimpleNamespace
+
+from p2pkv.agent.hbm.leases import LEASES_MAX, PageLeases
+from p2pkv.agent.hbm.pools import Found
+from p2pkv.wire.pages import AttachPool, LeasePages, ReleasePages
+
+
+class OnePool:
+    """Holds every block in page 0, and has no workers to wake."""
+
+    told = AttachPool([1], ["w"], 1, 1, False)
+    generations = (1,)
+
+    def still_there(self):
+        return True
+
+    def find(self, namespace, keys):
+        return [Found(self, [], [0], [0], [1])]
+
+
+def test_reads_beyond_the_limit_are_refused_counted_and_logged_once(caplog):
+    handlers = {}
+    network = SimpleNamespace(card=SimpleNamespace(node=7), on=handlers.__setitem__)
+    leases = PageLeases(OnePool(), network, 60.0, lambda size: True)
+
+    def ask():
+        return handlers[LeasePages](None, LeasePages(1, [bytes(8)], 1)).leases
+
+    granted = [lease for _ in range(LEASES_MAX + 2) for lease in ask()]
+    assert (len(granted), leases.refused) == (LEASES_MAX, 2)
+    assert caplog.text.count("go through the arena") == 1
+    handlers[ReleasePages](None, ReleasePages(7, granted[0].lease, 1, 1))
+    assert ask()

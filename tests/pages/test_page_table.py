@@ -1,0 +1,95 @@
+"""The native page table, against a dict."""
+
+import random
+from array import array
+
+import pytest
+
+from p2pkv._native import PageTable
+from p2pkv.index.hashing import index_keys, pack_keys
+from p2pkv.types import SPACE_OF_DIGESTS
+from p2pkv.wire.pages import FilledPage
+
+NAMESPACES, PAGES = [11, 12], 200
+
+
+def indexed(namespace, keys):
+    return sorted(array("Q", index_keys(namespace, list(keys))))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_it_agrees_with_a_dict_under_churn(seed):
+    rng, table = random.Random(seed), PageTable()
+    keys = [rng.randbytes(rng.choice([8, 32, 64])) for _ in range(300)]
+    generations = [array("Q", bytes(8 * PAGES)) for _ in range(3)]
+    pools = [table.add_pool(NAMESPACES, each) for each in generations]
+    model = {}
+
+    def held(group):
+        return {each.key for each in model.values() if each.group == group}
+
+    for generation in range(1, 300):
+        pool, before = rng.choice(pools), [held(0), held(1)]
+        emptied = rng.choices(range(PAGES + 5), k=rng.randrange(40))
+        filled = [
+            FilledPage(page, generation, rng.randrange(2), rng.choice(keys))
+            for page in rng.sample(range(PAGES), rng.randrange(40))
+        ]
+        for page in emptied:
+            model.pop((pool, page), None)
+        for each in filled:
+            model[pool, each.page] = each
+            generations[pool][each.page] = rng.choice([generation] * 4 + [0])  # 0: reused, and not announced yet
+        changes = {group: rest for group, *rest in table.apply(pool, emptied, filled)}
+        assert len(table) == len(held(0)) + len(held(1))
+        assert table.filled_pages(pool) == sorted(page for owner, page in model if owner == pool)
+        assert table.filled_count(pool) == len(table.filled_pages(pool))
+        for group, namespace in enumerate(NAMESPACES):
+            now, (new, came, gone, gone_hashes) = held(group), changes.get(group, ([], b"", b"", []))
+            assert new == [each.key for each in filled if each.group == group]
+            assert sorted(array("Q", came)) == indexed(namespace, now - before[group])
+            assert sorted(gone_hashes) == sorted(before[group] - now)
+            assert gone == index_keys(namespace, gone_hashes)
+            absent = [key for key in keys if key not in now]
+            assert table.without(index_keys(namespace, keys)) == index_keys(namespace, absent)
+            asked, expected, found = rng.sample(pools, 2), {}, {}
+            for (owner, page), each in model.items():
+                if owner in asked and each.group == group and generations[owner][page]:
+                    expected[each.key] = min(owner, expected.get(each.key, owner), key=asked.index)
+            for owner, *columns in table.find(asked, namespace, keys):
+                for at, page, told in zip(*columns, strict=True):
+                    assert model[owner, page] == FilledPage(page, told, group, keys[at])
+                    assert generations[owner][page] == told
+                    found[keys[at]] = owner
+            assert found == expected
+
+
+def test_a_block_with_the_same_index_key_is_not_taken_for_another():
+    table, namespace = PageTable(), SPACE_OF_DIGESTS | 1
+    ours, other = b"a" * 24 + b"same end", b"b" * 24 + b"same end"
+    assert index_keys(namespace, [ours]) == index_keys(namespace, [other])
+    pool = table.add_pool([namespace], array("Q", [1]))
+    table.apply(pool, [], [FilledPage(0, 1, 0, ours)])
+    assert table.find([pool], namespace, [other, ours]) == [(pool, [1], [0], [1])]
+
+
+@pytest.mark.parametrize("wrong", [(2, 1, 0, bytes(8)), (1, 1, 1, bytes(8)), (1, 0, 0, bytes(8)), (1, 1, 0, bytes(65))])
+def test_an_invalid_page_changes_nothing(wrong):
+    table = PageTable()
+    pool = table.add_pool([1], array("Q", [1, 1]))
+    table.apply(pool, [], [FilledPage(0, 1, 0, b"12345678")])
+    with pytest.raises(ValueError, match="page"):
+        table.apply(pool, [0], [FilledPage(*wrong)])
+    assert table.filled_pages(pool) == [0]
+
+
+def test_only_an_empty_pool_is_removed_and_its_number_starts_empty():
+    table = PageTable()
+    pool = table.add_pool([1], array("Q", [1]))
+    table.apply(pool, [], [FilledPage(0, 1, 0, b"12345678")])
+    with pytest.raises(ValueError, match="still has"):
+        table.remove_pool(pool)
+    table.apply(pool, [0], [])
+    table.remove_pool(pool)
+    assert table.add_pool([2], array("Q", [1])) == pool
+    assert (len(table), table.filled_pages(pool), table.without(pack_keys([7]))) == (0, [], pack_keys([7]))

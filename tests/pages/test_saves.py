@@ -1,0 +1,219 @@
+"""Background saves: their cost in orders and calls, and the accounting of those that fail."""
+
+import asyncio
+import contextlib
+import fcntl
+import gc
+import os
+import socket
+import sys
+import tempfile
+import threading
+
+import pytest
+
+from p2pkv import config
+from p2pkv._native import PageTable
+from p2pkv.agent.daemon import Agent  # noqa: TID251
+from p2pkv.agent.hbm.pools import Found, Pool
+from p2pkv.agent.hbm.saves import split_into_orders
+from p2pkv.agent.hbm.workers import Worker
+from p2pkv.bench import saves
+from p2pkv.bench.progress import Progress
+from p2pkv.bench.saves_replica import Model, Replica
+from p2pkv.connectors.pages.attached import soon
+from p2pkv.connectors.pages.device import Host
+from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.errors import InvalidArgument
+from p2pkv.wire.engine import Matched, MatchKeys
+from p2pkv.wire.pages import AttachPool, Part, WorkerPages
+from tests.cluster.agents import eventually, visible
+from tests.cluster.blocks import new_keys
+from tests.pages.engine import LAYOUT, PATIENCE_S
+
+pytestmark = pytest.mark.cluster
+SMALL = Model("small", layers=2, block_bytes=16 << 10, ranks=2, gpu_pages=2_000)
+FREE = 'p2pkv_arena_used_bytes{use="free"}'
+BACKLOG = "p2pkv_hbm_save_backlog_blocks"
+
+
+def dropped(reason):
+    return f'p2pkv_hbm_dropped_saves_total{{reason="{reason}"}}'
+
+
+def saved(agent, blocks):
+    eventually(lambda: agent.metric(saves.SAVED) == blocks and not agent.metric(BACKLOG), PATIENCE_S)
+
+
+class Gate:
+    """Holds a device's copies until it is opened, and counts them."""
+
+    def __init__(self, monkeypatch, device):
+        self.reached, self.opened, self.copies, copy = threading.Event(), threading.Event(), 0, device.copy
+
+        def held(runs):
+            self.copies += 1
+            self.reached.set()
+            assert self.opened.wait(PATIENCE_S)
+            copy(runs)
+
+        monkeypatch.setattr(device, "copy", held)
+
+
+@contextlib.contextmanager
+def generations(pages):
+    with open(os.memfd_create("generations", os.MFD_ALLOW_SEALING), "rb") as file:
+        os.ftruncate(file.fileno(), 8 * pages)
+        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        yield file.fileno()
+
+
+@pytest.mark.parametrize(
+    ("rank_bytes", "sizes"),
+    [((5 << 20) // 8, [1024, 476]), (2 << 20, [512, 512, 476]), (512 << 20, [2] * 750), (2 << 30, [1] * 1500)],
+)
+def test_an_order_is_sized_by_what_one_rank_copies(rank_bytes, sizes):
+    async def split():
+        with generations(1500) as fd, contextlib.ExitStack() as exits:
+            pool = Pool(AttachPool([1], ["w"], 1500, 5 << 20, True), fd, lambda: True, PageTable())
+            ours, _ = map(exits.enter_context, socket.socketpair())
+            worker = Worker(WorkerPages("w", 0, 1500, "DRAM", 0, [[Part(0, rank_bytes, 0, 0)]]), ours, fd, print)
+            exits.callback(worker.close)
+            return split_into_orders(Found(pool, [worker], *[list(range(1500))] * 3), 0)
+
+    orders = asyncio.run(split())
+    assert [len(each.pages) for each in orders] == sizes
+    assert [at for each in orders for at in each.positions] == list(range(1500))
+
+
+def test_groups_with_one_namespace_are_refused():
+    with generations(1) as fd, pytest.raises(InvalidArgument, match="same namespace"):
+        Pool(AttachPool([1, 1], ["w"], 1, 1, True), fd, lambda: True, PageTable())
+
+
+def test_a_prefill_step_is_one_order_and_no_python_call_per_block():
+    calls = 0
+
+    def count(frame, event, argument):
+        nonlocal calls
+        calls += event == "call"
+
+    def step(replica):
+        replica.step(keys := new_keys(512))
+        replica.wait_until_saved(keys[-1])
+
+    async def run(path):
+        given = {"state_dir": ":memory:", "engine.socket": path, "store.capacity": "64MiB", "store.prefault": "0"}
+        given |= {"peer.port": "0", "http.enabled": "false", "transport.kind": "tcp"}
+        agent = Agent(config.load(None, overrides=config.pairs([f"{key}={value}" for key, value in given.items()])))
+        await agent.start()
+        replica = await asyncio.to_thread(Replica, path, SMALL, pages=1024)
+        try:
+            for _ in range(9):
+                await asyncio.to_thread(step, replica)
+            evicted, orders = agent.store.stats().evictions_total, replica.device.orders
+            sys.setprofile(count)
+            for _ in range(4):
+                await asyncio.to_thread(step, replica)
+            sys.setprofile(None)
+            assert agent.store.stats().evictions_total - evicted == 4 * 512
+            assert replica.device.orders - orders == 4 * SMALL.ranks
+        finally:
+            sys.setprofile(None)
+            await asyncio.to_thread(replica.close)
+            await agent.stop()
+            gc.unfreeze()
+
+    with tempfile.TemporaryDirectory() as directory:  # a socket's path must be short
+        asyncio.run(run(f"{directory}/agent.sock"))
+    assert calls < 4 * 512 * 2, "about 1.3 calls per block, nearly all of them once per step"
+
+
+def test_decode_steps_are_saved_together(cluster, start, monkeypatch):
+    (a,) = cluster.start()
+    engine, cache = start(a, save=True), a.open(LAYOUT)
+    gate = Gate(monkeypatch, engine.device)
+    for page in range(10):
+        engine.compute(keys := new_keys(1), [page])
+        visible(cache, keys)
+        assert gate.reached.wait(PATIENCE_S)
+    gate.opened.set()
+    saved(a, 10)
+    assert gate.copies == 2
+
+
+def test_pages_that_are_reused_before_their_save_are_counted_and_logged_once(cluster, start, monkeypatch):
+    (a,) = cluster.start()
+    engine, cache = start(a, pages=8, save=True), a.open(LAYOUT)
+    gate = Gate(monkeypatch, engine.device)
+    for _ in range(6):
+        engine.compute(keys := new_keys(8), range(8))
+        visible(cache, keys)
+        assert gate.reached.wait(PATIENCE_S)
+        assert a.metric(BACKLOG) <= 3 * 8
+    gate.opened.set()
+    saved(a, 8)
+    assert a.metric(dropped("page_reused")) == 5 * 8
+    assert a.log().count("not saved from HBM to the arena: the engine reused their pages") == 1
+    assert engine.load(keys, range(8))
+
+
+def test_saves_that_find_no_slot_are_counted(cluster, start):
+    (a,) = cluster.start(capacity="4MiB", settings={"store.eviction": "none"})
+    start(a, pages=128, save=True).compute(new_keys(128), range(128))
+    eventually(lambda: 0 < a.metric(dropped("no_space")) == 128 - a.metric("p2pkv_blocks"))
+    assert "no free or evictable slot" in a.log()
+
+
+def test_a_stalled_worker_gets_no_more_orders_and_delays_no_other_engine(cluster, start, monkeypatch):
+    (a,) = cluster.start()
+    stalled, healthy = start(a, save=True), start(a, save=True)
+    gate = Gate(monkeypatch, stalled.device)
+    stalled.compute(new_keys(4), range(4))
+    eventually(lambda: a.metric(dropped("timeout")) == 4, PATIENCE_S)
+    assert "did not copy them in time" in a.log()
+    free = a.metric(FREE)
+    stalled.compute(new_keys(8), range(4, 12))
+    eventually(lambda: a.metric(BACKLOG) == 8)
+    assert a.metric(FREE) == free
+    healthy.compute(new_keys(2), range(2))
+    eventually(lambda: a.metric("p2pkv_blocks") == 2)
+    assert a.metric("p2pkv_quarantines_total") == 4
+    gate.opened.set()
+    saved(a, 10)
+
+
+def test_blocks_wait_for_workers_that_attach_after_their_scheduler(cluster):
+    (a,) = cluster.start()
+    with contextlib.closing(SharedPool(a.socket, "scheduler", [LAYOUT], ["late"], pages=8, save=True)) as pool:
+        pool.fill((page, 0, key) for page, key in enumerate(new_keys(8)))
+        eventually(lambda: a.metric(BACKLOG) == 8)
+        own = WorkerPages("late", 0, 8, "DRAM", 0, [[]])
+        with contextlib.closing(PageWorker(a.socket, "worker", Host(), own, saved=[[]], allocations=())):
+            saved(a, 8)
+
+
+def test_the_tail_of_a_chain_is_evicted_first_and_saved_again_after_a_hit(cluster, start):
+    (a,) = cluster.start(capacity="4MiB", settings={"store.eviction": "lru"})
+    engine, cache = start(a, pages=128, save=True), a.open(LAYOUT)
+    engine.compute(keys := new_keys(60), range(60))
+    saved(a, 60)
+    engine.compute(new_keys(40), range(60, 100))
+    saved(a, 100)
+    kept = cache.match(keys).local
+    assert 0 < kept == a.metric("p2pkv_blocks") - 40 < 60
+    hit = MatchKeys(LAYOUT.namespace, new_keys(1), False, first=61, before=[*keys, *new_keys(1)])
+    engine.pool.connection.request(hit, Matched, deadline=soon())
+    eventually(lambda: cache.match(keys).local == 60 and not a.metric(BACKLOG))
+    assert a.metric(dropped("page_reused")) == 0
+
+
+@pytest.mark.parametrize("case", saves.CASES[1:], ids=lambda case: case.name)
+def test_the_benchmark_measures_a_full_arena(case, monkeypatch):
+    monkeypatch.setattr(saves, "IDLE_S", 0.01)
+    scale = saves.Scale(arena_bytes=32 << 20, rounds=1, round_bytes=8 << 20, resident_share=1.0)
+    row = saves.measure(case._replace(model=SMALL), scale, Progress())
+    assert row.blocks == row.evicted == 512
+    assert row.loop_us_per_block > 0
+    assert [claim.value for claim in saves.claims_of([row])] == [row.loop_share]
