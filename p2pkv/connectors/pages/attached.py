@@ -20,7 +20,7 @@ RETRY_S: Final = (0.1, 5.0)
 LOOK_S: Final = 0.25
 """How often an idle thread looks whether it is to end."""
 START_S: Final = 120.0
-"""Registering a terabyte for DMA takes about that."""
+"""Longest wait for the first attempt, in which a worker starts NIXL and registers its pages with every rail."""
 
 
 def soon() -> float:

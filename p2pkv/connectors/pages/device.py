@@ -1,9 +1,8 @@
-"""What depends on the kind of memory that pages lie in."""
+"""The operations that depend on the kind of memory that an engine's pages are in."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -12,21 +11,48 @@ from p2pkv.connectors.pages.runs import Runs
 from p2pkv.wire.pages import Memory
 
 
+class Registration(Protocol):
+    """Host memory that is registered for DMA in the background."""
+
+    @property
+    def registered_bytes(self) -> int:
+        """How much is registered now."""
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait until registration has finished or failed. Return whether all of the memory is registered."""
+
+    def release(self) -> None:
+        """Start unregistering, without waiting."""
+
+
 class Device(Protocol):
-    """``pci_address``: empty where it has none."""
+    """The device that holds a worker's pages. ``pci_address`` is empty if it has none."""
 
     memory: Memory
     index: int
     pci_address: str
 
     def enter(self) -> None:
-        """This thread is going to use the device."""
+        """Prepare the calling thread. Call this before the thread uses the device in any way. Idempotent."""
 
-    def pin(self, address: int, length: int) -> Callable[[], object]:
-        """Register host memory for DMA. Returns what undoes that."""
+    def pin(self, address: int, length: int, *, owner: object = None) -> Registration:
+        """Start registering host memory. Copies may use it at once. ``owner`` is kept until it is unregistered."""
 
     def copy(self, runs: Runs) -> None:
-        """Copy to each run's first address from its second. Nothing lands after this has returned or raised."""
+        """Copy each run from its second address to its first. No write happens after this returns or raises.
+
+        All runs go in the same direction, and their host addresses lie in the same memory.
+        """
+
+
+class _NoRegistration(NamedTuple):
+    registered_bytes: int
+
+    def wait(self, timeout_s: float) -> bool:
+        return True
+
+    def release(self) -> None:
+        pass
 
 
 class Host:
@@ -37,13 +63,22 @@ class Host:
     pci_address = ""
 
     def enter(self) -> None:
-        """Every thread may."""
+        """Do nothing: any thread may copy."""
 
-    def pin(self, address: int, length: int) -> Callable[[], object]:
-        """A processor needs no registration."""
-        return lambda: None
+    def pin(self, address: int, length: int, *, owner: object = None) -> Registration:
+        """Do nothing: a CPU needs no registration."""
+        return _NoRegistration(length)
 
     def copy(self, runs: Runs) -> None:
-        """Without the GIL."""
-        if not _native.copy_runs(np.ascontiguousarray(runs).data):
-            raise MemoryError("the host has no page for a part of the arena")
+        """Copy without holding the GIL."""
+        copy_on_host(runs)
+
+
+def copy_on_host(runs: Runs) -> None:
+    """Copy each run from its second address to its first, in one native call.
+
+    Raises:
+        MemoryError: the host could not back a page of the arena.
+    """
+    if not _native.copy_runs(np.ascontiguousarray(runs).data):
+        raise MemoryError("the host has no page for a part of the arena")

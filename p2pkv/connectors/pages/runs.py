@@ -63,6 +63,15 @@ def in_arena(parts: Sequence[Part], base: int) -> list[Overlap]:
     return [Overlap(part.length, part.address, part.stride, base + part.offset, 1) for part in parts]
 
 
+def split(runs: Runs, column: int, base: int, chunk_bytes: int) -> Runs:
+    """Cut runs wherever their address in this column crosses a multiple of ``chunk_bytes``, counted from ``base``."""
+    finished = []
+    while (crossing := runs[:, 2] > (room := chunk_bytes - (runs[:, column] - base) % chunk_bytes)).any():
+        finished.append(np.column_stack((runs[:, :2], np.minimum(runs[:, 2], room))))
+        runs = runs[crossing] + room[crossing, None] * (1, 1, -1)
+    return np.concatenate([*finished, runs]) if finished else runs
+
+
 def runs_of(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequence[int]) -> Runs:
     """For these pages, in the order of our memory. What is adjacent on both sides is one run."""
     if not shared or not pages:

@@ -37,14 +37,14 @@ ARENA_SHARE: Final = 8
 
 
 class _Agent:
-    """A connection, and that agent's arena, writable and registered for DMA for as long as anybody has this."""
+    """A connection and that agent's arena, which stays mapped and registered for DMA while this object is in use."""
 
     def __init__(self, connection: Connection, fd: int, device: Device) -> None:
         self.connection = connection
         self.arena = arena = _native.Mapping(fd, connection.ready.arena_bytes, True)
         self.opened: dict[int, Layout] = {}  # by group
-        unpin = device.pin(arena.address, len(arena))
-        weakref.finalize(self, lambda mapped: unpin(), arena).atexit = False
+        self.registration = device.pin(arena.address, len(arena), owner=arena)
+        weakref.finalize(self, self.registration.release).atexit = False
 
 
 class PageWorker:
@@ -78,6 +78,15 @@ class PageWorker:
         self._attached = Attached(socket_path, name, self._stay)
         self._attached.start()
         self.close = self._attached.close
+
+    @property
+    def registered_bytes(self) -> int:
+        """How much of the current agent's arena is registered for DMA."""
+        return 0 if (agent := self._agent) is None else agent.registration.registered_bytes
+
+    def wait_registered(self, timeout_s: float) -> bool:
+        """Wait for the arena's registration, and return whether all of it is registered. Loads need not wait."""
+        return (agent := self._agent) is not None and agent.registration.wait(timeout_s)
 
     # --- loads
 

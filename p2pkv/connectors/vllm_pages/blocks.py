@@ -74,9 +74,9 @@ class PoolWatch:
             self._steps.append((step, new))
         return bool(new) or self._last_idle_after == step
 
-    def busy(self, pages: Iterable[int]) -> bool:
-        """Return whether an unfinished step may still use one of these pages for the request that freed it."""
-        return self._last_idle_after > self._done and any(self._idle_after[page] > self._done for page in pages)
+    def busy(self, pages: Iterable[int]) -> frozenset[int]:
+        """Return those of the pages that an unfinished step may still use for the request that freed them."""
+        return frozenset(page for page in pages if self._idle_after[page] > self._done)
 
     def written(self, done: int) -> list[tuple[int, int, bytes]]:
         """Page, group and key of what the steps up to this one have filled."""

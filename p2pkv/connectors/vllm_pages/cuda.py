@@ -1,20 +1,40 @@
-"""Pages on a GPU: a :class:`~p2pkv.connectors.pages.device.Device`."""
+"""Pages on a GPU: a :class:`~p2pkv.connectors.pages.device.Device` that copies with vLLM's operators.
+
+Saves and large runs use the copy engines. Small runs are loaded by vLLM's gather kernel, which reads host memory
+directly. Parts of the arena that are not registered yet go through a pinned staging buffer.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Iterator
+from typing import Any, Final
 
 import numpy as np
 import torch
 
+from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration, enter_device, side_stream
 from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.runs import Runs
+from p2pkv.connectors.pages.device import copy_on_host
+from p2pkv.connectors.pages.runs import Runs, split
 from p2pkv.wire.pages import Memory
+
+DMA_BYTES_MIN: Final = 28 << 10
+"""Below this size the gather kernel is faster than the copy engines, eight times at 8 KiB (vLLM's figures, H100)."""
+GATHER_RUNS_MIN: Final = 16
+"""Fewer runs do not pay for a launch. Batches are padded to a multiple, so that Triton compiles one variant only."""
+GATHER_RUNS_MAX: Final = 1 << 16
+"""Per launch. Its three argument arrays then fit into one 2 MiB segment of PyTorch's allocator."""
+GATHER_STEP_BYTES: Final = 8 << 10
+"""What one program of the kernel copies at a time."""
+WORD_BYTES: Final = 8
+"""The kernel copies aligned words."""
+DESTINATION, SOURCE, LENGTH = range(3)
 
 
 class Cuda:
-    """Each thread copies on a stream of its own, beside the model's."""
+    """One GPU. Thread-safe: each thread copies on its own stream, concurrently with the model."""
 
     memory: Memory = "VRAM"
 
@@ -22,30 +42,110 @@ class Cuda:
         self.index = index
         about = torch.cuda.get_device_properties(index)
         self.pci_address = f"{about.pci_domain_id:04x}:{about.pci_bus_id:02x}:{about.pci_device_id:02x}.0"
+        self.gathers = torch.version.hip is None  # on ROCm a kernel cannot use the host's address of pinned memory
+        """Whether small runs are loaded by the gather kernel."""
         self._thread = threading.local()
+        self._registrations: list[HostRegistration] = []
 
     def enter(self) -> None:
-        """UCX, too, goes by the thread's device."""
+        """Select the device, for UCX too, and create the thread's stream."""
         if not hasattr(self._thread, "stream"):
-            torch.cuda.set_device(self.index)
-            self._thread.stream = torch.cuda.Stream()
+            enter_device(self.index)
+            self._thread.stream = side_stream()
 
-    def pin(self, address: int, length: int) -> Callable[[], object]:
-        """In one piece: a copy must not span two registrations."""
-        runtime = torch.cuda.cudart()
-        if (code := runtime.cudaHostRegister(address, length, 0)).value:
-            log.warning("p2pkv: the arena cannot be registered for DMA, so copies are slower: %s", code)
-            return lambda: None
-        return lambda: runtime.cudaHostUnregister(address)
+    def pin(self, address: int, length: int, *, owner: object = None) -> HostRegistration:
+        """Start registering host memory in the background."""
+        registration = HostRegistration(self.index, address, length, owner=owner)
+        self._registrations = [each for each in self._registrations if not each.released] + [registration]
+        return registration
+
+    def warm_up(self) -> None:
+        """Compile the gather kernel, which would otherwise delay the first load by seconds."""
+        with self._on_stream():
+            self._gather(np.zeros((GATHER_RUNS_MIN, 3), np.int64))
 
     def copy(self, runs: Runs) -> None:
-        """All runs in one call of the driver."""
-        from vllm._custom_ops import swap_blocks_batch
+        """Copy each run from its second address to its first, and wait until that has finished."""
+        if not len(runs):
+            return
+        with self._on_stream():
+            for registration in self._registrations:
+                for host in (DESTINATION, SOURCE):
+                    if not registration.released and 0 <= runs[0, host] - registration.address < registration.length:
+                        self._copy_with_host(runs, host, registration)
+                        return
+            _dma(runs)
 
-        to, source, lengths = torch.from_numpy(np.ascontiguousarray(runs.T))
+    @contextlib.contextmanager
+    def _on_stream(self) -> Iterator[None]:
+        self.enter()
         try:
             with torch.cuda.stream(self._thread.stream):
-                if len(runs):
-                    swap_blocks_batch(source, to, lengths)
+                yield
         finally:
             self._thread.stream.synchronize()
+
+    def _copy_with_host(self, runs: Runs, host: int, registration: HostRegistration) -> None:
+        """``host`` is the column whose addresses lie in the registration."""
+        runs = split(runs, host, registration.address, CHUNK_BYTES)
+        pinned = registration.covers(runs[:, host])
+        self._enqueue(runs[pinned], host)
+        unpinned = runs[~pinned]
+        ends = np.cumsum(unpinned[:, LENGTH])
+        first = 0
+        while first < len(unpinned):
+            last = int(np.searchsorted(ends, ends[first] - unpinned[first, LENGTH] + CHUNK_BYTES, side="right"))
+            self._copy_staged(unpinned[first:last], host)
+            first = last
+
+    def _copy_staged(self, runs: Runs, host: int) -> None:
+        """Copy at most ``CHUNK_BYTES`` through the thread's staging buffer."""
+        if not hasattr(self._thread, "staging"):
+            self._thread.staging = torch.empty(CHUNK_BYTES, dtype=torch.uint8, pin_memory=True)
+        on_device, on_host = runs.copy(), runs.copy()
+        staged = self._thread.staging.data_ptr() + np.cumsum(runs[:, LENGTH]) - runs[:, LENGTH]
+        on_device[:, host] = on_host[:, SOURCE if host == DESTINATION else DESTINATION] = staged
+        if host == SOURCE:
+            copy_on_host(on_host)
+        self._enqueue(on_device, host)
+        self._thread.stream.synchronize()
+        if host == DESTINATION:
+            copy_on_host(on_host)
+
+    def _enqueue(self, runs: Runs, host: int) -> None:
+        """Queue copies whose host addresses are pinned."""
+        if host == SOURCE:
+            small = (runs[:, LENGTH] < DMA_BYTES_MIN) & (np.bitwise_or.reduce(runs, axis=1) % WORD_BYTES == 0)
+            if np.count_nonzero(small) >= GATHER_RUNS_MIN and self._gather(runs[small]):
+                runs = runs[~small]
+        _dma(runs)
+
+    def _gather(self, runs: Runs) -> bool:
+        """Queue the gather kernel. Return False if the caller has to use DMA instead."""
+        if not self.gathers:
+            return False
+        padded = np.pad(runs, ((0, -len(runs) % GATHER_RUNS_MIN), (0, 0)))
+        try:
+            from vllm.v1.kv_offload.cpu.swap_blocks_triton import swap_blocks_batch
+
+            for first in range(0, len(padded), GATHER_RUNS_MAX):
+                swap_blocks_batch(
+                    *_arguments(padded[first : first + GATHER_RUNS_MAX]), bytes_per_chunk=GATHER_STEP_BYTES
+                )
+        except Exception as error:  # Triton's errors have no common base
+            self.gathers = False
+            log.warning("p2pkv: vLLM's gather kernel cannot run, so loads of small pages are slower: %r", error)
+        return self.gathers
+
+
+def _dma(runs: Runs) -> None:
+    """Queue all runs for the copy engines, in one call of the driver."""
+    from vllm._custom_ops import swap_blocks_batch
+
+    if len(runs):
+        swap_blocks_batch(*_arguments(runs))
+
+
+def _arguments(runs: Runs) -> list[Any]:
+    """Return sources, destinations and lengths as tensors, in the order of vLLM's operators."""
+    return [torch.from_numpy(np.ascontiguousarray(runs[:, column])) for column in (SOURCE, DESTINATION, LENGTH)]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
@@ -17,6 +19,10 @@ class Blocks(NamedTuple):
     keys: list[bytes]
     pages: list[int]
 
+    def where(self, selected: Sequence[bool]) -> Blocks:
+        """Return the selected blocks."""
+        return Blocks(self.layout, list(compress(self.keys, selected)), list(compress(self.pages, selected)))
+
 
 class Load(NamedTuple):
     """All blocks that one request waits for."""
@@ -25,8 +31,8 @@ class Load(NamedTuple):
     groups: list[Blocks]
     within_s: float
     """The timeout, counted from when a worker receives the load."""
-    pages_busy: bool = True
-    """Whether an earlier step may still use the destination pages, so that the load has to wait for the device."""
+    busy_pages: frozenset[int] | None = None
+    """Destination pages that an earlier step may still use (None: all). They are loaded last, after that step."""
 
     @property
     def pages(self) -> list[int]:
@@ -41,7 +47,9 @@ class Step(KVConnectorMetadata):  # type: ignore[misc]
     number: int
     loads: list[Load]
     tracked: bool
-    """Whether workers report when the device has finished this step, and how long it took."""
+    """Whether workers report when the device has finished this step."""
+    timed: bool = False
+    """Whether they also report how long it took. Only for a tracked step."""
 
 
 @dataclass
@@ -51,7 +59,7 @@ class Report(KVConnectorWorkerMetadata):  # type: ignore[misc]
     done: int
     """The last tracked step that the device has finished."""
     step_s: dict[int, float]
-    """The device time of the tracked steps that have finished since the last report, by step number."""
+    """The device time of the timed steps that have finished since the last report, by step number."""
     unsafe: list[int]
     """Pages that a timed-out read may still write to, listed once by each worker concerned."""
     safe: list[int]

@@ -21,7 +21,7 @@ from p2pkv.connectors.pages.device import Device, Host
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm_pages.cuda import Cuda
-from p2pkv.connectors.vllm_pages.steps import Load, Report, Step
+from p2pkv.connectors.vllm_pages.steps import Blocks, Load, Report, Step
 from p2pkv.connectors.vllm_pages.tensors import group_of
 from p2pkv.errors import ConfigError
 from p2pkv.wire.pages import WorkerPages
@@ -47,7 +47,7 @@ class _HostEvent:
 
 
 class _TrackedStep(NamedTuple):
-    """A step number, with the events before and after the step's work."""
+    """A step number, with the events before (None unless it is timed) and after the step's work."""
 
     number: int
     start: Any
@@ -81,6 +81,8 @@ class WorkerSide:
         )
         # A new thread is on GPU 0, where its first CUDA call, even a wait for an event, would create a context.
         self._threads = ThreadPoolExecutor(LOADS, thread_name_prefix="p2pkv-load", initializer=device.enter)
+        if isinstance(device, Cuda):
+            self._threads.submit(device.warm_up).result()
         self._loads: dict[Future[bool], Load] = {}
         self._step = Step(0, [], False)
         self._step_start: Any = None
@@ -94,7 +96,7 @@ class WorkerSide:
         if step.number == self._step.number:
             return
         self._step = step
-        self._step_start = self._record_event() if step.loads or step.tracked else None
+        self._step_start = self._record_event() if step.loads or step.timed else None
         for load in step.loads:
             deadline = time.monotonic() + load.within_s
             self._loads[self._threads.submit(self._load, load, self._step_start, deadline)] = load
@@ -102,7 +104,8 @@ class WorkerSide:
     def launched(self) -> None:
         """Mark the end of the step's work, including the drafter's, on the model's stream."""
         if self._step.tracked:
-            self._unfinished.append(_TrackedStep(self._step.number, self._step_start, self._record_event()))
+            start = self._step_start if self._step.timed else None
+            self._unfinished.append(_TrackedStep(self._step.number, start, self._record_event()))
 
     def results(self) -> KVConnectorTransferResults:
         """Return the loads that have ended since the last call."""
@@ -124,7 +127,8 @@ class WorkerSide:
         step_s = {}
         while self._unfinished and self._unfinished[0].end.query():
             self._done, start, end = self._unfinished.popleft()
-            step_s[self._done] = start.elapsed_time(end) / 1000
+            if start is not None:
+                step_s[self._done] = start.elapsed_time(end) / 1000
         if self._late:
             self._pages.progress()
         safe = [page for ended in list(self._late) if ended.is_set() for page in self._late.pop(ended)]
@@ -144,6 +148,16 @@ class WorkerSide:
         return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True, blocking=True))
 
     def _load(self, load: Load, step_start: Any, deadline: float) -> bool:
-        if load.pages_busy:
-            step_start.synchronize()
-        return all(self._pages.load(*group, deadline) for group in load.groups)
+        busy = frozenset(load.pages) if load.busy_pages is None else load.busy_pages
+        if not busy or step_start.query():
+            return self._load_groups(load.groups, deadline)
+        now = [group.where([page not in busy for page in group.pages]) for group in load.groups]
+        later = [group.where([page in busy for page in group.pages]) for group in load.groups]
+        if not self._load_groups(now, deadline):
+            return False
+        waiting_since = time.monotonic()
+        step_start.synchronize()
+        return self._load_groups(later, deadline + time.monotonic() - waiting_since)  # a prefill would have waited too
+
+    def _load_groups(self, groups: list[Blocks], deadline: float) -> bool:
+        return all(self._pages.load(*group, deadline) for group in groups if group.keys)
