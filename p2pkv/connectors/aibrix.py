@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
@@ -25,6 +26,7 @@ from aibrix_kvcache.status import StatusCodes
 
 from p2pkv import _native
 from p2pkv.client import Hold
+from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration
 from p2pkv.connectors.identity import digest, of_host_engine
 from p2pkv.connectors.options import StoreOptions, from_environment
 from p2pkv.connectors.store import Pieces, Store, gather, key_of, leading, scatter
@@ -36,8 +38,6 @@ VARIABLES: Final = "AIBRIX_KV_CACHE_OL_P2PKV_"
 ALLOCATED_BYTES_MAX: Final = 4 << 30
 """Handed out by ``allocate``, and neither sealed nor dropped."""
 ONE_BATCH: Final = 1 << 30
-READ_ONLY: Final = 8
-"""cudaHostRegisterReadOnly"""
 
 CODES: Final = {
     Status.OK: StatusCodes.OK,
@@ -67,6 +67,16 @@ class _Block(ConnectorZeroCopyMemoryRegion):  # type: ignore[misc]
     memory: Any
     addr: int = 0
     length: int = 0
+    arena: _PinnedArena | None = None
+
+
+class _PinnedArena:
+    """An agent's arena, registered with the GPU for as long as the connector or an acquired block refers to this."""
+
+    def __init__(self, device: int, mapping: Any) -> None:
+        self.mapping = mapping
+        self.registration = HostRegistration(device, mapping.address, len(mapping), owner=mapping, flags=READ_ONLY)
+        weakref.finalize(self, self.registration.release).atexit = False
 
 
 def _answer(status: Status) -> Answer:
@@ -89,7 +99,10 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         self._zero_copy = zero_copy
         self._allocated: weakref.WeakSet[_Block] = weakref.WeakSet()
         self._forgotten: list[Hold] = []  # at its timeout, AIBrix drops what it has acquired without a release
-        self._pinned: list[Any] = []  # arenas that the GPU can read
+        # AIBrix's loop and executor threads have not selected the engine's GPU.
+        self._device = torch.cuda.current_device() if zero_copy and torch.cuda.is_available() else None
+        self._arena: _PinnedArena | None = None
+        self._arena_lock = threading.Lock()
         self._closed = False
 
     @classmethod
@@ -113,7 +126,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
 
     def close(self) -> Answer:
         """What is asked from now on is cancelled."""
-        self._closed = True
+        self._closed, self._arena = True, None
         self._store.close()
         return Answer.ok()
 
@@ -210,23 +223,24 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
             return _answer(held.statuses[0])
         block = _Block(key, held, _native.address_of(view), len(view))
         weakref.finalize(block, self._forgotten.append, held)
-        return Answer.ok(block) if self._pin(view.obj) else Answer(StatusCodes.ERROR, "the GPU cannot read the arena")
+        if self._device is not None:
+            block.arena = await asyncio.wrap_future(self._executor.submit(self._pin, self._device, view))
+            if block.arena is None:
+                held.release()
+                return Answer(StatusCodes.ERROR, "the GPU cannot read the arena")
+        return Answer.ok(block)
 
     async def release(self, mr: _Block) -> None:
         """The block may be evicted again."""
         mr.memory.release()
+        mr.arena = None
 
-    def _pin(self, arena: Any) -> bool:
-        """AIBrix's kernels read host memory themselves."""
-        if not torch.cuda.is_available() or arena in self._pinned:
-            return True
-        runtime = torch.cuda.cudart()
-        while self._pinned:  # of an agent that has ended
-            torch.cuda.synchronize()
-            runtime.cudaHostUnregister(self._pinned.pop().address)
-        if not runtime.cudaHostRegister(arena.address, len(arena), READ_ONLY).value:
-            self._pinned.append(arena)
-        return bool(self._pinned)
+    def _pin(self, device: int, block: memoryview) -> _PinnedArena | None:
+        """Make a block readable for AIBrix's kernels, which access host memory directly. Return None on failure."""
+        with self._arena_lock:
+            if (arena := self._arena) is None or arena.mapping is not block.obj:
+                arena = self._arena = _PinnedArena(device, block.obj)
+        return arena if arena.registration.require(_native.address_of(block), len(block)) else None
 
     def _pieces(self, mrs: Sequence[Regions]) -> list[Pieces] | Answer:
         regions = [region for each in mrs for region in _each(each)]

@@ -7,10 +7,11 @@ into a file in memory; the workers copy from there. Blocks of prompts are stored
 from __future__ import annotations
 
 import hashlib
+import itertools
 import mmap
 import os
 from array import array
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -20,9 +21,10 @@ import torch
 from tensorrt_llm._utils import local_mpi_size, mpi_rank
 
 from p2pkv import _native
+from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, enter_device
 from p2pkv.connectors.identity import digest, of_files
 from p2pkv.connectors.options import StoreOptions, from_environment
-from p2pkv.connectors.store import Store, leading
+from p2pkv.connectors.store import Store, leading, log
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout, Status
 
@@ -32,9 +34,14 @@ except ImportError:  # TensorRT-LLM 1.2
     from tensorrt_llm._torch.pyexecutor import kv_cache_connector as base
 
 LOAD_BYTES_MAX: Final = 16 << 30
-"""Read for requests that have not begun yet."""
-SAVE_BYTES_MAX: Final = 1 << 30
-"""Of one rank, copied from the device and not stored yet. Beyond it blocks are not stored."""
+"""Read for requests that have not begun yet. The rest of a longer prefix is computed."""
+READERS: Final = 8
+READ_BYTES: Final = 128 << 20
+"""The engine waits while a prefix is read. One thread fills a new file at about 2 GB/s, which is slower than a GPU's
+prefill, so several read this much at a time."""
+SAVE_BYTES_MAX: Final = 4 << 30
+"""Copied from one rank's device and not stored yet: four steps of 8,192 tokens of an 8B model. Beyond it, blocks are
+not stored."""
 NOT_BY_TOKENS: Final = ("lora_task_id", "multimodal_hashes", "multimodal_embedding", "prompt_embedding_table")
 """Of a request: its KV depends on more than what its tokens say, so it is not shared."""
 
@@ -91,6 +98,7 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
         self.layouts: list[Layout] = []
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-save")
         self._saving: dict[Future[None], int] = {}
+        self._dropped_saves = False
         if self._rank == 0:
             _workers[id(llm_args)] = self
 
@@ -98,6 +106,8 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
         """Its first dimension is the pages."""
         told, page = self._llm_args, kv_cache_tensor[0]
         self._pages = kv_cache_tensor.view(torch.uint8)
+        if self._pages.is_cuda:
+            self._thread.submit(enter_device, self._pages.device.index).result()
         loading = SimpleNamespace(load_format=getattr(told.load_format, "name", told.load_format).lower())
         values = [getattr(told, name, None) for name in ("dtype", "max_seq_len", "model_kwargs", "attn_backend")]
         values.append(str(getattr(told, "quant_config", None)))
@@ -132,15 +142,22 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
     def wait_for_save(self, stream: Any) -> None:
         """Queues the copies behind the forward pass, so before any other use of the pages. A thread stores them."""
         self._saving = {saving: size for saving, size in self._saving.items() if not saving.done()}
-        room = (SAVE_BYTES_MAX - sum(self._saving.values())) // self._pages[0].nbytes
-        if not (saves := list(self._step.saves.items())[:room]):
-            return
+        page_bytes = self._pages[0].nbytes
+        saves = list(self._step.saves.items())[: (SAVE_BYTES_MAX - sum(self._saving.values())) // page_bytes]
+        if len(saves) < len(self._step.saves) and not self._dropped_saves:
+            self._dropped_saves = True
+            log.warning("p2pkv: the agent stores blocks more slowly than the engine computes them; some are skipped")
+        batch = max(1, CHUNK_BYTES // page_bytes)  # allocating pinned memory holds the driver's lock
+        for first in range(0, len(saves), batch):
+            self._start_save(saves[first : first + batch], stream)
+
+    def _start_save(self, saves: list[tuple[int, bytes]], stream: Any) -> None:
         on_gpu = self._pages.is_cuda
         blocks = torch.empty((len(saves), *self._pages.shape[1:]), dtype=torch.uint8, pin_memory=on_gpu)
         with torch.cuda.stream(stream):
             for block, (page, _) in zip(blocks, saves, strict=True):
                 block.copy_(self._pages[page], non_blocking=True)
-        copied = stream.record_event() if on_gpu else None
+        copied = stream.record_event(torch.cuda.Event(blocking=True)) if on_gpu else None
         self._saving[self._thread.submit(self._save, [key for _, key in saves], blocks.numpy(), copied)] = blocks.nbytes
 
     def _save(self, keys: list[bytes], blocks: Any, copied: Any) -> None:
@@ -166,6 +183,7 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         super().__init__(llm_args)
         self._block_tokens: int = llm_args.kv_cache_config.tokens_per_block
         self._requests: dict[int, _Request] = {}
+        self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-read")
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
         """Once for each allocation of a request."""
@@ -194,16 +212,30 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
             keys = keys[: leading(worker.store.present(layout, keys))]
         if not keys:
             return 0
-        state.fd, state.blocks = os.memfd_create("p2pkv-load"), len(keys)
-        os.ftruncate(state.fd, ranks * len(keys) * size)
-        for layout in worker.layouts:
+        state.fd = fd = os.memfd_create("p2pkv-load")
+        state.blocks, batch, gaps = len(keys), max(1, READ_BYTES // size), [len(keys)]
+        os.ftruncate(fd, ranks * len(keys) * size)
 
-            def keep(at: int, block: memoryview, first: int = layout.rank * state.blocks, fd: int = state.fd) -> None:
-                if os.pwrite(fd, block, (first + at) * size) != size:
-                    raise MemoryError("no memory for a block")
+        def read(first: int, layout: Layout) -> None:
+            if not (wanted := keys[first : min(first + batch, *gaps)]):
+                return
+            with mmap.mmap(fd, 0) as file, memoryview(file) as blocks:  # write() would serialize the threads
+                offset = (layout.rank * len(keys) + first) * size
 
-            keys = keys[: leading(status is Status.OK for status in worker.store.get(layout, keys, keep))]
-        return len(keys)
+                def keep(at: int, block: memoryview) -> None:
+                    if not _native.copy(blocks[offset + at * size :][:size], block):
+                        gaps.append(first + at)  # the host is out of memory
+
+                statuses = worker.store.get(layout, wanted, keep)
+            if (found := leading(status is Status.OK for status in statuses)) < len(wanted):
+                gaps.append(first + found)
+
+        batches = itertools.product(range(0, len(keys), batch), worker.layouts)
+        reads = [self._readers.submit(read, *each) for each in batches]
+        wait(reads)
+        for each in reads:
+            each.result()
+        return min(gaps)
 
     def update_state_after_alloc(self, request: Any, block_ids: list[int]) -> None:
         """Pages also come with each step, as far as they are allocated by then."""

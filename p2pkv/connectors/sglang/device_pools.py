@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import (
@@ -14,7 +15,10 @@ from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import (
     resolve_hybrid_device_pool_group,
 )
 
-from p2pkv import _native
+from p2pkv.connectors.pages.device import copy_on_host
+
+STAGING_BYTES: Final = 32 << 20
+"""Gathered or scattered at once. It bounds the device memory that a copy needs beside SGLang's pools."""
 
 
 def pool_group(params: Any, components: Any) -> tuple[DevicePoolGroup, bool]:
@@ -42,7 +46,10 @@ def pool_group(params: Any, components: Any) -> tuple[DevicePoolGroup, bool]:
 
 
 class DevicePool:
-    """A block is a page's rows of every buffer, one buffer after another. Copies use the thread's current stream."""
+    """One of SGLang's device pools. A block is a page's rows of every buffer, one buffer after another.
+
+    Copies use the calling thread's current stream.
+    """
 
     def __init__(self, entry: DevicePoolEntry) -> None:
         self._entry = entry
@@ -53,25 +60,32 @@ class DevicePool:
         self.device = entry.kv_buffer[0].device
 
     def rows(self, indices: torch.Tensor) -> torch.Tensor:
-        """Of the pages of these tokens: (pages, rows of a page)."""
-        return (torch.tensor(self._entry.prepare_locations(indices))[:, None] + torch.arange(self._span)).to(
-            self.device
-        )
+        """Return the buffer rows of the pages that hold these tokens, of shape (pages, rows per page)."""
+        first_rows = torch.tensor(self._entry.prepare_locations(indices))
+        return (first_rows[:, None] + torch.arange(self._span)).to(self.device)
 
     def read(self, rows: torch.Tensor) -> torch.Tensor:
-        """These pages' blocks, in host memory."""
-        parts = [_bytes(buffer)[rows].flatten(1) for buffer in self._entry.kv_buffer]
-        return torch.cat(parts, dim=1).cpu()
+        """Return these pages' blocks in host memory, of shape (pages, block bytes)."""
+        parts = [_bytes(buffer).index_select(0, rows.flatten()).view(len(rows), -1) for buffer in self._entry.kv_buffer]
+        return self._staging(len(rows), sum(self.sizes)).copy_(torch.cat(parts, dim=1))
 
-    def write(self, layer: int, rows: torch.Tensor, blocks: Sequence[memoryview]) -> None:
-        """One layer of these blocks. They have been read on return."""
+    def write(self, layer: int, rows: torch.Tensor, addresses: npt.NDArray[np.int64]) -> None:
+        """Queue the copy of one layer from the blocks at these host addresses, which are not read after the return."""
         mapped = self._entry.layer_mapping.get(layer, ())
         for first, index in itertools.product(self._firsts, [mapped] if isinstance(mapped, int) else mapped):
             at, buffer = first + index, _bytes(self._entry.kv_buffer[first + index])
-            staged = torch.empty((len(blocks), self.sizes[at]), dtype=torch.uint8, pin_memory=buffer.is_cuda)
-            for row, block in zip(staged.numpy(), blocks, strict=True):
-                _native.copy(row, block[self._offsets[at] : self._offsets[at + 1]])
-            buffer[rows] = staged.to(self.device, non_blocking=True).view(*rows.shape, *buffer.shape[1:])
+            size = self.sizes[at]
+            batch = max(1, STAGING_BYTES // size)
+            for start in range(0, len(addresses), batch):
+                sources = addresses[start : start + batch] + self._offsets[at]
+                staged = self._staging(len(sources), size)
+                destinations = staged.data_ptr() + size * np.arange(len(sources))
+                copy_on_host(np.column_stack((destinations, sources, np.full(len(sources), size))))
+                on_device = staged.to(self.device, non_blocking=True).view(-1, *buffer.shape[1:])
+                buffer.index_copy_(0, rows[start : start + batch].flatten(), on_device)
+
+    def _staging(self, count: int, size: int) -> torch.Tensor:
+        return torch.empty((count, size), dtype=torch.uint8, pin_memory=self.device.type == "cuda")
 
 
 def _bytes(buffer: torch.Tensor) -> torch.Tensor:

@@ -14,14 +14,16 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
+import numpy as np
 import torch
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import LayerWiseLoadCounter, UnifiedCacheLinker
 
 from p2pkv import _native
+from p2pkv.connectors.cuda_runtime import enter_device, side_stream
 from p2pkv.connectors.identity import digest
 from p2pkv.connectors.options import StoreOptions, options_of
-from p2pkv.connectors.sglang.device_pools import DevicePool, pool_group
+from p2pkv.connectors.sglang.device_pools import STAGING_BYTES, DevicePool, pool_group
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, Place, Pools, keys_of, restorable
 from p2pkv.connectors.store import log
 from p2pkv.errors import ConfigError
@@ -30,8 +32,6 @@ from p2pkv.types import Status
 OFFER_S: Final = 5.0
 OFFERS_MAX: Final = 64
 """SGLang does not say when it has no use for an offer. It looks a request up again right before it loads."""
-OFFLOAD_BYTES: Final = 32 << 20
-"""Gathered on the device at once."""
 
 _linked: weakref.WeakSet[Any] = weakref.WeakSet()
 """The allocators of engines that have had a linker. Their weights may have changed since, and so may the files."""
@@ -96,8 +96,9 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._offers: OrderedDict[str, _Offer] = OrderedDict()
         self._queued: dict[str, _Offer] = {}
         self._offloads: deque[Future[bool]] = deque()
-        self._loader = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-load")
-        self._offloader = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-offload")
+        device = next(iter(self._devices.values())).device
+        self._loader = _CopyThread("p2pkv-load", device)
+        self._offloader = _CopyThread("p2pkv-offload", device)
 
     # --- loads
 
@@ -160,19 +161,18 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def _load(self, index: int, offers: list[_Offer], earlier: list[Any]) -> None:
         try:
-            with self._stream(earlier) as wait:
+            with self._loader.copying_after(earlier):
                 work = []
                 for offer in offers:
                     for each in offer.transfers:
                         self._hold(offer, each.name, each.keys)
                         pool = self._devices[each.name]
-                        work.append(
-                            (pool, pool.rows(each.host_indices), [offer.blocks[each.name, k] for k in each.keys])
-                        )
+                        addresses = [_native.address_of(offer.blocks[each.name, key]) for key in each.keys]
+                        work.append((pool, pool.rows(each.host_indices), np.array(addresses, np.int64)))
                 for layer in range(self._group.num_layers):
                     for pool, rows, blocks in work:
                         pool.write(layer, rows, blocks)
-                    wait()
+                    self._loader.synchronize()
                     self.layer_done_counter.complete(index, layer)
         except Exception as error:  # the forward pass must hear of any
             log.exception("p2pkv: a load failed")
@@ -191,10 +191,10 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         return True
 
     def _offload(self, pools: list[PoolTransfer], earlier: list[Any]) -> bool:
-        with self._stream(earlier):
+        with self._offloader.copying_after(earlier):
             for each in pools:
                 pool = self._devices[each.name]
-                rows, most = pool.rows(each.host_indices), max(1, OFFLOAD_BYTES // sum(pool.sizes))
+                rows, most = pool.rows(each.host_indices), max(1, STAGING_BYTES // sum(pool.sizes))
                 for at in range(0, len(rows), most):
                     if not self._put(each.name, each.keys[at : at + most], pool.read(rows[at : at + most]).numpy()):
                         return False
@@ -239,19 +239,39 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
             return [self.record_transfer_ready()]
         return list(self.record_offload_ready())
 
+
+class _CopyThread(ThreadPoolExecutor):
+    """A thread that is on the engine's device, with a stream of its own as its current one."""
+
+    def __init__(self, name: str, device: torch.device) -> None:
+        super().__init__(1, thread_name_prefix=name, initializer=self._enter)
+        self._device = device
+        self._stream: Any = None
+
+    def _enter(self) -> None:
+        if self._device.type == "cpu":
+            return
+        module = torch.get_device_module(self._device)
+        if self._device.type == "cuda":
+            enter_device(self._device.index)
+            self._stream = side_stream()
+        else:
+            module.set_device(self._device)
+            self._stream = module.Stream()
+        module.set_stream(self._stream)
+
+    def synchronize(self) -> None:
+        """Wait for the copies that were queued so far."""
+        if self._stream is not None:
+            self._stream.synchronize()
+
     @contextlib.contextmanager
-    def _stream(self, earlier: list[Any]) -> Iterator[Callable[[], None]]:
-        """Beside the model's, once these events have passed. Gives what waits for it."""
-        device = next(iter(self._devices.values())).device
+    def copying_after(self, events: list[Any]) -> Iterator[None]:
+        """Wait for the events on entry, and for all copies on exit. Call it on this thread."""
         with torch.inference_mode():
-            if device.type == "cpu":
-                yield lambda: None
-                return
-            for event in earlier:
+            for event in events if self._stream is not None else ():
                 event.synchronize()
-            module = torch.get_device_module(device)
-            with module.stream(stream := module.Stream(device)):
-                try:
-                    yield stream.synchronize
-                finally:
-                    stream.synchronize()
+            try:
+                yield
+            finally:
+                self.synchronize()
