@@ -14,6 +14,7 @@ VENV_HELM ?= .venv-helm
 VENV_S3 ?= .venv-s3
 VENV_ENVOY ?= .venv-envoy
 ENGINES ?= .venv-engines
+VENV_CUDA ?= .venv-cuda
 VLLM_PYTHON ?= .venv-vllm/bin/python
 CXX := $(if $(filter default undefined,$(origin CXX)),g++,$(CXX))
 JOBS ?= $(shell nproc)
@@ -121,7 +122,8 @@ endef
 # Real agents wait more than they compute: beside unit tests they cost little time. Neighbours stay together as long as
 # possible, and so share the agents of their module.
 PARALLEL := -n $(TEST_JOBS) --dist worksteal
-ELSEWHERE := --ignore=tests/e2e --ignore=tests/netns --ignore=tests/sim --ignore=tests/sanitize --ignore=tests/helm --ignore=tests/rdma
+ELSEWHERE := --ignore=tests/e2e --ignore=tests/netns --ignore=tests/sim --ignore=tests/sanitize --ignore=tests/helm --ignore=tests/rdma \
+  --ignore=tests/cuda --ignore=tests/models
 
 .PHONY: test
 test: setup nixl-if-there $(VENV_S3)/.stamp $(VENV_ENVOY)/.stamp ## set up everything and run all tests but real engines, simulations, sanitizers
@@ -178,9 +180,31 @@ test-netns: setup ## eight real agents on hosts of their own, with loss and part
 test-rdma: setup nixl ## agents and engines over soft-RoCE in a virtual machine (needs Debian, and what the script names)
 	@scripts/rdma-vm.sh $(PYTEST) tests/rdma -v -p no:cacheprovider --durations=5
 
+# The stand-in's tests import SGLang and AIBrix too.
+ON_STANDIN := PYTHONPATH=$(VENV_CUDA):$(ENGINES) $(VLLM_PYTHON) -m tests.cuda.standin $(VLLM_PYTHON)
+
+.PHONY: test-cuda test-standin test-standin-guards test-models
+test-cuda: environments $(VENV_CUDA)/.stamp $(ENGINES)/.stamp ## the CUDA code on a stand-in for the driver, and the model matrix (5 GB; no GPU)
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models test-standin-guards
+
+test-standin:
+	@$(ON_STANDIN) -m pytest -W ignore --basetemp .cache/pytest-standin $(PYTEST_ARGS) tests/cuda --durations=5
+
+test-standin-guards:
+	@$(ON_STANDIN) -m tests.cuda.without_guards
+
+test-models:
+	@PYTHONPATH=$(VENV_CUDA) $(VLLM_PYTHON) -m pytest --basetemp .cache/pytest-models $(PYTEST_ARGS) tests/models --durations=5
+
+$(VENV_CUDA)/.stamp: requirements/cuda.txt | environments
+	@echo "setup: installing the CUDA builds of PyTorch and vLLM (requirements/cuda.txt); this takes minutes and 5 GB, once"
+	@rm -rf $(VENV_CUDA)
+	@$(PIP) --python $(VLLM_PYTHON) install --no-deps --no-compile --only-binary :all: --target $(VENV_CUDA) -r $<
+	@touch $@
+
 .PHONY: test-gpu
-test-gpu: environments ## page to page between two processes, against the device's own copy; without a GPU on the CPU
-	@$(VLLM_PYTHON) -m tests.gpu.check
+test-gpu: environments ## `p2pkv doctor --gpu` in vLLM's environment
+	@$(VLLM_PYTHON) -m p2pkv.cli doctor --gpu
 
 .PHONY: helm-test
 helm-test: setup $(VENV_HELM)/.stamp ## the Helm chart: every preset, in a real API server, and as agents in a sandbox
@@ -203,7 +227,7 @@ environments:
 	@$(MAKE) --no-print-directory -j2 nixl-if-there vllm
 
 .PHONY: test-e2e
-test-e2e: environments test-connectors test-gpu $(VENV_HELM)/.stamp $(VENV_S3)/.stamp ## two real vLLM replicas; two more as pods of the example
+test-e2e: environments test-connectors $(VENV_HELM)/.stamp $(VENV_S3)/.stamp ## two real vLLM replicas; two more as pods of the example
 	@code=0; VENV_HELM=$(VENV_HELM) $(PYTEST) tests/helm/test_vllm.py -m e2e || code=1; \
 	$(PYTEST) tests/e2e -m e2e --durations=0 || code=1; exit $$code  # its engines need the memory of those before
 
@@ -338,7 +362,7 @@ lock: ## resolve requirements/lock.txt anew from pyproject.toml and requirements
 
 .PHONY: clean
 clean: ## remove what was built, and the environments
-	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
+	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_CUDA) .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
 	  .hypothesis .import_linter_cache p2pkv/*.so p2pkv/index/*.so p2pkv/gossip/*.so
 	@find p2pkv tests scripts -name __pycache__ -type d -prune -exec rm -rf {} +
 

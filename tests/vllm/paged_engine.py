@@ -1,12 +1,13 @@
 """vLLM's own scheduler, block pool and connector calls around a model whose KV is a hash of the tokens before.
 
-Every step checks all KV that its attention would read, so a test fails wherever a request gets a wrong byte.
+Every step checks all KV that its attention would read, so a test fails wherever a request gets a wrong byte. On the
+CUDA stand-in the KV cache is on GPUs.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
-import dataclasses
 import itertools
 import time
 import zlib
@@ -21,11 +22,14 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core.sched.scheduler import Scheduler
-from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
 
 from p2pkv.connectors._vllm_workers import examine
+from tests.cuda import standin
+from tests.cuda.gpu_cache import GpuCache
 from tests.vllm.engine import BLOCK_TOKENS, HEAD_SIZE, KV_HEADS, LAYERS, PATIENCE_MS, make_config, make_kv_cache
 
 _names = (f"request {n}" for n in itertools.count())
@@ -42,8 +46,28 @@ def connector(socket, **options):
     }
 
 
+class HostCache:
+    """The KV cache of all ranks in host memory, of shape (ranks, layers, pages, heads, tokens, content)."""
+
+    def __init__(self, shape, by_heads):
+        self.ranks = torch.zeros(shape, dtype=torch.int32)  # the groups share it, as in vLLM
+        if not by_heads:
+            self.ranks = self.ranks.transpose(3, 4).contiguous().transpose(3, 4)
+
+    def on(self, rank):
+        return contextlib.nullcontext()
+
+    def attend(self, page, slot, right, new):
+        """Write the last ``new`` tokens, and check all. ``right`` is (tokens, ranks, layers, heads, content)."""
+        self.ranks[:, :, page[-new:], :, slot[-new:]] = right[-new:]
+        assert torch.equal(self.ranks[:, :, page, :, slot], right), "WRONG KV"
+
+    def finish(self):
+        pass
+
+
 class Executor:
-    """All workers, in this process."""
+    """All workers, in this process. vLLM's GPU model runner calls a connector through ``ActiveKVConnector``."""
 
     is_sleeping = False
 
@@ -51,15 +75,15 @@ class Executor:
         self.vllm_config, self.windows, self.weights, self.computed = config, windows, 0, 0
         ranks = config.parallel_config.tensor_parallel_size
         shape = (ranks, LAYERS, cache.num_blocks, KV_HEADS // ranks, BLOCK_TOKENS, 2 * HEAD_SIZE)
-        self.kv = torch.zeros(shape, dtype=torch.int32)  # the groups share it, as in vLLM
-        if not by_heads:
-            self.kv = self.kv.transpose(3, 4).contiguous().transpose(3, 4)
-        self.workers, self._aggregator = [], KVOutputAggregator(ranks)
-        for rank, own in enumerate(self.kv):
+        self.kv = (GpuCache if standin.ACTIVE else HostCache)(shape, by_heads)
+        self.workers, self.runners, self._aggregator = [], [], KVOutputAggregator(ranks)
+        for rank, own in enumerate(self.kv.ranks):
             config.parallel_config.rank = rank
-            self.workers.append(KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache))
             layers = {name: own[n] for group in cache.kv_cache_groups for n, name in enumerate(group.layer_names)}
-            self.workers[-1].register_kv_caches(layers)
+            with self.kv.on(rank):
+                self.workers.append(KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache))
+                with patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", self.workers[-1]):
+                    self.runners.append(ActiveKVConnector(config, layers))
 
     def collective_rpc(self, method, args=()):
         if method is examine or isinstance(method, str):
@@ -70,26 +94,37 @@ class Executor:
                 answers.append(method(None, *args))
         return answers
 
-    def execute_model(self, planned, scheduler):
-        for worker in self.workers:
-            worker.handle_preemptions(told := copy.deepcopy(planned.kv_connector_metadata))
-            worker.bind_connector_metadata(told)
+    def execute_model(self, planned, scheduler, wait):
+        self.on_each_rank(lambda runner: runner.pre_forward(_as_sent(planned)))
         names = list(planned.num_scheduled_tokens)
         sampled = [
             self._forward(scheduler.requests[name], new, scheduler.kv_cache_manager.get_block_ids(name))
             for name, new in planned.num_scheduled_tokens.items()
         ]
-        outputs = []
-        for worker in self.workers:
-            worker.start_load_kv(None)
-            worker.wait_for_save()
-            results = dataclasses.asdict(worker.get_transfer_results(planned.finished_req_ids))
-            told = KVConnectorOutput(**results, kv_connector_worker_meta=worker.build_connector_worker_meta())
-            index = [{name: n for n, name in enumerate(names)}] * (
-                "req_id_to_index" in ModelRunnerOutput.__annotations__
-            )
-            outputs.append(ModelRunnerOutput(names, *index, sampled_token_ids=sampled, kv_connector_output=told))
-        return self._aggregator.aggregate(outputs)
+        if wait:
+            self.kv.finish()
+        index = [{name: n for n, name in enumerate(names)}] * ("req_id_to_index" in ModelRunnerOutput.__annotations__)
+
+        def post_forward(runner):
+            runner.finish_forward()
+            output = ModelRunnerOutput(names, *index, sampled_token_ids=sampled)
+            output.kv_connector_output = runner.post_forward(planned.finished_req_ids)
+            self.while_device_runs(runner)
+            if take_polled_results := getattr(runner, "transfer_results_taker", lambda: None)():  # from 0.35 on
+                take_polled_results(output)
+            return output
+
+        return self._aggregator.aggregate(self.on_each_rank(post_forward))
+
+    def while_device_runs(self, runner):
+        """For tests to replace."""
+
+    def on_each_rank(self, call):
+        results = []
+        for rank, runner in enumerate(self.runners):
+            with self.kv.on(rank):
+                results.append(call(runner))
+        return results
 
     def _forward(self, request, new, pages):
         self.computed += new
@@ -98,14 +133,19 @@ class Executor:
             request.all_token_ids[:end], lambda s, t: zlib.crc32(bytes([t]), s), initial=self.weights
         )
         values = (torch.tensor(list(sums)[1:]) >> 2).int()
-        inner = torch.arange(LAYERS * KV_HEADS * 2 * HEAD_SIZE).int().view(LAYERS, len(self.kv), -1, 2 * HEAD_SIZE)
+        inner = torch.arange(LAYERS * KV_HEADS * 2 * HEAD_SIZE).int().view(LAYERS, len(self.runners), -1, 2 * HEAD_SIZE)
         for group, window in enumerate(self.windows):
             at = torch.arange(max(0, end - new - window + 1) if window else 0, end)
             page, slot = torch.tensor(pages[group])[at // BLOCK_TOKENS], at % BLOCK_TOKENS
-            right = values[at].view(-1, 1, 1, 1, 1) + inner.transpose(0, 1) + 1000 * group
-            self.kv[:, :, page[-new:], :, slot[-new:]] = right[-new:]
-            assert torch.equal(self.kv[:, :, page, :, slot], right), "WRONG KV"
+            self.kv.attend(page, slot, values[at].view(-1, 1, 1, 1, 1) + inner.transpose(0, 1) + 1000 * group, new)
         return [int(values[-1]) % 100 + 2] if end == request.num_tokens else []
+
+
+def _as_sent(planned):
+    """Each worker process gets a copy of the connector's metadata."""
+    received = copy.copy(planned)
+    received.kv_connector_metadata = copy.deepcopy(planned.kv_connector_metadata)
+    return received
 
 
 class PagedEngine:
@@ -129,9 +169,10 @@ class PagedEngine:
         self.scheduler.add_request(request := Request(next(_names), prompt, params, None, block_hasher=self._hasher))
         return request
 
-    def step(self, planned=None):
+    def step(self, planned=None, *, wait=False):
+        """``wait``: the device finishes the step before the workers report, as a CPU always does."""
         planned = planned or self.scheduler.schedule()
-        self.scheduler.update_from_output(planned, self.model_executor.execute_model(planned, self.scheduler))
+        self.scheduler.update_from_output(planned, self.model_executor.execute_model(planned, self.scheduler, wait))
         if not planned.num_scheduled_tokens:
             time.sleep(0.001)  # as vLLM's own loop does
 
@@ -142,11 +183,11 @@ class PagedEngine:
         while self.scheduler.has_requests():
             assert time.monotonic() < deadline, "the engine does not go idle"
             self.step()
+        self.model_executor.kv.finish()
         assert all(request.num_output_tokens == 1 for request in requests)
         return self.model_executor.computed - before
 
     def close(self):
         if hasattr(self, "scheduler"):
             self.scheduler.shutdown()
-        for worker in self.model_executor.workers:
-            worker.shutdown()
+        self.model_executor.on_each_rank(lambda runner: runner.kv_connector.shutdown())

@@ -16,14 +16,17 @@ with warnings.catch_warnings():
     from tests.vllm.engine import make_model
     from tests.vllm.paged_engine import PagedEngine, connector
 
+from p2pkv.connectors._vllm_pace import PrefillPace
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import ConfigError, LayoutMismatch
 from tests.cluster.agents import Cluster, eventually
 from tests.cluster.transports import HAVE_NIXL
+from tests.cuda import standin
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 A, B = 0, 1
+DIRECT = HAVE_NIXL and not standin.ACTIVE  # UCX cannot read the stand-in's device memory
 _seeds = itertools.count()
 
 
@@ -35,7 +38,7 @@ def prompt_of(tokens=165):
 @pytest.fixture(scope="module")
 def agents():
     with Cluster() as cluster:
-        yield cluster.start(2, transport="nixl" if HAVE_NIXL else "tcp")
+        yield cluster.start(2, transport="nixl" if DIRECT else "tcp")
 
 
 class Fleet:
@@ -74,7 +77,7 @@ def test_a_prefix_in_another_engines_pages_is_not_computed(fleet, there, here):
     a, b = fleet.start(A, ranks=there), fleet.start(B, ranks=here)
     before = fleet.agents[B].metric("p2pkv_blocks")
     assert b.computes(fleet.computed_by(a)) == 5
-    assert not HAVE_NIXL or fleet.agents[B].metric("p2pkv_blocks") == before
+    assert not DIRECT or fleet.agents[B].metric("p2pkv_blocks") == before
 
 
 def test_pages_that_are_not_whole_heads_are_shared_at_equal_tensor_parallelism_only(fleet):
@@ -113,10 +116,24 @@ def test_a_page_is_shared_only_after_the_step_that_fills_it(fleet):
     running = a.scheduler.schedule()
     a.add(second := prompt_of())
     planned = a.scheduler.schedule()
-    a.step(running)
+    a.step(running, wait=True)
     eventually(lambda: fleet.seen(first) == 160)
     assert b.computes(second) == 165
     a.step(planned)
+
+
+def test_requests_that_can_load_may_start_while_the_batch_is_full(fleet):
+    b = fleet.start(B)
+    prefilled = b.add(prompt_of(), extra_args={"kv_transfer_params": {"do_remote_prefill": True}})
+    assert b.scheduler.connector.may_load_async(b.add(prompt_of()))
+    assert not b.scheduler.connector.may_load_async(prefilled)
+
+
+def test_every_prefill_step_is_timed_once(fleet, monkeypatch):
+    samples = []
+    monkeypatch.setattr(PrefillPace, "sample", lambda _, position, seconds: samples.append((position, seconds > 0)))
+    fleet.start(B, ranks=2, max_num_batched_tokens=96, max_num_seqs=4).computes(prompt_of(192))
+    assert samples == [(48 / 16, True), (144 / 16, True)]
 
 
 def test_evicted_blocks_come_back_from_the_arena(fleet):
@@ -136,7 +153,7 @@ def test_requests_with_the_same_prefix_load_it_once(fleet):
     assert fleet.agents[B].metric("p2pkv_pulled_blocks_total") - before == 10
 
 
-@pytest.mark.skipif(not HAVE_NIXL, reason="NIXL IS NOT INSTALLED")
+@pytest.mark.skipif(not DIRECT, reason="NIXL IS NOT INSTALLED, or the pages are on the CUDA stand-in")
 @pytest.mark.parametrize("how", ["evicts", "resets"])
 @pytest.mark.parametrize("windows", [(None,), (None, 40)])
 def test_a_reader_holds_none_of_the_holders_pages(fleet, monkeypatch, how, windows):

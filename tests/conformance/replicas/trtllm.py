@@ -47,10 +47,13 @@ class TensorRT:
         self.chunk_tokens, self.workers, self.numbers = chunk_tokens, [], itertools.count()
         self.scheduler = trtllm.P2PKVScheduler(told)
         with variables("TRTLLM_P2PKV_", {"socket": setup.socket, "deadline_ms": setup.deadline_ms}):
-            for rank, pages in enumerate(self.kv):
+            for rank in range(ranks):
                 with patch.object(trtllm, "mpi_rank", return_value=rank):
                     self.workers.append(trtllm.P2PKVWorker(told))
-                self.workers[-1].register_kv_caches(pages)
+                self.workers[-1].register_kv_caches(self.pages_of(rank))
+
+    def pages_of(self, rank):
+        return self.kv[rank]
 
     def prefill(self, prompt, after_lookup=lambda: None, **fields):
         request = Fields(request_id=next(self.numbers), get_tokens=lambda beam: prompt.tokens, **fields)

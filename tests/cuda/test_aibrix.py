@@ -1,0 +1,48 @@
+"""AIBrix's zero-copy mode, in which its kernels read blocks in the arena."""
+
+import asyncio
+
+import torch
+
+from p2pkv.connectors.cuda_runtime import CHUNK_BYTES
+from p2pkv.testing import BLOCK_BYTES
+from tests.cluster.agents import eventually
+from tests.conformance.replicas.aibrix import AIBrix
+from tests.conformance.replicas.tensors import bytes_of, tensor_of
+from tests.cuda import standin
+
+
+def run(replica, work):
+    return asyncio.run_coroutine_threadsafe(work, replica.manager._event_loop).result(60)
+
+
+def acquire(replica, content):
+    backend = replica.manager._l2_cache._backend
+    block = run(replica, backend.allocate(content[:8], BLOCK_BYTES)).get()
+    block.memory.copy_(tensor_of(content))
+    run(replica, backend.seal(block))
+    return run(replica, backend.acquire(content[:8])).value
+
+
+def read_by_kernel(block):
+    page = torch.empty(block.length, dtype=torch.uint8, device="cuda")
+    standin.launch_rows(torch.cuda.current_stream(), 1, block.length, (page.data_ptr(), 0, 0), (block.addr, 0, 0))
+    return bytes_of(page.cpu())
+
+
+def test_acquired_blocks_stay_readable_for_kernels_when_the_agent_restarts(start, cell):
+    eventually(lambda: not standin.counters().registered_bytes, 60)
+    replica, one, other = start(AIBrix, "a", p2pkv_zero_copy=1), b"1" * BLOCK_BYTES, b"2" * BLOCK_BYTES
+    old = acquire(replica, one)
+    assert read_by_kernel(old) == one
+    with cell.killed(cell.a):
+        pass
+    new = eventually(lambda: acquire(replica, other), 60)
+    assert (read_by_kernel(old), read_by_kernel(new)) == (one, other)
+    assert standin.counters().largest_registration == CHUNK_BYTES
+
+    run(replica, replica.manager._l2_cache._backend.release(old))
+    arena_bytes = new.arena.registration.length
+    assert new.arena.registration.wait(60)
+    eventually(lambda: standin.counters().registered_bytes == arena_bytes, why="the old arena is unregistered")
+    run(replica, replica.manager._l2_cache._backend.release(new))

@@ -1,0 +1,114 @@
+"""Registration of host memory, and copies between it and a GPU."""
+
+import logging
+import mmap
+import types
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+import torch
+
+from p2pkv import _native
+from p2pkv.connectors import cuda_runtime
+from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
+from p2pkv.connectors.vllm_pages.cuda import Cuda
+from tests.cluster.agents import eventually
+from tests.cuda import standin
+
+HOST_BYTES = 3 * CHUNK_BYTES + 8192
+UNMAPPED = 1 << 44
+
+
+@pytest.fixture
+def pin():
+    """Pin memory on GPU 3 with at most ``limit`` bytes registered, and wait for the result."""
+    registrations = []
+
+    def pin(address, length, limit=None):
+        if limit is not None:
+            standin.configure(time_scale=0, registration_limit=standin.counters().registered_bytes + limit)
+        registrations.append((device := Cuda(3)).pin(address, length))
+        assert registrations[-1].wait(100) == (limit is None)
+        return device, registrations[-1]
+
+    eventually(lambda: not standin.counters().registered_bytes, 60, why="earlier tests' arenas are unregistered")
+    yield pin
+    for each in registrations:
+        each.release()
+    eventually(lambda: not standin.counters().registered_bytes, 100)
+
+
+@pytest.fixture
+def host():
+    return np.frombuffer(mmap.mmap(-1, HOST_BYTES), np.uint8)
+
+
+def test_an_arena_of_512_gib_is_registered_whole(pin):
+    _, registration = pin(UNMAPPED, 512 << 30)
+    assert standin.counters().registered_bytes == registration.registered_bytes == 512 << 30
+
+
+def test_registering_and_unregistering_leave_the_lock_free_two_thirds_of_the_time(monkeypatch):
+    pauses, registered = [], lambda: standin.counters().registered_bytes // CHUNK_BYTES
+    eventually(lambda: not registered(), 60)
+    ticks = iter(range(100))  # every call takes one
+    clock = types.SimpleNamespace(monotonic=lambda: next(ticks), sleep=lambda s: pauses.append((registered(), s)))
+    monkeypatch.setattr(cuda_runtime, "time", clock)
+    registration = HostRegistration(3, UNMAPPED, 3 * CHUNK_BYTES)
+    assert registration.wait(60)
+    registration.release()
+    eventually(lambda: len(pauses) == 6)
+    assert pauses == [(1, 2), (2, 2), (3, 2), (2, 2), (1, 2), (0, 2)]
+
+
+@pytest.mark.parametrize("limit", [None, CHUNK_BYTES, 0], ids=["registered", "in part", "not registered"])
+@pytest.mark.parametrize(
+    ("run_bytes", "shift"), [(8192, 4096), (8192, 4), (4100, 0), (1 << 20, 4096), (40 << 20, 4096)]
+)
+def test_runs_of_any_size_and_alignment_arrive_in_both_directions(host, pin, limit, run_bytes, shift):
+    device, _ = pin(host.ctypes.data, HOST_BYTES, limit)
+    count = (HOST_BYTES - shift) // run_bytes
+    rng = np.random.default_rng(0)
+    blocks = host[shift : shift + count * run_bytes].reshape(count, run_bytes)
+    blocks[:] = expected = np.frombuffer(rng.bytes(blocks.size), np.uint8).reshape(blocks.shape)
+    pages, order = torch.empty(blocks.shape, dtype=torch.uint8, device="cuda"), rng.permutation(count)
+    sources = blocks.ctypes.data + run_bytes * np.arange(count)
+    runs = np.column_stack((pages.data_ptr() + run_bytes * order, sources, np.full(count, run_bytes)))
+
+    device.copy(runs)
+    blocks[:] = 0
+    assert standin.counters().pageable_bytes < blocks.size / 100  # the arguments of the gather kernel
+    assert np.array_equal(pages.cpu().numpy()[order], expected)
+    standin.reset()
+    device.copy(runs[:, (1, 0, 2)])
+    assert np.array_equal(blocks, expected)
+    assert standin.counters().pageable_bytes == standin.counters().kernel_bytes == 0
+
+
+def test_any_thread_can_have_a_block_registered_ahead_of_its_turn():
+    standin.configure(time_scale=1)
+    registration, block = HostRegistration(3, UNMAPPED, 512 << 30), UNMAPPED + (511 << 30) - 4096
+    with ThreadPoolExecutor() as threads:
+        assert threads.submit(registration.require, block, 8192).result()
+    assert registration.covers(np.array([block - CHUNK_BYTES, block, block + 8191])).tolist() == [False, True, True]
+    registration.release()
+
+
+def test_a_failed_registration_is_logged_once_with_its_cause(host, pin, caplog):
+    _, registration = pin(host.ctypes.data, HOST_BYTES, CHUNK_BYTES)
+    assert not registration.require(host.ctypes.data + 2 * CHUNK_BYTES, 1)
+    assert registration.require(host.ctypes.data, CHUNK_BYTES)
+    (warning,) = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+    assert "out of memory" in warning
+
+
+def test_loads_fall_back_to_dma_if_the_gather_kernel_cannot_run(host, pin, monkeypatch, caplog):
+    monkeypatch.setattr("vllm.v1.kv_offload.cpu.swap_blocks_triton._swap_blocks_kernel", None)
+    device, _ = pin(_native.address_of(host), HOST_BYTES)
+    host[:] = 7
+    pages, offsets = torch.empty(64 * 8192, dtype=torch.uint8, device="cuda"), 8192 * np.arange(64)
+    for _ in range(2):
+        device.copy(np.column_stack((pages.data_ptr() + offsets, host.ctypes.data + offsets, np.full(64, 8192))))
+    assert (pages.cpu() == 7).all()
+    assert caplog.text.count("gather kernel cannot run") == 1
