@@ -23,6 +23,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from p2pkv.connectors import _vllm_sizes as sizes
 from p2pkv.connectors._vllm_layout import block_bytes_of, require_shareable, window_tokens
 from p2pkv.connectors._vllm_options import TierOptions
+from p2pkv.connectors._vllm_scan import ScanLimiter
 from p2pkv.connectors.options import options_of
 from p2pkv.errors import ConfigError
 
@@ -57,6 +58,13 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         if role == KVConnectorRole.SCHEDULER:
             logger.info("p2pkv: %s", summary)
         super().__init__(vllm_config, role, kv_cache_config)
+        self._scans = ScanLimiter(self.connector_scheduler)
+
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+        """Return how many further tokens can be loaded (None: ask again), and whether the load is asynchronous."""
+        self._scans.begin()
+        matched: tuple[int | None, bool] = super().get_num_new_matched_tokens(request, num_computed_tokens)
+        return matched
 
     @classmethod
     def build_prom_metrics(cls, vllm_config: VllmConfig, *arguments: Any, **named: Any) -> Any:

@@ -153,6 +153,8 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
             tenant=self._options.tenant,
         )
         self._pace = PrefillPace()
+        # The pace is in this group's chunks: windowed groups have other sizes, and store only a few of theirs.
+        self._paced = min(self._layouts, key=lambda group: bool(self._layouts[group].window_tokens))
         self._wait_left_s = self._options.lookup_wait_ms / 1000
         self._lookups = LookupTable(
             deadline_s=self._options.lookup_deadline_ms / 1000,
@@ -232,7 +234,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         """Ask for a key and those that vLLM will look up next. Returns False if that has to wait for the next step."""
         request_id, group, suffix = req_context.req_id, get_offload_group_idx(key), key[-4:]
         positions = {k: position for k, position in positions_in(req_context).items() if k.endswith(suffix)}
-        if positions:
+        if positions and group == self._paced:
             self._pace.asked(request_id, len(positions))
         windowed = bool(self._layouts[group].window_tokens)
         keys = self._lookups.to_ask(request_id, key, positions, group, windowed=windowed)
@@ -257,7 +259,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
             self._stats.count(metrics.LOOKUP_FAILURES, len(keys), self._stats.refusal(error))
             self._lookups.refused(request_id, keys)
         else:
-            worth_s = self._pace.seconds(first, len(keys)) if is_chain else self._pace.seconds(0, first + len(keys))
+            worth_s = self._pace.seconds(first, len(keys)) if is_chain else self._prefill_s(positions.get(keys[-1], 0))
             self._lookups.asked(request_id, keys, question, now, worth_s)
             if wants_prefetch(req_context.kv_hints):
                 self._hinted[question] = (session.caches[group], hashes)
@@ -276,6 +278,10 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
             answer = self._lookups.check(request_id, key, now)
         return answer
 
+    def _prefill_s(self, tokens: int) -> float:
+        """Return the time that computing a prompt of this length would take."""
+        return self._pace.seconds(0, max(1, tokens // self._layouts[self._paced].block_tokens))
+
     def _pace_from(self, key: OffloadKey, positions: Mapping[OffloadKey, int]) -> Pace:
         """What computing takes from a block on; unknown, too, where costs are not to decide."""
         return self._pace.of(self._position_of(key, positions)) if self._options.cost_aware else Pace()
@@ -293,13 +299,13 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         self._transfers.submit(job_metadata, self._session_of_own_weights(), None)
 
     def _note_computed(self, metadata: TransferJob) -> None:
-        """New blocks of a request: how long have they taken?"""
-        keys = list(metadata.keys)
-        if not keys:
-            return
-        group = get_offload_group_idx(keys[0])
+        """Record how long a request's new blocks took to compute."""
         known = positions_in(metadata.req_context)
-        positions = [self._position_of(key, known) for key in keys if get_offload_group_idx(key) == group]
+        positions = [
+            self._position_of(key, known) for key in metadata.keys if get_offload_group_idx(key) == self._paced
+        ]
+        if not positions:
+            return
         self._pace.computed(metadata.req_context.req_id, min(positions), len(positions), time.monotonic())
 
     def submit_load(self, job_metadata: TransferJob) -> None:

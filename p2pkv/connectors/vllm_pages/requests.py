@@ -188,7 +188,8 @@ class Requests:
 
     def _abandon(self, lookup: _Lookup, reason: str) -> bool:
         lookup.abandoned = True
-        self.unanswered_blocks[reason] += (lookup.search.end - lookup.have) // lookup.layouts[0].block_tokens
+        block_tokens = max(layout.block_tokens for layout in lookup.layouts)
+        self.unanswered_blocks[reason] += (lookup.search.end - lookup.have) // block_tokens
         return False
 
     def _record_answers(self, request: Any, lookup: _Lookup) -> None:

@@ -119,11 +119,11 @@ def start(
 ) -> Iterator[Callable[..., Engine]]:
     tiers: list[P2PKVTier] = []
 
-    def make(*, groups: int = 1, **options: Any) -> Engine:
+    def make(*, groups: int = 1, windowed: Sequence[int] = (), **options: Any) -> Engine:
         _, memory = region
         array = np.frombuffer(memory, dtype=np.uint8).reshape(SLOTS, ROW)
         spec = SimpleNamespace(config=SimpleNamespace(engine_id="e"))
-        layouts = {g: make_layout(group=g) for g in range(groups)}
+        layouts = {g: make_layout(group=g, window_tokens=32 * (g in windowed)) for g in range(groups)}
         tier = P2PKVTier(spec, memoryview(array), "P2PKVTier", client=agent, layouts=layouts, **options)
         tiers.append(tier)
         return Engine(tier, array, agent, clock)
@@ -686,6 +686,17 @@ def computed(engine: Engine, name: str, keys: Sequence[bytes], seconds: float) -
     engine.step_ends()
     engine.job(context, keys, list(range(len(keys))), load=False)
     engine.tier.on_request_finished(context)
+
+
+def test_the_pace_is_that_of_full_attention_blocks_although_a_window_is_stored_first(
+    start: Callable[..., Engine], agent: Any
+) -> None:
+    engine, full = start(groups=2, windowed=[0]), [make_offload_key(h, 1) for h in HASHES]
+    for number in range(6):
+        computed(engine, f"r{number}", [KEYS[0], *full], 0.1 * len(full))
+    agent.run()
+    engine.lookups(engine.request("asks", full), full)
+    assert agent.paces[-1].block_us == pytest.approx(100_000, rel=0.01)
 
 
 def test_what_blocks_take_goes_along_with_questions_and_loads(start: Callable[..., Engine], agent: Any) -> None:
