@@ -26,7 +26,8 @@ class State(KVConnectorStats):  # type: ignore[misc]
     def aggregate(self, other: State) -> State:
         """With a later one."""
         failed = self.data.get("failed", 0) + other.data.get("failed", 0)
-        unanswered = Counter(self.data.get("unanswered")) + Counter(other.data.get("unanswered"))
+        unanswered: Counter[str] = Counter(self.data.get("unanswered"))
+        unanswered.update(other.data.get("unanswered"))
         return State(self.data | other.data | {"failed": failed, "unanswered": dict(unanswered)})
 
     def reduce(self) -> dict[str, int]:
