@@ -35,7 +35,7 @@ from p2pkv.wire.pages import AskFabric, Fabric
 ROUNDS: Final = 3
 BLOCKS_MIN: Final = 2
 ARENA_SHARE: Final = 8
-"""The test's blocks take at most an eighth of the arena, and so evict no more than that from a serving node."""
+"""The test's blocks take at most an eighth of the arena, which bounds what a serving node evicts for them."""
 SAVE_MS: Final = 30_000
 VISIBLE_S: Final = 15.0
 POLL_S: Final = 0.02
