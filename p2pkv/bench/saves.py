@@ -21,6 +21,7 @@ from p2pkv.bench.progress import Progress
 from p2pkv.bench.report import Claim, Report, Row, at_most
 from p2pkv.bench.saves_replica import BLOCK_TOKENS, Model, Replica, new_keys
 from p2pkv.config import Config
+from p2pkv.errors import DeadlineExceeded
 
 LLAMA_8B: Final = Model("8B", layers=32, block_bytes=2 << 20, ranks=1, gpu_pages=55_000)
 LLAMA_70B: Final = Model("70B", layers=80, block_bytes=5 << 20, ranks=8, gpu_pages=170_000)
@@ -171,7 +172,12 @@ class _Round(NamedTuple):
 
 def _timed(agent: AgentProcess, work: Callable[[], int]) -> _Round:
     began, cpu_s = time.monotonic(), loop_seconds(agent)
-    return _Round(work(), time.monotonic() - began, loop_seconds(agent) - cpu_s)
+    try:
+        blocks = work()
+    except DeadlineExceeded as error:
+        hbm = {name: value for name, value in agent.metrics().items() if name.startswith("p2pkv_hbm_") and value}
+        raise DeadlineExceeded(error.message, agent=hbm) from error
+    return _Round(blocks, time.monotonic() - began, loop_seconds(agent) - cpu_s)
 
 
 def _rest() -> int:

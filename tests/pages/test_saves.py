@@ -184,6 +184,24 @@ def test_a_stalled_worker_gets_no_more_orders_and_delays_no_other_engine(cluster
     saved(a, 10)
 
 
+def test_the_rest_of_a_slow_save_is_queued_again(cluster, start, monkeypatch):
+    (a,) = cluster.start(capacity="4MiB")  # 30 blocks take two orders
+    engine, resumed, orders = start(a, save=True), threading.Event(), []
+    copy = engine.device.copy
+
+    def second_is_late(runs):
+        orders.append(runs)
+        assert len(orders) != 2 or resumed.wait(PATIENCE_S)
+        copy(runs)
+
+    monkeypatch.setattr(engine.device, "copy", second_is_late)
+    engine.compute(new_keys(30), range(30))
+    eventually(lambda: a.metric("p2pkv_quarantines_total"), PATIENCE_S)
+    resumed.set()
+    saved(a, 30)
+    assert a.metric(dropped("timeout")) == 0
+
+
 def test_blocks_wait_for_workers_that_attach_after_their_scheduler(cluster):
     (a,) = cluster.start()
     with contextlib.closing(SharedPool(a.socket, "scheduler", [LAYOUT], ["late"], pages=8, save=True)) as pool:

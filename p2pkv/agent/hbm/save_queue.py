@@ -147,15 +147,19 @@ class SaveQueue:
             service.stats.stored += len(saved)
             service.stats.bytes_stored += len(saved) * block_bytes
             service.blocks.stored(namespace, saved)
-            self._count_dropped(namespace, results)
+            self._on_failed(namespace, results, progress=bool(saved))
         self._taken = 0
         service.store.touch(namespace, keys, time.monotonic())  # so that the tail of a chain is evicted first
 
-    def _count_dropped(self, namespace: int, failed: dict[Status, list[bytes]]) -> None:
+    def _on_failed(self, namespace: int, failed: dict[Status, list[bytes]], *, progress: bool) -> None:
+        """Count the blocks that a fetch did not save. If it was only slow, requeue those still in pages."""
         for status, keys in failed.items():
             if status is Status.NO_SPACE:
                 self._dropped.add("no_space", len(keys))
             elif status is not Status.BUSY:  # BUSY: a load is writing the same block into the arena
-                in_pages = len(self._pool.holding(namespace, keys))
-                self._dropped.add("timeout", in_pages)
-                self._dropped.add("page_reused", len(keys) - in_pages)
+                in_pages = self._pool.holding(namespace, keys)
+                self._dropped.add("page_reused", len(keys) - len(in_pages))
+                if progress:
+                    self._enqueue(namespace, in_pages)
+                else:
+                    self._dropped.add("timeout", len(in_pages))
