@@ -15,12 +15,14 @@ import pytest
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+    import torch
     import vllm
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
     from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
     from vllm.v1.kv_offload import base as offload
     from vllm.v1.kv_offload.base import LookupResult, get_offload_block_hash
     from vllm.v1.kv_offload.cpu import shared_offload_region
+    from vllm.v1.kv_offload.cpu.common import CPULoadStoreSpec
     from vllm.v1.kv_offload.factory import OffloadingSpecFactory
     from vllm.v1.kv_offload.tiering import base as tiering
     from vllm.v1.kv_offload.tiering import spec
@@ -241,15 +243,32 @@ def test_a_vllm_that_has_moved_what_the_tier_needs_is_named_at_start(monkeypatch
         again.loader.exec_module(importlib.util.module_from_spec(again))
 
 
-def test_the_worker_for_cpus_says_which_vllm_it_is_for(model: Path) -> None:
+def test_the_worker_for_cpus_copies_blocks_that_vllm_names_by_address(model: Path) -> None:
     spec_of_cpus = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
     made = OffloadingSpecFactory.create_spec(
         build_offloading_config(make_config(model, extra=spec_of_cpus), make_kv_cache())
     )
     if not hasattr(offload, "DevicePointers"):
-        pytest.skip("this one, and there its own tests run")
-    with pytest.raises(ValueError, match=r"0\.32 and 0\.33"):
-        made.get_worker(None)
+        pytest.skip("this vLLM names blocks by number, which tests/unit/connectors covers")
+    from vllm.v1.kv_offload.pointer_utils import resolve_device_pointers
+
+    page = made.cpu_page_size_per_worker // made.blocks_per_chunk // 2
+    layers = [
+        torch.arange(first, first + 8, dtype=torch.int8).repeat_interleave(page).view(8, page) for first in (0, 50)
+    ]
+    caches = offload.CanonicalKVCaches(
+        [offload.CanonicalKVCacheTensor(layer, page) for layer in layers],
+        [[offload.CanonicalKVCacheRef(0, page), offload.CanonicalKVCacheRef(1, page)]],
+    )
+    source, target = (
+        resolve_device_pointers(offload.GPULoadStoreSpec(blocks, group_sizes=[4], block_indices=[0]), caches)
+        for blocks in ([3, 1, 0, 2], [4, 5, 6, 7])
+    )
+    worker = made.get_worker(caches)
+    worker.submit_store(1, source, CPULoadStoreSpec([5]))
+    worker.submit_load(2, CPULoadStoreSpec([5]), target)
+    worker.shutdown()
+    assert [layer[4:, -1].tolist() for layer in layers] == [[3, 1, 0, 2], [53, 51, 50, 52]]
 
 
 def test_an_engine_that_ends_leaves_nothing_in_shared_memory(
