@@ -347,6 +347,9 @@ class Store:
     def stats(self) -> dict[str, int]:
         """The fields of ``p2pkv.store.base.StoreStats``."""
 
+    def leased_bytes(self) -> list[tuple[int, int]]:
+        """Return each holder of leases, with the bytes under them."""
+
     def check_integrity(self) -> None:
         """Raises AssertionError: the books disagree."""
 

@@ -305,7 +305,7 @@ class Agent:
             log.warning("peer.tls_* does not cover NIXL: blocks travel unencrypted. For TLS set transport.kind: tcp.")
         self.network.on_data_connection = self.transports.accept
         self.network.on_peer_change = self._on_peer_change
-        self.network.load_bytes = lambda: self.store.stats().pinned_bytes
+        self.network.load_bytes = self._bytes_leased_to_peers
         await self.network.start()
         exits.push_async_callback(self.network.stop)
         self.engines = EngineServer(
@@ -364,6 +364,10 @@ class Agent:
 
     def _engine_count(self) -> int:
         return len(self.engines.connections) if hasattr(self, "engines") else 0  # peers may ask before there are any
+
+    def _bytes_leased_to_peers(self) -> int:
+        """Leases of local engines do not count: they can cover tens of gigabytes, and use no network bandwidth."""
+        return sum(size for holder, size in self.store.core.leased_bytes() if self.network.peer(holder) is not None)
 
     def _on_peer_change(self, peer: PeerView) -> None:
         if not peer.alive:

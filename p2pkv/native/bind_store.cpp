@@ -340,6 +340,7 @@ void bind_store(nb::module_& m) {
         .def("take_changes", &take_changes)
         .def("index_keys", &index_keys)
         .def("stats", &stats)
+        .def("leased_bytes", &Store::leased_bytes)
         .def("check_integrity", &check_integrity)
         .def("ignore_leases_for_tests", &Store::ignore_leases_for_tests, "ignore"_a);
 }

@@ -1,5 +1,7 @@
 """``Cache.hold`` and ``Cache.delete`` with real agents."""
 
+import json
+
 import pytest
 
 from p2pkv.client import AgentClient, Status
@@ -28,6 +30,15 @@ def test_held_blocks_outlast_leases_eviction_deletion_and_the_agent(cluster):
         agent.kill()
         assert held.statuses == [Status.OK] * 4 + [Status.MISS]
         assert [bytes(block) for block in held.blocks[:4]] == blocks_of(keys, MIB.block_bytes)
+
+
+def test_blocks_held_by_a_local_engine_do_not_make_the_node_look_busy_to_peers(cluster):
+    a, b = cluster.start(2)
+    here, there = a.open(MIB), b.open(MIB)
+    with here.hold(put(here, 16), **PATIENT):
+        visible(there, keys := put(here, 1))  # the update that announces it also carries the node's load
+        _, plan = b.http("/v1/plan", body=json.dumps({"model": MIB.model, "hashes": [keys[0].hex()]}).encode())
+    assert [source["busy_ms"] for each in json.loads(plan) for source in each["sources"]] == [0]
 
 
 def test_one_client_holds_half_of_the_arena_at_most(cluster):

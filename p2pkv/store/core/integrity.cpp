@@ -14,6 +14,11 @@ uint32_t pins_of(const Block& block) { return block.pins.load(std::memory_order_
 
 }  // namespace
 
+std::vector<std::pair<uint64_t, uint64_t>> Store::leased_bytes() const {
+    const std::lock_guard lock(mutex_);
+    return leases_.bytes_by_holder();
+}
+
 Stats Store::stats() const {
     const std::lock_guard lock(mutex_);
     Stats out{};

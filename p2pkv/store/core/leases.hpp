@@ -36,6 +36,13 @@ class LeaseTable {
     // How many bytes this holder may pin with one more lease; 0 when it may have no further lease.
     uint64_t room(uint64_t holder) const;
 
+    // Each holder, with the bytes under its leases.
+    std::vector<std::pair<uint64_t, uint64_t>> bytes_by_holder() const {
+        std::vector<std::pair<uint64_t, uint64_t>> out;
+        for (const auto& [id, holder] : holders_) out.emplace_back(id, holder.length);
+        return out;
+    }
+
     // Enter a lease that `room` has room for, on blocks that the caller has pinned; `id` is not in use.
     const Lease& grant(uint64_t id, uint64_t holder, Blocks blocks, uint64_t length, double ttl_s, double now);
 

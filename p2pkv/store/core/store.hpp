@@ -190,6 +190,7 @@ class Store {
     // ---- figures and checks
 
     Stats stats() const;
+    std::vector<std::pair<uint64_t, uint64_t>> leased_bytes() const;  // by holder
     // What is wrong with the books; empty when nothing is. O(everything). For tests.
     std::string problem() const;
     // From now on a lease does not hold its blocks in their slots: what happens when the guard is out. For tests.
