@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 from p2pkv.agent.admin_types import Finding
 from p2pkv.agent.corruption import CorruptionReports
 from p2pkv.agent.dashboard.history import STEP_S, STEPS_MAX, History
+from p2pkv.agent.hbm.save_queue import CAUSES
+from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.ipc import EngineServer
 from p2pkv.agent.pull_record import PullRecord
 from p2pkv.agent.service import CacheService
@@ -43,6 +45,8 @@ BLOCKS_MIN: Final = 100
 """Of fewer no share is told."""
 FAILED: Final = "failed: "
 """Begins the names of faults of pulls."""
+NOT_SAVED: Final = "not saved: "
+"""Prefix of the counts of dropped saves, by cause."""
 MEMORY_SHARE: Final = 0.05
 CLUSTER: Final = "p2pkv doctor --cluster"
 
@@ -64,6 +68,7 @@ class Known(Protocol):
     events: KvEvents | None
     transports: Transports
     history: History
+    hbm: HbmTier
 
 
 def state_of(agent: Known) -> str:
@@ -182,6 +187,7 @@ def faults(agent: Known) -> Counter[str]:
     found["rejected"] = agent.service.fetcher.stats.blocks_rejected
     found["gone bad"] = agent.corruption.told_bad
     found["evicted"], found["no space"] = stats.evictions_total, stats.no_space_total
+    found.update({NOT_SAVED + cause: blocks for cause, blocks in agent.hbm.dropped_saves.blocks.items()})
     return found
 
 
@@ -207,6 +213,12 @@ def _blocks(agent: Known) -> Iterator[Finding]:
             f"mostly: {most.removeprefix(FAILED)}"
         )
         yield Finding("pulls-failing", WARNING, text, CLUSTER)
+    dropped = Counter({cause: wrong[NOT_SAVED + cause] for cause in CAUSES})
+    if dropped.total():
+        [(most, _)] = dropped.most_common(1)
+        text = f"{dropped.total()} blocks were not saved from HBM in the last hour, mostly because {CAUSES[most]}"
+        level = WARNING if dropped.total() > BLOCKS_MIN else NOTE
+        yield Finding("saves-dropped", level, text, "See p2pkv_hbm_dropped_saves_total for all causes.")
     seconds = min(time.monotonic() - agent.started_at, STEP_S * STEPS_MAX)
     evicted, blocks = wrong["evicted"], agent.store.stats().blocks_live
     if evicted > BLOCKS_MIN and (stay_s := blocks * seconds / evicted) < STAY_S:

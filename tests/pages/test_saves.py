@@ -164,6 +164,7 @@ def test_saves_that_find_no_slot_are_counted(cluster, start):
     start(a, pages=128, save=True).compute(new_keys(128), range(128))
     eventually(lambda: 0 < a.metric(dropped("no_space")) == 128 - a.metric("p2pkv_blocks"))
     assert "no free or evictable slot" in a.log()
+    assert b"saves-dropped" in a.http("/v1/status")[1]
 
 
 def test_a_stalled_worker_gets_no_more_orders_and_delays_no_other_engine(cluster, start, monkeypatch):
