@@ -276,27 +276,13 @@ def kv_transfer_config(
     """
     # A GPU recomputes the demo's small model faster than any pull, so the cost model would rightly refuse to pull.
     options = {"socket": socket, **({"cost_aware": False} if gpu else {})}
-    if connector is Connector.PAGES:
-        return {
-            "engine_id": engine_id,
-            "kv_connector": "P2PKVConnector",
-            "kv_connector_module_path": "p2pkv.connectors.vllm",
-            "kv_role": "kv_both",
-            "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": options,
-        }
-    cpu_spec = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
+    pages = {"kv_connector": "P2PKVConnector", "kv_load_failure_policy": "recompute"}
     return {
-        "engine_id": engine_id,
-        "kv_connector": "OffloadingConnector",
+        **(pages if connector is Connector.PAGES else {"kv_connector": "P2PKVOffloadingConnector"}),
+        "kv_connector_module_path": "p2pkv.connectors.vllm",
         "kv_role": "kv_both",
-        "kv_connector_extra_config": {
-            **({"spec_name": "TieringOffloadingSpec"} if gpu else cpu_spec),
-            "cpu_bytes_to_use": 512 << 20,
-            "block_size": CHUNK_TOKENS,
-            "offload_prompt_only": False,  # answers, too: the next turn of a chat begins with them
-            "secondary_tiers": [{"type": "P2PKVTier", "module_path": "p2pkv.connectors.vllm", **options}],
-        },
+        "engine_id": engine_id,
+        "kv_connector_extra_config": options,
     }
 
 
