@@ -131,9 +131,9 @@ def test_requests_that_can_load_may_start_while_the_batch_is_full(fleet):
 
 def test_every_prefill_step_is_timed_once(fleet, monkeypatch):
     samples = []
-    monkeypatch.setattr(PrefillPace, "sample", lambda _, position, seconds: samples.append((position, seconds > 0)))
+    monkeypatch.setattr(PrefillPace, "sample", lambda _, at, seconds, blocks: samples.append((at, blocks, seconds > 0)))
     fleet.start(B, ranks=2, max_num_batched_tokens=96, max_num_seqs=4).computes(prompt_of(192))
-    assert samples == [(48 / 16, True), (144 / 16, True)]
+    assert samples == [(3, 6, True), (9, 6, True)]
 
 
 def test_evicted_blocks_come_back_from_the_arena(fleet):

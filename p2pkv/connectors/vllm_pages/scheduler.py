@@ -128,7 +128,7 @@ class SchedulerSide:
         while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
             step, tokens, position = self._prefills.popleft()
             if step in report.step_s:
-                self._pace.sample(position / size, report.step_s[step] * size / tokens)
+                self._pace.sample(position / size, report.step_s[step] * size / tokens, tokens / size)
 
     def news(self) -> State | None:
         """For metrics, if there are any."""
