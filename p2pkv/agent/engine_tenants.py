@@ -65,5 +65,5 @@ class Tenants:
         if self._of:
             raise InvalidArgument(
                 "this agent keeps tenants apart (engine.tenants), so no engine may write into its arena",
-                hint="Use P2PKVTier instead of P2PKVConnector, or an agent for each tenant.",
+                hint="Use P2PKVOffloadingConnector instead of P2PKVConnector, or an agent for each tenant.",
             )

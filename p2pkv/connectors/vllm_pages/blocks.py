@@ -53,7 +53,9 @@ class PoolWatch:
             self._take, self._reset = pool.get_new_blocks, pool.reset_prefix_cache
             inspect.signature(self._cache).bind_partial(request=0, blocks=0, num_cached_blocks=0, num_full_blocks=0)
         except (AttributeError, TypeError) as error:
-            raise ConfigError(f"p2pkv does not know this vLLM's block pool: {error}", hint="Use P2PKVTier.") from error
+            raise ConfigError(
+                f"p2pkv does not know this vLLM's block pool: {error}", hint="Use P2PKVOffloadingConnector."
+            ) from error
         pool.cache_full_blocks, pool._remove_cached_block_hashes = self._on_cache, self._on_unhash
         pool.get_new_blocks, pool.reset_prefix_cache = self._on_take, self._on_reset_asked
         queue.append_n, queue.prepend_n = partial(self._on_free, append), partial(self._on_free, prepend)

@@ -65,7 +65,9 @@ class WorkerSide:
         groups = [group_of(each, tensors, pages=pages, rank=rank, ranks=ranks) for each in cache.kv_cache_groups]
         where = next(iter(tensors.values())).device
         if where.type not in ("cpu", "cuda"):
-            raise ConfigError("p2pkv cannot move pages of this device", device=where, hint="Use P2PKVTier.")
+            raise ConfigError(
+                "p2pkv cannot move pages of this device", device=where, hint="Use P2PKVOffloadingConnector."
+            )
         self._on_gpu = where.type == "cuda"
         device: Device = Cuda(where.index) if self._on_gpu else Host()
         self._storages = {each.untyped_storage().data_ptr(): each.untyped_storage() for each in tensors.values()}

@@ -114,10 +114,8 @@ def test_every_status_code_is_met(start, cell, monkeypatch):
     met["INVALID"] = run(patient, backend.get(b"key", region(16)))
     monkeypatch.setattr(aibrix, "ALLOCATED_BYTES_MAX", BLOCK_BYTES - 1)
     met["OUT_OF_MEMORY"] = run(patient, backend.allocate(b"key", BLOCK_BYTES))
-    larger_than_the_arena = backend._layout.replace(block_bytes=1 << 29, model="large")
-    met["DENIED"] = type(backend)(
-        larger_than_the_arena, None, aibrix.Options(socket=cell.a.socket), zero_copy=False
-    ).open()
+    too_large = backend._layout.replace(block_bytes=2 << 30, model="large")
+    met["DENIED"] = type(backend)(too_large, None, aibrix.Options(socket=cell.a.socket), zero_copy=False).open()
     with cell.stopped(cell.a):
         met["TIMEOUT"] = run(hasty, hasty.manager._l2_cache._backend.get(b"key", region()))
     with cell.killed(cell.a):
