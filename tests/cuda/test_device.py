@@ -4,6 +4,7 @@ import logging
 import mmap
 import types
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -112,3 +113,14 @@ def test_loads_fall_back_to_dma_if_the_gather_kernel_cannot_run(host, pin, monke
         device.copy(np.column_stack((pages.data_ptr() + offsets, host.ctypes.data + offsets, np.full(64, 8192))))
     assert (pages.cpu() == 7).all()
     assert caplog.text.count("gather kernel cannot run") == 1
+    assert device.take_slow_copies() == {"no_gather_kernel": 2}
+
+
+def test_the_gather_kernel_is_used_again_after_the_gpu_was_out_of_memory(host, pin):
+    device, _ = pin(host.ctypes.data, HOST_BYTES)
+    pages, offsets = torch.empty(64 * 8192, dtype=torch.uint8, device="cuda"), 8192 * np.arange(64)
+    runs = np.column_stack((pages.data_ptr() + offsets, host.ctypes.data + offsets, np.full(64, 8192)))
+    with patch.object(torch.Tensor, "to", side_effect=torch.OutOfMemoryError):
+        device.copy(runs)
+    device.copy(runs)
+    assert standin.counters().dma_bytes == standin.counters().kernel_bytes == pages.nbytes

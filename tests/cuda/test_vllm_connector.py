@@ -1,8 +1,12 @@
 """``P2PKVConnector`` with its pages on GPUs: its whole suite, and the ordering against the model's stream."""
 
 import threading
+from functools import partial, reduce
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.vllm_pages.metrics import State
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 from tests.vllm.test_connector import *  # noqa: F403
@@ -15,6 +19,18 @@ def test_small_pages_are_loaded_by_the_gather_kernel(fleet):
     standin.reset()
     assert b.computes(prompt) == 5
     assert standin.counters().kernel_bytes == 10 * 2 * 4096
+
+
+def test_copies_from_an_arena_that_could_not_be_registered_are_counted_in_vllms_metrics(fleet, monkeypatch):
+    standin.configure(time_scale=0, registration_limit=0)
+    a, b = fleet.start(A), fleet.start(B)
+    connector, registry, states = b.scheduler.connector, CollectorRegistry(), []
+    monkeypatch.setattr(connector, "get_kv_connector_stats", lambda: states.append(connector._scheduler.news()))
+    assert b.computes(fleet.computed_by(a)) == 5
+    kinds = {kind: partial(kind, registry=registry) for kind in (Counter, Gauge, Histogram)}
+    metrics = connector.build_prom_metrics(b.model_executor.vllm_config, kinds, ["engine"], {0: ["0"]})
+    metrics.observe(reduce(State.aggregate, filter(None, states)).data)
+    assert registry.get_sample_value("vllm:p2pkv_slow_copies_total", {"engine": "0", "reason": "unregistered"}) == 1
 
 
 def test_pages_are_not_shared_until_the_device_has_written_them(fleet):

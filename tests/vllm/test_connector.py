@@ -122,6 +122,18 @@ def test_a_page_is_shared_only_after_the_step_that_fills_it(fleet):
     a.step(planned)
 
 
+def test_a_page_is_shared_only_once_every_rank_has_reported_its_step(fleet, monkeypatch):
+    a = fleet.start(A, ranks=2)
+    a.add(prompt := prompt_of())
+    with monkeypatch.context() as patch:  # vLLM's polling can send a rank's report with another step's output
+        patch.setattr(a.model_executor.workers[1], "build_connector_worker_meta", lambda: None)
+        for _ in range(3):
+            a.step(wait=True)
+    assert a.scheduler.connector.has_pending_push_work()
+    a.computes()
+    eventually(lambda: fleet.seen(prompt) == 160)
+
+
 def test_requests_that_can_load_may_start_while_the_batch_is_full(fleet):
     b = fleet.start(B)
     prefilled = b.add(prompt_of(), extra_args={"kv_transfer_params": {"do_remote_prefill": True}})

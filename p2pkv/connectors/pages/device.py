@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -44,6 +45,9 @@ class Device(Protocol):
         All runs go in the same direction, and their host addresses lie in the same memory.
         """
 
+    def take_slow_copies(self) -> Counter[str]:
+        """Return and reset the count of copies that took a slower path, by reason."""
+
 
 class _NoRegistration(NamedTuple):
     registered_bytes: int
@@ -72,6 +76,10 @@ class Host:
     def copy(self, runs: Runs) -> None:
         """Copy without holding the GIL."""
         copy_on_host(runs)
+
+    def take_slow_copies(self) -> Counter[str]:
+        """Return no copies: there is only one path."""
+        return Counter()
 
 
 def copy_on_host(runs: Runs) -> None:

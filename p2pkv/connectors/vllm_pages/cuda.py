@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -42,8 +43,9 @@ class Cuda:
         self.index = index
         about = torch.cuda.get_device_properties(index)
         self.pci_address = f"{about.pci_domain_id:04x}:{about.pci_bus_id:02x}:{about.pci_device_id:02x}.0"
-        self.gathers = torch.version.hip is None  # on ROCm a kernel cannot use the host's address of pinned memory
-        """Whether small runs are loaded by the gather kernel."""
+        self._can_gather = torch.version.hip is None  # on ROCm a kernel cannot use the host's address of pinned memory
+        self._slow_copies: Counter[str] = Counter()
+        self._counting = threading.Lock()
         self._thread = threading.local()
         self._registrations: list[HostRegistration] = []
 
@@ -76,6 +78,16 @@ class Cuda:
                         return
             _dma(runs)
 
+    def take_slow_copies(self) -> Counter[str]:
+        """Return and reset the count of copies that were staged or had no gather kernel."""
+        with self._counting:
+            counted, self._slow_copies = self._slow_copies, Counter()
+        return counted
+
+    def _count_slow_copy(self, reason: str) -> None:
+        with self._counting:
+            self._slow_copies[reason] += 1
+
     @contextlib.contextmanager
     def _on_stream(self) -> Iterator[None]:
         self.enter()
@@ -100,6 +112,7 @@ class Cuda:
 
     def _copy_staged(self, runs: Runs, host: int) -> None:
         """Copy at most ``CHUNK_BYTES`` through the thread's staging buffer."""
+        self._count_slow_copy("unregistered")
         if not hasattr(self._thread, "staging"):
             self._thread.staging = torch.empty(CHUNK_BYTES, dtype=torch.uint8, pin_memory=True)
         on_device, on_host = runs.copy(), runs.copy()
@@ -116,13 +129,16 @@ class Cuda:
         """Queue copies whose host addresses are pinned."""
         if host == SOURCE:
             small = (runs[:, LENGTH] < DMA_BYTES_MIN) & (np.bitwise_or.reduce(runs, axis=1) % WORD_BYTES == 0)
-            if np.count_nonzero(small) >= GATHER_RUNS_MIN and self._gather(runs[small]):
-                runs = runs[~small]
+            if np.count_nonzero(small) >= GATHER_RUNS_MIN:
+                if self._gather(runs[small]):
+                    runs = runs[~small]
+                else:
+                    self._count_slow_copy("no_gather_kernel")
         _dma(runs)
 
     def _gather(self, runs: Runs) -> bool:
         """Queue the gather kernel. Return False if the caller has to use DMA instead."""
-        if not self.gathers:
+        if not self._can_gather:
             return False
         padded = np.pad(runs, ((0, -len(runs) % GATHER_RUNS_MIN), (0, 0)))
         try:
@@ -132,10 +148,12 @@ class Cuda:
                 swap_blocks_batch(
                     *_arguments(padded[first : first + GATHER_RUNS_MAX]), bytes_per_chunk=GATHER_STEP_BYTES
                 )
+        except torch.OutOfMemoryError:  # for its arguments; the next load tries again
+            return False
         except Exception as error:  # Triton's errors have no common base
-            self.gathers = False
+            self._can_gather = False
             log.warning("p2pkv: vLLM's gather kernel cannot run, so loads of small pages are slower: %r", error)
-        return self.gathers
+        return self._can_gather
 
 
 def _dma(runs: Runs) -> None:

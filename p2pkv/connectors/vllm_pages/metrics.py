@@ -15,7 +15,7 @@ from p2pkv.connectors._vllm_metrics import AGENT_CONNECTED, AGENT_NODE, LOAD_FAI
 
 class State(KVConnectorStats):  # type: ignore[misc]
     """``data``: ``agent`` (node, cache and tenant; empty without one), and since the last state the blocks that
-    ``failed`` to load and those whose lookup went ``unanswered``, by reason."""
+    ``failed`` to load, those whose lookup went ``unanswered``, and the ``slow`` copies, both by reason."""
 
     data: dict[str, Any]
 
@@ -26,9 +26,11 @@ class State(KVConnectorStats):  # type: ignore[misc]
     def aggregate(self, other: State) -> State:
         """With a later one."""
         failed = self.data.get("failed", 0) + other.data.get("failed", 0)
-        unanswered: Counter[str] = Counter(self.data.get("unanswered"))
-        unanswered.update(other.data.get("unanswered"))
-        return State(self.data | other.data | {"failed": failed, "unanswered": dict(unanswered)})
+        by_reason = {
+            name: dict(Counter[str](self.data.get(name)) + Counter[str](other.data.get(name)))
+            for name in ("unanswered", "slow")
+        }
+        return State(self.data | other.data | by_reason | {"failed": failed})
 
     def reduce(self) -> dict[str, int]:
         """For vLLM's log."""
@@ -54,6 +56,11 @@ class Metrics(KVConnectorPromMetrics):  # type: ignore[misc]
         self._node = make(self._gauge_cls, AGENT_NODE, multiprocess_mode="mostrecent")
         self._failures = make(self._counter_cls, LOAD_FAILURES)
         self._lookup_failures = make(self._counter_cls, LOOKUP_FAILURES)
+        self._slow_copies = self._counter_cls(
+            name="vllm:p2pkv_slow_copies",
+            documentation="Copies between the arena and a GPU that took a slower path, by reason.",
+            labelnames=[*self._labelnames, "reason"],
+        )
         self._agents: dict[int, list[str]] = {}
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
@@ -63,6 +70,8 @@ class Metrics(KVConnectorPromMetrics):  # type: ignore[misc]
         self._failures.labels(*labels, "missing").inc(transfer_stats_data["failed"])
         for reason, blocks in transfer_stats_data.get("unanswered", {}).items():
             self._lookup_failures.labels(*labels, reason).inc(blocks)
+        for reason, copies in transfer_stats_data.get("slow", {}).items():
+            self._slow_copies.labels(*labels, reason).inc(copies)
         if agent:
             self._node.labels(*labels, *self._agents.get(engine_idx, agent)).set(0)
             self._node.labels(*labels, *agent).set(1)

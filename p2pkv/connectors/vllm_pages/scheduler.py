@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from typing import Any, Final, NamedTuple
 
 from vllm.config import VllmConfig
@@ -91,6 +91,8 @@ class SchedulerSide:
         self.requests = Requests(self.pool, options, self._pace, [group.get_num_skipped_tokens for group in groups])
         self._told_node: int | None = None
         self._step = 0
+        self._done_by_rank = dict.fromkeys(range(len(names)), 0)
+        self._slow_copies: Counter[str] = Counter()
         self._prefills: deque[_Prefill] = deque(maxlen=STEPS_MAX)
 
     def knows_weights(self) -> bool:
@@ -122,6 +124,8 @@ class SchedulerSide:
         if not isinstance(report := output.kv_connector_worker_meta, Report):
             return
         self.watch.quarantine(report)
+        self._slow_copies += report.slow_copies
+        report.done_by_rank = self._done_by_rank = self._done_by_rank | report.done_by_rank
         if (filled := self.watch.written(report.done)) and self.knows_weights():
             self.pool.fill(filled)
         size = self._layouts[0].hash_block_tokens
@@ -137,8 +141,9 @@ class SchedulerSide:
         failed, self.requests.failed_blocks = self.requests.failed_blocks, 0
         unanswered = dict(+self.requests.unanswered_blocks)
         self.requests.unanswered_blocks.clear()
-        if node == self._told_node and not failed and not unanswered:
+        slow, self._slow_copies = dict(self._slow_copies), Counter()
+        if node == self._told_node and not (failed or unanswered or slow):
             return None
         self._told_node = node
         agent = [f"{node:016x}", layout.model, layout.tenant] if node else []
-        return State({"agent": agent, "failed": failed, "unanswered": unanswered})
+        return State({"agent": agent, "failed": failed, "unanswered": unanswered, "slow": slow})

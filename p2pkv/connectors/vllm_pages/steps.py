@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import compress
@@ -56,17 +57,28 @@ class Step(KVConnectorMetadata):  # type: ignore[misc]
 class Report(KVConnectorWorkerMetadata):  # type: ignore[misc]
     """A worker's progress since its last report. vLLM merges reports across workers, and across polls of one worker."""
 
-    done: int
-    """The last tracked step that the device has finished."""
+    done_by_rank: dict[int, int]
+    """The last tracked step that each rank's device has finished. With polling, a merged report may lack some ranks."""
     step_s: dict[int, float]
     """The device time of the timed steps that have finished since the last report, by step number."""
     unsafe: list[int]
     """Pages that a timed-out read may still write to, listed once by each worker concerned."""
     safe: list[int]
     """Pages reported as unsafe earlier whose read has ended."""
+    slow_copies: Counter[str]
+    """Copies since the last report that took a slower path, by reason."""
+
+    @property
+    def done(self) -> int:
+        """The last tracked step that all of this report's ranks have finished."""
+        return min(self.done_by_rank.values())
 
     def aggregate(self, other: Report) -> Report:
-        """Merge two reports."""
+        """Merge with another worker's report, or with a later one of the same worker."""
         return Report(
-            min(self.done, other.done), self.step_s | other.step_s, self.unsafe + other.unsafe, self.safe + other.safe
+            self.done_by_rank | other.done_by_rank,
+            self.step_s | other.step_s,
+            self.unsafe + other.unsafe,
+            self.safe + other.safe,
+            self.slow_copies + other.slow_copies,
         )

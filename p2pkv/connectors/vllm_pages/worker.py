@@ -89,7 +89,7 @@ class WorkerSide:
         self._step = Step(0, [], False)
         self._step_start: Any = None
         self._unfinished: deque[_TrackedStep] = deque()
-        self._done = 0
+        self._rank, self._device, self._done = rank, device, 0
         self._unsafe: list[int] = []
         self._late: dict[threading.Event, list[int]] = {}
 
@@ -135,7 +135,7 @@ class WorkerSide:
             self._pages.progress()
         safe = [page for ended in list(self._late) if ended.is_set() for page in self._late.pop(ended)]
         unsafe, self._unsafe = self._unsafe, []
-        return Report(self._done, step_s, unsafe, safe)
+        return Report({self._rank: self._done}, step_s, unsafe, safe, self._device.take_slow_copies())
 
     def close(self) -> None:
         """Detach from the agent, and wait until no thread uses the pages."""
