@@ -193,7 +193,9 @@ def window_tokens(kv_cache_config: KVCacheConfig, group: int) -> int:
     vLLM tells how many chunks a tier keeps; of chunks of one token these are its tokens.
     """
     told = kv_cache_config.kv_cache_groups[group]
-    return get_sliding_window_size_in_chunks(getattr(told, "kv_cache_spec", told), 1) or 0
+    if (spec := getattr(told, "kv_cache_spec", None)) is not None:  # before vLLM 0.35
+        told = next(iter(getattr(spec, "kv_cache_specs", {}).values()), spec)  # a worker has one for each layer
+    return get_sliding_window_size_in_chunks(told, 1) or 0
 
 
 def hash_identity(vllm_config: VllmConfig) -> tuple[str, str]:

@@ -91,6 +91,15 @@ def test_derived_chunks_are_shared_with_block_size_256_whatever_the_memory(model
         ) == new.memory.shape
 
 
+@pytest.mark.skipif(hasattr(kv, "KVCacheLayerConfig"), reason="from 0.35 on, tests/models covers this")
+def test_a_worker_starts_with_a_group_whose_layers_have_their_own_specs(model):
+    cache = make_kv_cache()
+    (group,) = cache.kv_cache_groups
+    group.kv_cache_spec = kv.UniformTypeKVCacheSpecs.from_specs(dict.fromkeys(group.layer_names, group.kv_cache_spec))
+    config = make_config(model, kv_transfer_config=one_line())
+    assert KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache).connector_worker.spec.num_chunks
+
+
 def test_explicit_settings_and_the_tiers_options_are_kept(model, agent):
     line = one_line(socket=agent.socket, tenant="t", block_size=64, cpu_bytes_to_use=3 * CHUNK_BYTES)
     with Engine(make_config(model, kv_transfer_config=line)) as engine:
