@@ -22,8 +22,8 @@ from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX, SavePages
 
 ORDER_BYTES: Final = 1 << 30
-"""What one rank copies for one order: 20 ms of a GPU's link, during which its worker takes no other order. Each order
-costs the event loop several wake-ups, so a prefill step of 8,192 tokens should be one order."""
+"""What one rank copies for one order: 20 ms of a GPU's link (280 ms in pages of 4 KiB), during which its worker takes
+no other order. Each order costs the event loop several wake-ups, so a prefill step of 8,192 tokens should be one."""
 
 
 def split_into_orders(found: Found, group: int) -> list[Found]:

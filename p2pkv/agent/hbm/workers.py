@@ -22,7 +22,7 @@ SETTLE_S: Final = 5.0
 ORDERS_MAX: Final = 256
 """Unanswered orders of one worker: one for its engine's saves, and one for each load or peer that reads its pages."""
 STALLED_S: Final = 2.0
-"""A worker with an order this old gets no more, because each would leave further slots in quarantine."""
+"""A worker that spends this long on one order gets no more, because each would leave further slots in quarantine."""
 
 
 class Worker:
@@ -39,7 +39,8 @@ class Worker:
         self._page_bytes = [sum(part.length for part in parts) for parts in pages.groups]
         self._on_gone = on_gone
         self._ids = itertools.count()
-        self._saves: dict[int, tuple[float, asyncio.Future[bool]]] = {}  # with the time sent, oldest first
+        self._saves: dict[int, asyncio.Future[bool]] = {}
+        self._order_started_at = 0.0  # it carries out orders one at a time
         sock.setblocking(False)
         self._wire = EngineWire(sock, on_frame=self._on_frame, on_end=self._on_end, on_nonsense=lambda error: None)
         self._wire.send_fds(b"\0", [arena_fd])
@@ -51,8 +52,7 @@ class Worker:
         """Whether it must not get another order now: it has too many, or it is stalled."""
         if not self._saves:
             return False
-        sent_at, _ = next(iter(self._saves.values()))
-        return len(self._saves) >= ORDERS_MAX or time.monotonic() - sent_at > STALLED_S
+        return len(self._saves) >= ORDERS_MAX or time.monotonic() - self._order_started_at > STALLED_S
 
     def page_bytes(self, group: int) -> int:
         """Return the size of this worker's share of one page of a KV-cache group."""
@@ -62,7 +62,9 @@ class Worker:
         """Send an order. The future is done once the worker can no longer write for it: True if it copied all."""
         number = next(self._ids) & 0xFFFFFFFF
         saved: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._saves[number] = time.monotonic(), saved
+        if not self._saves:
+            self._order_started_at = time.monotonic()
+        self._saves[number] = saved
         self._wire.send(ORDERS.encode(order, number))
         return saved
 
@@ -73,7 +75,8 @@ class Worker:
     def _on_frame(self, frame: Frame) -> None:
         if not isinstance(ORDERS.decode(frame), PagesSaved) or frame.request_id not in self._saves:
             raise RemoteProtocolError("an answer to no order")
-        self._saves.pop(frame.request_id)[1].set_result(True)
+        self._order_started_at = time.monotonic()
+        self._saves.pop(frame.request_id).set_result(True)
 
     def _on_end(self, reason: str) -> None:
         self._wire.close()
@@ -81,6 +84,6 @@ class Worker:
         if reason:  # it may still carry its orders out, so their slots stay in quarantine
             log.warning("worker %s is disconnected: %s", self.pages.name, reason)
             return
-        for _, saved in self._saves.values():
+        for saved in self._saves.values():
             asyncio.get_running_loop().call_later(SETTLE_S, saved.set_result, False)
         self._saves.clear()
