@@ -105,5 +105,5 @@ def test_a_peer_follows_a_pool_that_is_rewritten_as_fast_as_it_can_be(cluster, s
 
 def test_an_agent_that_keeps_tenants_apart_lets_no_engine_write_into_its_arena(cluster, start):
     (a,) = cluster.start(settings={"engine.tenants": "12345=other"})
-    with pytest.raises(InvalidArgument, match="P2PKVTier"):
+    with pytest.raises(InvalidArgument, match="P2PKVOffloadingConnector"):
         start(a)

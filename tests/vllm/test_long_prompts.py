@@ -11,7 +11,6 @@ import pytest
 from p2pkv.connectors._vllm_options import ConnectorOptions
 from p2pkv.connectors._vllm_pace import PrefillPace
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.vllm_pages.requests import Requests, keys_of
 from p2pkv.wire.limits import KEYS_MAX
 from tests.cluster.agents import COMMAND, eventually, make_layout
 
@@ -20,6 +19,7 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 
+    from p2pkv.connectors.vllm_pages.requests import Requests, keys_of
     from tests.vllm.engine import CHUNK_BYTES, PATIENCE_MS, Engine, make_config, make_model
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -126,14 +126,19 @@ def attached(agent: AgentProcess) -> int:
 def test_a_child_that_never_uses_the_client_keeps_nothing_of_the_agents(agent: AgentProcess) -> None:
     """Neither the parent's connection, once the parent has left, nor the arena's memory, once the agent has."""
     eventually(lambda: attached(agent) == 0, why="the agent sees the clients of earlier tests go")
+
+    def mappings() -> set[str]:
+        with open("/proc/self/maps", encoding="ascii") as maps:
+            return {line for line in maps if "memfd:p2pkv" in line}
+
+    of_earlier_tests = mappings()
     client = AgentClient(agent.socket)
     cache = client.open(LAYOUT)
     assert cache.put(new_keys(1), [bytes(BLOCK)]) == [True]
     told, tell = os.pipe()
 
     def wait() -> bool:
-        with open("/proc/self/maps", encoding="ascii") as maps:
-            inherited = [line for line in maps if "memfd:p2pkv" in line]
+        inherited = mappings() - of_earlier_tests
         os.close(tell)
         os.read(told, 1)
         return not inherited
