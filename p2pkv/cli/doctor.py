@@ -73,13 +73,13 @@ def doctor(
     if not gpu and (devices or host_ranks or size != SIZE or hold or peer):
         raise InvalidArgument("--devices, --host-ranks, --size, --hold and --peer require --gpu")
     if cluster:
-        raise typer.Exit(0 if examine_cluster(agent, config, as_json=json) else 1)
+        raise typer.Exit(0 if examine_cluster(agent, settings(config, pairs(set_)), as_json=json) else 1)
     loaded, measured, verdicts = settings(config, pairs(set_)), {}, AGENT_VERDICTS
     if gpu:
         from p2pkv.cli.doctor_gpu import examine_gpus
 
         checks, measured["measured"] = examine_gpus(
-            loaded, file=config, agent=agent, devices=devices, host_ranks=host_ranks, size=size, hold_s=hold, peer=peer
+            loaded, agent=agent, devices=devices, host_ranks=host_ranks, size=size, hold_s=hold, peer=peer
         )
         passed = "The pages were held." if hold else "Every byte was verified. Rates are for each rank."
         verdicts = (passed, "The self-test failed.")

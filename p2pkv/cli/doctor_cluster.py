@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 from p2pkv.cli.endpoint import Endpoint, plain
 from p2pkv.cli.status import findings, show
+from p2pkv.config import Config
 
 
-def examine_cluster(agent: str, config: Path | None, *, as_json: bool) -> bool:
+def examine_cluster(agent: str, config: Config, *, as_json: bool) -> bool:
     """Print the report; whether there is no error in it."""
     told = Endpoint(agent, config).get("/v1/doctor")
     if as_json:

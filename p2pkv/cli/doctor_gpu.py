@@ -6,7 +6,6 @@ import os
 import signal
 import sys
 import time
-from pathlib import Path
 from typing import Any, Final
 
 from p2pkv.cli.checks.base import Check
@@ -25,7 +24,7 @@ SIZE_BYTES_MAX: Final = 2 << 30
 
 
 def examine_gpus(
-    config: Config, *, file: Path | None, agent: str, devices: str, host_ranks: int, size: str, hold_s: int, peer: str
+    config: Config, *, agent: str, devices: str, host_ranks: int, size: str, hold_s: int, peer: str
 ) -> tuple[list[Check], Results]:
     """Run the self-test, with progress on standard error. Return its findings and its measurements.
 
@@ -53,7 +52,7 @@ def examine_gpus(
         if (hold_s or peer) and not socket:
             hint = "--hold and --peer need the node's agent. Start it, or set P2PKV_SOCKET."
             raise SelfTestFailed(f"no agent listens on {path}", hint=hint)
-        holder = _find_peer(Endpoint(agent, file).get("/v1/nodes")["peers"], peer) if peer else None
+        holder = _find_peer(Endpoint(agent, config).get("/v1/nodes")["peers"], peer) if peer else None
     except P2PKVError as error:
         results = Results(failed=Failed("peer" if socket else "agent", error.problem, error.hint))
     else:

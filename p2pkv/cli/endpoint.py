@@ -78,13 +78,14 @@ class Endpoint:
 
     Args:
         agent: as people name it; empty: this node's.
+        config: this node's settings, or their file.
 
     Raises:
         ConfigError: this node's agent has no endpoint.
     """
 
-    def __init__(self, agent: str, config: Path | None = None) -> None:
-        self.settings = settings(config)
+    def __init__(self, agent: str, config: Path | Config | None = None) -> None:
+        self.settings = config if isinstance(config, Config) else settings(config)
         http = self.settings.http
         if not agent and not http.enabled:
             hint = "Set http.enabled: true, and restart it; or name another agent with --agent."
