@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import threading
@@ -21,6 +22,7 @@ ALONE: Final = "p2pkv: agent found, it keeps the KV cache for this engine alone"
 RETRY_S_MIN: Final = 0.25
 RETRY_S_MAX: Final = 5.0
 """An agent that restarts is found again within seconds; one that never comes costs one connect() per five seconds."""
+WATCH_S: Final = 0.5
 
 
 def connect(socket: str | None, engine_id: str) -> AgentClient:
@@ -29,6 +31,38 @@ def connect(socket: str | None, engine_id: str) -> AgentClient:
     from p2pkv.client import AgentClient
 
     return AgentClient(socket, name=f"vllm {engine_id}")
+
+
+class AgentWatch:
+    """Reconnects a client whose agent has restarted, so that an idle engine's next request finds the cache.
+
+    The client by itself reconnects only when it is used, and the lookup that triggers that is a miss.
+    """
+
+    def __init__(self, client: AgentClient) -> None:
+        self._client = client
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="p2pkv-agent-watch", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """End the thread."""
+        self._closed.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        was_connected, lost = self._client.connected, False
+        while not self._closed.wait(WATCH_S):
+            if self._client.connected:
+                if lost:
+                    logger.info("p2pkv: reconnected to the agent")
+                was_connected, lost = True, False
+            elif was_connected:
+                if not lost:
+                    logger.warning("p2pkv: lost the connection to the agent; prompts are computed until it is back")
+                lost = True
+                with contextlib.suppress(P2PKVError):  # it connects in the background
+                    self._client.connection_now()
 
 
 class Session:
@@ -44,8 +78,8 @@ class Session:
 class SessionKeeper:
     """Opens the session, at once if the agent is there, else from a thread that sleeps between attempts.
 
-    ``current`` may be read from any thread and is None until the session is open. Once open, the client itself sees to
-    reconnecting; the keeper's thread has ended by then. There is one such thread at most.
+    ``current`` may be read from any thread and is None until the session is open. Once it is open, the keeper's thread
+    ends and :class:`AgentWatch` reconnects. There is one such thread at most.
 
     Args:
         client: owned by the caller.

@@ -31,7 +31,7 @@ from p2pkv.connectors._vllm_lookup import Answer, LookupTable
 from p2pkv.connectors._vllm_options import TierOptions
 from p2pkv.connectors._vllm_pace import PrefillPace
 from p2pkv.connectors._vllm_region import region_files
-from p2pkv.connectors._vllm_session import Session, SessionKeeper, connect
+from p2pkv.connectors._vllm_session import AgentWatch, Session, SessionKeeper, connect
 from p2pkv.connectors.options import options_of
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, P2PKVError
 from p2pkv.types import Layout, Status
@@ -181,6 +181,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         except P2PKVError:
             self._client.close()
             raise
+        self._agent_watch = AgentWatch(self._client)
 
     # --- requests ---
 
@@ -351,6 +352,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
     def shutdown(self) -> None:
         """Let the last stores end for a moment, then leave the agent. The agent drops what is still open."""
         self._drain(until=time.monotonic() + SHUTDOWN_DRAIN_S)
+        self._agent_watch.close()
         self._session.close()
         self._client.close()
 

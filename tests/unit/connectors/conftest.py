@@ -142,6 +142,8 @@ class FakeAgent:
     _waiting: deque[tuple[int, Callable[[int], Update]]] = field(default_factory=deque)
     _done: list[Update] = field(default_factory=list)
 
+    connected = False  # so the tier never tries to reconnect it
+
     def open(self, layout: Layout) -> FakeCache:
         self.on_open()
         if self.open_refusal is not None:
