@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import inspect
 import logging
 import os
 import sys
@@ -287,14 +288,16 @@ class Workers:
 
 def _precede(executor: Any, name: str, call: Callable[..., None]) -> None:
     """Have ``call`` see every call of a method of ``executor`` first. Nothing that goes wrong in it reaches vLLM."""
-    method = weakref.WeakMethod(getattr(executor, name))
+    original = getattr(executor, name)  # a plain function if something else has wrapped it already
+    method = weakref.WeakMethod(original) if inspect.ismethod(original) else None
+    wrapper = None if method else original
 
     def preceded(*args: Any, **kwargs: Any) -> Any:
         try:
             call(*args, **kwargs)
         except Exception:
             logger.exception("p2pkv: a look at vLLM's call of %s failed", name)
-        inner = method()
+        inner = method() if method else wrapper
         assert inner is not None  # it is the one that called
         return inner(*args, **kwargs)
 

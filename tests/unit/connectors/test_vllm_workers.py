@@ -42,6 +42,16 @@ def test_parameters_are_added_up_once_at_the_start_and_when_they_may_have_change
     assert str(weights.use()).startswith("memory-")
 
 
+def test_an_executor_that_is_wrapped_already_can_be_watched_again() -> None:
+    executor = Executor()
+    first, second = Workers(executor).weights, Workers(executor).weights
+    executor.checksum = "b"
+    executor.collective_rpc("update_weights")
+    first.reset(emptied=True)
+    second.reset(emptied=True)
+    assert first.use() == second.use() != ""
+
+
 def test_weights_that_never_change_are_never_added_up() -> None:
     executor = Executor()
     weights = Workers(executor, weights_change=False).weights
