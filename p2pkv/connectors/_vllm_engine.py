@@ -32,6 +32,18 @@ def find_executor() -> Any | None:
     return engine and engine.model_executor
 
 
+def sibling_connectors() -> list[str]:
+    """Return the names of all children of the ``MultiConnector`` that is constructing the caller, if there is one."""
+
+    def is_multi(config: Any) -> bool:
+        transfer = getattr(config, "kv_transfer_config", None)
+        return transfer is not None and transfer.kv_connector == "MultiConnector"
+
+    if (config := _callers("vllm_config", is_multi)) is None:
+        return []
+    return [child.get("kv_connector") for child in config.kv_transfer_config.kv_connector_extra_config["connectors"]]
+
+
 def accelerator_was_reset() -> bool:
     """Whether the reset that a tier is being told of emptied the accelerator's cache too: not while requests run."""
     return _callers("reset_successful", lambda it: isinstance(it, bool)) is True

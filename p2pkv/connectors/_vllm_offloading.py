@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import glob
-import os
-import shutil
 from collections.abc import Mapping
-from difflib import get_close_matches
 from typing import Any, Final
 
 from vllm.config import VllmConfig
@@ -20,16 +16,18 @@ from vllm.logger import init_logger
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
+from p2pkv.config import parse_size
 from p2pkv.connectors import _vllm_sizes as sizes
+from p2pkv.connectors._vllm_engine import sibling_connectors
 from p2pkv.connectors._vllm_layout import block_bytes_of, require_shareable, window_tokens
 from p2pkv.connectors._vllm_options import TierOptions
+from p2pkv.connectors._vllm_pool_files import SHM, PoolFiles
 from p2pkv.connectors._vllm_scan import ScanLimiter
-from p2pkv.connectors.options import options_of
+from p2pkv.connectors.options import options_of, require_known
 from p2pkv.errors import ConfigError
 
 logger = init_logger("vllm.p2pkv")
 
-SHM: Final = "/dev/shm"
 TIER: Final = {"type": "P2PKVTier", "module_path": "p2pkv.connectors.vllm"}
 CPU_SPEC: Final = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
 VLLM_SETTINGS: Final = (
@@ -53,12 +51,25 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         require_shareable(vllm_config)
+        _require_no_other_offloading()
         vllm_config = _with_tier(vllm_config)
-        summary = _derive_sizes(vllm_config, kv_cache_config)
-        if role == KVConnectorRole.SCHEDULER:
-            logger.info("p2pkv: %s", summary)
-        super().__init__(vllm_config, role, kv_cache_config)
+        self._pool_files = PoolFiles(vllm_config.kv_transfer_config.engine_id)
+        try:
+            summary = _derive_sizes(vllm_config, kv_cache_config, self._pool_files.available_bytes())
+            if role == KVConnectorRole.SCHEDULER:
+                logger.info("p2pkv: %s", summary)
+            super().__init__(vllm_config, role, kv_cache_config)
+        except BaseException:
+            self._pool_files.close()
+            raise
         self._scans = ScanLimiter(self.connector_scheduler)
+
+    def shutdown(self) -> None:
+        """Stop offloading, and release the pool."""
+        try:
+            super().shutdown()
+        finally:
+            self._pool_files.close()
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         """Return how many further tokens can be loaded (None: ask again), and whether the load is asynchronous."""
@@ -72,6 +83,19 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         return super().build_prom_metrics(_with_tier(vllm_config), *arguments, **named)
 
 
+def _require_no_other_offloading() -> None:
+    """In a ``MultiConnector``, such siblings would define the same metrics and keep every block twice."""
+    siblings = sibling_connectors()
+    with contextlib.suppress(ValueError):
+        siblings.remove("P2PKVOffloadingConnector")
+    if others := sorted({"OffloadingConnector", "P2PKVOffloadingConnector", "P2PKVConnector"} & set(siblings)):
+        raise ConfigError(
+            f"P2PKVOffloadingConnector cannot share a MultiConnector with {' or '.join(others)}",
+            hint="Keep one of them. P2PKVOffloadingConnector includes vLLM's CPU offloading, and takes further tiers "
+            'in "secondary_tiers".',
+        )
+
+
 def _with_tier(vllm_config: VllmConfig) -> VllmConfig:
     """Return a copy of the configuration with the settings that attach the tier."""
     config = copy.copy(vllm_config)
@@ -81,14 +105,18 @@ def _with_tier(vllm_config: VllmConfig) -> VllmConfig:
 
 
 def _settings(given: Mapping[str, Any]) -> dict[str, Any]:
-    known = (*TierOptions.__struct_fields__, *VLLM_SETTINGS)
-    for name in given:
-        if name not in known:
-            near = " or ".join(get_close_matches(name, known, n=1) or known)
-            raise ConfigError(f"P2PKVOffloadingConnector has no option {name!r}", hint=f"Did you mean {near}?")
+    require_known(given, (*TierOptions.__struct_fields__, *VLLM_SETTINGS), "P2PKVOffloadingConnector")
     options = {name: value for name, value in given.items() if name not in VLLM_SETTINGS}
     options_of(TierOptions, options, "tier")
     settings = {name: copy.deepcopy(value) for name, value in given.items() if name in VLLM_SETTINGS}
+    if settings.get("cpu_bytes_to_use") is not None:
+        size = settings["cpu_bytes_to_use"]
+        settings["cpu_bytes_to_use"] = parse_size(int(size) if type(size) is float else size, key="cpu_bytes_to_use")
+    for name in ("blocks_per_chunk", "block_size"):
+        if (count := settings.get(name)) is not None:
+            if not (digits := str(count).strip().removesuffix(".0")).isdecimal() or not int(digits):
+                raise ConfigError(f"{name} is {count!r}, not a positive integer", hint="Leave it out to derive it.")
+            settings[name] = int(digits)
     tiers = settings.setdefault("secondary_tiers", [])
     if not isinstance(tiers, list) or not all(isinstance(tier, dict) for tier in tiers):
         raise ConfigError("secondary_tiers is not a list of objects", hint="Leave it out: p2pkv's tier is implied.")
@@ -101,16 +129,17 @@ def _settings(given: Mapping[str, Any]) -> dict[str, Any]:
     return settings
 
 
-def _derive_sizes(config: VllmConfig, cache: KVCacheConfig) -> str:
+def _derive_sizes(config: VllmConfig, cache: KVCacheConfig, free_bytes: int) -> str:
     """Add the chunk and pool sizes that the user left out to the configuration. Returns a line for the log."""
     settings = config.kv_transfer_config.kv_connector_extra_config
     try:
         planned = build_offloading_config(config, cache)
     except (AssertionError, ValueError) as error:  # vLLM checks these settings with both
+        given = [f'"{name}"' for name in ("block_size", "blocks_per_chunk") if settings.get(name) is not None]
+        given += [] if config.cache_config.enable_prefix_caching else ["--no-enable-prefix-caching"]
         raise ConfigError(
-            f"vLLM cannot offload this KV cache: {error}",
-            hint='Leave out "block_size", "blocks_per_chunk" and --no-enable-prefix-caching, or run this model without '
-            "p2pkv.",
+            f"vLLM cannot offload this KV cache: {str(error).rstrip('. ')}",
+            hint=f"Leave out {' and '.join(given)}." if given else "Run this model without p2pkv.",
         ) from error
     groups = [sizes.GroupSize(each.tokens_per_block, window_tokens(cache, each.group_id)) for each in planned.groups]
     blocks, block_bytes = planned.cache.blocks_per_chunk, block_bytes_of(planned)
@@ -120,6 +149,11 @@ def _derive_sizes(config: VllmConfig, cache: KVCacheConfig) -> str:
     sizes.require_chunk_fits(block_bytes, blocks)
 
     chunk_bytes, longest = sizes.chunk_bytes(block_bytes, blocks), config.model_config.max_model_len
+    chunk_tokens = blocks * max(group.block_tokens for group in groups)
+    if chunk_tokens >= longest:
+        logger.warning(
+            "p2pkv: nothing can be shared: a chunk has %d tokens, and max_model_len is %d", chunk_tokens, longest
+        )
     step_tokens = config.scheduler_config.max_num_batched_tokens
     if settings.get("cpu_bytes_to_use") is None:
         chunks = sizes.pool_chunks(groups, blocks, prompt_tokens=longest, step_tokens=step_tokens)
@@ -130,21 +164,16 @@ def _derive_sizes(config: VllmConfig, cache: KVCacheConfig) -> str:
             f"cpu_bytes_to_use={pool_bytes} is less than one chunk of {chunk_bytes} bytes",
             hint="Leave it out, and it is derived.",
         )
-    _require_shared_memory(planned.engine_id, pool_bytes, longest)
+    _require_shared_memory(pool_bytes, free_bytes, longest)
     enough = pool_bytes >= chunk_bytes * sizes.pool_chunks(groups, blocks, prompt_tokens=longest, step_tokens=0)
     return (
-        f"blocks_per_chunk={blocks} ({blocks * max(group.block_tokens for group in groups)} tokens, "
+        f"blocks_per_chunk={blocks} ({chunk_tokens} tokens, "
         f"{chunk_bytes / 2**20:.1f} MiB), cpu_bytes_to_use={pool_bytes} ({pool_bytes / 2**30:.1f} GiB in {SHM}, "
         f"{'enough' if enough else 'too little'} to load a prompt of max_model_len={longest})"
     )
 
 
-def _require_shared_memory(engine_id: str, pool_bytes: int, longest: int) -> None:
-    """Check that the pool fits. The part that other processes of this engine have already allocated counts as free."""
-    free = shutil.disk_usage(SHM).free
-    for path in glob.glob(glob.escape(f"{SHM}/vllm_offload_{engine_id}.mmap") + "*"):
-        with contextlib.suppress(FileNotFoundError):
-            free += os.stat(path).st_blocks * 512
+def _require_shared_memory(pool_bytes: int, free: int, longest: int) -> None:
     if pool_bytes > free:
         raise ConfigError(
             f"vLLM's offloading pool needs {pool_bytes / 2**30:.1f} GiB in {SHM}, and {free / 2**30:.1f} GiB are free",

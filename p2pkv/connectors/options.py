@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Annotated, Any, TypeVar
 
@@ -24,17 +24,22 @@ class StoreOptions(msgspec.Struct, frozen=True, kw_only=True):
     deadline_ms: Annotated[int, msgspec.Meta(ge=1, le=600_000)] = 2_000
 
 
+def require_known(names: Iterable[str], known: Sequence[str], owner: str) -> None:
+    """Raise a ConfigError for the first unknown option, with the most similar known one or else all of them."""
+    for name in names:
+        if name not in known:
+            near = get_close_matches(name, known, n=1)
+            hint = f"Did you mean {near[0]}?" if near else f"Its options are {', '.join(known)}."
+            raise ConfigError(f"{owner} has no option {name!r}", hint=hint)
+
+
 def options_of(kind: type[T], options: Mapping[str, Any], whose: str) -> T:
     """Numbers and switches may be text, as templates and variables make them, and a name may be a whole number.
 
     Raises:
         ConfigError: an option is unknown (the nearest known one is named) or has the wrong type.
     """
-    known = kind.__struct_fields__
-    for name in options:
-        if name not in known:
-            near = " or ".join(get_close_matches(name, known, n=1) or known)
-            raise ConfigError(f"the p2pkv {whose} has no option {name!r}", hint=f"Did you mean {near}?")
+    require_known(options, kind.__struct_fields__, f"the p2pkv {whose}")
     names = {name: str(options[name]) for name in ("model", "revision", "tenant") if type(options.get(name)) is int}
     try:
         return msgspec.convert({**options, **names}, kind, strict=False)

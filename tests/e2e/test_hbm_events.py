@@ -98,7 +98,8 @@ class Engine:
     def kill(self) -> None:
         self._process.kill()
         self._process.communicate()
-        Path(f"/dev/shm/vllm_offload_{NAME}.mmap").unlink(missing_ok=True)
+        for left in Path("/dev/shm").glob(f"vllm_offload_{NAME}.*"):
+            left.unlink()
 
 
 @contextmanager

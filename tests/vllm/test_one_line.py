@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 import uuid
 import warnings
 
 import pytest
 
 from p2pkv.errors import ConfigError
-from tests.cluster.agents import COMMAND
+from tests.cluster.agents import COMMAND, eventually
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
@@ -101,7 +103,7 @@ def test_a_worker_starts_with_a_group_whose_layers_have_their_own_specs(model):
 
 
 def test_explicit_settings_and_the_tiers_options_are_kept(model, agent):
-    line = one_line(socket=agent.socket, tenant="t", block_size=64, cpu_bytes_to_use=3 * CHUNK_BYTES)
+    line = one_line(socket=agent.socket, tenant="t", block_size="64", cpu_bytes_to_use="96KiB")
     with Engine(make_config(model, kv_transfer_config=line)) as engine:
         assert engine.memory.shape == (3, CHUNK_BYTES)
         assert engine.tier._layouts[0].tenant == "t"
@@ -132,6 +134,9 @@ def test_a_hybrid_stores_and_loads_chunks_of_16_blocks(model, agent):
         ({"blocks_per_chunk": 81}, '"blocks_per_chunk" to at most 80 '),
         ({"block_size": 256}, 'multiple of.*Leave out "block_size"'),
         ({"cpu_bytes_to_use": 4096}, "less than one chunk"),
+        ({"cpu_bytes_to_use": "lots"}, "cpu_bytes_to_use is not a size"),
+        ({"blocks_per_chunk": 2.5}, "not a positive integer"),
+        ({"save": True}, "Its options are socket"),
         ({"tennant": "t"}, "Did you mean tenant"),
         ({"cost_aware": "perhaps"}, "cost_aware"),
         ({"secondary_tiers": "P2PKVTier"}, "not a list"),
@@ -174,3 +179,43 @@ def test_a_worker_refuses_a_policy_that_fails_requests(model):
     config = make_config(model, kv_transfer_config=line, enable_prefix_caching=True)
     with set_current_vllm_config(config), pytest.raises(ConfigError, match="recompute"):
         KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, make_kv_cache())
+
+
+@ROLES
+@pytest.mark.parametrize("other", [{"kv_connector": "OffloadingConnector"}, connector("unused"), one_line()])
+def test_a_second_offloading_connector_in_a_multi_connector_is_refused(model, role, other):
+    children = {"connectors": [one_line(), {"kv_role": "kv_both"} | other]}
+    for child in children["connectors"]:
+        child.pop("engine_id", None)
+    multi = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": children}
+    with pytest.raises(ConfigError, match=f"MultiConnector with {other['kv_connector']}"):
+        KVConnectorFactory.create_connector(make_config(model, kv_transfer_config=multi), role, make_kv_cache())
+
+
+def test_the_pool_of_a_killed_engine_is_removed_and_no_other(model, tmp_path, monkeypatch):
+    (shm := tmp_path / "shm").mkdir()
+    monkeypatch.setattr("p2pkv.connectors._vllm_pool_files.SHM", shm)
+    hold = "import sys, pathlib, p2pkv.connectors._vllm_pool_files as p; p.SHM = pathlib.Path(sys.argv[1]);"
+    hold += "files = p.PoolFiles(sys.argv[2]); print(flush=True); sys.stdin.read()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with (
+        subprocess.Popen([sys.executable, "-c", hold, shm, "killed"], **pipes) as killed,
+        subprocess.Popen([sys.executable, "-c", hold, shm, "running"], **pipes) as running,
+    ):
+        assert killed.stdout.readline() and running.stdout.readline()
+        for name in ("killed.mmap", "killed.mmap.1", "running.mmap", "without-p2pkv.mmap"):
+            (shm / f"vllm_offload_{name}").write_bytes(b"KV")
+        killed.kill()
+        killed.wait()
+        config = make_config(model, kv_transfer_config=one_line())
+        KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, make_kv_cache()).shutdown()
+    left = {path.name.removeprefix("vllm_offload_") for path in shm.iterdir()}
+    assert left == {"running.mmap", "running.p2pkv", "without-p2pkv.mmap"}
+
+
+def test_an_idle_engine_reconnects_to_a_restarted_agent_before_its_next_request(model, agent):
+    with Engine(make_config(model, kv_transfer_config=one_line(socket=agent.socket))) as engine:
+        agent.kill()
+        agent.launch()
+        agent.ready()
+        eventually(lambda: f"{engine.tier._client.node:016x}" == agent.node, 30)
