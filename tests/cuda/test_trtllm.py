@@ -36,7 +36,8 @@ def test_each_rank_saves_after_the_forward_pass_and_loads_before_it(start, monke
     monkeypatch.setattr(trtllm, "READ_BYTES", 8192)  # several reads and saves
     monkeypatch.setattr(trtllm, "CHUNK_BYTES", 8192)
     start(GpuTensorRT, "a", ranks=2, chunk_tokens=56).prefill(prompt := new_prompt(20))
-    assert start(GpuTensorRT, "a", ranks=2).prefill(prompt) == prompt.blocks
+    equal = start(GpuTensorRT, "a", ranks=2).prefill(prompt) == prompt.blocks
+    assert equal, "WRONG KV"  # pytest would take minutes to show the difference
 
 
 def test_saving_a_gigabyte_never_holds_the_drivers_lock_for_long(start, monkeypatch):

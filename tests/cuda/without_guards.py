@@ -85,7 +85,7 @@ GUARDS = [
         "equal",
     ),
     Guard("trtllm", "self._thread.submit(enter_device, self._pages.device.index).result()", "pass", TRTLLM, CONTEXT),
-    Guard("trtllm", "copied.synchronize()", "pass", TRTLLM, "== prompt.blocks"),
+    Guard("trtllm", "copied.synchronize()", "pass", TRTLLM, WRONG_KV),
 ]
 
 
