@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from p2pkv.cli import doctor_gpu
-from p2pkv.config import Config, Engine
+from p2pkv.config import Config, Engine, Http
 from p2pkv.selftest import run
 from tests.cluster.agents import Cluster, eventually, make_layout
 from tests.cluster.self_test import SelfTest, self_test, with_status
@@ -101,16 +101,15 @@ def test_what_is_missing_is_named(arguments, options, step, text):
     assert text in with_status(self_test(*arguments, **options), "fail")[step]
 
 
-def test_a_peer_that_is_unknown_or_holds_nothing_fails_before_any_device_is_used(monkeypatch, tmp_path):
+def test_a_peer_that_is_unknown_or_holds_nothing_fails_before_any_device_is_used(monkeypatch):
     monkeypatch.setattr(run, "VISIBLE_S", 0.0)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
-    (file := tmp_path / "config.yaml").write_text("{}")
     with Cluster() as cluster:
         other, ours = cluster.start(2, capacity="128MiB")
         cluster.connected()
-        config, http = Config(engine=Engine(socket=ours.socket)), f"127.0.0.1:{ours.http_port}"
+        config = Config(engine=Engine(socket=ours.socket), http=Http(port=ours.http_port))  # as --set gives them
         for peer, text in (("0" * 16, "is not a live peer"), (other.node, "holds no test blocks")):
             _, results = doctor_gpu.examine_gpus(
-                config, file=file, agent=http, devices="", host_ranks=1, size="4MiB", hold_s=0, peer=peer
+                config, agent="", devices="", host_ranks=1, size="4MiB", hold_s=0, peer=peer
             )
             assert results.failed.step == "peer" and text in results.failed.problem and not results.devices
