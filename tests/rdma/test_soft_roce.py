@@ -42,6 +42,10 @@ def over_rdma(size):
     assert sum(sent) >= size // MTU, "NOT OVER RDMA"
 
 
+def transports_of(agent):
+    return [peer["transport"] for peer in agent.nodes()["peers"]]
+
+
 @pytest.fixture(scope="module")
 def _cell():
     with Cluster() as cluster, pytest.MonkeyPatch.context() as patch:
@@ -51,6 +55,8 @@ def _cell():
         for kind in ("auto", "tcp"):
             cluster.launch(transport=kind, seeds=seeds, settings=SETTINGS).ready()
         cluster.connected(deadline_s=60)
+        for agent in cluster.agents[:2]:  # NIXL starts in the background, which takes long under emulation
+            eventually(lambda agent=agent: "nixl" in transports_of(agent), 240, why="NIXL is used")
         yield cluster
 
 
@@ -84,7 +90,7 @@ def test_doctor_registers_memory_with_both_devices():
 
 def test_agents_choose_rdma_and_stripe_a_pull_over_both_rails(cell):
     a, b, _ = cell
-    assert "rdma" in a.transports
+    assert sorted(transports_of(a)) == ["nixl", "tcp"]
     cache, keys = offered(b, a)
     eventually(lambda: all(cache.get_into(keys[:1], [bytearray(1 << 20)], PATIENCE_MS)), 120, why="a handshake in time")
     with over_rdma(8 << 20) as sent:
