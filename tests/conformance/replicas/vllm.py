@@ -46,7 +46,7 @@ class Pages(PagedEngine):
         super().__init__(_model(setup), connector(**_options(setup)), dtype=setup.dtype)
 
     def prefill(self, prompt):
-        loaded, kv = [], self.model_executor.kv
+        loaded, kv = [], self.model_executor.kv.ranks
 
         def forward(request, new, pages):
             hits = (request.num_tokens - new) // BLOCK_TOKENS
