@@ -1,5 +1,5 @@
-# Three extensions: p2pkv._native (memory, checksums, socket I/O without the GIL), p2pkv.index._core and
-# p2pkv.gossip._gossip (who is there and who holds what, and its simulator).
+# Three extensions: p2pkv._native (block store, checksums, socket I/O without the GIL), p2pkv.index._core (prefix index)
+# and p2pkv.gossip._gossip (membership and block ownership gossip, and its simulator).
 cmake_minimum_required(VERSION 3.20)
 project(p2pkv LANGUAGES CXX)
 
@@ -22,7 +22,7 @@ if(P2PKV_SANITIZE)
   add_link_options(-fsanitize=address,undefined)
 endif()
 
-file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/store/core/*.cpp)
+file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/native/bindings/*.cpp p2pkv/store/core/*.cpp)
 list(APPEND NATIVE_SOURCES p2pkv/index/core/index_key.cpp)
 nanobind_add_module(_native NOMINSIZE ${NATIVE_SOURCES})
 target_include_directories(_native SYSTEM PRIVATE third_party/xxhash)
@@ -32,7 +32,7 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   # The same checksum for three vector widths; hash.cpp picks one at run time.
   set_source_files_properties(p2pkv/native/hash_avx2.cpp PROPERTIES COMPILE_OPTIONS "-mavx2")
   set_source_files_properties(p2pkv/native/hash_avx512.cpp PROPERTIES COMPILE_OPTIONS
-    "-mavx512f;-mavx2;-Wno-maybe-uninitialized;-Wno-uninitialized")  # gcc 12 misreads its own avx512fintrin.h
+    "-mavx512f;-mavx2;-Wno-maybe-uninitialized;-Wno-uninitialized")  # false positives of gcc 12 in avx512fintrin.h
 endif()
 install(TARGETS _native LIBRARY DESTINATION p2pkv)
 

@@ -5,49 +5,61 @@ docs_dir: docs
 strict: true
 
 nav:
-  - Home: index.md
-  - Use it:
-      - Getting started: getting-started.md
-      - Attaching engines: engines.md
-      - Models: models.md
-      - HBM to HBM: hbm.md
-      - Other engines:
-          - Overview: other-engines.md
-          - SGLang: sglang.md
-          - AIBrix: aibrix.md
-          - LMCache: lmcache.md
-          - TensorRT-LLM: tensorrt-llm.md
-          - PrisKV's API: priskv.md
-          - The conformance kit: conformance.md
-      - Installing on nodes: install.md
-      - On Kubernetes: kubernetes.md
-      - Configuration: configuration.md
-      - Keys and certificates: keys.md
-      - Who is trusted with what: security.md
-      - When something is wrong: runbook.md
-      - What makes two engines share: sharing.md
-      - The client API: client.md
-      - HTTP: http.md
-      - Memory, disk and shared storage: tiers.md
-      - The router: router.md
+  - Overview:
+      - Introduction: index.md
+      - Quickstart: getting-started.md
+      - Support matrix: support.md
+      - Glossary: glossary.md
+  - Integrations:
+      - Choosing a connector: choosing-a-connector.md
+      - vLLM: engines.md
+      - vLLM models: models.md
+      - GPU-to-GPU transfer: hbm.md
+      - Replicas on several hosts: multi-node.md
+      - Running on GPUs: gpu.md
+      - SGLang: sglang.md
+      - LMCache: lmcache.md
+      - AIBrix: aibrix.md
+      - TensorRT-LLM: tensorrt-llm.md
+      - PrisKV: priskv.md
+      - Common options: other-engines.md
+      - Cache compatibility: sharing.md
+  - Deployment:
+      - systemd: install.md
+      - Kubernetes: kubernetes.md
+      - Storage tiers: tiers.md
+      - Security: security.md
+      - Keys and TLS: keys.md
+  - Routing:
+      - KV-cache-aware router: router.md
+      - Routing policies: router-policy.md
+      - Gateways: gateways.md
       - KV events: kv-events.md
-      - Metrics: metrics.md
+  - Operations:
       - Dashboard: dashboard.md
-      - Why a node does not join: joining.md
-  - How it works:
+      - Troubleshooting: runbook.md
+      - Joining a cell: joining.md
+      - Eviction tuning: eviction.md
+  - Reference:
+      - CLI: cli.md
+      - Configuration: configuration.md
+      - Metrics: metrics.md
+      - HTTP API: http.md
+      - Python client: client.md
+      - Conformance kit: conformance.md
+      - Compatibility: compatibility.md
+  - Performance:
+      - Results: performance.md
+      - Comparison: comparison.md
+  - Internals:
       - Architecture: architecture.md
-      - Pulls: pulls.md
+      - Fetch planning: pulls.md
       - Gossip: algorithm.md
-      - Protocol: protocol.md
-      - The disk tier's files: disk-format.md
-      - The shared storage's objects: shared-format.md
-      - The prefix index: prefix-index.md
-      - Eviction policies: eviction.md
+      - Prefix index: prefix-index.md
+      - Wire protocol: protocol.md
+      - Disk format: disk-format.md
+      - Shared storage format: shared-format.md
       - Dependencies: dependencies.md
-  - What is promised: compatibility.md
-  - Benchmarks: benchmarks.md
-  - Beside other systems: comparison.md
-  - On a GPU: gpu.md
 
 theme:
   name: material

@@ -1,11 +1,11 @@
-"""Random operations on the index's core and on its reference, side by side, a million of them.
+"""Compare the native prefix index with the reference index over a million random operations.
 
-    python benchmarks/index_operations.py [--operations 1000000]          # exit code 0: no answer differed
+    python benchmarks/index_operations.py [--operations 1000000]          # exit code 0: no result differed
     python benchmarks/index_operations.py --without-holes                 # exit code 0: a difference was found
 
-The state machine is that of the unit tests (tests/unit/index/test_prefix_against_reference.py), where it runs for some
-2,400 operations; after each one both are compared as a whole. ``--without-holes`` builds the core anew, in a temporary
-directory, with what ends a run of blocks at the first hole taken out.
+This runs the state machine from tests/unit/index/test_prefix_against_reference.py, where it covers only about 2,400
+operations. The full state of both indexes is compared after each operation. ``--without-holes`` rebuilds the native
+index in a temporary directory, without the check that ends a prefix match at the first missing block.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STEPS = 100
 
 
 def build_without_holes(directory: Path) -> Path:
-    """The extension with a guard taken out."""
+    """Build the index extension without its check for missing blocks, and return the library's path."""
     from tests.sanitize.test_index_core import MUTANTS
 
     name, guard, instead = MUTANTS["holes are not looked at"]
@@ -50,7 +50,7 @@ def build_without_holes(directory: Path) -> Path:
 
 
 def load(extension: Path) -> None:
-    """Have this one be imported as the core."""
+    """Load ``extension`` in place of the installed index extension."""
     spec = importlib.util.spec_from_file_location(CORE, extension)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -59,7 +59,7 @@ def load(extension: Path) -> None:
 
 
 def run(operations: int) -> tuple[int, str]:
-    """Operations that were done, and what differed, if anything."""
+    """Run the state machine. Return the number of operations executed and the first difference ("" if none)."""
     from hypothesis import HealthCheck, settings
     from hypothesis.stateful import run_state_machine_as_test
 
@@ -72,21 +72,21 @@ def run(operations: int) -> tuple[int, str]:
         database=None,
         suppress_health_check=list(HealthCheck),
         print_blob=False,
-        report_multiple_bugs=False,  # one is enough, and is an AssertionError then
+        report_multiple_bugs=False,  # stop at the first failure, which is then a plain AssertionError
     )
     began = time.monotonic()
     while SideBySide.operations < operations:
         try:
             run_state_machine_as_test(SideBySide, settings=chosen)
         except AssertionError as error:
-            return SideBySide.operations, str(error).partition("\n")[0] or "an answer differed"
+            return SideBySide.operations, str(error).partition("\n")[0] or "a result differed"
         done = SideBySide.operations
         print(f"{done} operations, {done / (time.monotonic() - began):.0f}/s", file=sys.stderr, flush=True)
     return SideBySide.operations, ""
 
 
 def main() -> int:
-    """Run; the exit code says whether it came out as it should."""
+    """Run the comparison, and return exit code 0 if the outcome is the expected one."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--operations", type=int, default=1_000_000)
     parser.add_argument("--without-holes", action="store_true")
@@ -98,7 +98,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         load(build_without_holes(Path(directory)))
         done, difference = run(options.operations)
-    print(f"without the handling of holes: {done} operations, differences: {difference or 'NONE'}")
+    print(f"without the check for missing blocks: {done} operations, differences: {difference or 'NONE'}")
     return 0 if difference else 1
 
 

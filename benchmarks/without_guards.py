@@ -1,67 +1,80 @@
-"""Shows that the stress benchmark would notice: the same reads with the guards of p2pkv's reads taken out, one by one.
+"""Verify that the stress benchmark detects corruption, by disabling the read path's guards one at a time.
 
-1. as shipped: no wrong block, nothing rejected;
-2. a lease does not keep its blocks in their slots: the checksum rejects what was overwritten while it was read;
-3. and nobody looks at the checksum either: wrong blocks are delivered.
+* As shipped: no block is wrong and none is rejected.
+* With leases disabled: the checksum rejects blocks that were overwritten during the read.
+* With leases and checksums disabled: wrong blocks are delivered.
+
+Usage:
 
     python benchmarks/without_guards.py [--reads 20000] [--json]
 
-Over NIXL, where the owner's answer to PIN and the reader's read are two things. Over TCP the owner pins a block
-and copies it into the socket within microseconds, so nothing can come in between that a run would show.
+The runs use NIXL, where the owner's reply to PIN and the reader's read are separate steps. Over TCP the owner pins a
+block and copies it into the socket within microseconds, which is too short a window for a run to hit.
 
-The guards are taken out in the agents' processes by a ``sitecustomize`` on their ``PYTHONPATH``; no shipped file
-changes.
-Whether a read meets a reused slot is chance: a run without guards in which none did is repeated, ten times at most.
-Exit code 0 when all three came out like that.
+A ``sitecustomize`` module on the agents' ``PYTHONPATH`` disables the guards, so no shipped file changes. Whether a read
+hits a reused slot is a matter of chance, so a run without guards is tried up to ten times. The exit code is 0 if all
+three runs have the expected outcome.
 """
 
 from __future__ import annotations
 
 import argparse
+import inspect
 import json
 import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-NO_LEASE = """
-from p2pkv.store.dram import DramStore
 
-made = DramStore.__init__
+def disable_leases() -> None:
+    """Patch the store so that a lease no longer protects its blocks from eviction."""
+    from p2pkv.store.dram import DramStore
 
-def make(store, *args, **options):
-    made(store, *args, **options)
-    store.core.ignore_leases_for_tests(True)
+    original = DramStore.__init__
 
-DramStore.__init__ = make
-"""
+    def without_leases(self: DramStore, *args: Any, **options: Any) -> None:
+        original(self, *args, **options)
+        self.core.ignore_leases_for_tests(True)
 
-NO_CHECKSUM = """
-from p2pkv.transport.io import IoWorkers, Work
+    DramStore.__init__ = without_leases  # type: ignore[method-assign]
 
-prove = IoWorkers.prove
 
-async def unchecked(self, slots, places, checksums, *, deadline_s):
-    landed = [(0, self._arena + slot.offset, slot.length) for slot in slots]
-    found = await self.copy(Work.HASH, landed)
-    return await prove(self, slots, places, found.digests, deadline_s=deadline_s)
+def disable_checksums() -> None:
+    """Patch verification so that a block is compared with the checksum of its own received bytes."""
+    from p2pkv.transport.io_workers import CopyOperation, IoWorkers
 
-IoWorkers.prove = unchecked
-"""
+    original = IoWorkers.verify
+
+    async def unchecked(self: IoWorkers, slots: Any, places: Any, checksums: bytes, *, deadline_s: float) -> Any:
+        received = [(0, self._arena + slot.offset, slot.length) for slot in slots]
+        hashed = await self.copy(CopyOperation.HASH, received)
+        return await original(self, slots, places, hashed.digests, deadline_s=deadline_s)
+
+    IoWorkers.verify = unchecked  # type: ignore[method-assign]
+
+
+def source_of(*patches: Callable[[], None]) -> str:
+    """Return the source of a ``sitecustomize`` module that applies the patches."""
+    calls = "".join(f"{inspect.getsource(patch)}\n{patch.__name__}()\n" for patch in patches)
+    return f"from __future__ import annotations\n{calls}"
+
 
 TRIES = 10
 RUNS = (
     ("as shipped", "", lambda row: row["wrong"] == 0 and row["rejected"] == 0),
-    ("no lease", NO_LEASE, lambda row: row["wrong"] == 0 and row["rejected"] > 0),
-    ("no lease, no checksum", NO_LEASE + NO_CHECKSUM, lambda row: row["wrong"] > 0),
+    ("no lease", source_of(disable_leases), lambda row: row["wrong"] == 0 and row["rejected"] > 0),
+    ("no lease, no checksum", source_of(disable_leases, disable_checksums), lambda row: row["wrong"] > 0),
 )
 
 
-def stress(reads: int, sabotage: str) -> dict[str, int]:
-    """One run of the benchmark; its row."""
+def stress(reads: int, patch: str) -> dict[str, int]:
+    """Run the stress benchmark once with the given patch applied, and return its result row."""
     with tempfile.TemporaryDirectory() as directory:
-        Path(directory, "sitecustomize.py").write_text(sabotage)
+        Path(directory, "sitecustomize.py").write_text(patch)
         paths = [directory, *filter(None, [os.environ.get("PYTHONPATH")])]
         done = subprocess.run(
             [
@@ -84,24 +97,24 @@ def stress(reads: int, sabotage: str) -> dict[str, int]:
     return row
 
 
-def until_met(reads: int, sabotage: str) -> dict[str, int]:
-    """The first run in which a read met a reused slot, else the last one. With all guards there is one run."""
-    for _ in range(TRIES if sabotage else 1):
-        row = stress(reads, sabotage)
+def run_until_race(reads: int, patch: str) -> dict[str, int]:
+    """Repeat a patched run until a read hits a reused slot, and return the last row. An unpatched run is done once."""
+    for _ in range(TRIES if patch else 1):
+        row = stress(reads, patch)
         if row["rejected"] or row["wrong"]:
             break
     return row
 
 
 def main() -> None:
-    """Run all three and say what came of them."""
+    """Run the three configurations and report whether each had the expected outcome."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--reads", type=int, default=20_000)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     found = []
-    for name, sabotage, expected in RUNS:
-        row = until_met(options.reads, sabotage)
+    for name, patch, expected in RUNS:
+        row = run_until_race(options.reads, patch)
         found.append({"guards": name, "as_expected": expected(row), **row})
         if not options.json:
             counts = "  ".join(f"{field} {row[field]:>7}" for field in ("pulled", "rejected", "wrong"))

@@ -8,31 +8,32 @@ from typing_extensions import Buffer
 HASH_IMPLEMENTATION: str
 
 def copy(dst: Buffer, src: Buffer) -> bool:
-    """Copy without the GIL; False when a page of either side is gone. Raises ValueError when the lengths differ."""
+    """Copy without the GIL. Return False on a memory fault (SIGBUS). Raises ValueError if the lengths differ."""
 
 def copy_runs(rows: Buffer) -> bool:
-    """:func:`copy` for each row of three 64-bit words: the addresses of destination and source, and the length."""
+    """Run :func:`copy` for each row of three 64-bit words: destination address, source address and length."""
 
 def address_of(buffer: Buffer) -> int:
-    """Address of a buffer's first byte; the caller keeps the buffer alive while it uses it."""
+    """Return the address of a buffer's first byte. The caller must keep the buffer alive while using the address."""
 
 def populate(address: int, length: int) -> int:
-    """Fault pages in, writable. 0 or an errno (EINVAL where the kernel is too old)."""
+    """Fault in a range of pages for writing. Return 0 or an errno (EINVAL if the kernel is too old)."""
 
 def collapse(address: int, length: int) -> int:
-    """Have the whole huge pages of this range be huge pages (MADV_COLLAPSE); how many bytes are now. Keeps what is in
-    them; blocks without the GIL, some ms for each 64 MiB."""
+    """Collapse a range into huge pages (MADV_COLLAPSE), preserving its contents. Return the bytes now in huge pages.
+
+    Blocks without the GIL for a few milliseconds per 64 MiB."""
 
 def never_free(value: object) -> None:
-    """Keep an object until the process ends, without its destructor being called even then."""
+    """Leak a reference to an object, so that its destructor never runs, even at process exit."""
 
 class Mapping:
-    """The first ``length`` bytes of a file, shared, as a buffer; unmapped with the last reference to it or its buffers.
+    """A shared mapping of a file's first ``length`` bytes, unmapped when the last reference or buffer is released.
 
-    Begins at a multiple of 2 MiB, so that huge pages are mapped as such. A child of this process does not inherit it.
+    It is aligned to 2 MiB, so that huge pages can be mapped. Child processes do not inherit it.
 
     Raises:
-        OSError: the kernel refuses."""
+        OSError: mmap failed."""
 
     address: int
     def __init__(self, fd: int, length: int, writable: bool) -> None: ...
@@ -40,16 +41,17 @@ class Mapping:
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
 class Workers:
-    """Threads that copy and hash. ``fd`` becomes readable when :meth:`drain` has something."""
+    """A thread pool that copies and checksums memory. ``fd`` becomes readable when :meth:`drain` has results."""
 
     fd: int
     def __init__(self, threads: int) -> None: ...
     def submit(self, job: int, work: int, items: Sequence[tuple[int, int, int]], deadline_s: float = -1.0) -> None:
-        """Queue (dst, src, length) items: 0 copy, 1 copy and hash, 2 hash src. Memory stays in use until the job is
-        drained. Nothing is written once ``deadline_s`` from now has passed (looked at every 256 KiB); negative = no
-        deadline."""
+        """Queue a job of (dst, src, length) items. ``work`` is 0 to copy, 1 to copy and hash, or 2 to hash the source.
 
-    def prove(
+        The memory must stay valid until the job is drained. Writing stops ``deadline_s`` seconds from now (checked
+        every 256 KiB); a negative value means no deadline."""
+
+    def verify(
         self,
         job: int,
         store: Store,
@@ -59,19 +61,21 @@ class Workers:
         checksums: bytes,
         deadline_s: float,
     ) -> None:
-        """The bytes of reserved blocks are in their slots: commit those whose checksum is the owner's, and copy them to
-        their places; see :class:`IoEngine`."""
+        """Queue a job that verifies blocks received into reserved slots, and commits those whose checksums match.
+
+        Verified blocks are also copied to their addresses in ``places``, as in :meth:`IoEngine.receive`."""
 
     def drain(self) -> list[tuple[int, bytes, bytes, bytes]]:
-        """(job, ok bytes, digests, statuses) of every finished job; statuses: of blocks to prove, where ``ok`` says
-        that they are at their address, too."""
+        """Return (job, one success byte per item, digests, statuses) for every finished job.
+
+        Only verification jobs have statuses; their success byte means that the block was also copied to its address."""
 
     def stop(self) -> None: ...
 
 class IoEngine:
-    """A thread that moves blocks between sockets and memory. ``fd`` becomes readable when :meth:`drain` has something.
+    """A thread that receives blocks from sockets into memory. ``fd`` becomes readable when :meth:`drain` has events.
 
-    The caller keeps socket and memory alive until a job's final event, and uses neither meanwhile.
+    The caller must keep a job's socket and memory alive, and use neither, until the job's final event.
     """
 
     fd: int
@@ -86,38 +90,43 @@ class IoEngine:
         blocks: Sequence[Any],
         places: Sequence[int],
         deadline_s: float,
-        news_bytes: int,
+        progress_bytes: int,
     ) -> bool:
-        """Send ``request`` and receive GOT into the reserved slots, which are committed to ``store`` once their
-        checksum is the owner's, and to their ``places`` (an address or 0 each, or none). False: the table is full."""
+        """Send ``request`` and receive the GOT response into reserved slots. Return False if too many jobs are active.
+
+        Blocks whose checksums match are committed to ``store`` and copied to their addresses in ``places``, which is
+        empty or has one entry per block (0 for no copy)."""
 
     def cancel(self, job: int) -> None: ...
     def drain(self) -> list[tuple[int, bool, int, int, bytes, bytes, int, float, bytes]]:
-        """(job, final, code, first block, statuses, 1 per block that is at its address, payload bytes so far, seconds
-        until the answer's first byte, detail) in order."""
+        """Return the pending transfer events in order.
+
+        Each is (job, final, code, first block, statuses, 1 per block copied to its address, payload bytes so far,
+        seconds to the first response byte, detail)."""
 
     def stop(self) -> None:
-        """End every transfer as cancelled and join the thread."""
+        """Cancel all transfers and join the I/O thread."""
 
 class DirectoryReader:
-    """Copies blocks out of an arena by its directory (``native/directory_reader.hpp``). Thread-safe.
+    """Copies blocks from an arena by looking them up in its directory (``native/directory_reader.hpp``). Thread-safe.
 
-    ``unchecked``: without looking afterwards whether the block was there all along. For tests.
+    ``unchecked`` skips the check that a block was not evicted during the copy. For tests.
 
     Raises:
-        ValueError: not a directory, or of another version."""
+        ValueError: the buffers are not a block directory of this version."""
 
     def __init__(self, table: Buffer, marks: Buffer, arena: Buffer, unchecked: bool = False) -> None: ...
-    def copy_here(self, namespace: int, keys: object, buffers: object, block_bytes: int) -> list[bool] | None:
-        """Copy every block that is in the arena: per key whether its buffer holds it now.
+    def copy_local(self, namespace: int, keys: object, buffers: object, block_bytes: int) -> list[bool] | None:
+        """Copy each block that is in the arena into its buffer. Return, per key, whether the block was copied.
 
-        None, and nothing was copied: not two lists of one length, of bytes and of writable buffers of ``block_bytes``.
+        Return None without copying unless ``keys`` is a list of bytes and ``buffers`` is an equally long list of
+        writable buffers of ``block_bytes`` each.
         """
 
 class Server:
-    """Threads that answer peers' GETs from the arena. ``fd`` becomes readable when :meth:`drain` has something.
+    """Threads that serve peers' GET requests from the arena. ``fd`` becomes readable when :meth:`drain` has entries.
 
-    ``arena_fd`` and the mapping at ``arena_base_address`` stay valid until :meth:`stop` has returned.
+    ``arena_fd`` and the mapping at ``arena_base_address`` must stay valid until :meth:`stop` has returned.
     """
 
     fd: int
@@ -141,26 +150,27 @@ class Server:
         bytes_per_s: float = 0.0,
         threads: int = 1,
     ) -> None:
-        """``bytes_per_s``: of answers; beyond that readers are told "busy". 0: any."""
+        """Start the server. Above ``bytes_per_s`` of responses, readers get a "busy" error; 0 means no limit."""
 
     def may_send(self, bytes: int) -> bool:
-        """Whether so many bytes may be read from here now; they are counted if so. Thread-safe."""
+        """Charge ``bytes`` to the bandwidth limit, and return whether they may be sent now. Thread-safe."""
 
     def add(self, fd: int, node: int) -> bool:
-        """Serve a connected, non-blocking socket; the descriptor is the server's from here on. False: there are too
-        many, and the reader is told "busy", or it was stopped; the descriptor is closed."""
+        """Serve a connected, non-blocking socket. The server takes ownership of the descriptor.
+
+        Return False and close it if the server is stopped, or at its connection limit (the peer then gets "busy")."""
 
     def drain(self) -> list[tuple[int, str]]:
-        """(node, what it did wrong) for the log; at most some hundred are kept."""
+        """Return (node, description) of recent protocol errors by peers, for logging. At most 256 are kept."""
 
     def stop(self) -> None:
-        """Close every connection, give every lease back, join the threads."""
+        """Close all connections, release their leases, and join the server's threads."""
 
 class Block:
-    """One occupancy of one slot, from reservation to reuse. Owned by the store, and read-only.
+    """A block's occupancy of one slot, from reservation until the slot is reused. Owned by the store, and read-only.
 
-    Compared and hashed by identity: as long as somebody has it, one block is one object. ``state``, ``pins`` and
-    ``used_at`` may be another thread's doing a moment later.
+    Compared and hashed by identity: a block has one Python object as long as it is referenced. Other threads may change
+    ``state``, ``pins`` and ``used_at`` at any time.
     """
 
     @property
@@ -169,31 +179,31 @@ class Block:
     def key(self) -> bytes: ...
     @property
     def offset(self) -> int:
-        """Where its bytes lie in the arena, in bytes."""
+        """The block's byte offset in the arena."""
     @property
     def length(self) -> int:
-        """In bytes."""
+        """The block's length in bytes."""
     @property
     def generation(self) -> int:
-        """Differs between any two occupancies in one arena's life, so (offset, generation) names these bytes."""
+        """A number that is never repeated in this arena, so (offset, generation) identifies the data."""
     @property
     def used_at(self) -> float:
-        """When it was last reserved, committed, pinned or touched, on the caller's clock (seconds)."""
+        """When the block was last reserved, committed, pinned or touched, in seconds on the caller's clock."""
     @property
     def uses(self) -> int:
-        """Times that somebody has read it, or wanted to write it again, since it was committed; 255 at most."""
+        """The number of reads and duplicate puts of the block since it was committed, capped at 255."""
     @property
     def state(self) -> int:
         """A value of ``p2pkv.store.base.BlockState``."""
     @property
     def pins(self) -> int:
-        """How many leases hold it; a key named twice under one lease counts twice."""
+        """The number of pins on the block. A key listed twice in one lease counts twice."""
     @property
     def checksum(self) -> bytes:
-        """xxh3_128 of its bytes, 16 bytes; empty until committed."""
+        """The 16-byte xxh3_128 checksum of the block's bytes; empty until the block is committed."""
 
 class PageTable:
-    """Which block is in which KV page of this node's engines (``native/page_table.hpp``). For one thread.
+    """Maps blocks to the KV pages of this node's engines (``native/page_table.hpp``). Not thread-safe.
 
     Its length is the number of distinct blocks. Index keys are packed, 8 bytes each.
     """
@@ -203,14 +213,14 @@ class PageTable:
     def add_pool(self, namespaces: Sequence[int], generations: Buffer) -> int:
         """Add an empty pool, and return its number. ``generations`` has 8 bytes per page, and is held until removal."""
     def remove_pool(self, pool: int) -> None:
-        """Remove a pool; its number may be reused. ValueError: it still has filled pages."""
+        """Remove a pool; its number may be reused. Raises ValueError if it still has filled pages."""
     def apply(
         self, pool: int, emptied: Sequence[int], filled: list[Any]
     ) -> list[tuple[int, list[bytes], bytes, bytes, list[bytes]]]:
-        """Empty pages, then fill pages (``wire.pages.FilledPage``). ValueError: no such page or group; nothing changed.
+        """Empty pages, then fill pages (``wire.pages.FilledPage``). An unknown page or group raises ValueError first.
 
-        Returns a row for each affected group: its number, the hashes of its filled pages, the index keys that were in
-        no page before, those that are in no page now, and the hashes of the latter.
+        Return a row for each affected group: its number, the hashes of its filled pages, the index keys that were in
+        no page before, the index keys that are in no page now, and the hashes of the latter.
         """
     def find(
         self, pools: Sequence[int], namespace: int, keys: Sequence[bytes]
@@ -225,19 +235,19 @@ class PageTable:
     def filled_count(self, pool: int) -> int: ...
 
 class LeafPolicy:
-    """``p2pkv.store.eviction.ours`` says what it does."""
+    """The native implementation of the reuse-aware eviction policy, ``p2pkv.store.eviction.reuse``."""
 
     def __init__(self, known_max: int) -> None: ...
     def use(self, chain: Sequence[int], now: float) -> None: ...
     def evict(self, count: int, now: float) -> list[int]:
-        """As many as there are, if there are fewer."""
+        """Remove and return ``count`` victims, or all cached blocks if there are fewer."""
 
     @property
     def known(self) -> int:
-        """Keys that are remembered."""
+        """The number of keys in the policy's history."""
 
 class Store:
-    """The DRAM tier's books; see ``p2pkv/store/dram.py`` for what the calls mean. Thread-safe.
+    """The C++ block metadata store of the DRAM and disk tiers. Thread-safe. See ``p2pkv/store/dram.py`` for details.
 
     Calls keep the GIL, except ``drop``, ``keys``, ``index_keys`` and ``check_integrity``.
     """
@@ -256,41 +266,45 @@ class Store:
         pinned_bytes_max: int,
         lease_seed: int | None = None,
     ) -> None:
-        """Raises ValueError: the sizes do not fit each other."""
+        """Create an empty store. Raises ValueError if the capacity and extent size are inconsistent."""
 
     def publish(self, table_fd: int, marks_fd: int, entries: int) -> None:
-        """Keep a directory of the arena in these two files, for engines. Before anything is in it. Raises OSError."""
+        """Maintain a block directory for engines in these two files. Call this on an empty store. Raises OSError."""
 
     def direct_reads(self) -> tuple[int, int]:
-        """Blocks and bytes that engines have read by the directory, as they say."""
+        """Return the blocks and bytes that engines report having read directly through the directory."""
 
     def open(self, namespace: int, block_bytes: int, slot_bytes: int) -> bool:
-        """False: one block is larger than the arena."""
+        """Open a namespace. Return False if a single slot would be larger than the arena."""
 
     def drop(self, namespace: int) -> int: ...
     def pin(
         self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int
     ) -> tuple[int, float, float, list[Block | None], int]:
-        """The fields of ``p2pkv.store.base.Pinned``."""
+        """Lease blocks, and return the fields of ``p2pkv.store.base.Pinned``."""
 
     def release(self, lease_id: int, now: float, holder: int | None = None) -> bool: ...
     def expire(self, now: float) -> int: ...
     def reserve(self, namespace: int, key: bytes, now: float) -> Block | int:
-        """A block, or why not: 1 exists, 2 busy, 3 no space, 4 invalid."""
+        """Reserve a slot. Return the block, or an error code: 1 exists, 2 busy, 3 no space, 4 invalid."""
 
     def reserve_all(self, namespace: int, keys: Sequence[bytes], now: float) -> tuple[list[Block], bytes]:
-        """The blocks that could be reserved, and for each key a 0, or why not (see :meth:`reserve`)."""
+        """Reserve a slot per key. Return the reserved blocks, and per key 0 or the error code of :meth:`reserve`."""
 
     def commit(self, block: Block, checksum: Buffer, now: float) -> int:
-        """0 done, 1 the namespace was dropped, 2 the reservation was over already. ValueError: not 16 bytes."""
+        """Commit a reservation. Return 0 on success, 1 if its namespace was dropped, or 2 if it had already ended.
+
+        Raises ValueError if the checksum is not 16 bytes long."""
     def commit_all(self, blocks: Sequence[Block], checksums: bytes, now: float) -> int:
-        """Commit in order, up to a reservation that is over. Return its position, or the number of blocks."""
+        """Commit reservations in order, stopping at one that has already ended. Return the number processed."""
 
     def abort(self, block: Block) -> int:
-        """As :meth:`commit`."""
+        """Cancel a reservation and free its slot. Return the same codes as :meth:`commit`."""
 
     def park(self, block: Block, token: int) -> int:
-        """As :meth:`commit`. Tokens from 2**63 on are those of ``p2pkv.store.dram``."""
+        """Quarantine a reservation's slot under ``token``. Return the same codes as :meth:`commit`.
+
+        Tokens from 2**63 upward are reserved for ``p2pkv.store.dram``."""
 
     def clear(self, token: int) -> int: ...
     def lookup(self, namespace: int, key: bytes) -> Block | None: ...
@@ -301,57 +315,61 @@ class Store:
     def keys(self, namespace: int, limit: int) -> list[bytes]: ...
     def hot(self, namespace: int, limit: int, after: bytes) -> list[bytes]: ...
     def count_marks(self, namespace: int, from_key: bytes, most: int, now: float) -> bytes:
-        """The key to go on from, or nothing."""
+        """Apply engines' direct reads to the LRU order. Return the key to resume from, which is empty at the end."""
     def cool(self, share: float) -> list[Block]:
-        """Of each slot size, until this share of its blocks goes next: those that do so from now on, each told once.
+        """Mark the ``share`` of each slot size's blocks that is next in eviction order as cold; return the new ones.
 
-        Whoever copies one to elsewhere without holding it looks afterwards whether it is still here."""
+        The blocks are not pinned, so a caller that copies one must check afterwards that it is still stored."""
 
     def room(self, namespace: int) -> tuple[int, int, int]:
-        """Of blocks with this namespace's slot size: how many are here, fit without anything having to go, and go next
-        by :meth:`choose`."""
+        """Return the stored blocks, free slots and victims queued by :meth:`choose` for this namespace's slot size."""
 
     def next(self, namespace: int, most: int) -> tuple[bytes, list[bytes]]:
-        """What goes next when all chosen blocks have: packed index keys, and places (8 bytes of the namespace,
-        little-endian, and the key)."""
+        """Return the next LRU victims after those queued by :meth:`choose`, as packed index keys and as store ids.
+
+        A store id (*place*) is the namespace as 8 little-endian bytes, followed by the block hash."""
 
     def choose(self, places: Sequence[bytes]) -> bytes:
-        """These go next, behind those chosen before, until they are spared. A byte per place: 1 = so it is."""
+        """Queue blocks to be evicted first, in order, unless spared later. Return a byte per block: 1 if queued."""
 
     def spare(self, places: Sequence[bytes]) -> bytes:
-        """These do not go soon, as if they had been used now, the last one as the earliest. A byte per place: 1 =
-        here."""
+        """Move blocks to the most recently used end, in reverse order, cancelling any :meth:`choose`.
+
+        Return a byte per block: 1 if it is stored."""
 
     def record(self, block: Block) -> bytes:
-        """What these books say of a block, for a journal (``store/core/records.hpp``); empty: it is not here."""
+        """Return a block's journal record (``store/core/records.hpp``), or ``b""`` if the block is not stored."""
 
     def record_gone(self, namespace: int, key: bytes) -> bytes:
-        """That a block was deleted."""
+        """Return the journal record for a block's deletion."""
 
     def records(self) -> bytes:
-        """Of all blocks that are here."""
+        """Return the journal records of all stored blocks."""
 
     def restore(self, records: bytes, now: float) -> tuple[int, int]:
-        """Put back what records say, into new books with their namespaces open: blocks, and damaged records."""
+        """Rebuild an empty store from journal records. Return the numbers of restored blocks and of damaged records.
+
+        The namespaces must be open already."""
 
     def take_events(self) -> tuple[bytes, bytes]:
-        """Packed 64-bit index keys, and one tier byte each, oldest first."""
+        """Drain the event queue. Return packed 64-bit index keys and one tier byte per key, oldest first."""
 
     def take_changes(self) -> tuple[bytes, bytes, bytes] | None:
-        """Packed index keys whose last word is GONE, those whose last word is DRAM, and the namespaces of these; None:
-        nothing changed."""
+        """Drain the event queue, keeping each key's latest state. Return None if nothing changed.
+
+        Otherwise return the packed index keys that are now GONE, those now in DRAM, and the latter's namespaces."""
 
     def index_keys(self) -> bytes:
-        """Packed 64-bit index keys of all listed blocks."""
+        """Return the packed 64-bit index keys of all stored blocks."""
 
     def stats(self) -> dict[str, int]:
-        """The fields of ``p2pkv.store.base.StoreStats``."""
+        """Return the fields of ``p2pkv.store.base.StoreStats``."""
 
     def leased_bytes(self) -> list[tuple[int, int]]:
-        """Return each holder of leases, with the bytes under them."""
+        """Return (holder, leased bytes) for each holder of leases."""
 
     def check_integrity(self) -> None:
-        """Raises AssertionError: the books disagree."""
+        """Raise AssertionError if the store's metadata is inconsistent."""
 
     def ignore_leases_for_tests(self, ignore: bool) -> None:
-        """From now on a lease does not hold its blocks in their slots: takes rule 1's guard out."""
+        """Let leased blocks be evicted, so that tests can check that they detect the missing guard."""

@@ -1,19 +1,20 @@
-"""Every error that p2pkv raises on purpose, grouped by what the caller can do about it.
+"""The exceptions that p2pkv raises, grouped by how the caller can handle them.
 
-An error carries its context as keyword arguments (shown behind the message) and a ``hint`` that says what to do
-next. Nothing here imports anything else of the project.
+Each exception accepts diagnostic context as keyword arguments, which are shown after the message. It also accepts a
+``hint`` that tells the user how to fix the problem. This module imports no other p2pkv module.
 """
 
 from __future__ import annotations
 
 
 class P2PKVError(Exception):
-    """Base of all errors of this project.
+    """Base class of all p2pkv errors.
 
     Args:
-        message: what went wrong, in one sentence.
-        hint: what to do about it; printed by the CLI on a line of its own.
-        context: names and values that a reader of a log needs. Never secrets, never block contents.
+        message: one-sentence description of the error.
+        hint: suggested fix for the user. The CLI prints the hint on a separate line.
+        context: keyword arguments with the values needed to diagnose the error. Must not include secrets or KV block
+            contents.
     """
 
     def __init__(self, message: str, *, hint: str = "", **context: object) -> None:
@@ -24,7 +25,7 @@ class P2PKVError(Exception):
 
     @property
     def problem(self) -> str:
-        """Message and context, for whoever shows the hint in a place of its own."""
+        """The error message with its context but without the hint."""
         shown = ", ".join(f"{k}={v}" for k, v in self.context.items())
         return f"{self.message} ({shown})" if shown else self.message
 
@@ -33,11 +34,13 @@ class P2PKVError(Exception):
 
 
 class ConfigError(P2PKVError):
-    """A setting is unknown, malformed or impossible on this host. Fix the configuration."""
+    """Raised when a setting is unknown, malformed or unusable on this host. The user must fix the configuration."""
 
 
 class LayoutMismatch(P2PKVError):
-    """Two layouts that should be interchangeable differ; ``fields`` names where."""
+    """Raised when two KV cache layouts have the same cache identity, such as the model name, but are incompatible.
+    ``fields`` lists the layout fields that differ.
+    """
 
     def __init__(self, message: str, *, fields: tuple[str, ...] = (), hint: str = "", **context: object) -> None:
         super().__init__(message, hint=hint, **context)
@@ -45,48 +48,54 @@ class LayoutMismatch(P2PKVError):
 
 
 class Unavailable(P2PKVError):
-    """Something that may be back later is not there now. Retry later or do without."""
+    """A resource is temporarily unavailable. Retry later or continue without it."""
 
 
 class AgentUnavailable(Unavailable):
-    """The local agent does not answer on its Unix socket."""
+    """The agent is not running, or does not respond."""
 
 
 class PeerUnavailable(Unavailable):
-    """A peer cannot be reached, went away, or is past its deadline."""
+    """A peer is unreachable, has disconnected, or missed its deadline."""
 
 
 class TransportUnavailable(Unavailable):
-    """This host cannot run the asked-for transport (library, device or right missing)."""
+    """This host cannot run the requested transport because a library, device or permission is missing."""
 
 
 class Busy(Unavailable):
-    """A bounded queue is full. Back off; nothing was queued."""
+    """Raised when a bounded queue is full. The operation was not queued, and the caller should back off and retry."""
 
 
 class OutOfSpace(Unavailable):
-    """No slot can be freed: every block is pinned, or the arena is too small."""
+    """Raised when no space can be freed for a new KV block, because all cached blocks are pinned or the cache is too
+    small.
+    """
 
 
 class DeadlineExceeded(P2PKVError):
-    """The answer did not come in time. The operation has no effect that the caller can see."""
+    """Raised when a response does not arrive before the deadline. The timed-out operation has no effect that is visible
+    to the caller.
+    """
 
 
 class LeaseExpired(P2PKVError):
-    """Kept for programs that catch it. Nothing raises it: a block whose lease has run out is a miss."""
+    """An exception that is no longer raised and is kept for backward compatibility. A block whose read lease has
+    expired is reported as a cache miss instead.
+    """
 
 
 class IntegrityError(P2PKVError):
-    """Bytes failed their checksum and were discarded."""
+    """Data failed checksum verification and was discarded."""
 
 
 class RemoteProtocolError(P2PKVError):
-    """The other side sent something that this version's protocol does not allow. The connection is closed."""
+    """Raised when the remote end of a connection violates the protocol. The connection is then closed."""
 
 
 class LocalProtocolError(P2PKVError):
-    """This process tried something that the protocol does not allow in this state: a bug here, or in a caller."""
+    """This process attempted an operation that the protocol forbids in the current state. This indicates a bug."""
 
 
 class InvalidArgument(P2PKVError, ValueError):
-    """A caller passed something that can never work (a wrong size, an empty key, a closed region)."""
+    """The caller passed an invalid argument, such as a wrong size, an empty key or a closed region."""

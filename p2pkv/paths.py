@@ -1,10 +1,9 @@
-"""Where an agent and its engines find each other, and where an agent keeps its state, unless they are told otherwise.
+"""Default locations of the Unix socket through which engines reach their agent, and of the agent's state directory.
 
-Apart from :mod:`p2pkv.config` because engines need the socket's path and none of the settings.
+This module is separate from :mod:`p2pkv.config` because engines need the socket path but none of the settings.
 
-One list of places serves both. An agent listens at the first one that is its to use. An engine looks through all of
-them, because it often runs in another environment than its agent: of the two only one may have ``XDG_RUNTIME_DIR``,
-and they may be different users.
+An agent listens at the first location that it can use. An engine searches all locations, because it often runs in a
+different environment than its agent: as another user, or without ``XDG_RUNTIME_DIR``.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ import os
 import stat
 
 SYSTEM = "/run/p2pkv"
-"""Of the host's own agent: root's, or that of a service with ``RuntimeDirectory=p2pkv``."""
+"""Socket directory of a system-wide agent, run as root or as a service with ``RuntimeDirectory=p2pkv``."""
 
 
 def default_socket_path() -> str:
-    """Where an agent of this process's user and environment listens unless told otherwise."""
-    if path := _told():
+    """Return the default socket path for an agent with this process's user and environment."""
+    if path := _path_from_environment():
         return path
     if runtime := os.environ.get("XDG_RUNTIME_DIR"):
         return f"{runtime}/p2pkv/agent.sock"
@@ -28,27 +27,27 @@ def default_socket_path() -> str:
 
 
 def find_socket() -> str:
-    """Where an agent listens: the first of the places with one that answers, else :func:`default_socket_path`."""
-    if path := _told():
+    """Return the socket path of a running agent, or :func:`default_socket_path` if none is found."""
+    if path := _path_from_environment():
         return path
-    there = [path for path in _places() if _is_socket(path)]
-    if len(there) > 1:  # one of them may be left over from an agent that was killed
-        there = [path for path in there if _answers(path)] or there
-    return there[0] if there else default_socket_path()
+    existing = [path for path in _candidates() if _is_socket(path)]
+    if len(existing) > 1:  # one of them may be left over from an agent that was killed
+        existing = [path for path in existing if _is_listening(path)] or existing
+    return existing[0] if existing else default_socket_path()
 
 
-def _told() -> str:
-    """The environment's word: the client's variable, or the one that sets ``engine.socket`` of an agent."""
+def _path_from_environment() -> str:
+    """Return the socket path set in ``P2PKV_SOCKET`` or ``P2PKV_ENGINE_SOCKET``, or "" if neither is set."""
     return os.path.expanduser(os.environ.get("P2PKV_SOCKET") or os.environ.get("P2PKV_ENGINE_SOCKET") or "")
 
 
-def _places() -> list[str]:
-    """Everywhere that an agent may listen by default: this user's places, then the system's."""
+def _candidates() -> list[str]:
+    """Return all default socket paths in search order: this user's first, then the system-wide one."""
     user = os.geteuid()
     runtime = [os.environ.get("XDG_RUNTIME_DIR"), f"/run/user/{user}"]
     temporary = [os.environ.get("TMPDIR"), "/tmp"]
     directories = [f"{place}/p2pkv" for place in runtime if place]
-    # Anybody may make a directory there, and would be given this user's blocks.
+    # Check the owner: any user could create this directory and would then receive this user's blocks.
     directories += [place for each in temporary if each and _is_own(place := f"{each}/p2pkv-{user}")]
     return [f"{directory}/agent.sock" for directory in dict.fromkeys([*directories, SYSTEM])]
 
@@ -67,21 +66,21 @@ def _is_socket(path: str) -> bool:
         return False
 
 
-def _answers(path: str) -> bool:
+def _is_listening(path: str) -> bool:
     import socket
 
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         try:
             probe.connect(path)
         except BlockingIOError:
-            return True  # it is busy
+            return True  # the listen backlog is full
         except OSError:
             return False
     return True
 
 
 def default_state_dir() -> str:
-    """Where an agent keeps its identity (node id and epoch) unless told otherwise."""
+    """Return the default directory in which an agent stores its identity (node ID and epoch)."""
     if state := os.environ.get("XDG_STATE_HOME"):
         return f"{state}/p2pkv"
     home = os.path.expanduser("~")

@@ -1,6 +1,6 @@
-"""The words everything else is built from: tiers, layouts, slots, endpoints.
+"""Basic value types used throughout p2pkv: storage tiers, block statuses, KV cache layouts and node IDs.
 
-Values only: frozen, hashable, comparable; no I/O, no clocks.
+All values are immutable and hashable. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -12,25 +12,34 @@ import msgspec
 
 BLOCK_HASH_BYTES_MIN: Final = 8
 BLOCK_HASH_BYTES_MAX: Final = 64
-"""Engines use 16 to 32 bytes; the bounds leave room without letting a peer send megabytes as a key."""
+"""Maximum length of a block hash. Engines use 16 to 32 bytes; the limit stops a peer from sending huge keys."""
 
 BLOCK_BYTES_MAX: Final = 1 << 30
-"""Lengths have 32 bits on the wire, in the arena's directory and on disk. Chunks of Mamba hybrids exceed 200 MiB."""
+"""Maximum size of a KV block in bytes.
+
+Block lengths must fit in 32 bits on the wire and on disk. The limit is large because blocks of hybrid Mamba models can
+exceed 200 MiB.
+"""
 CHECKSUM_BYTES: Final = 16
-"""xxh3_128 in canonical (big-endian) order, as ``xxhash.xxh3_128_digest`` gives it."""
+"""Length of a block checksum: xxh3_128 in canonical (big-endian) order, as ``xxhash.xxh3_128_digest`` returns."""
 
 MASK64: Final = (1 << 64) - 1
 
 VLLM_ALGORITHMS: Final = ("sha256", "sha256_cbor", "xxhash", "xxhash_cbor")
-"""vLLM's recipes for block hashes, by the names of its ``--prefix-caching-hash-algo``."""
+"""vLLM's block hash algorithms, named as in its ``--prefix-caching-hash-algo`` option."""
 
-SPACE_OF_DIGESTS: Final = 1
-"""The bit of a namespace that says that its block hashes are digests of vLLM's, which the index abbreviates in
-their own way (``index/core/index_key.hpp``)."""
+DIGEST_NAMESPACE_BIT: Final = 1
+"""Bit of a namespace ID that is set if the namespace's block hashes come from one of vLLM's hash algorithms.
+
+The block index derives its 64-bit keys differently for vLLM hashes (see ``index/core/index_key.hpp``).
+"""
 
 
 class Tier(enum.IntEnum):
-    """Where a block lies, ordered by what it costs to read. GONE is only ever an event, never a place."""
+    """The storage tier of a KV block. Tiers are ordered by increasing read cost.
+
+    GONE is not a real tier. Block events use it to indicate that a block was removed.
+    """
 
     GONE = 0
     HBM = 1
@@ -40,29 +49,31 @@ class Tier(enum.IntEnum):
 
 
 class Status(enum.IntEnum):
-    """What became of one block of a get, a put or a pull. Only OK means that bytes may be used."""
+    """The per-block result of a cache read, a cache write or a transfer from a peer. The block's data may be used only
+    if the status is OK.
+    """
 
     OK = 0
     MISS = 1
-    REJECTED = 2  # bytes came and failed their checksum
+    REJECTED = 2  # the received data failed checksum verification
     TIMEOUT = 3
     UNREACHABLE = 4
     BUSY = 5
     NO_SPACE = 6
     EXISTS = 7
-    LOST = 8  # the agent or the connection went away with the job in flight
+    LOST = 8  # the agent or the connection was lost with the job in flight
     INVALID = 9
-    RECOMPUTE = 10  # a peer has it, and computing it is quicker than bringing it
+    RECOMPUTE = 10  # a peer has the block, but recomputing is faster than fetching
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What must be equal for the bytes of two blocks with the same hash to be interchangeable.
+    """The properties that must match for two KV blocks with the same hash to be interchangeable.
 
-    Two engines whose layouts differ in any field never see each other's blocks: the fingerprint of all fields is the
-    :attr:`namespace`. A field that an engine cannot fill must make its connector refuse, never be guessed.
+    Engines whose layouts differ in any field never see each other's blocks, because the :attr:`namespace` is a
+    fingerprint of all fields. A connector that cannot determine a field must fail rather than guess.
 
-    It travels without the fields that have their default: who has never heard of one understands the layouts that do
-    without it. Types are checked by :meth:`problems`, and of what comes from outside.
+    Fields with default values are omitted on the wire, so an older version can decode layouts that do not use a newer
+    field. Field types are checked on decoding and by :meth:`problems`.
     """
 
     model: str
@@ -74,7 +85,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     world: int = 1
     order: str = ""  # of layers, heads and tensors inside a block, e.g. "NHD/layer-major"
     hash_algo: str = ""
-    hash_seed: str = ""  # what the chain of hashes starts from, in hexadecimal (vLLM's NONE_HASH), or a name for it
+    hash_seed: str = ""  # the root of the hash chain in hexadecimal (vLLM's NONE_HASH), or a name for it
     hash_block_tokens: int = 0  # tokens per hashed block where a block is made of several; 0 = block_tokens
     engine: str = ""
     engine_format: str = ""
@@ -82,38 +93,48 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     tenant: str = ""
     lora: str = ""
     cache_salt: str = ""
-    window_tokens: int = 0  # a group that needs only so many tokens before a position (sliding window, Mamba); 0 = all
+    window_tokens: int = 0  # preceding tokens that this group needs (sliding window, Mamba); 0 = all
     hash_lookahead_tokens: int = 0  # tokens after a block that its hash covers too (vLLM with an EAGLE or MTP drafter)
 
     @property
     def namespace(self) -> int:
-        """64-bit fingerprint of every field: what block hashes are qualified with, everywhere.
+        """The namespace ID, a 64-bit fingerprint of all fields of the KV cache layout. A block is identified by its
+        namespace ID and its hash.
 
-        Its lowest bit tells how the index abbreviates these hashes: where a namespace is known, a layout need not be.
+        The lowest bit of the ID is set if the block hashes come from one of vLLM's hash algorithms. The block index
+        reads this bit to choose how to derive its 64-bit keys from block hashes, so the index does not need the layout
+        itself.
         """
-        import hashlib  # 3 ms that an engine need not pay for importing the client
+        import hashlib  # imported lazily to save 3 ms when importing the client
 
         values: list[object] = [value for name, value in self.asdict().items() if name not in LAYOUT_OPTIONAL]
         values += [[name, value] for name in LAYOUT_OPTIONAL if (value := getattr(self, name))]
         digest = hashlib.blake2b(msgspec.msgpack.encode(values), digest_size=8, person=b"p2pkv 2")
-        fingerprint = int.from_bytes(digest.digest(), "little") & ~SPACE_OF_DIGESTS
-        return fingerprint | SPACE_OF_DIGESTS if self.hash_algo in VLLM_ALGORITHMS else fingerprint
+        fingerprint = int.from_bytes(digest.digest(), "little") & ~DIGEST_NAMESPACE_BIT
+        return fingerprint | DIGEST_NAMESPACE_BIT if self.hash_algo in VLLM_ALGORITHMS else fingerprint
 
     def asdict(self) -> dict[str, Any]:
-        """Every field by its name, in order."""
+        """Return the fields of the KV cache layout as a dict, in declaration order."""
         return msgspec.structs.asdict(self)
 
     def replace(self, **changes: Any) -> Layout:
-        """The same layout but for these fields."""
+        """Return a copy of the KV cache layout with the given fields changed."""
         return msgspec.structs.replace(self, **changes)
 
     @property
     def identity(self) -> tuple[object, ...]:
-        """The fields that say *which* cache this is; the others say how its bytes are laid out."""
+        """The values of the layout fields that identify a KV cache, such as model, revision, rank and tenant.
+
+        The other layout fields describe the cache's byte format.
+        """
         return tuple(getattr(self, name) for name in LAYOUT_IDENTITY)
 
     def conflicts(self, other: Layout) -> tuple[str, ...]:
-        """Names of the fields that differ although both describe the same cache; empty when there is no conflict."""
+        """Return the names of the fields in which two KV cache layouts conflict.
+
+        Two layouts conflict if they have the same identity (model, revision, rank, tenant and so on) but different byte
+        formats. The result is empty if the layouts are equal or have different identities.
+        """
         if self.identity != other.identity:
             return ()
         return tuple(
@@ -123,7 +144,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         )
 
     def problems(self) -> list[str]:
-        """What makes this layout unusable, in words; empty when it is fine."""
+        """Validate the KV cache layout and return one message per problem. The list is empty if the layout is valid."""
         found = [
             f"{name} is {getattr(self, name)!r}, not {'text' if kind == 'str' else 'an int'}"
             for name, kind in type(self).__annotations__.items()
@@ -161,9 +182,28 @@ class NodeId(int):
     _text = ""
 
     def __str__(self) -> str:
-        if not self._text:  # once: an answer may name a thousand nodes
+        if not self._text:  # cached, because one response may list a thousand nodes
             self._text = f"{int(self):016x}"
         return self._text
+
+
+NODE_NAME_CHARS_MAX: Final = 63
+"""Maximum length of a node name in characters, equal to the maximum length of a DNS label. The limit ensures that a
+node's metadata fits in one gossip datagram.
+"""
+
+
+def clean_node_name(name: str) -> str:
+    """Truncate a node name and replace its unprintable characters, so that it is safe in logs and terminals."""
+    return "".join(c if c.isprintable() else "?" for c in name[:NODE_NAME_CHARS_MAX]).strip()
+
+
+def format_node(node: int, name: str = "") -> str:
+    """Format a node for logs and reports as ``name (ID)``, or as the ID alone if the node has no name.
+
+    The ID is always included because names need not be unique.
+    """
+    return f"{name} ({node:016x})" if name else f"{node:016x}"
 
 
 def mix64(x: int) -> int:
@@ -175,5 +215,9 @@ def mix64(x: int) -> int:
 
 
 def namespace_salt(namespace: int) -> int:
-    """What a namespace's index hashes are XORed with, so that one index serves every namespace."""
+    """Return the salt that is XORed into a namespace's index keys, so that one block index can hold all namespaces."""
     return mix64(namespace)
+
+
+DEFAULT_TENANT: Final = "default"
+"""The tenant name used for caches that have no tenant."""

@@ -1,14 +1,16 @@
-"""Refuses files that tell about the machine they were written on: its paths, and where its packages come from.
+"""Reject files that depend on the machine they were written on. Run by `make lint` and by the pre-commit hook.
 
 A clone must build wherever pip is configured to find packages, so no file may name an index, a link page or a path
-outside the repository. Run by `make lint` and by the pre-commit hook.
+outside the repository. `make test` must pass on a busy machine, so its tests may not assert a maximum duration.
 """
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -18,10 +20,13 @@ SIZE_MAX_BYTES = 2 << 20
 MACHINE_PATH = re.compile(r"(?<![\w.$}~-])/(?:work|home/\w+|root|Users/\w+)/\w+")
 PACKAGE_SOURCE = re.compile(r"^\s*(?:--(?:index-url|extra-index-url|find-links|trusted-host)|-i\s|-f\s)", re.MULTILINE)
 REMOTE_IN_REQUIREMENTS = re.compile(r"https?://|file://")
+CLOCK = re.compile(r"(time\.(monotonic|perf_counter)(_ns)?|\w*loop\.time)\(\)")
+MAY_MEASURE = {"conformance", "cuda", "e2e", "helm", "models", "netns", "rdma", "scale", "sim", "soak", "vllm"}
+"""Directories of tests/ that `make test` does not run."""
 
 
 def tracked_files() -> list[Path]:
-    """Every file that git tracks or would track; without git, every file outside the usual build outputs."""
+    """Return the files that git tracks or would track. Without git, return all files except build outputs."""
     listed = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"],
         cwd=ROOT,
@@ -37,8 +42,27 @@ def tracked_files() -> list[Path]:
     return [ROOT / name for name in sorted(names) if not name.startswith(SKIPPED)]
 
 
-def complaints(path: Path) -> list[str]:
-    """What is wrong with one file, as lines that an editor can jump to."""
+def duration_limits(source: str) -> list[int]:
+    """Return the lines that assert an upper bound on elapsed time, directly or through a variable."""
+
+    def is_difference(node: ast.expr) -> bool:
+        return isinstance(node, ast.BinOp) and isinstance(node.op, ast.Sub) and bool(CLOCK.match(ast.unparse(node)))
+
+    nodes = list(ast.walk(ast.parse(source)))
+    assignments = (node for node in nodes if isinstance(node, ast.Assign) and is_difference(node.value))
+    durations = {ast.unparse(target) for node in assignments for target in node.targets}
+    asserted = (part for node in nodes if isinstance(node, ast.Assert) for part in ast.walk(node.test))
+    lines = set()
+    for compare in (part for part in asserted if isinstance(part, ast.Compare)):
+        for operator, (left, right) in zip(compare.ops, pairwise([compare.left, *compare.comparators]), strict=True):
+            smaller = {ast.Lt: left, ast.LtE: left, ast.Gt: right, ast.GtE: right}.get(type(operator))
+            if smaller is not None and (is_difference(smaller) or ast.unparse(smaller) in durations):
+                lines.add(compare.lineno)
+    return sorted(lines)
+
+
+def find_problems(path: Path) -> list[str]:
+    """Return the problems in one file, formatted as ``path:line: message``."""
     name = path.relative_to(ROOT)
     if not path.is_file():
         return []
@@ -49,19 +73,22 @@ def complaints(path: Path) -> list[str]:
     except UnicodeDecodeError:
         return []
     found = []
-    patterns = [(MACHINE_PATH, "a path of one machine")]
+    patterns = [(MACHINE_PATH, "a machine-specific path")]
     if name.parts[0] == "requirements":
-        patterns += [(PACKAGE_SOURCE, "a package source"), (REMOTE_IN_REQUIREMENTS, "an address")]
+        patterns += [(PACKAGE_SOURCE, "a package source"), (REMOTE_IN_REQUIREMENTS, "a URL")]
     for pattern, what in patterns:
         for match in pattern.finditer(text):
             line = text.count("\n", 0, match.start()) + 1
             found.append(f"{name}:{line}: {what}: {match[0].strip()!r}")
+    if name.suffix == ".py" and name.parts[0] == "tests" and name.parts[1] not in MAY_MEASURE:
+        hint = "assert an event instead (CONTRIBUTING.md, Timing in tests)"
+        found += [f"{name}:{line}: an upper bound on elapsed time: {hint}" for line in duration_limits(text)]
     return found
 
 
 def main() -> int:
-    """Print every complaint; the exit code says whether there was one."""
-    found = [line for path in tracked_files() for line in complaints(path)]
+    """Print the problems in all files, and return 1 if there are any."""
+    found = [line for path in tracked_files() for line in find_problems(path)]
     for line in found:
         print(line, file=sys.stderr)
     return 1 if found else 0

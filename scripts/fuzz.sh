@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# libFuzzer on one of the C++ cores, under ASan and UBSan, for SECONDS (default 60). The gossip's begins from the corpus that
-# is kept in tests/sanitize. Needs clang++ and its runtime. Usage: scripts/fuzz.sh index|gossip [SECONDS]
+# Run libFuzzer on one of the C++ cores, under ASan and UBSan, for SECONDS (default 60). The gossip target starts from the
+# corpus in tests/sanitize. Needs clang++ and its runtime. Usage: scripts/fuzz.sh index|gossip [SECONDS]
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
 if ! command -v clang++ >/dev/null; then
-  echo "error: libFuzzer comes with clang++, which is not installed here" >&2
-  echo "hint: on Debian and Ubuntu the packages are clang and libclang-rt-dev" >&2
+  echo "error: libFuzzer requires clang++, which is not installed" >&2
+  echo "hint: on Debian and Ubuntu, install clang and libclang-rt-dev" >&2
   exit 2
 fi
 scratch=$(mktemp -d)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes a virtual environment with the first Python >= 3.11 that works: $PYTHON if set, else the usual names.
+# Create a virtual environment with $PYTHON, or with the first Python >= 3.11 found under the usual names.
 # Usage: scripts/make_venv.sh DIRECTORY
 set -euo pipefail
 
@@ -15,11 +15,11 @@ for candidate in ${PYTHON:-python3 python3.11 python3.12 python3.13 python3.14};
 done
 if [ -z "$chosen" ]; then
   echo "error: no Python >= 3.11 found (tried: ${PYTHON:-python3 python3.11 python3.12 python3.13 python3.14})" >&2
-  echo "hint: install one, or name it: make setup PYTHON=/path/to/python3.11" >&2
+  echo "hint: install one, or pass its path: make setup PYTHON=/path/to/python3.11" >&2
   exit 2
 fi
-echo "setup: making $directory with $("$chosen" --version)"
+echo "setup: creating $directory with $("$chosen" --version)"
 if ! "$chosen" -m venv "$directory"; then
-  echo "hint: Debian and Ubuntu keep venv in a package of its own: python3-venv" >&2
+  echo "hint: on Debian and Ubuntu, install python3-venv" >&2
   exit 2
 fi

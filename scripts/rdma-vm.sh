@@ -2,9 +2,9 @@
 # Runs a command in a virtual machine that has two soft-RoCE devices, rxe0 (10.0.0.1) and rxe1 (10.0.1.1).
 #
 #   scripts/rdma-vm.sh COMMAND...
-#   scripts/rdma-vm.sh --packages      Debian's packages that this needs
+#   scripts/rdma-vm.sh --packages      list the required Debian packages
 #
-# The machine is emulated, has no network, and sees this host's files read-only. It shows what is right, never how fast.
+# The machine is emulated, has no network, and mounts this host's files read-only. It tests correctness, not performance.
 set -euo pipefail
 PACKAGES="qemu-system-x86 busybox-static kmod iproute2 ibverbs-providers python3-pyverbs"
 [ "$1" != --packages ] || { echo "$PACKAGES"; exit; }

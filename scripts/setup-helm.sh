@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes what `make helm-test` needs beside .venv: Kubernetes' schemas, and programs that the PATH lacks (helm, kubectl, and
-# a real API server with its etcd) from conda-forge, where micromamba is installed. Usage: scripts/setup-helm.sh DIRECTORY
+# Install the dependencies of `make helm-test`: the Kubernetes schemas and, if micromamba is available, any of helm, kubectl,
+# kube-apiserver and etcd that are not on PATH (from conda-forge). Usage: scripts/setup-helm.sh DIRECTORY
 set -euo pipefail
 
 directory=$1
@@ -12,9 +12,10 @@ command -v helm >/dev/null || packages+=("kubernetes-helm>=3.18")
 command -v kubectl >/dev/null || packages+=(kubernetes-client)
 command -v kube-apiserver >/dev/null || packages+=(kubernetes-server)
 command -v etcd >/dev/null || packages+=(etcd)
+command -v socat >/dev/null || packages+=(socat)
 [ "${#packages[@]}" -gt 0 ] || exit 0
 if ! command -v micromamba >/dev/null; then
-  echo "warning: ${packages[*]} not found, and no micromamba to install them: their tests are left out" >&2
+  echo "warning: ${packages[*]} not found and micromamba is not available to install them; their tests will be skipped" >&2
   exit 0
 fi
 echo "setup: installing ${packages[*]}"

@@ -1,21 +1,21 @@
 #!/bin/sh
-# Runs tests/vllm, or what PYTEST_ARGS adds, against the Python of one version of vLLM.
+# Run tests/vllm, plus PYTEST_ARGS, against the Python sources of one vLLM version.
 #
 #   scripts/test-vllm-version.sh VERSION
 #
-# VLLM_PYTHON is the interpreter of an environment with what vLLM needs (scripts/setup-vllm.sh); VLLM_SOURCES the folder
-# of scripts/vllm_sources.py. A version that the package index does not have is left out, loudly.
+# VLLM_PYTHON is an interpreter with vLLM's dependencies (scripts/setup-vllm.sh). VLLM_SOURCES is the output directory
+# of scripts/vllm_sources.py. A version that is missing from the package index is skipped with a warning.
 set -u
 cd "$(dirname "$0")/.."
 version=$1
 sources=${VLLM_SOURCES:-.vllm-sources}
 
 if [ ! -d "$sources/$version" ] && ! "${PYTHON:-python3}" scripts/vllm_sources.py --into "$sources" "$version"; then
-    echo "warning: LEFT OUT: the tier was NOT tested with vLLM $version" >&2
+    echo "warning: SKIPPED: the tier was NOT tested with vLLM $version" >&2
     exit 0
 fi
-# Several of these run side by side. So each reports in one piece, and has temporary files of its own: two pytests that
-# end together would both remove the oldest of their common ones, and one of them would fail for it.
+# Several instances run concurrently, so each prints its output in one piece and has its own temporary directory. With a shared
+# one, two pytest runs that finish together would both try to remove the oldest entry, and one would fail.
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 report=$(PYTHONPATH=$sources/$version "${VLLM_PYTHON:-.venv-vllm/bin/python}" -m pytest --basetemp "$scratch/pytest" \

@@ -1,9 +1,9 @@
-"""Does what a Dockerfile says, without a container engine: every step of every stage in a root of its own.
+"""Run a Dockerfile without a container engine, with each stage in a separate chroot.
 
     scripts/try_image.py images/Dockerfile DIRECTORY -- p2pkv --version
 
-The base is a fresh Debian with Python (debootstrap) in place of the one that FROM names. Then the command is run in the
-last stage's root, as its user. Needs root and debootstrap. DIRECTORY is made anew, but its base is kept.
+A fresh Debian with Python replaces the FROM image. The command then runs in the last stage's root, as that stage's
+user. Needs root and debootstrap. The stages in DIRECTORY are rebuilt on each run, but the base system is reused.
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ from pathlib import Path
 
 PACKAGES = "ca-certificates,python3,python3-dev,python3-venv"
 SUITE = "bookworm"
-INSIDE = 'mount -t proc proc "$0/proc"; mount --rbind /dev "$0/dev"; mount --bind /sys "$0/sys"; exec chroot "$@"'
-FROM_OUTSIDE = re.compile(r"^(PIP_(INDEX_URL|CERT|DEFAULT_TIMEOUT)|SSL_CERT_FILE|(HTTPS?|NO)_PROXY)$", re.IGNORECASE)
-"""What a machine needs to reach package registries."""
+ENTER_CHROOT = 'mount -t proc proc "$0/proc"; mount --rbind /dev "$0/dev"; mount --bind /sys "$0/sys"; exec chroot "$@"'
+INHERITED_VARIABLES = re.compile(
+    r"^(PIP_(INDEX_URL|CERT|DEFAULT_TIMEOUT)|SSL_CERT_FILE|(HTTPS?|NO)_PROXY)$", re.IGNORECASE
+)
+"""Host environment variables that the build needs to reach package registries."""
 
 
 @dataclass
 class Stage:
-    """A root that is being made."""
+    """The root directory and settings of one Dockerfile stage."""
 
     root: Path
     environment: dict[str, str]
@@ -37,18 +39,18 @@ class Stage:
     entry: list[str] = field(default_factory=list)
 
     def run(self, command: list[str]) -> None:
-        """Run a command in it, as its user.
+        """Run a command in the stage's root, as the stage's user.
 
         Raises:
-            subprocess.CalledProcessError: it failed.
+            subprocess.CalledProcessError: The command failed.
         """
-        words = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "bash", "-euc", INSIDE, str(self.root)]
+        words = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "bash", "-euc", ENTER_CHROOT, str(self.root)]
         words += [f"--userspec={self.user}", str(self.root), "/usr/bin/env", "-C", self.folder, *command]
         subprocess.run(words, env=self.environment, stdin=subprocess.DEVNULL, check=True)
 
 
 def instructions(text: str) -> list[tuple[str, str]]:
-    """(name, the rest) of each, with continued lines joined."""
+    """Parse a Dockerfile into (instruction, arguments) pairs, joining continued lines."""
     text = re.sub(r"^\s*#.*\n", "", text, flags=re.MULTILINE).replace("\\\n", " ")
     return [
         (name.upper(), rest.strip()) for name, _, rest in (line.partition(" ") for line in text.splitlines() if line)
@@ -56,7 +58,7 @@ def instructions(text: str) -> list[tuple[str, str]]:
 
 
 def base(directory: Path) -> Path:
-    """A Debian with Python."""
+    """Return the root of a Debian system with Python, creating it if necessary."""
     root = directory / "base"
     if not (root / "done").exists():
         shutil.rmtree(root, ignore_errors=True)
@@ -68,14 +70,14 @@ def base(directory: Path) -> Path:
 
 
 def build(dockerfile: Path, directory: Path) -> Stage:
-    """Make every stage; the last one.
+    """Build every stage, and return the last one.
 
     Raises:
-        ValueError: an instruction that this script does not know.
+        ValueError: The Dockerfile has an unsupported instruction.
     """
     stages: dict[str, Stage] = {}
     stage = Stage(Path(), {})
-    outside = {name: value for name, value in os.environ.items() if FROM_OUTSIDE.match(name)}
+    inherited = {name: value for name, value in os.environ.items() if INHERITED_VARIABLES.match(name)}
     for name, rest in instructions(dockerfile.read_text()):
         print(f"--- {name} {rest}", flush=True)
         words = shlex.split(rest) if name in ("FROM", "COPY", "ENV") else []
@@ -84,7 +86,7 @@ def build(dockerfile: Path, directory: Path) -> Stage:
             root = directory / f"stage-{label}"
             shutil.rmtree(root, ignore_errors=True)
             subprocess.run(["cp", "-a", str(base(directory)), str(root)], check=True)
-            stage = stages[label] = Stage(root, outside | {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"})
+            stage = stages[label] = Stage(root, inherited | {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"})
         elif name == "RUN":
             stage.run([*stage.shell, rest])
         elif name == "ENV":
@@ -106,12 +108,12 @@ def build(dockerfile: Path, directory: Path) -> Stage:
         elif name == "ENTRYPOINT":
             stage.entry = json.loads(rest)
         elif name not in ("ARG", "CMD"):
-            raise ValueError(f"what does {name} do?")
+            raise ValueError(f"unsupported Dockerfile instruction: {name}")
     return stage
 
 
 def copy(source: Path, names: list[str], target: Path) -> None:
-    """COPY: a directory's contents, or files into a directory."""
+    """Copy files, or a directory's contents, into ``target`` as COPY does."""
     for name in names:
         path = source / name.lstrip("/")
         if path.is_dir():
@@ -123,7 +125,7 @@ def copy(source: Path, names: list[str], target: Path) -> None:
 
 
 def main() -> None:
-    """Build, and run what is asked for."""
+    """Build the Dockerfile, then run the given command or the entry point."""
     dockerfile, directory, _, *command = sys.argv[1:]
     Path(directory).mkdir(parents=True, exist_ok=True)
     stage = build(Path(dockerfile), Path(directory).resolve())

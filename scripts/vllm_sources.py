@@ -1,10 +1,10 @@
-"""Unpacks the Python of several versions of vLLM, for tests against the engine's own classes: no wheel, no build.
+"""Unpack the Python sources of several vLLM versions, to test against vLLM's classes without building it.
 
     python scripts/vllm_sources.py [--into .vllm-sources] [VERSION ...]
 
-Each version of requirements/vllm-sources.txt becomes a folder ``INTO/VERSION`` to be put on PYTHONPATH, before an
-environment that has what vLLM needs (scripts/setup-vllm.sh). Archives come from the package index that pip is
-configured for, and are checked against the hashes in that file. What is there already is not fetched again.
+Each version in requirements/vllm-sources.txt is unpacked to ``INTO/VERSION``. Put that directory on the PYTHONPATH of
+an environment with vLLM's dependencies (scripts/setup-vllm.sh). Archives come from the package index that pip is
+configured for, and are verified against the hashes in that file. Versions that are already unpacked are skipped.
 """
 
 from __future__ import annotations
@@ -31,24 +31,26 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 PINS: Final = ROOT / "requirements" / "vllm-sources.txt"
 PIN: Final = re.compile(r"^vllm==(\S+) --hash=sha256:([0-9a-f]{64})$", re.MULTILINE)
 TIMEOUT_S: Final = 60.0
-KEPT: Final = (".py", ".json")
-"""Endings of what is unpacked: vLLM's package is mostly kernels."""
+UNPACKED_SUFFIXES: Final = (".py", ".json")
+"""Suffixes of the files to unpack. The rest of vLLM's package is mostly kernels."""
 
 
 def index_url() -> str:
-    """The package index that pip would ask here."""
+    """Return the URL of the package index that pip is configured for."""
     create_main_parser()
     options, _ = create_command("download").parse_args([])
     return str(options.index_url)
 
 
 def archive_url(version: str) -> str:
-    """Where the index has the source archive of a version."""
+    """Return the URL of a vLLM version's source archive on the package index."""
     index = index_url().rstrip("/") + "/vllm/"
     accept = "application/vnd.pypi.simple.v1+json, text/html;q=0.1"
-    with urllib.request.urlopen(urllib.request.Request(index, headers={"Accept": accept}), timeout=TIMEOUT_S) as answer:
-        page = answer.read().decode()
-        is_json = "json" in answer.headers.get("content-type", "")
+    with urllib.request.urlopen(
+        urllib.request.Request(index, headers={"Accept": accept}), timeout=TIMEOUT_S
+    ) as response:
+        page = response.read().decode()
+        is_json = "json" in response.headers.get("content-type", "")
     links = [f["url"] for f in json.loads(page)["files"]] if is_json else re.findall(r'href="([^"]+)"', page)
     for link in links:
         if PurePosixPath(urllib.parse.urlparse(link).path).name == f"vllm-{version}.tar.gz":
@@ -57,12 +59,17 @@ def archive_url(version: str) -> str:
 
 
 def unpack(archive: bytes, version: str, into: Path) -> None:
-    """The ``vllm`` package's Python, whole or not at all."""
+    """Extract the Python and JSON files of the ``vllm`` package, and move them into place atomically."""
     part = into / f".{version}.{os.getpid()}"
     with tarfile.open(fileobj=io.BytesIO(archive), mode="r:gz") as files:
         for member in files:
             path = PurePosixPath(member.name).relative_to(f"vllm-{version}")
-            if not member.isfile() or path.parts[0] != "vllm" or path.suffix not in KEPT or ".." in path.parts:
+            if (
+                not member.isfile()
+                or path.parts[0] != "vllm"
+                or path.suffix not in UNPACKED_SUFFIXES
+                or ".." in path.parts
+            ):
                 continue
             target = part / path
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -75,7 +82,7 @@ def unpack(archive: bytes, version: str, into: Path) -> None:
 
 
 def main() -> None:
-    """Unpack what is asked for; every pinned version by default."""
+    """Unpack the requested vLLM versions, or all pinned versions by default."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("versions", nargs="*", metavar="VERSION")
     parser.add_argument("--into", type=Path, default=ROOT / ".vllm-sources")
@@ -89,12 +96,12 @@ def main() -> None:
             continue
         print(f"vllm-sources: fetching {version}", file=sys.stderr, flush=True)
         try:
-            with urllib.request.urlopen(archive_url(version), timeout=TIMEOUT_S) as answer:
-                archive = answer.read()
+            with urllib.request.urlopen(archive_url(version), timeout=TIMEOUT_S) as response:
+                archive = response.read()
         except urllib.error.URLError as error:
-            raise SystemExit(f"error: the package index did not give vllm {version}: {error.reason}") from error
+            raise SystemExit(f"error: cannot download vllm {version}: {error.reason}") from error
         if hashlib.sha256(archive).hexdigest() != pins[version]:
-            raise SystemExit(f"error: the source archive of vllm {version} is not the one that {PINS.name} names")
+            raise SystemExit(f"error: the source archive of vllm {version} does not match its hash in {PINS.name}")
         unpack(archive, version, arguments.into)
 
 

@@ -1,13 +1,15 @@
-"""Writes docs/benchmarks.md, tables of other pages, and a plot, from results/*.json.
+"""Publish benchmark results: copy results/*.json to benchmarks/results/, and regenerate the docs' tables and plot.
 
-The files are what `make bench` keeps of `p2pkv bench NAME --json`. A section for which there is no file stays as it is.
-Quick runs are refused: their figures are of too few samples.
+`make bench` writes results/NAME.json. Benchmarks without a new file keep their published result. Quick runs are
+rejected, because they have too few samples.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import sys
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,211 +17,176 @@ from p2pkv.bench.ttft_plot import svg
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "results"
-PAGE = ROOT / "docs" / "benchmarks.md"
-INDEX_PAGE = ROOT / "docs" / "prefix-index.md"
-PULLS_PAGE = ROOT / "docs" / "pulls.md"
-COMPARISON_PAGE = ROOT / "docs" / "comparison.md"
-TTFT_PLOT = ROOT / "docs" / "ttft.svg"
-MEASURED = "<!-- measured: written by scripts/write_benchmarks.py -->"
-MEASURED_END = "<!-- /measured -->"
-RIVAL_NAMES = {
+PUBLISHED = ROOT / "benchmarks" / "results"
+DOCS = ROOT / "docs"
+PAGES = ("performance.md", "comparison.md")
+GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- /generated -->)", re.DOTALL)
+BASELINES = {
     "mooncake": "Mooncake Store",
     "peercache": "PeerCache",
     "kvcr": "KVCR",
     "lmcache": "LMCache",
     "vllm": "vLLM's `p2p` tier",
 }
-INTRO = """# Benchmarks
 
-`make bench` writes this page from what `p2pkv bench NAME --json` prints; what each bench does is in
-`benchmarks/README.md`.
-
-* `fetch` reads blocks from **another host**, as production does: two network namespaces of one machine with a bridge
-  between them. Each row says in `link` where it was loopback instead, for want of root.
-* Every figure is taken beside its limit (raw TCP, raw NIXL, memcpy), **interleaved in the same run**, because machines
-  differ, and shared machines differ from minute to minute. Compare ratios, and microseconds only within one table.
-* The machine is virtual. At times its two processors are slow to wake each other and to see each other's memory. Small
-  reads then cost twice the CPU time, and raw TCP of 256 MiB takes 190 to 330 ms, but 125 with both ends on one
-  processor. So a load at more than raw TCP's rate shows a slow limit, not a quick load.
-* A limit is the project's aim. Where it does not hold, the table says **no**.
-
-[Beside others](comparison.md) has the same reads next to five other systems.
-"""
+Report = dict[str, Any]
 
 
-def table(head: list[str], rows: list[list[str]]) -> str:
-    """A Markdown table."""
-    lines = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
-    return "\n".join(lines + ["| " + " | ".join(row) + " |" for row in rows])
-
-
-def shown(value: Any) -> str:
-    """A figure with three significant digits."""
+def figure(value: Any) -> str:
+    """Format a table cell. Floats get three significant digits."""
     if not isinstance(value, float):
         return "-" if value is None else str(value)
     rounded = float(f"{value:.3g}")
     return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
 
 
-def cell(value: Any) -> str:
-    """A figure, or several with their names."""
-    if isinstance(value, dict):
-        return ", ".join(f"{name} {shown(part)}" for name, part in value.items()) or "-"
-    return shown(value) or "-"
+def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
+    """Return a Markdown table."""
+    lines = ["| " + " | ".join(map(figure, row)) + " |" for row in (head, *rows)]
+    return "\n".join([lines[0], "|" + "---|" * len(head), *lines[1:]])
 
 
-def section(name: str, result: dict[str, Any]) -> str:
-    """One file: its claims, then its rows."""
-    parts = [f"## {name}", f"p2pkv {result['version']}, {result['when']}, {result['cpu']}"]
-    claims = [
-        [
-            f"`{c['id']}`",
-            shown(c["value"]),
-            f"{c.get('relation', '')} {shown(c['limit'])}",
-            c["unit"],
-            "yes" if c["ok"] else "**no**",
-        ]
-        for c in result["claims"]
-    ]
-    if claims:
-        parts.append(table(["claim", "value", "limit", "unit", "holds"], claims))
-    kinds: dict[tuple[str, ...], list[dict[str, Any]]] = {}
-    for row in result["rows"]:
-        kinds.setdefault(tuple(row), []).append(row)
-    for columns, rows in kinds.items():
-        used = [name for name in columns if any(row[name] not in ("", {}, None) for row in rows)]
-        parts.append(
-            table([name.replace("_", " ") for name in used], [[cell(row[name]) for name in used] for row in rows])
-        )
-    return "\n\n".join(parts)
+def ttft_table(report: Report) -> str:
+    """Return TTFT with p2pkv by prompt length and link speed, beside TTFT without it."""
+    points = {(row["tokens"], row["mbit_s"]): row for row in report["rows"] if row["mbit_s"]}
+    rates = sorted({rate for _, rate in points}, reverse=True)
+    rows = []
+    for tokens in sorted({tokens for tokens, _ in points}):
+        line = [points[tokens, rate] for rate in rates]
+        times = [f"{figure(float(each['with_ms']))} ({each['ratio']:.2f})" for each in line]
+        rows.append([tokens, float(line[0]["without_ms"]), *times])
+    [cold] = [row for row in report["rows"] if not row["mbit_s"]]
+    worst = max(points.values(), key=lambda row: row["worst"])
+    head = ["Prompt tokens", "Without p2pkv", *(f"{rate:,g} Mb/s" for rate in rates)]
+    return (
+        "![TTFT with p2pkv relative to TTFT without it, by prompt length and link speed](ttft.svg)\n\n"
+        "Median TTFT in milliseconds, and in parentheses its ratio to the TTFT without p2pkv:\n\n"
+        f"{table(head, rows)}\n\nOn a complete miss ({cold['tokens']} tokens) the ratio is {cold['ratio']:.2f}. "
+        f"The worst single request had a ratio of {worst['worst']:.2f} "
+        f"({worst['tokens']} tokens at {worst['mbit_s']:,g} Mb/s)."
+    )
 
 
-def index_table(result: dict[str, Any]) -> str:
-    """What the index costs, in one table: a row per workload and way."""
-    shape = ("workload", "way")
-    lines: dict[tuple[str, ...], dict[str, Any]] = {}
-    for row in result["rows"]:
-        if not all(name in row for name in shape):
-            continue
-        line = lines.setdefault(tuple(row[name] for name in shape), {})
-        line["nodes"] = row["nodes"]
-        if "ns_per_key" in row:
-            line[f"store {row['event_blocks']}"] = shown(row["ns_per_key"])
-            if row["event_blocks"] == 512:
-                line["bytes"] = shown(row["rss_bytes_per_entry"])
-        else:
-            line[row["query"]] = f"{shown(row['p50_us'])} ({shown(row['p99_us'])})"
-    columns = ("nodes", "full", "half", "miss", "store 512", "store 16", "store 1", "bytes")
-    head = [
-        "workload", "index", "nodes", "whole, us (p99)", "half, us (p99)", "miss, us (p99)",
-        "stored, ns a key, events of 512", "of 16", "of 1", "bytes an entry (RSS)",
+def fetch_table(report: Report) -> str:
+    """Return the latency and throughput of each read, relative to the raw transport."""
+    head = ["Transport", "Call", "Blocks", "p50, ms", "p99, ms", "Throughput, GB/s", "Time relative to raw transport"]
+    rows = [
+        [row["transport"].upper(), f"`{row['way']}`", row["case"], row["p50_us"] / 1e3, row["p99_us"] / 1e3,
+         row["gb_s"], row["over"][f"raw_{row['transport']}"]]
+        for row in report["rows"]
+        if row["over"]
     ]  # fmt: skip
-    table_ = table(head, [[*key, *(str(line.get(name, "")) for name in columns)] for key, line in lines.items()])
-    logs = [row for row in result["rows"] if "wire_bytes" in row]
-    log = table(
-        ["an event of", "owner, ns a block", "reader, ns a block", "bytes a block on the wire"],
-        [[shown(row[name]) for name in ("event_blocks", "owner_ns", "reader_ns", "wire_bytes")] for row in logs],
-    )
-    large = [row for row in result["rows"] if "rss_bytes" in row]
-    words = [
-        f"{row['entries'] / 1e6:.0f} M different entries take {row['rss_bytes'] / 1e9:.2f} GB of resident memory; "
-        f"a lookup in them {shown(row['p50_us'])} us (p99 {shown(row['p99_us'])})."
-        for row in large
+    return table(head, rows)
+
+
+def faults_table(report: Report) -> str:
+    """Return the time of a fetch from several holders, with and without a faulty one."""
+    columns = ("case", "seconds_p50", "seconds_max", "gb_s", "missing_blocks")
+    rows = [[row[name] for name in columns] for row in report["rows"] if "holders" in row]
+    return table(["Case", "p50, s", "Maximum, s", "Throughput, GB/s", "Missing blocks"], rows)
+
+
+def index_table(report: Report) -> str:
+    """Return the prefix index's lookup time, insert time and memory for each workload."""
+    core = [row for row in report["rows"] if row.get("way") == "core"]
+    lookups = {row["workload"]: row for row in core if row.get("query") == "full"}
+    rows = [
+        [row["workload"], lookups[row["workload"]]["p50_us"], lookups[row["workload"]]["p99_us"], row["ns_per_key"],
+         row["rss_bytes_per_entry"]]
+        for row in core
+        if row.get("event_blocks") == 512
+    ]  # fmt: skip
+    return table(["Prefixes", "Lookup p50, µs", "Lookup p99, µs", "Insert, ns per key", "Bytes per entry"], rows)
+
+
+def saves_table(report: Report) -> str:
+    """Return the event loop's cost of saving GPU pages."""
+    head = [
+        "Load",
+        "Event loop, µs per block",
+        "Measured at, blocks/s",
+        "Target, blocks/s",
+        "Loop utilization at target",
     ]
-    cases = [row for row in result["rows"] if "case" in row]
-    beside = table(
-        ["lookups of whole chains, a small index", "entries/s written", "p50, us", "p99, us", "p99.99, us"],
-        [[row["case"], *(shown(row[n]) for n in ("entries_per_s", "p50_us", "p99_us", "p99_99_us"))] for row in cases],
-    )
-    return "\n\n".join([f"{result['when']}, {result['cpu']}:", table_, *words, beside, log])
+    columns = ("case", "net_us_per_block", "blocks_per_s", "target_blocks_per_s", "loop_share")
+    return table(head, ([row[name] for name in columns] for row in report["rows"]))
 
 
-def ttft_table(result: dict[str, Any]) -> str:
-    """Times to first token: a row per prompt length, a column per speed of the link."""
-    rows = [row for row in result["rows"] if row["mbit_s"]]
-    rates = sorted({row["mbit_s"] for row in rows}, reverse=True)
-    points = {(row["tokens"], row["mbit_s"]): row for row in rows}
-    lines = []
-    for tokens in sorted({row["tokens"] for row in rows}):
-        some = [points[tokens, rate] for rate in rates]
-        times = [
-            f"{row['with_ms']:.0f} / {row['without_ms']:.0f} = **{row['ratio']:.2f}** ({row['worst']:.2f})"
-            for row in some
-        ]
-        lines.append([str(tokens), *times])
-    head = ["tokens", *(f"{rate:g} Mb/s" for rate in rates)]
-    [cold] = [row for row in result["rows"] if not row["mbit_s"]]
-    words = (
-        f"Where nobody has the prompt ({cold['tokens']} tokens): {cold['with_ms']:.0f} / {cold['without_ms']:.0f} = "
-        f"**{cold['ratio']:.3f}** ({cold['worst']:.2f}). Medians, ms with p2pkv / ms without, and in brackets "
-        f"the worst single pair; {result['when']}, {result['cpu']}."
-    )
-    firsts = [
-        f"{row['tokens']} tokens at {row['mbit_s']:g} Mb/s {row['first']:.2f}"
-        for row in rows
-        if row.get("first") is not None
+def baselines_table(report: Report) -> str:
+    """Return other systems' read times beside p2pkv's. Losses are bold."""
+    own = {(row["case"], row["transport"]): row for row in report["rows"] if row["over"]}
+    rows = []
+    for row in report["rows"]:
+        if row["way"] in BASELINES:
+            p2pkv = own[row["case"], row["transport"]]
+            ratio = p2pkv["over"][row["way"]]
+            times = (f"{figure(each['p50_us'] / 1e3)} ({figure(each['p90_us'] / 1e3)})" for each in (row, p2pkv))
+            verdict = f"{ratio:.2f}" if ratio <= 1 else f"**{ratio:.2f}**"
+            rows.append([row["transport"].upper(), row["case"], BASELINES[row["way"]], *times, verdict])
+    return table(["Transport", "Blocks", "System", "Its p50 (p90), ms", "p2pkv's p50 (p90), ms", "Time ratio"], rows)
+
+
+def targets_table(reports: dict[str, Report]) -> str:
+    """Return how many targets were met, and a table of the others."""
+    targets = [target for report in reports.values() for target in report["claims"]]
+    missed = [
+        [f"`{each['id']}`", each["value"], f"{each['relation']} {figure(each['limit'])}", each["unit"]]
+        for each in targets
+        if not each["ok"]
     ]
-    after = [f"The first prompt after each change of the link, single pairs: {', '.join(firsts)}."] if firsts else []
-    return "\n\n".join([table(head, lines), words, *after])
+    summary = f"The published runs meet {len(targets) - len(missed)} of their {len(targets)} targets."
+    return (
+        f"{summary} These are missed:\n\n{table(['Target', 'Measured', 'Limit', 'Unit'], missed)}"
+        if missed
+        else summary
+    )
 
 
-def rivals_table(result: dict[str, Any]) -> str:
-    """Others' reads beside ours: a row per case and system."""
-    ours = {(row["case"], row["transport"]): row for row in result["rows"] if row["over"]}
-    lines = []
-    for row in result["rows"]:
-        if row["way"] in RIVAL_NAMES:
-            our = ours[row["case"], row["transport"]]
-            share = our["over"][row["way"]]
-            times = (f"{shown(each['p50_us'] / 1e3)} ({shown(each['p90_us'] / 1e3)})" for each in (row, our))
-            verdict = f"{share:.2f}" if share <= 1 else f"**{share:.2f}**"
-            lines.append([row["transport"], row["case"], RIVAL_NAMES[row["way"]], *times, verdict])
-    head = ["over", "blocks", "system", "its ms (p90)", "p2pkv's ms (p90)", "p2pkv's time over its"]
-    return f"{table(head, lines)}\n\np2pkv {result['version']}, {result['when']}, {result['cpu']}."
+TABLES: dict[str, Callable[[Report], str]] = {
+    "ttft": ttft_table,
+    "fetch": fetch_table,
+    "faults": faults_table,
+    "index": index_table,
+    "saves": saves_table,
+    "rivals": baselines_table,
+}
 
 
-def write_measured(page: Path, measured: str) -> None:
-    """Put a table where it is explained."""
-    text = page.read_text()
-    begin, end = text.index(MEASURED), text.index(MEASURED_END)
-    page.write_text(text[: begin + len(MEASURED)] + "\n\n" + measured + "\n\n" + text[end:])
+def render(page: str, reports: dict[str, Report]) -> str:
+    """Return a page with each generated section rewritten. A section without a report is left as it is."""
+
+    def section(match: re.Match[str]) -> str:
+        if (name := match[2]) == "targets":
+            text = targets_table(reports)
+        elif report := reports.get(name):
+            text = f"{TABLES[name](report)}\n\n*Measured on {report['when'][:10]}: {report['cpu']}.*"
+        else:
+            return match[0]
+        return f"{match[1]}\n{text}\n\n{match[3]}"
+
+    return GENERATED.sub(section, page)
 
 
-def sections(page: str) -> dict[str, str]:
-    """The measured sections of the page as it is, by their headings; several of one heading together."""
-    found: dict[str, str] = {}
-    for part in f"\n{page}".split("\n## ")[1:]:
-        heading = part.splitlines()[0]
-        found[heading] = "\n\n".join(filter(None, [found.get(heading), f"## {part.strip()}"]))
-    return found
+def load(directory: Path) -> dict[str, Report]:
+    """Return the reports in a directory, by file name."""
+    return {file.stem: json.loads(file.read_text()) for file in sorted(directory.glob("*.json")) if file.stat().st_size}
 
 
 def main() -> int:
-    """Write the pages from the files that are there."""
-    files = {file.stem: file for file in sorted(RESULTS.glob("*.json")) if file.stat().st_size}
-    results: dict[str, dict[str, Any]] = {name: json.loads(file.read_text()) for name, file in files.items()}
-    if not results:
-        print("error: no results/*.json; run `make bench`", file=sys.stderr)
-        return 1
-    if quick := [files[name].name for name, result in results.items() if result.get("quick")]:
+    """Publish the new results and regenerate the docs."""
+    new = load(RESULTS)
+    if quick := [f"{name}.json" for name, report in new.items() if report.get("quick")]:
         print(f"error: quick runs are not published: {', '.join(quick)} in {RESULTS}", file=sys.stderr)
-        print("hint: measure without --quick, or remove the file: its section stays as it is then.", file=sys.stderr)
+        print("hint: measure without --quick, or remove the file to keep the published result.", file=sys.stderr)
         return 1
-    if rivals := results.pop("rivals", None):
-        write_measured(COMPARISON_PAGE, rivals_table(rivals))
-    kept = sections(PAGE.read_text()) if PAGE.exists() else {}
-    for name in results.keys() | {result["bench"] for result in results.values()}:
-        kept.pop(name, None)  # the bench's own name, too: a file for each transport takes its place
-    parts = kept | {name: section(name, result) for name, result in results.items()}
-    PAGE.write_text("\n\n".join([INTRO.strip(), *(parts[name] for name in sorted(parts))]) + "\n")
-    for result in results.values():
-        if result["bench"] == "index":
-            write_measured(INDEX_PAGE, index_table(result))
-        elif result["bench"] == "ttft":
-            write_measured(PULLS_PAGE, ttft_table(result))
-            TTFT_PLOT.write_text(svg(result["rows"]))
-    left = f"; kept: {', '.join(sorted(kept))}" if kept else ""
-    print(f"wrote {PAGE.name} from {len(results)} result(s){left}")
+    for name, report in new.items():
+        (PUBLISHED / f"{name}.json").write_text(json.dumps(report, indent=1) + "\n")
+    reports = load(PUBLISHED)
+    for name in PAGES:
+        (DOCS / name).write_text(render((DOCS / name).read_text(), reports))
+    if "ttft" in reports:
+        (DOCS / "ttft.svg").write_text(svg(reports["ttft"]["rows"]))
+    print(f"published {len(new)} new result(s), and regenerated {' and '.join(PAGES)}")
     return 0
 
 

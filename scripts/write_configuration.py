@@ -1,6 +1,6 @@
-"""Writes what is made of the settings: the tables of docs/configuration.md, and ``config`` in the Helm chart's schema.
+"""Generate the tables in docs/configuration.md and the ``config`` section of the Helm chart's schema.
 
-Tests fail where these and the settings differ: run this after a change of either.
+Run this after changing a setting. Tests fail if the generated files are out of date.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from p2pkv.config.values import kind_of
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs" / "configuration.md"
 CHART_SCHEMA = ROOT / "helm" / "p2pkv" / "values.schema.json"
-OF_THE_CHART = {
+SET_BY_CHART = {
     "state_dir", "engine.socket", "engine.socket_group", "peer.dns", "peer.keys", "peer.tls_certificate",
     "peer.tls_key", "peer.tls_authority", "http.enabled", "http.tokens", "http.tls_certificate", "http.tls_key",
     "http.tls_authority",
 }  # fmt: skip
-"""Settings that the chart makes of other values: nobody gives them."""
+"""Settings that the Helm chart derives from other values, so users cannot set them directly."""
 BEGIN = "<!-- settings: written by scripts/write_configuration.py -->\n"
 END = "<!-- /settings -->\n"
 
 
-def texts(section: type[Section]) -> dict[str, str]:
-    """What stands under each field of a section."""
+def descriptions(section: type[Section]) -> dict[str, str]:
+    """Return the docstring of each field in a configuration section."""
     [body] = ast.parse(inspect.getsource(section)).body
     assert isinstance(body, ast.ClassDef)
     found, name = {}, ""
@@ -45,8 +45,8 @@ def texts(section: type[Section]) -> dict[str, str]:
 
 
 def rows(section: type[Section], prefix: str = "") -> list[str]:
-    """A table's rows: setting, what it takes, default, text."""
-    told = texts(section)
+    """Return a section's Markdown table rows: setting, allowed values, default and description."""
+    docs = descriptions(section)
     lines = []
     for field in msgspec.structs.fields(section):
         if isinstance(field.type, type) and issubclass(field.type, Section):
@@ -56,22 +56,22 @@ def rows(section: type[Section], prefix: str = "") -> list[str]:
         takes = f"a list, each {allowed}" if several else allowed
         value = field.default
         default = f"`{str(value).lower() if isinstance(value, bool) else value}`" if value not in ("", ()) else "empty"
-        text = told[field.name]
+        text = docs[field.name]
         lines.append(f"| `{prefix}{field.name}` | {takes} | {default} | {text} |".replace("&", "&amp;"))
     return lines
 
 
 def tables() -> str:
-    """All settings, a table for each section."""
-    head = ["| setting | takes | default | |", "|---|---|---|---|"]
+    """Return the Markdown tables of all settings, one per section."""
+    head = ["| Setting | Values | Default | Description |", "|---|---|---|---|"]
     parts = ["\n".join([*head, *rows(Config)])]
     for field in msgspec.structs.fields(Config):
         if isinstance(field.type, type) and issubclass(field.type, Section):
             title = f"### {field.name}\n\n{inspect.getdoc(field.type)}\n"
             parts.append("\n".join([title, *head, *rows(field.type, f"{field.name}.")]))
     if WITHOUT_EFFECT:
-        title = "### Without effect\n\nAccepted from older configurations; the agent names them in its log at start.\n"
-        parts.append("\n".join([title, "| setting | |", "|---|---|"] + _without_effect()))
+        title = "### Without effect\n\nThese obsolete settings are accepted and ignored, with a warning at startup.\n"
+        parts.append("\n".join([title, "| Setting | Reason |", "|---|---|"] + _without_effect()))
     return "\n\n".join(parts) + "\n"
 
 
@@ -80,7 +80,7 @@ def _without_effect() -> list[str]:
 
 
 def written(page: str) -> str:
-    """The page with today's tables."""
+    """Return the page with its settings tables regenerated."""
     before, begin, rest = page.partition(BEGIN)
     _, end, after = rest.partition(END)
     assert begin and end, "the page has lost its markers"
@@ -88,27 +88,27 @@ def written(page: str) -> str:
 
 
 def section_schema(section: type[Section], prefix: str = "") -> dict[str, Any]:
-    """JSON Schema of a section, without the chart's own settings."""
-    told, properties = texts(section), {}
+    """Return the JSON Schema of a section, excluding the settings that the chart derives."""
+    docs, properties = descriptions(section), {}
     for field in msgspec.structs.fields(section):
         key = f"{prefix}{field.name}"
         if isinstance(field.type, type) and issubclass(field.type, Section):
             properties[field.name] = section_schema(field.type, f"{key}.")
-        elif key not in OF_THE_CHART:
+        elif key not in SET_BY_CHART:
             kind, several = kind_of(field.type)
             one = dict(kind.schema)
             schema = {"type": ["array", "string"], "items": one} if several else one
-            properties[field.name] = {"description": f"{told[field.name]} Takes {kind.allowed}."} | schema
+            properties[field.name] = {"description": f"{docs[field.name]} Takes {kind.allowed}."} | schema
     return {"type": "object", "additionalProperties": False, "properties": properties}
 
 
 def with_settings(schema: str) -> str:
-    """The chart's schema with today's settings in ``config``."""
+    """Return the chart's schema with its ``config`` section regenerated."""
     tree = json.loads(schema)
     config = section_schema(Config)
-    # Memory requests follow it, so it is no share of what the node happens to have.
+    # The pod's memory request is derived from the capacity, so a percentage is not allowed.
     config["properties"]["store"]["properties"]["capacity"]["pattern"] = r"^[0-9]+(\.[0-9]+)? ?[KMGT]i?B?$"
-    tree["properties"]["config"] = {"description": "The agents' settings, as docs/configuration.md has them."} | config
+    tree["properties"]["config"] = {"description": "Agent settings; see docs/configuration.md."} | config
     return json.dumps(tree, indent=2) + "\n"
 
 

@@ -1,10 +1,11 @@
-"""What all tests share: agents that a failed test ran have the last word, and a busy machine is no fault."""
+"""Shared test configuration: agents' logs in failure reports, Hypothesis settings, and the list of skipped tests."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 from collections.abc import Generator, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from tests.cluster.agents import Cluster
 with contextlib.suppress(ImportError):  # an engine's environment has no Hypothesis
     from hypothesis import HealthCheck, settings
 
-    # Its 200 ms for an example are over now and then where every core is busy. TEST_EXPLORE=1 tries new examples.
+    # Hypothesis's 200 ms deadline is flaky when all cores are busy. TEST_EXPLORE=1 tries new examples.
     settings.register_profile(
         "p2pkv",
         settings.default,
@@ -24,6 +25,17 @@ with contextlib.suppress(ImportError):  # an engine's environment has no Hypothe
         suppress_health_check=[HealthCheck.too_slow],
     )
     settings.load_profile("p2pkv")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--list-skipped", type=Path, help="write the skipped tests to this file; `pytest @FILE` runs them")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Write the ``--list-skipped`` file. A module that was skipped entirely takes one line."""
+    if path := config.getoption("--list-skipped"):
+        names = {report.nodeid for report in terminalreporter.stats.get("skipped", [])}
+        path.write_text("".join(f"{name}\n" for name in sorted(names)))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -41,12 +53,14 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     if report.failed:
         for cluster in getattr(item, "clusters", []):
             report.sections += list(cluster.logs())
+    # A lone surrogate in captured output cannot be sent by an xdist worker, which would abort the whole run.
+    report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
     return report
 
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """A cluster of this test's own: it may stop and kill agents."""
+    """Provide a private cluster, whose agents the test may stop and kill."""
     with Cluster() as made:
         request.node.clusters = [*getattr(request.node, "clusters", []), made]
         yield made

@@ -1,5 +1,5 @@
-# Two vLLM replicas with p2pkv as AIBrix's L2 cache (docs/aibrix.md). The agents: helm/p2pkv.
-# vllm.yaml explains the parts. The image of p2pkv must have the minor version of Python that this one has.
+# Two vLLM replicas with p2pkv as AIBrix's L2 cache (docs/aibrix.md). Requires the chart helm/p2pkv.
+# See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -23,7 +23,7 @@ spec:
             - {name: package, mountPath: /p2pkv}
       containers:
         - name: aibrix
-          image: vllm-aibrix-kvcache:0.8.0 # yours: a vLLM with aibrix-kvcache
+          image: vllm-aibrix-kvcache:0.8.0 # replace with your vLLM image that includes aibrix-kvcache
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --kv-transfer-config
@@ -48,3 +48,13 @@ spec:
         - {name: agent, hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}}
         - {name: package, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 4Gi}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: aibrix
+spec:
+  clusterIP: None # headless: the router needs the address of each pod
+  selector: {app: aibrix}
+  ports:
+    - {name: http, port: 8000}

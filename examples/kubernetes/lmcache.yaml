@@ -1,5 +1,5 @@
-# Two vLLM replicas with p2pkv as LMCache's remote storage (docs/lmcache.md). The agents: helm/p2pkv.
-# vllm.yaml explains the parts. The image of p2pkv must have the minor version of Python that this one has.
+# Two vLLM replicas with p2pkv as LMCache's remote storage (docs/lmcache.md). Requires the chart helm/p2pkv.
+# See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -35,6 +35,7 @@ spec:
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
             - {name: LMCACHE_CONFIG_FILE, value: /config/config.yaml}
             - {name: PYTHONHASHSEED, value: "0"}
+            - {name: PROMETHEUS_MULTIPROC_DIR, value: /metrics} # lets the router find the engine's agent in /metrics
           readinessProbe:
             httpGet: {path: /health, port: 8000}
             timeoutSeconds: 10
@@ -45,10 +46,12 @@ spec:
             - {name: package, mountPath: /p2pkv, readOnly: true}
             - {name: shm, mountPath: /dev/shm}
             - {name: config, mountPath: /config}
+            - {name: metrics, mountPath: /metrics}
       volumes:
         - {name: agent, hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}}
         - {name: package, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 4Gi}}
+        - {name: metrics, emptyDir: {}}
         - {name: config, configMap: {name: lmcache}}
 ---
 apiVersion: v1
@@ -62,3 +65,13 @@ data:
     extra_config:
       remote_storage_plugin.p2pkv.module_path: p2pkv.connectors.lmcache.remote
       remote_storage_plugin.p2pkv.class_name: P2PKVAdapter
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: lmcache
+spec:
+  clusterIP: None # headless: the router needs the address of each pod
+  selector: {app: lmcache}
+  ports:
+    - {name: http, port: 8000}

@@ -1,5 +1,5 @@
-# A program that was written for PrisKV (docs/priskv.md). The agents: helm/p2pkv.
-# vllm.yaml explains the parts. The image of p2pkv must have the minor version of Python that this one has.
+# A program that was written for PrisKV (docs/priskv.md). Requires the chart helm/p2pkv.
+# See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -23,7 +23,7 @@ spec:
             - {name: package, mountPath: /p2pkv}
       containers:
         - name: priskv
-          image: my-program:1 # yours, with `import p2pkv.connectors.priskv as priskv`
+          image: my-program:1 # replace with your image, which uses `import p2pkv.connectors.priskv as priskv`
           env:
             - {name: PYTHONPATH, value: /p2pkv}
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}

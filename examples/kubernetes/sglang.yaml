@@ -1,5 +1,5 @@
-# Two SGLang replicas with p2pkv below HiCache (docs/sglang.md). The agents: helm/p2pkv.
-# vllm.yaml explains the parts. The image of p2pkv must have the minor version of Python that this one has.
+# Two SGLang replicas with p2pkv below HiCache (docs/sglang.md). Requires the chart helm/p2pkv.
+# See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -26,6 +26,7 @@ spec:
           image: lmsysorg/sglang:v0.5.23
           command: [python3, -m, sglang.launch_server, --model-path=Qwen/Qwen3-8B, --host=0.0.0.0, --port=8000]
           args:
+            - --enable-metrics # the router reads the engine's load from its metrics
             - --page-size=64
             - --enable-hierarchical-cache
             - --hicache-storage-backend=dynamic
@@ -47,3 +48,13 @@ spec:
         - {name: agent, hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}}
         - {name: package, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 4Gi}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: sglang
+spec:
+  clusterIP: None # headless: the router needs the address of each pod
+  selector: {app: sglang}
+  ports:
+    - {name: http, port: 8000}

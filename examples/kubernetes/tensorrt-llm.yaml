@@ -1,5 +1,5 @@
-# Two TensorRT-LLM replicas with p2pkv's connector (docs/tensorrt-llm.md). The agents: helm/p2pkv.
-# vllm.yaml explains the parts. The image of p2pkv must have the minor version of Python that this one has.
+# Two TensorRT-LLM replicas with p2pkv's connector (docs/tensorrt-llm.md). Requires the chart helm/p2pkv.
+# See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -23,7 +23,7 @@ spec:
             - {name: package, mountPath: /p2pkv}
       containers:
         - name: tensorrt-llm
-          image: tensorrt-llm:1.2.0 # yours: NVIDIA's release
+          image: tensorrt-llm:1.2.0 # replace with NVIDIA's release image
           command: [trtllm-serve, Qwen/Qwen3-8B, --host=0.0.0.0, --extra_llm_api_options=/config/config.yaml]
           env:
             - {name: PYTHONPATH, value: /p2pkv}
@@ -56,3 +56,13 @@ data:
       connector_worker_class: P2PKVWorker
     kv_cache_config:
       enable_partial_reuse: false
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: tensorrt-llm
+spec:
+  clusterIP: None # headless: the router needs the address of each pod
+  selector: {app: tensorrt-llm}
+  ports:
+    - {name: http, port: 8000}

@@ -1,4 +1,4 @@
-# Two vLLM replicas that read each other's HBM over RDMA (docs/hbm.md). The agents: helm/p2pkv with presets/rdma.yaml.
+# Two vLLM replicas that read each other's HBM over RDMA (docs/hbm.md). Requires the chart helm/p2pkv with presets/rdma.yaml.
 # On RoCE the pods also need an address on the fabric: a secondary network, or hostNetwork.
 apiVersion: apps/v1
 kind: Deployment
@@ -13,7 +13,7 @@ spec:
     metadata:
       labels: {app: vllm}
     spec:
-      enableServiceLinks: false # VLLM_PORT of a Service called vllm would be taken for a setting
+      enableServiceLinks: false # a Service named vllm would set VLLM_PORT, which vLLM reads as a setting
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
@@ -21,9 +21,9 @@ spec:
           labelSelector:
             matchLabels: {app: vllm}
       securityContext:
-        supplementalGroups: [7841] # the chart's engines.group: may connect to the agent
+        supplementalGroups: [7841] # the chart's engines.group, which grants access to the agent's socket
       initContainers:
-        - name: p2pkv # vLLM's own image, and beside it the p2pkv package of the agents' version
+        - name: p2pkv # copies in the p2pkv package, so that the stock vLLM image can be used
           image: p2pkv:1.0.0
           command: [cp, -r, /opt/p2pkv/engine/., /p2pkv]
           volumeMounts:
@@ -46,7 +46,7 @@ spec:
           startupProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 5
-            failureThreshold: 360 # the model is downloaded first
+            failureThreshold: 360 # allows time to download the model
           readinessProbe:
             httpGet: {path: /health, port: http}
           resources:
@@ -58,11 +58,11 @@ spec:
             - {name: package, mountPath: /p2pkv, readOnly: true}
             - {name: shm, mountPath: /dev/shm}
       volumes:
-        - name: agent # the directory, not the socket: a restarted agent makes a new one
+        - name: agent # mount the directory, because a restarted agent creates a new socket
           hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}
         - name: package
           emptyDir: {}
-        - name: shm # what vLLM's processes tell each other
+        - name: shm # for communication between vLLM's processes
           emptyDir: {medium: Memory, sizeLimit: 4Gi}
 ---
 apiVersion: v1
@@ -70,6 +70,7 @@ kind: Service
 metadata:
   name: vllm
 spec:
+  clusterIP: None # headless: the router needs the address of each pod
   selector: {app: vllm}
   ports:
     - {name: http, port: 8000, targetPort: http}

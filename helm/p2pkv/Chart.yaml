@@ -1,6 +1,6 @@
 apiVersion: v2
 name: p2pkv
-description: One KV cache for all LLM replicas of a cluster - an agent on each GPU node
+description: A KV cache shared by all LLM replicas in a cluster, with one agent on each GPU node
 type: application
 version: 1.0.0
 appVersion: "1.0.0"

@@ -1,117 +1,117 @@
-# Values of the p2pkv chart. Every field is here, with its default; an unknown or impossible one is refused by name.
-# Ready-made sets for common clusters lie in presets/: helm install ... -f helm/p2pkv/presets/vllm.yaml
+# Default values for the p2pkv chart. Every field is listed. Unknown fields and invalid values are rejected.
+# presets/ has values for common clusters: helm install ... -f helm/p2pkv/presets/vllm.yaml
 
 image:
-  # Where you pushed the image that images/Dockerfile makes.
+  # The repository to which you pushed the image built from images/Dockerfile.
   repository: p2pkv
-  # Empty: the chart's appVersion.
+  # Defaults to the chart's appVersion.
   tag: ""
-  # "sha256:...": exactly this image, whatever its tag says.
+  # Pins the image by digest ("sha256:..."). Overrides the tag.
   digest: ""
   # Always, IfNotPresent or Never.
   pullPolicy: IfNotPresent
 # Secrets for a private registry: [{name: my-registry}].
 imagePullSecrets: []
 
-# In place of names that are made of the release's.
+# Override the object names, which are derived from the chart and release names.
 nameOverride: ""
 fullnameOverride: ""
 
-# The agents' settings, as docs/configuration.md has them; what is not here has its default. The chart adds the paths,
-# the name that agents find each other by, and the keys.
+# Agent settings (docs/configuration.md). Omitted settings keep their defaults. The chart sets the paths,
+# the DNS name for peer discovery, and the keys.
 config:
   engine:
-    # "0660": engine pods that have the group below. "0666": every pod that mounts the socket's directory.
+    # "0660" admits pods with the group engines.group. "0666" admits every pod that mounts the socket's directory.
     socket_mode: "0660"
   store:
-    # Memory for blocks on each node. The pod requests this much, and is limited to it, plus 1/256 of it for page tables,
+    # Memory for KV blocks on each node. The pod's memory request and limit are this value, plus 1/256 of it for page tables,
     # plus memoryOverhead.
     capacity: 32GiB
-    # The memory is requested anyway: blocks are written several times faster into pages that are there.
+    # Allocate the arena at startup. The pod reserves the memory anyway, and writes to resident pages are several times faster.
     prefault: 100%
   peer:
-    # "::" on clusters with IPv6.
+    # Use "::" on IPv6 clusters.
     host: 0.0.0.0
     port: 7841
   http:
-    # The kubelet's probes and Prometheus come from outside of the pod.
+    # Must be reachable from outside the pod, for kubelet probes and Prometheus.
     host: 0.0.0.0
     port: 7840
 
-# Who may use the cache on a node: pods that mount `directory` from their host and have `group` among their
-# supplementalGroups (or run as root). They need neither hostIPC nor the agent's user.
+# Access to the node's cache. An engine pod must mount `directory` from the host and have `group` in its
+# supplementalGroups (or run as root). It needs neither hostIPC nor the agent's user.
 engines:
   directory: /run/p2pkv
   group: 7841
 
-# The node's identity, kept on the host: a restarted agent is the same node.
+# Host directory that stores the node's identity, so that it survives agent restarts.
 stateDirectory: /var/lib/p2pkv
 
-# Where the blocks of the disk tier lie, if config.disk.path is set (docs/tiers.md). Empty: in those directories of the node,
-# best on NVMes. Else a volume in Kubernetes' own words that each node has for itself, such as {ephemeral: {...}}.
+# Volume for the disk tier, if config.disk.path is set (docs/tiers.md). If empty, those paths are mounted from the host,
+# preferably on NVMe. Otherwise, a Kubernetes volume source that is private to each node, such as {ephemeral: {...}}.
 diskVolume: {}
 
-# If config.shared.url is a directory (docs/tiers.md): the volume that all nodes mount there, in Kubernetes' own words, such as
-# {persistentVolumeClaim: {claimName: kv}} or {nfs: {server: 10.0.0.5, path: /kv}}. `user` has to be able to write to it.
-# For clouds and Redis: keys in extraEnv, and the way there in networkPolicy.egress.
+# Volume that all nodes mount at config.shared.url, if that is a directory (docs/tiers.md). A Kubernetes volume source, such as
+# {persistentVolumeClaim: {claimName: kv}} or {nfs: {server: 10.0.0.5, path: /kv}}. It must be writable by `user`.
+# For a bucket or Redis, put credentials in extraEnv and allow the traffic in networkPolicy.egress instead.
 sharedVolume: {}
 
-# User and group of the agent.
+# UID and GID of the agent.
 user: 7841
-# Kubernetes' own, for the agents' pods. Where SELinux enforces, as on OpenShift, they need {type: spc_t} to write to
+# SELinux options of the agent pods. If SELinux is enforcing, as on OpenShift, agents need {type: spc_t} to write to
 # the node's directories.
 seLinuxOptions: {}
-# An init container gives both directories to the agent: it runs as root with CAP_CHOWN alone. So each must be one of its
-# own, with p2pkv in its path, such as /data/p2pkv. false: you have made them on every node, and they belong to `user`.
+# Run an init container (root, with only CAP_CHOWN) that makes `user` the owner of the host directories. Each must be dedicated
+# to p2pkv and have p2pkv in its path, such as /data/p2pkv. If false, create them on every node yourself, owned by `user`.
 prepareDirectories: true
 
-# What the agent needs beside the blocks: its index, connections, and Python.
+# Memory that the agent needs in addition to the blocks: its index, connections and the Python runtime.
 memoryOverhead: 2GiB
-# Kubernetes' own; memory and huge pages are added to both.
+# Resources of the agent container. The chart adds memory and huge pages to both requests and limits.
 resources:
   requests:
     cpu: "2"
   limits: {}
 
-# Lets the agent lock memory, which RDMA and config.store.lock_memory need. Kubernetes cannot raise that limit for other
-# users, so the agent runs as root then, with CAP_IPC_LOCK as its only capability. Leave it false where the container
+# Allow the agent to lock memory, as RDMA and config.store.lock_memory require. Kubernetes cannot raise that limit for non-root
+# users, so the agent then runs as root with CAP_IPC_LOCK as its only capability. Leave this false if the container
 # runtime has LimitMEMLOCK=infinity.
 memlock: false
 
 rdma:
-  # Devices by a device plugin: the name of its resource, such as rdma/hca_shared_devices_a or nvidia.com/rdma.
+  # Resource name of an RDMA device plugin, such as rdma/hca_shared_devices_a or nvidia.com/rdma.
   resource: ""
-  # How many of them.
+  # How many units of that resource to request.
   count: 1
-  # Devices by dynamic resource allocation: the name of a ResourceClaimTemplate in this namespace.
+  # For dynamic resource allocation: the name of a ResourceClaimTemplate in this namespace.
   claimTemplate: ""
 
-# The node's own network instead of the pod's: overlay networks cost a large part of a fast link, and RDMA devices often
-# belong to the host. Ports 7840 and 7841 are then the node's, and NetworkPolicies do not guard them.
+# Use the host's network. Overlay networks cost much of a fast link's throughput, and RDMA devices often work only on the host
+# network. Ports 7840 and 7841 are then open on the node, and NetworkPolicies do not protect them.
 hostNetwork: false
 
 keys:
-  # A Secret with the cell's key file under "keys" (docs/keys.md). Empty: the chart makes one, once, and keeps it.
-  # Set it where manifests are rendered away from the cluster (Argo CD, helm template): each run would make a new key.
+  # An existing Secret with the cell's key file under "keys" (docs/keys.md). If empty, the chart generates one on first install.
+  # Set this if you render manifests without cluster access (Argo CD, helm template), or each run generates a new key.
   secret: ""
-# What lets `p2pkv drain` and `p2pkv evict` change an agent (docs/security.md), also before its pod is stopped. Made and kept
-# likewise; your own Secret has the file under "tokens".
+# Tokens that authorize `p2pkv drain`, `p2pkv evict` and the preStop hook (docs/security.md). Generated like the key, unless
+# `secret` names an existing Secret with the token file under "tokens".
 tokens:
   secret: ""
 
-# Mutual TLS between agents: slower, for networks that others can read.
+# Mutual TLS between agents. It is slower; use it on untrusted networks.
 tls:
-  # A Secret with tls.crt, tls.key and ca.crt. With http (below) the certificate has to name
-  # RELEASE-peers.NAMESPACE.svc (p2pkv-peers.llm.svc): that is what Prometheus looks for.
+  # A Secret with tls.crt, tls.key and ca.crt. With tls.http, the certificate must be valid for
+  # RELEASE-peers.NAMESPACE.svc (such as p2pkv-peers.llm.svc), the name that Prometheus verifies.
   secret: ""
-  # Or have cert-manager make it: {name: my-issuer, kind: ClusterIssuer}.
+  # Alternatively, a cert-manager issuer for the certificate: {name: my-issuer, kind: ClusterIssuer}.
   issuer: {}
-  # HTTPS with the same certificates: other clients than the kubelet and Prometheus need one, too.
+  # Serve HTTPS with the same certificate. Clients other than the kubelet and Prometheus then need a client certificate.
   http: false
 
-# Only nodes on which the usual discovery (NVIDIA, AMD, GKE, AKS, EKS, Karpenter) has found a GPU. false: nodeSelector alone decides.
+# Run only on nodes with a standard GPU label (NVIDIA, AMD, GKE, AKS, EKS, Karpenter). If false, only nodeSelector applies.
 gpuNodesOnly: true
-# Kubernetes' own, in place of gpuNodesOnly.
+# Affinity of the agent pods. Overrides gpuNodesOnly.
 affinity: {}
 nodeSelector: {}
 tolerations:
@@ -119,66 +119,104 @@ tolerations:
   - {key: amd.com/gpu, operator: Exists}
 priorityClassName: ""
 
-# Nodes that are updated at the same time: a restarted agent has lost its blocks.
+# How many agents are updated at the same time. A restarted agent loses the blocks in its memory.
 maxUnavailable: 1
-# So long may peers take over what only this node has, before its pod is stopped. 0: they take nothing.
+# How long an agent may hand over blocks that only it holds before its pod stops. 0 disables the handover.
 drainSeconds: 30
+# How long an agent may take to start before the kubelet restarts it. 0: 6 s per GiB of config.store.capacity, and at least
+# 1800 s. That covers locking the arena and registering it with eight RDMA ports.
+startupSeconds: 0
 
 serviceAccount:
-  # Give agents a role in your cloud, for a bucket: {eks.amazonaws.com/role-arn: ...}.
+  # Annotations, for example a cloud role for bucket access: {eks.amazonaws.com/role-arn: ...}.
   annotations: {}
 podAnnotations: {}
 podLabels: {}
-# More for the agent's container, in Kubernetes' own words: tokenizers for http.tokenizers, for example.
+# Additional environment variables, volumes and mounts for the agent container, for example for http.tokenizers.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# A proxy that speaks OpenAI's API and sends each request to the engine whose first token comes soonest (docs/router.md).
+# An OpenAI-compatible proxy that sends each request to the engine with the lowest expected TTFT (docs/router.md).
 router:
-  # Pods of it; 0: none. Any of them will do.
+  # The number of router pods, or the minimum with autoscaling. 0 disables the router.
   replicas: 0
-  # The engines' headless Service and their port, such as vllm.llm.svc:8000. Other settings of it stand in config.router.
+  autoscaling:
+    # The HorizontalPodAutoscaler's maximum. 0 disables autoscaling.
+    maxReplicas: 0
+    # Target CPU utilization, in percent of resources.requests.cpu.
+    cpuPercent: 60
+  # The Deployment's rollingUpdate.
+  rollingUpdate: {maxUnavailable: 0, maxSurge: 25%}
+  # A PodDisruptionBudget. Disable it if you have your own: a pod that two budgets select cannot be evicted.
+  disruptionBudget:
+    enabled: true
+    maxUnavailable: 1
+  # The Service of the OpenAI API. The router checks no API keys, so restrict who can reach a load balancer.
+  service:
+    # ClusterIP, NodePort or LoadBalancer.
+    type: ClusterIP
+    port: 80
+    annotations: {}
+    # Passed to the Service. 0 or empty selects the Kubernetes default.
+    nodePort: 0
+    externalTrafficPolicy: ""
+    loadBalancerClass: ""
+    loadBalancerSourceRanges: []
+  # The engines' headless Service and port, such as vllm.llm.svc:8000. Other router settings go in config.router.
   engines: ""
   apiKey:
-    # The Secret with the key of engines that were started with one, and the entry of it.
+    # The Secret, and the entry in it, that holds the engines' API key, if they require one.
     secret: ""
     key: api-key
-  # An EndpointPickerConfig, whole (docs/router.md). Empty: the engine with the soonest first token.
+  # A complete EndpointPickerConfig (docs/router.md). If empty, the router picks the engine with the lowest expected TTFT.
   policy: {}
-  # Where routers run. They need no GPU.
+  # Scheduling of the router pods. They need no GPU.
   nodeSelector: {}
   tolerations: []
-  # As for the agents, above: for tokenizers, or plugins of your own.
+  affinity: {}
+  # A constraint without a labelSelector selects the routers of the same revision.
+  topologySpreadConstraints:
+    - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
+  priorityClassName: ""
+  # An existing service account; empty: the namespace's default. Routers do not use the Kubernetes API.
+  serviceAccountName: ""
+  # Additions to the router pods, for example for tokenizers or custom plugins.
   podAnnotations: {}
   podLabels: {}
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []
   pool:
-    # Labels of the engines' pods. Makes an InferencePool of them (Gateway API's inference extension has to be installed), for
-    # which the router picks.
+    # Labels of the engine pods, which must be in this namespace. Creates an InferencePool with the router as its endpoint
+    # picker (docs/gateways.md). The Gateway API inference extension must be installed.
     selector: {}
+    # istio, gke, agentgateway or envoy-ai-gateway: adds the objects that this gateway needs. Empty: only the pool.
+    gateway: ""
+    # What the gateway does when no router responds. FailOpen: it picks an engine itself. FailClose: it rejects requests.
+    failureMode: FailOpen
   resources:
     requests: {cpu: "1", memory: 1Gi}
 
 networkPolicy:
-  # Agents reach each other, and nothing else.
+  # Restrict agent traffic to other agents, routers, DNS and the rules below.
   enabled: true
-  # Who else may ask over HTTP (metrics, who holds what): NetworkPolicyPeers.
+  # Additional clients of the HTTP port (metrics, cache queries), as NetworkPolicyPeers.
   httpFrom:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
-  # Who may listen to KV events (docs/kv-events.md): NetworkPolicyPeers.
+  # Allowed subscribers to KV events (docs/kv-events.md), as NetworkPolicyPeers.
   eventsFrom: []
-  # More that agents may reach: NetworkPolicyEgressRules.
+  # Allowed clients of the routers, such as gateways, as NetworkPolicyPeers. If empty, routers get no NetworkPolicy.
+  routerFrom: []
+  # Additional NetworkPolicyEgressRules for agents, and for routers that have a NetworkPolicy.
   egress: []
 
-# For the Prometheus operator and Grafana's sidecar.
+# Objects for the Prometheus operator and Grafana's dashboard sidecar.
 metrics:
   serviceMonitor:
     enabled: false
     interval: 30s
-    # That your Prometheus selects by, such as {release: kube-prometheus-stack}.
+    # Labels that your Prometheus selects, such as {release: kube-prometheus-stack}.
     labels: {}
   rules:
     enabled: false

@@ -1,1 +1,7 @@
-"""The daemon: composes index, gossip, store and transports, and serves engines, peers and people."""
+"""The agent: the per-node daemon that serves inference engines, peer agents and operators.
+
+The ``daemon`` module builds and runs the components. The data plane consists of ``engine`` (engine connections),
+``cache`` (KV block lookups, reads and writes), ``tiers`` (DRAM, disk and shared storage), ``hbm`` (GPU pages),
+``peers``, ``prefetch`` and ``kv_events``. The ``http``, ``metrics``, ``dashboard``, ``diagnostics`` and ``ops``
+packages provide monitoring and administration.
+"""

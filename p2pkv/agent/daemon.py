@@ -1,395 +1,427 @@
-"""The agent process: makes the parts, connects them, and stops in bounded time.
+"""The agent process: builds its components, starts them, and stops them within a bounded time.
 
-Start: identity, arena, store, native threads, peers, transports, engines, HTTP: each step either works or names what is
-wrong. Stop (SIGTERM, SIGINT): refuse new work, say goodbye to peers, let reads under lease end, close everything.
+Each startup step either succeeds or raises an error that names the cause. On SIGTERM or SIGINT, the agent rejects new
+requests and tells its peers that it is leaving. It then waits for readers to release their leases on KV blocks, and
+stops all components.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
+import importlib
 import logging
-import math
+import socket
 import time
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import msgspec
 
-from p2pkv.agent.asked import Asked
-from p2pkv.agent.blocks import SELF_SLOT, OwnBlocks
-from p2pkv.agent.corruption import CorruptionReports
-from p2pkv.agent.cost_model import CostModel
-from p2pkv.agent.dashboard.history import History
+from p2pkv.agent.cache.delete import FEATURE as DELETE
+from p2pkv.agent.cache.delete import Deletes
+from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
-from p2pkv.agent.dashboard.vitals import CellVitals, OwnVitals
-from p2pkv.agent.deletes import Deletes
-from p2pkv.agent.disk_tier import DiskTier
-from p2pkv.agent.drain import Drain
-from p2pkv.agent.engine_tenants import Tenants
-from p2pkv.agent.eviction import Eviction
-from p2pkv.agent.examine import Examiner
-from p2pkv.agent.findings import faults, own_findings, state_of
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.bundle import Diagnostics
+from p2pkv.agent.engine.server import EngineServer
+from p2pkv.agent.engine.session import EngineContext
+from p2pkv.agent.engine.tenants import Tenants
+from p2pkv.agent.hbm.pools import Pools
+from p2pkv.agent.hbm.saves import PagesTransport
 from p2pkv.agent.hbm.tier import HbmTier
-from p2pkv.agent.holders import KnownHolders
-from p2pkv.agent.hot import HotAnswers
-from p2pkv.agent.identity import Identity
-from p2pkv.agent.ipc import EngineServer
-from p2pkv.agent.kept_estimates import KeptEstimates
-from p2pkv.agent.kv_events.thread import KvEvents
-from p2pkv.agent.parts import first_card, make_memory
-from p2pkv.agent.populate import Populator
-from p2pkv.agent.pull_record import PullRecord
-from p2pkv.agent.quotas import Quotas
-from p2pkv.agent.recent_log import RecentLog
-from p2pkv.agent.recordings import Recordings
-from p2pkv.agent.service import CacheService
-from p2pkv.agent.shared_tier import SharedTier, Sharing, sharing
-from p2pkv.agent.sources import Sources
-from p2pkv.agent.staging import Stager
-from p2pkv.agent.tokenizers import Tokenizers
-from p2pkv.agent.transports import Transports, known_link_bytes_per_s
-from p2pkv.agent.warm import Ahead
-from p2pkv.config import Config, parse_size
-from p2pkv.gossip.addresses import at
-from p2pkv.gossip.catch_up import caught_up
+from p2pkv.agent.kv_events.service import KvEvents
+from p2pkv.agent.ops.bundle import Operations
+from p2pkv.agent.ops.log_buffer import RecentLog
+from p2pkv.agent.ops.trace_recorder import Recordings
+from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.peers.corruption import FEATURE as SUSPECT
+from p2pkv.agent.peers.link_speed import BITS, why_no_rdma
+from p2pkv.agent.peers.transports import Transports, known_link_bytes_per_s
+from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
+from p2pkv.agent.prefetch.hot_keys import HotKeysServer
+from p2pkv.agent.prefetch.prefetcher import Prefetcher
+from p2pkv.agent.prefetch.warmup import WarmUp
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.bundle import open_tiers
+from p2pkv.agent.tiers.disk import FEATURE as DISK
+from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
+from p2pkv.agent.tiers.shared import FEATURES as SHARED
+from p2pkv.config import Config
+from p2pkv.gossip.addresses import format_address, own_name
+from p2pkv.gossip.catch_up import wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.gossip.views import PeerView, State
+from p2pkv.gossip.identity import Identity
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.store.directory import DirectoryFiles
-from p2pkv.transport.fetcher import Fetcher
-from p2pkv.transport.io import IoWorkers
-from p2pkv.wire.peer import Address
-
-if TYPE_CHECKING:
-    from p2pkv.agent.http import HttpServer
+from p2pkv.monitor.cluster_stats import FEATURE as VITALS
+from p2pkv.monitor.examiner import FEATURE as EXAMINE
+from p2pkv.query.tokenizers import Tokenizers
+from p2pkv.wire.peer import Address, NodeMetadata
 
 log = logging.getLogger("p2pkv.agent")
 
 TICK_S: Final = 1.0
+"""The interval of periodic maintenance, such as expiring leases."""
 SAVE_S: Final = 2.0
-"""How long a stopping agent waits for what it knows of others to be on disk."""
+"""Maximum time in seconds that shutdown waits for the peers' throughput estimates to be written to disk."""
 CATCH_UP_S: Final = 5.0
-"""How long a new agent waits at most for its peers' blocks before it says that it is ready."""
+"""Maximum time in seconds that a starting agent waits for the initial sync of the block index with its peers before it
+reports ready.
+"""
+LISTING_S: Final = 10.0
+"""Maximum time in seconds that a starting agent waits to learn which KV blocks are in shared storage before it reports
+ready. This wait follows the initial sync with peers.
+"""
 DRAIN_S: Final = 5.0
-"""How long a stopping agent waits for leases of peers and jobs of engines before it goes anyway."""
+"""Maximum time in seconds that shutdown waits for leases on KV blocks to end and for engine requests to complete."""
 
 
 class Agent:
-    """One agent. ``start``, then ``stop``, on one event loop.
+    """The per-node agent. Call :meth:`start` and then :meth:`stop`, on the same event loop.
 
-    Attributes are the parts, for the HTTP endpoint, the metrics and tests.
+    The attributes below are set by :meth:`start`.
+
+    Attributes:
+        plane: the components that store, fetch and serve blocks.
+        diagnostics: the components that monitor the node.
+        ops: the components that implement operator commands.
+        http_port: the port of the HTTP endpoint, or 0 if it is disabled.
     """
 
     def __init__(self, config: Config, *, identity: Identity | None = None) -> None:
         self.config = config
-        self.started_at = time.monotonic()
-        self.ready = False
-        self.draining = False
-        self._exits = contextlib.AsyncExitStack()
-        self._identity = identity
-
-    async def start(self) -> None:
-        """Bring everything up.
-
-        Raises:
-            ConfigError: a setting is impossible on this host; what was started is stopped again.
-        """
-        try:
-            await self._start()
-        except BaseException:
-            await self._exits.aclose()
-            raise
-        # What is there now stays: a full collection need not look at it again (90 ms at a million blocks otherwise).
-        gc.collect()
-        gc.freeze()
-        log.info(
-            "agent %016x (epoch %d): engines at %s, peers at %s, arena %d MiB on %s pages, transport %s",
-            self.node,
-            self.identity.epoch,
-            self.config.socket_path,
-            at(self.network.card.address),
-            self.arena.capacity_bytes >> 20,
-            self.arena.backing.pages.value,
-            self.transports.describe(),
-        )
-
-    async def _start(self) -> None:
-        config, exits = self.config, self._exits
-        http_server: type[HttpServer] | None = None
-        if config.http.enabled:
-            # Takes 0.5 s or more: only where it is wanted, and before anybody counts on this loop to turn.
-            from p2pkv.agent.http import HttpServer as http_server
-        self.recent_log = RecentLog()
-        exits.callback(self.recent_log.close)
-        self.tokenizers = Tokenizers(config.http.tokenizers if config.http.enabled else ())
-        self.identity = self._identity or Identity.load(config.state_dir)
-        exits.callback(self.identity.close)
-        self.node = int(self.identity.node)
-        self._start_memory()
-        await self._start_tiers()
-        self._start_reads()
-        await self._start_serving()
+        self.state = NodeState()
         self.http_port = 0
-        if http_server is not None:
-            http = http_server(self)
-            await http.start()
-            exits.push_async_callback(http.stop)
-            self.http_port = http.port
-        self._tell_card()
-        for work in (self._tick(), self._become_ready()):
-            exits.callback(asyncio.get_running_loop().create_task(work).cancel)
+        self._identity = identity
+        self._started_at = time.monotonic()
+        self._exits = AsyncExitStack()  # stops the components, in reverse order of registration
+        self._prefixes = HotPrefixes()
+        self._recordings = Recordings()
 
-    def _start_memory(self) -> None:
-        config, exits = self.config, self._exits
-        self.arena, self.store = make_memory(config)
-        self.eviction = Eviction(self.store, config.store.eviction)
-        self.directory: DirectoryFiles | None = None
-        if config.engine.directory:
-            self.directory = DirectoryFiles(self.store, self.arena.capacity_bytes)
-            exits.callback(self.directory.close)
-        populator = Populator(self.arena, config.store.prefault)
-        populator.start()
-        exits.push_async_callback(populator.stop)
-        self.index = PrefixIndex()
-        self.ownership = OwnershipLog(self.identity.epoch, hold_ms=config.peer.hold_ms)
-        self.io = IoWorkers(self.store.core, self.arena.base_address, copy_threads=config.store.copy_threads)
-        self.io.start()
-        exits.callback(self.io.stop)
-        self.blocks = OwnBlocks(
-            self.store,
-            self.arena,
-            self.index,
-            self.ownership,
-            self._tell_card,
-            Quotas(config.store.quotas, self.arena.capacity_bytes, key="store.quotas"),
-        )
-        self.blocks.on_came = self.eviction.came
-        self.eviction.on_chosen = self.blocks.publish
-        self.events: KvEvents | None = None
-        if config.events.publish or config.events.subscribe:
-            loop = asyncio.get_running_loop()
-            self.events = KvEvents(
-                config.events,
-                tiers=partial(self.index.tiers, SELF_SLOT),
-                layouts=self.blocks.layouts,
-                on_hbm=lambda gone, came: loop.call_soon_threadsafe(self.blocks.in_hbm, gone, came),
-            )
-            exits.push_async_callback(asyncio.to_thread, self.events.stop)
-            self.blocks.on_told = self.events.news if config.events.publish else None
+    @property
+    def node(self) -> int:
+        """This node's id."""
+        return self.plane.node
 
-    async def _start_tiers(self) -> None:
-        config, exits = self.config, self._exits
-        self.network = PeerNetwork(
+    @property
+    def identity(self) -> Identity:
+        """This node's id and its epoch, which distinguishes successive runs of the agent."""
+        return self.plane.identity
+
+    @property
+    def network(self) -> PeerNetwork:
+        """The peer network through which this node communicates with the other nodes of its cell."""
+        return self.plane.network
+
+    @property
+    def transports(self) -> Transports:
+        """The transports that this agent runs."""
+        return self.plane.transfers.transports
+
+    # --- build
+
+    async def _build(self) -> None:
+        """Build all components. None of them accepts connections from peers or engines yet."""
+        recent_log = RecentLog()
+        self._exits.callback(recent_log.close)
+        self._tokenizers = Tokenizers(self.config.http.tokenizers if self.config.http.enabled else ())
+        identity = self._identity or Identity.load(self.config.state_dir)
+        self._exits.callback(identity.close)
+        self.plane = await self._build_data_plane(identity)
+        self.diagnostics = Diagnostics(self.plane)
+        self.ops = Operations(self.plane, self._recordings, recent_log)
+
+    async def _build_data_plane(self, identity: Identity) -> DataPlane:
+        config, exits, node = self.config, self._exits, int(identity.node)
+        index, ownership = PrefixIndex(), OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
+        network = PeerNetwork(
             settings=config.peer,
             cell=config.peer.cell,
-            card=first_card(config, self.identity),
-            log=self.ownership,
-            index=self.index,
-            renew=self.identity.renew,
+            card=_initial_metadata(config, identity),
+            log=ownership,
+            index=index,
+            renew=identity.renew,
         )
-        if config.disk.path:
-            self.blocks.disk = await DiskTier.open(
-                config.disk,
-                store=self.store,
-                arena=self.arena,
-                io=self.io,
-                lately_gone=self.blocks.lately_gone,
-                on_clear=self.blocks.clear_quarantine,
-            )
-            exits.push_async_callback(self.blocks.disk.stop)
-        if config.shared.url:
-            self.blocks.shared = SharedTier.open(
-                config.shared,
-                store=self.store,
-                arena=self.arena,
-                io=self.io,
-                index=self.index,
-                lately_gone=self.blocks.lately_gone,
-                sharing=lambda: sharing(self.network) if self.ready else Sharing(False, 1),
-                on_news=self.blocks.publish,
-                on_clear=self.blocks.clear_quarantine,
-            )
-            exits.push_async_callback(self.blocks.shared.stop)
-
-    def _start_reads(self) -> None:
-        config, exits, lease_ttl_s = self.config, self._exits, self.config.store.lease_ttl_ms / 1000
-        self.transports = Transports(
-            settings=config.transport,
-            node=self.node,
-            epoch=self.identity.epoch,
-            io=self.io,
-            arena=self.arena,
-            blocks=self.blocks,
-            network=self.network,
-            host=config.peer.host,
-            lease_ttl_s=lease_ttl_s,
-            on_change=self._tell_card,
+        tiers = await open_tiers(
+            config,
+            exits,
+            state_dir=identity.directory,
+            index=index,
+            ownership=ownership,
+            network=network,
+            on_layouts_changed=self._publish_metadata,
+            on_blocks_changed=self._publish_kv_events if config.events.publish else None,
         )
-        if self.blocks.disk is not None:
-            self.transports.disk = self.blocks.disk.transport
-            self.blocks.take_up_disk()
-        if self.blocks.shared is not None:
-            self.transports.shared = self.blocks.shared.transport
-        self.sources = Sources(self.network, self.transports, config.peer.host)
-        self.kept_estimates = KeptEstimates(self.identity.directory, self.sources.peers)
-        self.kept_estimates.load()
-        self.corruption = CorruptionReports(
-            store=self.store,
-            arena=self.arena,
-            io=self.io,
-            network=self.network,
-            on_dropped=self.blocks.publish,
-            lease_ttl_s=lease_ttl_s,
+        blocks = tiers.blocks
+        events = self._build_kv_events(index, blocks)
+        pages = PagesTransport(Pools(blocks.pages, blocks.on_pages_changed), blocks, tiers.io)
+        transfers = Transfers(
+            config,
+            exits,
+            identity=identity,
+            network=network,
+            tiers=tiers,
+            pages=pages,
+            on_transports_changed=self._publish_metadata,
         )
-        exits.push_async_callback(self.corruption.stop)
-        self.pull_record = PullRecord(self.network)
-        holders = KnownHolders(self.index, self.store, self.network.slot_node, shared=self.blocks.shared is not None)
-        stager = Stager(self.network, self.blocks, holders, self.transports.to, self.sources.peers)
-        exits.push_async_callback(stager.stop)
-        self.fetcher = Fetcher(
-            landing=self.blocks,
-            holders=holders.at_peers,
-            transport=self.transports.to,
-            peers=self.sources.peers,
-            in_flight_bytes=parse_size(
-                config.transport.in_flight, key="transport.in_flight", percent_of=self.arena.capacity_bytes
-            ),
-            silent_s=config.transport.stall_ms / 1000,
-            lost_s=config.peer.silence_ms / 1000,
-            exclusions=self.corruption.exclusions,
-            on_rejected=self.corruption.rejected,
-            on_pulled=self.pull_record.add,
-            beside=stager.fetcher,
-            salt=self.node,
+        service = CacheService(
+            node=node,
+            state=self.state,
+            blocks=blocks,
+            index=index,
+            holders=tiers.holders,
+            fetcher=transfers.fetcher,
+            cost_model=transfers.cost_model,
+            io=tiers.io,
+            lease_ttl_s=config.store.lease_ttl_ms / 1000,
+            on_match=self._record_lookup,
         )
-        self.sources.on_answer = self.fetcher.answers
-        exits.push_async_callback(self.sources.stop)
-        cost_model = CostModel(
-            self.sources.peers,
-            link_bytes_per_s=known_link_bytes_per_s(config.peer.host, self.transports.rdma) or math.inf,
-            salt=self.node,
-            try_one=self.fetcher.try_one,
-            prepare=self.transports.prepare,
+        hbm = HbmTier(service, network, transfers, pages)
+        exits.callback(hbm.stop)
+        prefetcher = Prefetcher(service, network)
+        warmup = WarmUp(service, network, prefetcher, usable=transfers.sources.peers.usable)
+        context = EngineContext(
+            state=self.state,
+            service=service,
+            hbm=hbm,
+            deletes=Deletes(blocks, tiers.holders, network),
+            prefetcher=prefetcher,
+            warmup=warmup,
+            tenants=Tenants(config.engine.tenants),
+            directory=tiers.directory,
+            epoch=identity.epoch,
+            deadline_ms=config.transport.deadline_ms,
+            in_flight_max=config.engine.in_flight_max,
+            regions_max=config.engine.regions_max,
         )
-        self.service = CacheService(
-            node=self.node,
-            blocks=self.blocks,
-            index=self.index,
-            holders=holders,
-            fetcher=self.fetcher,
-            cost_model=cost_model,
-            io=self.io,
-            lease_ttl_s=lease_ttl_s,
-        )
-        self.hbm = HbmTier(self.service, self.network, self.transports, stager)
-        exits.callback(self.hbm.stop)
-
-    async def _start_serving(self) -> None:
-        config, exits = self.config, self._exits
-        self.prefixes = HotPrefixes()
-        self.recordings = Recordings()
-        self.service.on_match = Asked(self.prefixes, self.eviction, self.recordings)
-        self.history = History(self.service.totals, lambda: faults(self), time.monotonic)
-        own_vitals = OwnVitals(self.service, self.pull_record, self.sources, self._engine_count)
-        self.vitals = CellVitals(self.network, own_vitals)
-        exits.push_async_callback(self.vitals.stop)
-        self.hot = HotAnswers(self.store, self.network)
-        self.ahead = Ahead(self.service, self.network, usable=self.sources.peers.usable)
-        exits.push_async_callback(self.fetcher.stop)
-        exits.push_async_callback(self.transports.stop)
-        await self.transports.start()
-        if self.transports.nixl is not None and config.peer.tls_certificate:
-            log.warning("peer.tls_* does not cover NIXL: blocks travel unencrypted. For TLS set transport.kind: tcp.")
-        self.network.on_data_connection = self.transports.accept
-        self.network.on_peer_change = self._on_peer_change
-        self.network.load_bytes = self._bytes_leased_to_peers
-        await self.network.start()
-        exits.push_async_callback(self.network.stop)
-        self.engines = EngineServer(
-            self.service,
+        engines = EngineServer(
+            context,
             path=config.socket_path,
             mode=int(config.engine.socket_mode, 8),
             group=config.engine.socket_group,
-            epoch=self.identity.epoch,
             connections_max=config.engine.connections_max,
-            in_flight_max=config.engine.in_flight_max,
-            regions_max=config.engine.regions_max,
-            deadline_ms=config.transport.deadline_ms,
-            directory=self.directory,
-            ahead=self.ahead,
-            hbm=self.hbm,
-            deletes=Deletes(self.blocks, self.service.holders, self.network),
-            tenants=Tenants(config.engine.tenants),
         )
-        exits.push_async_callback(self.ahead.stop)
-        await self.engines.start()
-        exits.push_async_callback(self.engines.stop)
-        self.examiner = Examiner(self.network, lambda: (state_of(self), own_findings(self)))
-        exits.push_async_callback(self.examiner.stop)
-        self.drain = Drain(self)
-        exits.push_async_callback(self.drain.stop)
+        return DataPlane(
+            config=config,
+            identity=identity,
+            node=node,
+            state=self.state,
+            started_at=self._started_at,
+            network=network,
+            index=index,
+            store=tiers.store,
+            tiers=tiers,
+            transfers=transfers,
+            service=service,
+            hbm=hbm,
+            hot=HotKeysServer(tiers.store, network),
+            prefetcher=prefetcher,
+            warmup=warmup,
+            engines=engines,
+            events=events,
+        )
 
-    async def _tick(self) -> None:
-        while True:
-            await asyncio.sleep(TICK_S)
-            for tick in (
-                self.blocks.tick, self.corruption.tick, self.kept_estimates.tick, self.history.tick, self.prefixes.tick,
-                self.recordings.tick, self.hbm.leases.tick, self.engines.tick,
-            ):  # fmt: skip
-                try:
-                    tick()
-                except Exception:  # a bug there must not end the others' work: leases have to expire
-                    log.exception("%s failed", tick.__qualname__)
+    def _build_kv_events(self, index: PrefixIndex, blocks: LocalBlocks) -> KvEvents | None:
+        if not (self.config.events.publish or self.config.events.subscribe):
+            return None
+        loop = asyncio.get_running_loop()
+        events = KvEvents(
+            self.config.events,
+            tiers=partial(index.tiers, SELF_SLOT),
+            layouts=blocks.layouts,
+            on_hbm=lambda removed, added: loop.call_soon_threadsafe(blocks.on_hbm_events, removed, added),
+            engine=self.config.engine,
+        )
+        self._exits.push_async_callback(asyncio.to_thread, events.stop)
+        return events
+
+    # --- start
+
+    async def start(self) -> None:
+        """Build and start all components.
+
+        Raises:
+            ConfigError: a setting cannot be applied on this host. Components that had started are stopped again.
+        """
+        try:
+            if self.config.http.enabled:
+                # The import blocks for 0.5 s or more, so it must happen before peers and engines depend on this loop.
+                importlib.import_module("p2pkv.agent.http.app")
+            await self._build()
+            await self._start_serving()
+        except BaseException:
+            await self._exits.aclose()
+            raise
+        # These objects are permanent. Without the freeze, a full collection takes 90 ms at a million blocks.
+        gc.collect()
+        gc.freeze()
+        plane = self.plane
+        log.info(
+            "agent %s, epoch %d: engines at %s, peers at %s, arena %d MiB on %s pages, transport %s",
+            plane.network.label(plane.node),
+            plane.identity.epoch,
+            self.config.socket_path,
+            format_address(plane.network.card.address),
+            plane.tiers.arena.capacity_bytes >> 20,
+            plane.tiers.arena.backing.pages.value,
+            plane.transfers.transports.describe(),
+        )
+
+    async def _start_serving(self) -> None:
+        plane, exits = self.plane, self._exits
+        network, transfers = plane.network, plane.transfers
+        if plane.tiers.blocks.disk is not None:
+            plane.tiers.blocks.recover_disk()
+
+        exits.push_async_callback(self.diagnostics.cluster_stats.stop)
+        exits.push_async_callback(transfers.fetcher.stop)
+        exits.push_async_callback(transfers.transports.stop)
+        await transfers.transports.start()
+        if transfers.transports.nixl is not None and self.config.peer.tls_certificate:
+            log.warning("peer.tls_* does not cover NIXL: blocks travel unencrypted. For TLS set transport.kind: tcp.")
+
+        network.on_data_connection = transfers.transports.accept
+        network.on_peer_change = transfers.on_peer_change
+        network.load_bytes = transfers.bytes_leased_to_peers
+        await network.start()
+        exits.push_async_callback(network.stop)
+
+        exits.push_async_callback(plane.prefetcher.stop)
+        exits.push_async_callback(plane.warmup.stop)
+        await plane.engines.start()
+        exits.push_async_callback(plane.engines.stop)
+        exits.push_async_callback(self.diagnostics.examiner.stop)
+        exits.push_async_callback(self.ops.drain.stop)
+        if self.config.http.enabled:
+            await self._start_http()
+        self._publish_metadata()
+
+        ticks = (
+            plane.tiers.blocks.tick,
+            transfers.corruption.tick,
+            transfers.estimates_file.tick,
+            self.diagnostics.history.tick,
+            self._prefixes.tick,
+            self._recordings.tick,
+            plane.hbm.leases.tick,
+            plane.engines.tick,
+        )
+        for work in (_run_ticks(ticks), self._become_ready(), self.diagnostics.layouts.watch()):
+            exits.callback(asyncio.get_running_loop().create_task(work).cancel)
+
+    async def _start_http(self) -> None:
+        from p2pkv.agent.http.app import HttpServer, build_app
+
+        app = build_app(self.plane, self.diagnostics, self.ops, self._prefixes, self._tokenizers)
+        http = HttpServer(self.config.http, app)
+        await http.start()
+        self._exits.push_async_callback(http.stop)
+        self.http_port = http.port
 
     async def _become_ready(self) -> None:
-        """Ready is who knows what its peers hold: they tell a new agent within seconds. Engines are served before."""
-        await caught_up(self.network, self.config.peer, most_s=CATCH_UP_S)
-        self.ready = not self.draining
+        """Mark the agent as ready once the block index has been synced with peers and shared storage, or the sync times
+        out.
 
-    def _tell_card(self) -> None:
-        """Tell peers what this node keeps and how it can be read now."""
-        if not hasattr(self, "network"):
-            return
-        http = self.config.http
-        card = msgspec.structs.replace(
-            self.network.card,
-            http=at(Address(http.host, self.http_port)) if getattr(self, "http_port", 0) else "",
-            layouts=self.blocks.layouts.told,
-            transports=self.transports.names(),
-        )
-        self.network.set_card(card)
+        Engine requests are already served during the sync.
+        """
+        await wait_for_initial_sync(self.plane.network, self.config.peer, timeout_s=CATCH_UP_S)
+        if (shared := self.plane.tiers.blocks.shared) is not None:
+            await shared.join(LISTING_S)
+        self.state.finish_startup()
 
-    def _engine_count(self) -> int:
-        return len(self.engines.connections) if hasattr(self, "engines") else 0  # peers may ask before there are any
-
-    def _bytes_leased_to_peers(self) -> int:
-        """Leases of local engines do not count: they can cover tens of gigabytes, and use no network bandwidth."""
-        return sum(size for holder, size in self.store.core.leased_bytes() if self.network.peer(holder) is not None)
-
-    def _on_peer_change(self, peer: PeerView) -> None:
-        if not peer.alive:
-            self.transports.peer_gone(int(peer.node))
-            self.sources.gone(int(peer.node))
-            self.fetcher.gone(int(peer.node), left=peer.state is State.LEFT)
+    # --- stop
 
     async def stop(self) -> None:
-        """Drain and close; bounded by ``peer.hand_over_s``, :data:`DRAIN_S` and some."""
-        if hand_over_s := self.config.peer.hand_over_s:
-            await self.drain.hand_over(hand_over_s)
-        self.ready = False
-        self.draining = self.engines.draining = True
-        log.info("draining")
-        self.network.leave()
-        deadline = time.monotonic() + DRAIN_S
-        while time.monotonic() < deadline and (self.engines.in_flight or self._leases()):
-            await asyncio.sleep(0.02)
-        await self.kept_estimates.stop(SAVE_S)
-        await self._exits.aclose()
-        log.info("stopped")
+        """Shut down the agent.
 
-    def _leases(self) -> int:
-        self.store.expire(time.monotonic())
-        return self.store.stats().leases + len(self.hbm.leases)
+        The agent first spends up to ``peer.hand_over_s`` seconds copying its hot KV blocks to peers. It then waits up
+        to :data:`DRAIN_S` seconds for in-flight requests. Finally it stops the components, each of which has its own
+        timeout.
+        """
+        if hand_over_s := self.config.peer.hand_over_s:
+            await self.ops.drain.hand_over(hand_over_s)
+        self.state.begin_shutdown()
+        log.info("the agent is shutting down: finishing the reads in flight")
+        self.plane.network.leave()
+        deadline = time.monotonic() + DRAIN_S
+        while time.monotonic() < deadline and (self.plane.engines.in_flight or self._active_leases()):
+            await asyncio.sleep(0.02)
+        await self.plane.transfers.estimates_file.stop(SAVE_S)
+        await self._exits.aclose()
+        log.info("the agent has stopped")
+
+    def _active_leases(self) -> int:
+        self.plane.store.expire(time.monotonic())
+        return self.plane.store.stats().leases + len(self.plane.hbm.leases)
+
+    # --- callbacks from components to those that are built after them
+
+    def _publish_metadata(self) -> None:
+        """Advertise this node's current KV-cache layouts, transports and HTTP address to its peers."""
+        plane = self.plane
+        card = msgspec.structs.replace(
+            plane.network.card,
+            http=format_address(Address(self.config.http.host, self.http_port)) if self.http_port else "",
+            layouts=plane.tiers.blocks.layouts.advertised,
+            transports=plane.transfers.transports.names(),
+        )
+        plane.network.set_card(card)
+
+    def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
+        assert self.plane.events is not None
+        self.plane.events.on_blocks_changed(keys, named)
+
+    def _record_lookup(self, namespace: int, keys: Sequence[bytes], first: int, before: Sequence[bytes]) -> None:
+        """Pass an engine's prefix lookup to the dashboard, the eviction policy and the trace recordings."""
+        self._prefixes.on_lookup(namespace, keys, first)
+        if len(before) == first:  # otherwise the start of the chain is unknown
+            chain = [*before, *keys]
+            self.plane.tiers.eviction.on_lookup(namespace, chain)
+            self._recordings.on_lookup(namespace, chain)
+
+
+async def _run_ticks(ticks: Sequence[Callable[[], None]]) -> None:
+    """Call each maintenance function every :data:`TICK_S`, until cancelled."""
+    while True:
+        await asyncio.sleep(TICK_S)
+        for tick in ticks:
+            try:
+                tick()
+            except Exception:  # a bug in one component must not stop the others: leases have to expire
+                log.exception("%s failed", tick.__qualname__)
+
+
+def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
+    """Return this node's initial gossip metadata. The network address and the KV-cache layouts are not known yet, and
+    are left empty.
+    """
+    return NodeMetadata(
+        int(identity.node),
+        identity.epoch,
+        Address("", 0),
+        "",
+        _host_id(),
+        [],
+        ["tcp"],
+        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE]
+        + SHARED * bool(config.shared.url)
+        + [DISK] * bool(config.disk.path),
+        name=own_name(config.peer.name),
+        rack=config.peer.rack,
+        link_mbps=int(known_link_bytes_per_s(config.peer.host, not why_no_rdma()) * BITS / 1e6),
+    )
+
+
+def _host_id() -> str:
+    """Return a host id built from the kernel's boot id and the inode of the network namespace. Agents get the same id
+    if they share both the kernel and the network namespace.
+    """
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot}/{Path('/proc/self/ns/net').stat().st_ino}"
+    except OSError:
+        return socket.gethostname()

@@ -1,6 +1,12 @@
-"""``p2pkv bench``: what this project promises, measured on the machine at hand, beside what the machine itself can do.
+"""Benchmarks that implement ``p2pkv bench``, ``p2pkv sim`` and ``p2pkv sim-cache``.
 
-Every benchmark starts real agents in processes of their own and is a real client of theirs; a limit (raw TCP, raw NIXL)
-is measured interleaved with what it limits. On top of everything but the demo and the command line.
-``netns``: hosts on this machine, for the demo and tests, too.
+Each benchmark checks its measurements against pass/fail thresholds, called targets. The data-path benchmarks run real
+agents in separate processes. They alternate between measuring p2pkv and measuring raw TCP or raw NIXL, so that both
+measurements see the same machine load.
+
+* ``harness``: child processes, agents, network namespaces, traces and reports. The demo and the tests also use this
+  package.
+* ``baselines``: other KV cache systems, for comparison.
+* ``gossip``, ``index``, ``route``, ``sim``: benchmarks and simulations that span several modules.
+* Each remaining module belongs to the benchmark that it is named after.
 """

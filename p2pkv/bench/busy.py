@@ -1,8 +1,12 @@
-"""``p2pkv bench busy``: what a pull costs when the engine that computed the blocks is busy, stopped or dead.
+"""``p2pkv bench busy``: measure the TTFT of a remote cache hit while the engine that computed the KV blocks is busy,
+stopped or dead.
 
-Two real engines, each beside an agent. The first computes prompts; the second is asked for them, and pulls them from
-the first one's agent: while that engine is idle, while it is inside one long prefill, when it stands still, and when it
-is gone. Idle is measured before and after busy, so that a drift of the machine shows up as noise, not as a result.
+Two real engines run, each with its own agent. The source engine computes prompts. The reader engine then receives the
+same prompts, and fetches their blocks from the source engine's agent. TTFT is measured with the source engine in four
+states: idle, running a long prefill, stopped and killed.
+
+The idle state is measured both before and after the busy state, so that drift in the machine's speed is not mistaken
+for an effect of the busy engine.
 """
 
 from __future__ import annotations
@@ -10,9 +14,9 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
-from p2pkv.bench import report
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Claim, Report, Row, at_least, at_most, percentile, ratio
+from p2pkv.bench.harness import report
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, percentile, ratio
 
 PROMPT_TOKENS: Final = 4_096
 PULLS: Final = 6
@@ -22,8 +26,9 @@ SHARE_MIN: Final = 0.95
 PHASES: Final = ("idle", "busy", "stopped", "dead")
 
 
-class Pulled(Protocol):
-    """One prompt of the source's, asked of the reader."""
+class PullResult(Protocol):
+    """The result of sending a prompt to the reader engine after the source engine has computed the prompt's KV
+    blocks."""
 
     @property
     def ttft_s(self) -> float: ...
@@ -32,22 +37,24 @@ class Pulled(Protocol):
     @property
     def from_peer_tokens(self) -> int: ...
     @property
-    def right(self) -> bool: ...
+    def tokens_match(self) -> bool: ...
 
 
-class Scene(Protocol):
-    """The engines. :class:`p2pkv.demo.busy.BusySource` is one; this package knows no engine."""
+class BusyEngines(Protocol):
+    """The engines under test. :class:`p2pkv.demo.busy.BusySource` implements this interface."""
 
     def fill(self, prompts: int) -> None: ...
-    def pull(self) -> Pulled: ...
+    def pull(self) -> PullResult: ...
     def busy(self) -> AbstractContextManager[None]: ...
     def rest(self) -> None: ...
     def stop(self) -> None: ...
     def kill(self) -> None: ...
 
 
-class BusyPull(Row, frozen=True, kw_only=True):
-    """One pull. ``source``: what the engine that had computed the blocks was doing."""
+class BusyRow(Row, frozen=True, kw_only=True):
+    """Result row for one remote cache hit. ``source`` is the state (idle, busy, stopped or dead) of the engine that
+    computed the blocks.
+    """
 
     source: str
     prompt_tokens: int
@@ -56,44 +63,50 @@ class BusyPull(Row, frozen=True, kw_only=True):
     tokens_right: bool
 
 
-def run(scene: Scene, *, quick: bool = False, progress: Progress | None = None) -> Report:
-    """Measure; the scene's source is dead afterwards."""
+def run(engines: BusyEngines, *, quick: bool = False, progress: Progress | None = None) -> Report:
+    """Run the benchmark of remote cache hits while the engine that computed the KV blocks is idle, busy, stopped or
+    dead. The last case kills that engine.
+    """
     progress = progress or Progress()
     count = PULLS_QUICK if quick else PULLS
     half = count // 2
-    scene.fill(2 * count + 2)
-    rows: list[BusyPull] = []
+    engines.fill(2 * count + 2)
+    rows: list[BusyRow] = []
 
     def pull(source: str, times: int) -> None:
         for _ in range(times):
-            rows.append(row_of(source, scene.pull()))
+            rows.append(make_row(source, engines.pull()))
             progress.step("pulls", len(rows), 2 * count + 2)
 
     pull("idle", half)
-    with scene.busy():
+    with engines.busy():
         pull("busy", count)
-    scene.rest()
+    engines.rest()
     pull("idle", count - half)
-    scene.stop()
+    engines.stop()
     pull("stopped", 1)
-    scene.kill()
+    engines.kill()
     pull("dead", 1)
-    return report.make_report("busy", rows, claims_of(rows), quick=quick)
+    return report.make_report("busy", rows, check_targets(rows), quick=quick)
 
 
-def row_of(source: str, pulled: Pulled) -> BusyPull:
-    """One pull, as it is reported."""
-    return BusyPull(
+def make_row(source: str, pulled: PullResult) -> BusyRow:
+    """Convert the measurements of one remote cache hit to a benchmark result row."""
+    return BusyRow(
         source=source,
         prompt_tokens=pulled.prompt_tokens,
         ttft_ms=report.rounded(pulled.ttft_s * 1e3),
         from_peer_tokens=pulled.from_peer_tokens,
-        tokens_right=pulled.right,
+        tokens_right=pulled.tokens_match,
     )
 
 
-def claims_of(rows: list[BusyPull]) -> list[Claim]:
-    """What the state of the source's engine may cost a pull."""
+def check_targets(rows: list[BusyRow]) -> list[Target]:
+    """Check the benchmark's pass/fail thresholds for remote cache hits.
+
+    A busy source engine may slow TTFT only by a bounded factor. In every state of the source engine, nearly the whole
+    prompt must be fetched from the peer, and the output must match the source engine's output.
+    """
     ttft = {
         source: percentile([row.ttft_ms or float("nan") for row in rows if row.source == source], 50)
         for source in PHASES
@@ -102,14 +115,20 @@ def claims_of(rows: list[BusyPull]) -> list[Claim]:
         source: min((row.from_peer_tokens / row.prompt_tokens for row in rows if row.source == source), default=0.0)
         for source in PHASES
     }
-    what = "TTFT of a pull while the source's engine prefills, over that while it is idle; medians"
+    what = "median TTFT of a remote hit, source engine prefilling vs. idle"
     return [
         at_most("busy.ttft_over_idle", ratio(ttft["busy"], ttft["idle"]), TTFT_RATIO_MAX, "x", what),
         *(
             at_least(
-                f"busy.{source}.pulled", share[source], SHARE_MIN, "of the prefix", "what came from the peer, least"
+                f"busy.{source}.pulled", share[source], SHARE_MIN, "of the prefix", "lowest share fetched from the peer"
             )
             for source in PHASES
         ),
-        at_most("busy.wrong_answers", sum(not row.tokens_right for row in rows), 0, "answers", "of all pulls"),
+        at_most(
+            "busy.wrong_answers",
+            sum(not row.tokens_right for row in rows),
+            0,
+            "answers",
+            "outputs that differ from the source's",
+        ),
     ]

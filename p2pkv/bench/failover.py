@@ -1,20 +1,23 @@
-"""``p2pkv bench failover``: a peer is killed, or stands still; do local hits feel it, and what do gets of it take?
+"""``p2pkv bench failover``: measure how a killed or stalled peer affects local cache hits and reads of that peer's
+blocks.
 
-Three agents; this process is the engine of the first. It gets local blocks one by one while another agent is killed
-(SIGKILL) or stopped (SIGSTOP: its sockets stay open, and say nothing) in between, and right after that, when nobody
-may know it yet, asks once for a block that only this agent had; then for others of its blocks, one by one. What that
-costs is beside what a block that nobody has costs: the first beside the median of many, the longest of the others
-beside the longest of as many, asked for in turn with them, since the longest of eight of anything is longer than a
-median. Repeated with a fresh victim; the claims are about the median round for the ratios (two cores have other
-things to do as well) and about the worst round for the misses.
+Three agents run, and this process acts as the first agent's engine. This process reads local blocks one at a time while
+another agent, the victim, is killed (SIGKILL) or stopped (SIGSTOP). A stopped victim's sockets stay open but
+unresponsive. Each round uses a new victim.
 
-This process has a processor to itself, and the agents have the others: where the scheduler puts two threads that take
-turns, on one processor or on two, makes a factor of 2.5 in a virtual machine (waking an idle processor is slow there),
-and a kill shakes that up without a p99 of ours being any worse. So the agents share what they have, the one that serves
-the gets with those that see the death.
+Right after the fault, the benchmark requests several blocks that only the victim held. These requests are compared with
+cold misses, which are requests for blocks that no node holds. The first request is compared with the median cold miss.
+The slowest remaining request is compared with the slowest of an equal number of interleaved cold misses.
 
-The kernel closes a killed process's sockets only after it has taken its memory down, which takes longer the more of it
-was in use. Therefore one round more kills an agent with a large, full arena.
+The pass/fail thresholds on local read latency apply to the median round, because a small host is noisy. The thresholds
+on requests for the victim's blocks apply to the worst round.
+
+This process is pinned to one CPU, and the agents are pinned to the remaining CPUs. In a virtual machine, waking an idle
+CPU is slow, so latency varies by a factor of 2.5 depending on whether two communicating threads share a CPU. Without
+pinning, a kill would move threads between CPUs and change the p99 for reasons unrelated to p2pkv.
+
+The kernel closes a killed process's sockets only after freeing its memory, so the death of a large process takes longer
+to detect. One extra round therefore kills an agent with a large, full arena.
 """
 
 from __future__ import annotations
@@ -28,10 +31,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from p2pkv.bench import report
-from p2pkv.bench.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_remote, wait_until
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Claim, Report, Row, at_most, percentile, ratio
+from p2pkv.bench.harness import report
+from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_remote, wait_until
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Row, Target, at_most, percentile, ratio
 from p2pkv.client import Cache, Layout, Status
 from p2pkv.errors import IntegrityError, P2PKVError
 
@@ -39,30 +42,50 @@ BLOCK_BYTES: Final = 64 << 10
 CAPACITY_BYTES: Final = 64 << 20
 GETS: Final = 50_000
 KILL_AT: Final = 5_000
-"""The get before which the victim is killed: nine tenths of them see its death."""
+"""Number of local reads to complete before the fault is injected, chosen so that 90 % of the reads follow the fault."""
 LOCAL_KEYS: Final = 64
 VICTIM_KEYS: Final = 16
-NOBODY_GETS: Final = 50
-THEN_KEYS: Final = 8
-"""Asked one by one after the first."""
+COLD_MISS_GETS: Final = 50
+FOLLOW_UP_KEYS: Final = 8
+"""Number of follow-up requests for blocks held by the failed peer. They are sent one at a time after the first such
+request.
+"""
 ROUNDS: Final = 5
-"""Of each fault."""
+"""Number of rounds per fault type."""
 FAULTS: Final = ("killed", "stopped")
 FULL_BYTES: Final = 1 << 30
-"""The large, full arena."""
+"""Arena size in bytes of the agent that is killed in the benchmark's extra round, which uses a large, full arena."""
 FILL_KEYS: Final = 256
 DEADLINE_MS: Final = 2_000
 P99_RATIO_MAX: Final = 1.1
 MISS_MS_MAX: Final = {"killed": 100.0, "stopped": DEADLINE_MS + 50.0}
-"""A peer that stands still, and alone has the block, is waited for until the deadline."""
-THEN_MS_MAX: Final = 1.0
-"""None, as far as one can tell from one get."""
+"""Benchmark threshold, by fault type, for the first read of a failed peer's block. Each value is the maximum latency in
+milliseconds beyond that of an ordinary cache miss.
+
+The threshold for a stopped peer is higher, because the read waits until its deadline if the only peer with the block
+does not respond.
+"""
+FOLLOW_UP_MS_MAX: Final = 1.0
+"""Benchmark threshold for every read of a failed peer's blocks after the first read. The value is the maximum latency
+in milliseconds beyond that of an ordinary cache miss. No extra latency is expected, so the threshold only allows for
+measurement noise.
+"""
 
 
-class Round(Row, frozen=True, kw_only=True):
-    """One kill, or stop. p99 of local gets before, while and after it; how much longer the first get of a block of its
-    took than that of a block that nobody has, the longest of those that followed than the longest of nobody's, and one
-    when it was hidden."""
+class FailoverRow(Row, frozen=True, kw_only=True):
+    """Result row for one benchmark round in which a peer is killed or stopped.
+
+    ``before_*``, ``during_*`` and ``after_*`` are the latencies of local reads before, during and after the fault.
+
+    A cold miss is a read of a block that no node holds. ``nobody_ms`` is the median latency of a cold miss.
+    ``nobody_then_ms`` is the latency of the slowest cold miss right after the fault.
+
+    The ``*_extra_ms`` fields show how much longer a read of the failed peer's blocks took than a cold miss:
+
+    * ``first_extra_ms``: the first read after the fault.
+    * ``then_extra_ms``: the slowest of the following reads.
+    * ``hidden_extra_ms``: a read after the peer was marked unreachable.
+    """
 
     round: int
     fault: str
@@ -84,46 +107,47 @@ class Round(Row, frozen=True, kw_only=True):
     hidden_after_ms: float | None
 
 
-class Kill(NamedTuple):
-    """What one round measured, in seconds."""
+class RoundSamples(NamedTuple):
+    """Raw measurements of one failover round, in seconds."""
 
     before: list[float]
     during: list[float]
     after: list[float]
-    nobody: float
-    nobody_then: float
+    cold_miss: float
+    slowest_cold_miss: float
     first: float
     first_status: Status
-    then: float
-    hidden: float
-    hidden_after: float
+    follow_up: float
+    unreachable: float
+    unreachable_after: float
 
 
 def run(*, quick: bool = False, transport: str = "tcp", progress: Progress | None = None) -> Report:
-    """Measure.
+    """Run the failover benchmark.
 
     Raises:
-        IntegrityError: a get delivered wrong bytes. P2PKVError: a local get missed.
+        IntegrityError: a get returned corrupt data.
+        P2PKVError: a local get missed.
     """
     progress = progress or Progress()
-    rows: list[Round] = []
+    rows: list[FailoverRow] = []
     rounds = 1 if quick else ROUNDS
-    with fleet() as agents, Apart() as apart:
-        scene = Scene(agents, transport, apart)
+    with fleet() as agents, CpuIsolation() as isolation:
+        setup = FailoverSetup(agents, transport, isolation)
         for number in range(rounds):
             progress.step("rounds", number, rounds)
-            rows += [row_of(number, fault, CAPACITY_BYTES, scene.lose_one(fault)) for fault in FAULTS]
+            rows += [make_row(number, fault, CAPACITY_BYTES, setup.run_round(fault)) for fault in FAULTS]
         progress.step("rounds", rounds, rounds)
         if not quick:
-            progress.say(f"an agent with {FULL_BYTES >> 30} GiB of blocks")
-            rows.append(row_of(rounds, "killed", FULL_BYTES, scene.lose_one("killed", full=True)))
-    return report.make_report("failover", rows, claims_of(rows), quick=quick)
+            progress.say(f"killing an agent that holds {FULL_BYTES >> 30} GiB of blocks")
+            rows.append(make_row(rounds, "killed", FULL_BYTES, setup.run_round("killed", full=True)))
+    return report.make_report("failover", rows, check_targets(rows), quick=quick)
 
 
-def row_of(number: int, fault: str, victim_bytes: int, kill: Kill) -> Round:
-    """Sum a round up."""
+def make_row(number: int, fault: str, victim_bytes: int, kill: RoundSamples) -> FailoverRow:
+    """Summarize one round's measurements as a result row."""
     before, during, after = (percentile(samples, 99) for samples in (kill.before, kill.during, kill.after))
-    return Round(
+    return FailoverRow(
         round=number,
         fault=fault,
         victim_bytes=victim_bytes,
@@ -135,85 +159,87 @@ def row_of(number: int, fault: str, victim_bytes: int, kill: Kill) -> Round:
         after_p99_us=report.rounded(after * 1e6),
         during_over_before=report.rounded(ratio(during, before)),
         after_over_before=report.rounded(ratio(after, before)),
-        nobody_ms=report.rounded(kill.nobody * 1e3),
-        nobody_then_ms=report.rounded(kill.nobody_then * 1e3),
-        first_extra_ms=report.rounded((kill.first - kill.nobody) * 1e3),
+        nobody_ms=report.rounded(kill.cold_miss * 1e3),
+        nobody_then_ms=report.rounded(kill.slowest_cold_miss * 1e3),
+        first_extra_ms=report.rounded((kill.first - kill.cold_miss) * 1e3),
         first_status=kill.first_status.name.lower(),
-        then_extra_ms=report.rounded((kill.then - kill.nobody_then) * 1e3),
-        hidden_extra_ms=report.rounded((kill.hidden - kill.nobody) * 1e3),
-        hidden_after_ms=report.rounded(kill.hidden_after * 1e3),
+        then_extra_ms=report.rounded((kill.follow_up - kill.slowest_cold_miss) * 1e3),
+        hidden_extra_ms=report.rounded((kill.unreachable - kill.cold_miss) * 1e3),
+        hidden_after_ms=report.rounded(kill.unreachable_after * 1e3),
     )
 
 
-def claims_of(rows: list[Round]) -> list[Claim]:
-    """What a peer that is killed or stopped may cost."""
-    claims = []
+def check_targets(rows: list[FailoverRow]) -> list[Target]:
+    """Check the extra read latency caused by a killed or stopped peer against the benchmark's pass/fail thresholds."""
+    targets = []
     got = sum(row.first_status == Status.OK.name.lower() for row in rows)
-    claims.append(
-        at_most("failover.blocks_from_the_dead", got, 0, "blocks", "gets of a lost node's block that said OK")
+    targets.append(
+        at_most("failover.blocks_from_the_dead", got, 0, "blocks", "gets of a failed node's block that returned OK")
     )
     for fault in FAULTS:
-        mine = [row for row in rows if row.fault == fault]
-        small = [row for row in mine if row.victim_bytes != FULL_BYTES]
+        fault_rows = [row for row in rows if row.fault == fault]
+        small = [row for row in fault_rows if row.victim_bytes != FULL_BYTES]
         during = percentile([nan_if_none(row.during_over_before) for row in small], 50)
         after = percentile([nan_if_none(row.after_over_before) for row in small], 50)
-        what = f"p99 of {GETS} local gets over that of before, median of {len(small)} rounds"
-        claims += [
+        what = f"p99 of {GETS} local gets vs. before the fault, median of {len(small)} rounds"
+        targets += [
             at_most(f"failover.{fault}.local_p99.during_over_before", during, P99_RATIO_MAX, "x", what),
             at_most(f"failover.{fault}.local_p99.after_over_before", after, P99_RATIO_MAX, "x", what),
         ]
         for bytes_, suffix in ((CAPACITY_BYTES, ""), (FULL_BYTES, ".full_arena")):
-            of_size = [row for row in mine if row.victim_bytes == bytes_]
+            of_size = [row for row in fault_rows if row.victim_bytes == bytes_]
             if not of_size:
                 continue
             first = max(nan_if_none(row.first_extra_ms) for row in of_size)
-            then = max(max(nan_if_none(row.then_extra_ms), nan_if_none(row.hidden_extra_ms)) for row in of_size)
-            what = f"over a get of what nobody has, the longest of {len(of_size)} rounds, arena of {bytes_ >> 20} MiB"
-            claims += [
+            follow_up = max(max(nan_if_none(row.then_extra_ms), nan_if_none(row.hidden_extra_ms)) for row in of_size)
+            what = f"latency beyond a cold miss, worst of {len(of_size)} rounds, {bytes_ >> 20} MiB arena"
+            targets += [
                 at_most(f"failover.{fault}.first_get{suffix}", first, MISS_MS_MAX[fault], "ms", what),
-                at_most(f"failover.{fault}.then{suffix}", then, THEN_MS_MAX, "ms", what),
+                at_most(f"failover.{fault}.then{suffix}", follow_up, FOLLOW_UP_MS_MAX, "ms", what),
             ]
-    return claims
+    return targets
 
 
 def nan_if_none(value: float | None) -> float:
-    """For arithmetic on what may not have been measured."""
+    """Convert a missing measurement to NaN, so that it can be used in arithmetic."""
     return float("nan") if value is None else value
 
 
-class Apart:
-    """The calling thread, and what it starts, on the first processor of its own; within :meth:`others` on the rest.
+class CpuIsolation:
+    """Pins the calling thread to the first CPU, and processes started within :meth:`others` to the remaining CPUs.
 
-    Does nothing where there is only one.
+    Has no effect on a host with one CPU.
     """
 
-    def __enter__(self) -> Apart:
+    def __enter__(self) -> CpuIsolation:
         self._all = sorted(os.sched_getaffinity(0))
-        self._put(self._all[:1])
+        self._pin(self._all[:1])
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._put(self._all)
+        self._pin(self._all)
 
     @contextlib.contextmanager
     def others(self) -> Iterator[None]:
-        """What is started in here stays on the other processors."""
-        self._put(self._all[1:])
+        """Pin the processes started in this context to all CPUs but the first."""
+        self._pin(self._all[1:])
         try:
             yield
         finally:
-            self._put(self._all[:1])
+            self._pin(self._all[:1])
 
-    def _put(self, processors: list[int]) -> None:
-        os.sched_setaffinity(0, processors or self._all)
+    def _pin(self, cpus: list[int]) -> None:
+        os.sched_setaffinity(0, cpus or self._all)
 
 
-class Scene:
-    """Two agents that stay and one that is killed and replaced, with blocks at each."""
+class FailoverSetup:
+    """The agents of the failover benchmark: two long-lived agents, and one agent that is killed or stopped and then
+    replaced in each round. Each agent holds its own blocks.
+    """
 
-    def __init__(self, agents: Fleet, transport: str, apart: Apart) -> None:
+    def __init__(self, agents: Fleet, transport: str, isolation: CpuIsolation) -> None:
         self._agents = agents
-        self._apart = apart
+        self._isolation = isolation
         self._transport = transport
         self._layout: Layout = layout_of(BLOCK_BYTES)
         self._rng = random.Random(0)
@@ -221,13 +247,13 @@ class Scene:
         bystander = self._start("bystander")
         self._cache = agents.open(reader, self._layout)[1]
         self._blocks = self._fill(self._cache, LOCAL_KEYS)
-        there = self._fill(agents.open(bystander, self._layout)[1], VICTIM_KEYS)
-        wait_remote(self._cache, list(there))
+        bystander_blocks = self._fill(agents.open(bystander, self._layout)[1], VICTIM_KEYS)
+        wait_remote(self._cache, list(bystander_blocks))
         self._buffer = bytearray(BLOCK_BYTES)
         self._victims = 0
 
     def _start(self, name: str, capacity_bytes: int = CAPACITY_BYTES) -> AgentProcess:
-        with self._apart.others():
+        with self._isolation.others():
             return self._agents.start(name, capacity_bytes=capacity_bytes, transport=self._transport)
 
     def _fill(self, cache: Cache, count: int) -> dict[bytes, bytes]:
@@ -235,8 +261,10 @@ class Scene:
         put_all(cache, list(blocks), list(blocks.values()))
         return blocks
 
-    def lose_one(self, fault: str, *, full: bool = False) -> Kill:
-        """One round with a fresh victim, whose large arena is full of other blocks if asked for."""
+    def run_round(self, fault: str, *, full: bool = False) -> RoundSamples:
+        """Run one failover round, starting a new agent to kill or stop. With ``full``, that agent has a large arena
+        filled with blocks.
+        """
         victim = self._start(f"victim{self._victims}", FULL_BYTES if full else CAPACITY_BYTES)
         self._victims += 1
         client, cache = self._agents.open(victim, self._layout)
@@ -246,42 +274,46 @@ class Scene:
         client.close()
         wait_remote(self._cache, keys)
         if self._cache.get_into([keys[0]], [self._buffer], deadline_ms=DEADLINE_MS) != [True]:
-            raise P2PKVError("the victim's blocks cannot be read while it lives")  # and its connection is in use now
-        asked: list[tuple[float, Status]] = []
-        nobodys: list[float] = []
-        lost_at = 0.0
+            raise P2PKVError(
+                "cannot fetch a block from the peer before the fault is injected"
+            )  # this get also opens the connection
+        victim_gets: list[tuple[float, Status]] = []
+        cold_misses: list[float] = []
+        fault_at = 0.0
 
-        def lose(i: int) -> None:
-            nonlocal lost_at
+        def inject_fault(i: int) -> None:
+            nonlocal fault_at
             if i == KILL_AT:
-                lost_at = time.perf_counter()
+                fault_at = time.perf_counter()
                 victim.kill() if fault == "killed" else victim.process.send_signal(signal.SIGSTOP)
-                asked.append(self._ask(keys[1]))
-                for key in keys[2 : 2 + THEN_KEYS]:
-                    nobodys.append(self._ask(self._rng.randbytes(32))[0])
-                    asked.append(self._ask(key))
+                victim_gets.append(self._timed_get(keys[1]))
+                for key in keys[2 : 2 + FOLLOW_UP_KEYS]:
+                    cold_misses.append(self._timed_get(self._rng.randbytes(32))[0])
+                    victim_gets.append(self._timed_get(key))
 
         gc.collect()
         gc.disable()
         try:
-            self._local_gets(None)  # warm
-            nobody = percentile([self._ask(self._rng.randbytes(32))[0] for _ in range(NOBODY_GETS)], 50)
+            self._local_gets(None)  # warm-up
+            cold_miss = percentile([self._timed_get(self._rng.randbytes(32))[0] for _ in range(COLD_MISS_GETS)], 50)
             before = self._local_gets(None)
-            during = self._local_gets(lose)
-            wait_until("the lost node's entries to be hidden", lambda: self._cache.match([keys[-1]]).present == [None])
-            hidden_after = time.perf_counter() - lost_at
-            self._local_gets(None)  # warm, as before: the first after seconds of waiting take longer without any fault
+            during = self._local_gets(inject_fault)
+            wait_until("the victim to be marked unreachable", lambda: self._cache.match([keys[-1]]).present == [None])
+            unreachable_after = time.perf_counter() - fault_at
+            self._local_gets(None)  # warm up again: gets are slower after seconds of idling, even without a fault
             after = self._local_gets(None)
-            self._ask(self._rng.randbytes(32))  # the first question after seconds wakes the agent, whatever it is about
-            hidden, _ = self._ask(keys[-2])
+            self._timed_get(self._rng.randbytes(32))  # the first request after a pause pays for waking the agent
+            unreachable, _ = self._timed_get(keys[-2])
         finally:
             gc.enable()
             if fault == "stopped":
                 victim.kill()
-        (first, status), then = asked[0], max(took for took, _ in asked[1:])
-        return Kill(before, during, after, nobody, max(nobodys), first, status, then, hidden, hidden_after)
+        (first, status), follow_up = victim_gets[0], max(took for took, _ in victim_gets[1:])
+        return RoundSamples(
+            before, during, after, cold_miss, max(cold_misses), first, status, follow_up, unreachable, unreachable_after
+        )
 
-    def _ask(self, key: bytes) -> tuple[float, Status]:
+    def _timed_get(self, key: bytes) -> tuple[float, Status]:
         began = time.perf_counter()
         status = self._cache.get_statuses([key], [self._buffer], DEADLINE_MS)[0]
         return time.perf_counter() - began, status
@@ -299,5 +331,5 @@ class Scene:
             if ok != [True]:
                 raise P2PKVError("a local get missed", get=i)
             if self._buffer != self._blocks[key]:
-                raise IntegrityError("a local get delivered wrong bytes", key=key.hex())
+                raise IntegrityError("a local get returned corrupt data", key=key.hex())
         return seconds

@@ -1,16 +1,18 @@
-"""``p2pkv bench faults``: one long prefix from several holders at once, and what a bad one among them costs.
+"""``p2pkv bench faults``: measure the throughput of a fetch from several peers, and the cost of one faulty peer.
 
-Hosts are network namespaces, each holder behind a link of 1 Gb/s (token bucket). One reader gets a prefix that all
-holders have, again and again; each time another one, since its memory holds one and a half. The cases take turns, in a
-new random order each round. In each fault's case one of four holders becomes bad while the get is under way or right
-before it, and is well again (or replaced) afterwards.
+Each host is a network namespace. Each holder (a peer that has the blocks) is behind a link that is rate-limited to 1
+Gb/s. One reader agent repeatedly fetches prompt prefixes from the holders. The reader cycles through several prefixes,
+but has memory for only 1.5 prefixes, so every fetch is remote.
 
-A bad holder that nobody asks costs nothing, so it is shown that it was a source: before each case with four holders the
-reader has no breaker open and gets another prefix, uncounted, until all four give their part of it; and a holder is
-stopped or killed when it has given its part of the counted get for a while, by what its link has sent.
+The cases run in a new random order each round. In a fault case, one of four holders fails during or just before the
+fetch. The holder recovers or is replaced afterwards.
 
-And a crowd: so many engines at once want the same prefix, which the reader's node does not have; how much do the
-holders send? By their own counters, which count everything that leaves them, not by what the reader keeps of it.
+A fault affects only a fetch that uses the faulty holder, so the benchmark verifies that the holder was used. Before
+each four-holder case, the reader waits until no circuit breaker is open, and then runs untimed fetches until all four
+holders serve blocks. A holder is stopped or killed only after it has sent part of the timed fetch.
+
+In the burst case, many clients request the same uncached prefix at once. The bytes sent are taken from the holders'
+counters, so they include any bytes that the reader discards.
 """
 
 from __future__ import annotations
@@ -28,12 +30,11 @@ from typing import Final, NamedTuple
 
 import xxhash
 
-from p2pkv.bench import netns as namespaces
-from p2pkv.bench import report
-from p2pkv.bench.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_until
-from p2pkv.bench.netns import Network
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Claim, Report, at_least, at_most, ratio
+from p2pkv.bench.harness import netns, report
+from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_until
+from p2pkv.bench.harness.netns import Network
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Target, at_least, at_most, ratio
 from p2pkv.errors import IntegrityError, P2PKVError, Unavailable
 from p2pkv.types import Tier
 
@@ -44,32 +45,44 @@ BLOCK_BYTES: Final = MIB
 PREFIX_BLOCKS: Final = 256
 PREFIXES: Final = 3
 READER: Final = 0
-BAD: Final = HOLDERS - 1
-"""The holder that faults happen to."""
+FAULTY: Final = HOLDERS - 1
+"""Index of the source peer that the benchmark slows down, stops or kills."""
 ROUNDS: Final = 7
 ROUNDS_QUICK: Final = 2
 DEADLINE_MS: Final = 30_000
-BAD_AFTER_BYTES: Final = 16 * MIB
-"""Of a get (a quarter of the holder's part, and a seventh of a second), until its source is stopped or killed."""
-LOOK_EVERY_S: Final = 0.005
+FAULT_AFTER_BYTES: Final = 16 * MIB
+"""Number of bytes that the faulty peer sends during a fetch before the benchmark stops or kills the peer. The value is
+a quarter of what each of the four source peers normally sends, and takes about 0.14 s to transfer.
+"""
+POLL_INTERVAL_S: Final = 0.005
 PART_BYTES: Final = PREFIX_BLOCKS * BLOCK_BYTES // HOLDERS // 2
-"""Who gives less than half of its fair part of a prefix is hardly a source."""
+"""Minimum number of bytes that a peer must send to count as a source of a fetch. The value is half of what each peer
+would send if the fetch were split evenly.
+"""
 HEALTHY_TRIES: Final = 8
-"""Uncounted gets until all four give that; if they never do, the claims say so."""
+"""Maximum number of warm-up fetches to run while waiting for all four source peers to serve blocks. Reaching the limit
+is not an error, because a separate pass/fail check verifies that the faulty peer served blocks.
+"""
 SLOW: Final = 0.01
 SLOW_BYTES: Final = 64 << 10
-"""At 1 % of 1 Gb/s a holder can send a megabyte in the time of such a get; this is more than gossip sends."""
-CROWD: Final = 64
-CROWD_BLOCKS: Final = 64
+"""Minimum number of bytes that the throttled peer must send during a fetch to count as a source. The value is too high
+to be reached by gossip traffic alone. It is also below the 1 MB that the throttled link can carry during one fetch.
+"""
+BURST_GETS: Final = 64
+BURST_BLOCKS: Final = 64
 SERVED: Final = "p2pkv_served_bytes_total"
-NOT_ASKED: Final = "p2pkv_peers_not_asked"
-WELL_AGAIN_S: Final = 60.0
+OPEN_BREAKERS: Final = "p2pkv_peers_not_asked"
+RECOVERY_TIMEOUT_S: Final = 60.0
 
 
-class Row(report.Row, frozen=True, kw_only=True):
-    """One case. ``gb_s`` at the median. What the bad holder's link sent, the least of all gets: ``healthy_bytes``, of
-    the uncounted get right before; ``given_bytes``, of the counted one until the holder was stopped or killed (0: the
-    get was over before that), or, of a slow holder, in all of it. None where no holder is bad."""
+class FaultRow(report.Row, frozen=True, kw_only=True):
+    """Result row for one case of the multi-source fetch benchmark. ``gb_s`` is the median throughput.
+
+    ``healthy_bytes`` is the number of bytes that the faulty peer sent in the warm-up fetch just before the fault.
+    ``given_bytes`` is the number it sent in the timed fetch before it was stopped or killed, or 0 if the fetch finished
+    first. For a throttled peer, ``given_bytes`` covers the whole fetch. Both fields are minimums over all samples, and
+    are None for cases without a fault.
+    """
 
     case: str
     holders: int
@@ -82,9 +95,11 @@ class Row(report.Row, frozen=True, kw_only=True):
     given_bytes: int | None
 
 
-class CrowdRow(report.Row, frozen=True, kw_only=True):
-    """Gets at the same time for the same blocks. ``seconds``: until the last of them had all. ``bytes_sent``: by all
-    holders, whatever became of it."""
+class BurstRow(report.Row, frozen=True, kw_only=True):
+    """Result row for a burst of concurrent gets of the same blocks.
+
+    ``seconds`` is the time until the last get finished. ``bytes_sent`` is the total that the holders sent.
+    """
 
     case: str
     gets: int
@@ -93,9 +108,10 @@ class CrowdRow(report.Row, frozen=True, kw_only=True):
     seconds: float
 
 
-class Sample(NamedTuple):
-    """One get of the whole prefix; what the last holder's link sent in the get before it, and in it while it was well
-    (see :class:`Row`)."""
+class GetSample(NamedTuple):
+    """One timed fetch of a whole prefix, with the number of bytes that the faulty peer sent before and during the
+    fetch.
+    """
 
     seconds: float
     missing: int
@@ -104,40 +120,40 @@ class Sample(NamedTuple):
 
 
 def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
-    """Measure.
+    """Run the multi-source fetch benchmark.
 
     Raises:
-        IntegrityError: a get delivered bytes that are not the block's.
-        Unavailable: this host gives no network namespaces; says what is missing.
+        IntegrityError: a get returned corrupt data.
+        Unavailable: rate-limited network namespaces cannot be created on this host.
     """
-    if why := namespaces.missing(rates=True):
-        raise Unavailable("hosts for this benchmark cannot be made", reason=why, hint="Run it as root, with iproute2.")
+    if why := netns.unavailable_reason(rates=True):
+        raise Unavailable("cannot create network namespaces", reason=why, hint="Run as root, with iproute2 installed.")
     progress = progress or Progress()
     with contextlib.ExitStack() as exits:
-        scene = Scene(exits.enter_context(fleet()), exits.enter_context(Network(1 + HOLDERS)), progress)
-        samples = scene.measure(ROUNDS_QUICK if quick else ROUNDS)
-        crowd = scene.crowd()
-    rows = [row_of(case, samples[case.name]) for case in CASES]
-    return report.make_report("faults", [*rows, crowd], [*claims_of(rows), claim_of(crowd)], quick=quick)
+        setup = FaultSetup(exits.enter_context(fleet()), exits.enter_context(Network(1 + HOLDERS)), progress)
+        samples = setup.measure(ROUNDS_QUICK if quick else ROUNDS)
+        burst = setup.burst()
+    rows = [make_row(case, samples[case.name]) for case in CASES]
+    return report.make_report("faults", [*rows, burst], [*check_targets(rows), check_burst_target(burst)], quick=quick)
 
 
-def claim_of(crowd: CrowdRow) -> Claim:
-    """Many gets of one prefix cost the holders about one."""
-    pulled = ratio(crowd.bytes_sent, crowd.prefix_bytes)
-    what = f"bytes that the holders sent for {crowd.gets} gets of one cold prefix at once, against the prefix"
+def check_burst_target(burst: BurstRow) -> Target:
+    """Check that concurrent requests for the same prefix cause the source peers to send it only about once."""
+    pulled = ratio(burst.bytes_sent, burst.prefix_bytes)
+    what = f"bytes sent by the holders for {burst.gets} concurrent gets of one prefix vs. the prefix size"
     return at_most("faults.crowd.pulled", pulled, 1.05, "x", what)
 
 
-def row_of(case: Case, samples: Sequence[Sample]) -> Row:
-    """A case's row."""
+def make_row(case: FaultCase, samples: Sequence[GetSample]) -> FaultRow:
+    """Summarize the samples of one case as a result row."""
     seconds = [sample.seconds for sample in samples]
-    middle = statistics.median(seconds)
-    return Row(
+    median = statistics.median(seconds)
+    return FaultRow(
         case=case.name,
         holders=case.holders,
-        seconds_p50=middle,
+        seconds_p50=median,
         seconds_max=max(seconds),
-        gb_s=PREFIX_BLOCKS * BLOCK_BYTES / middle / 1e9,
+        gb_s=PREFIX_BLOCKS * BLOCK_BYTES / median / 1e9,
         missing_blocks=sum(sample.missing for sample in samples),
         gets=len(samples),
         healthy_bytes=min(sample.healthy_bytes for sample in samples) if case.fault else None,
@@ -145,51 +161,55 @@ def row_of(case: Case, samples: Sequence[Sample]) -> Row:
     )
 
 
-def claims_of(rows: Sequence[Row]) -> list[Claim]:
-    """What four holders gain, and what a bad one among them may cost."""
-    middle = {row.case: row.seconds_p50 for row in rows}
-    claims = [
+def check_targets(rows: Sequence[FaultRow]) -> list[Target]:
+    """Check two results against the benchmark's pass/fail thresholds: the speedup of fetching from four peers instead
+    of one, and the slowdown caused by one faulty peer.
+    """
+    median = {row.case: row.seconds_p50 for row in rows}
+    targets = [
         at_least(
             "faults.four_holders.speedup",
-            ratio(middle["one holder"], middle["four holders"]),
+            ratio(median["one holder"], median["four holders"]),
             3.5,
             "x",
-            "a 256 MiB prefix from four holders behind 1 Gb/s each, against one of them",
+            "throughput of a 256 MiB prefix, four 1 Gb/s holders vs. one",
         )
     ]
     for case in CASES:
         if case.fault:
-            claims.append(
+            targets.append(
                 at_most(
                     f"faults.{case.fault}.over_three",
-                    ratio(middle[case.name], middle["three holders"]),
+                    ratio(median[case.name], median["three holders"]),
                     1.3,
                     "x",
-                    f"{case.name}, against three holders",
+                    f"fetch time with {case.name} vs. three holders",
                 )
             )
     by_case = {row.case: row for row in rows}
     for case in CASES:
         if case.fault:
             row = by_case[case.name]
-            what = "the least that the bad holder had sent of the get right before, while it was well"
+            what = "minimum sent by the faulty holder in the preceding get, while healthy"
             name = f"faults.{case.fault}.was_a_source"
-            claims.append(at_least(name, _mib(row.healthy_bytes), PART_BYTES / MIB, "MiB", what))
-            least = SLOW_BYTES if case.fault == "slow" else BAD_AFTER_BYTES
-            until = "in all of it" if case.fault == "slow" else f"when it was {case.fault}"
-            what = f"the least that the bad holder had sent of the measured get, {until}"
-            claims.append(at_least(f"faults.{case.fault}.had_given", _mib(row.given_bytes), least / MIB, "MiB", what))
+            targets.append(at_least(name, _mib(row.healthy_bytes), PART_BYTES / MIB, "MiB", what))
+            least = SLOW_BYTES if case.fault == "slow" else FAULT_AFTER_BYTES
+            until = "in total" if case.fault == "slow" else f"before it was {case.fault}"
+            what = f"minimum sent by the faulty holder in the timed get, {until}"
+            targets.append(at_least(f"faults.{case.fault}.had_given", _mib(row.given_bytes), least / MIB, "MiB", what))
     lost = sum(row.missing_blocks for row in rows)
-    claims.append(at_most("faults.missing", lost, 0, "blocks", "blocks that did not come in any of it"))
-    return claims
+    targets.append(at_most("faults.missing", lost, 0, "blocks", "blocks not received, over all cases"))
+    return targets
 
 
 def _mib(count: int | None) -> float:
     return ratio(count, MIB)
 
 
-class Case(NamedTuple):
-    """``fault``: what happens to the last of the holders; empty: nothing."""
+class FaultCase(NamedTuple):
+    """A case of the multi-source fetch benchmark. ``holders`` is the number of peers that hold the prompt prefix.
+    ``fault`` is the fault to inject into the last of those peers, or an empty string for no fault.
+    """
 
     name: str
     holders: int
@@ -197,17 +217,19 @@ class Case(NamedTuple):
 
 
 CASES: Final = (
-    Case("one holder", 1),
-    Case("three holders", 3),
-    Case("four holders", 4),
-    Case("four holders, one of them at 1 % of its speed", 4, "slow"),
-    Case("four holders, one of them stopped meanwhile", 4, "stopped"),
-    Case("four holders, one of them killed meanwhile", 4, "killed"),
+    FaultCase("one holder", 1),
+    FaultCase("three holders", 3),
+    FaultCase("four holders", 4),
+    FaultCase("four holders, one of them at 1 % of its speed", 4, "slow"),
+    FaultCase("four holders, one of them stopped meanwhile", 4, "stopped"),
+    FaultCase("four holders, one of them killed meanwhile", 4, "killed"),
 )
 
 
-class Scene:
-    """A reader and its holders, each on a host of its own."""
+class FaultSetup:
+    """The agents of the multi-source fetch benchmark: one agent that reads KV blocks, and several agents that hold
+    them. Each agent runs in its own network namespace.
+    """
 
     def __init__(self, agents: Fleet, network: Network, progress: Progress) -> None:
         self._agents = agents
@@ -217,7 +239,7 @@ class Scene:
         rng = random.Random(0)
         self._blocks = [[rng.randbytes(BLOCK_BYTES) for _ in range(PREFIX_BLOCKS)] for _ in range(PREFIXES)]
         self._digests = [[xxhash.xxh3_128_digest(block) for block in blocks] for blocks in self._blocks]
-        # Who has a prefix is part of the case: each number of holders has keys of its own for the same bytes.
+        # Each holder count has its own keys for the same bytes, so the keys determine which holders have a prefix.
         self._keys = {
             (holders, prefix): [rng.randbytes(32) for _ in range(PREFIX_BLOCKS)]
             for holders in sorted({case.holders for case in CASES})
@@ -233,7 +255,7 @@ class Scene:
         for holder in range(HOLDERS):
             progress.say(f"faults: holder {holder + 1} of {HOLDERS}")
             self._owners.append(self._new_holder(holder))
-        self._turn = 0
+        self._gets_done = 0
 
     def _start(self, name: str, host: int, capacity_bytes: int) -> AgentProcess:
         return self._agents.start(
@@ -246,156 +268,165 @@ class Scene:
         )
 
     def _new_holder(self, holder: int) -> AgentProcess:
-        """An agent with every prefix that this holder has, behind its link."""
-        mine = [which for which in self._keys if which[0] > holder]
-        capacity = len(mine) * PREFIX_BLOCKS * BLOCK_BYTES + 64 * MIB
+        """Start an agent that acts as a source peer. Store the benchmark's prompt prefixes in the agent, and limit its
+        network link to 1 Gb/s.
+        """
+        assigned = [which for which in self._keys if which[0] > holder]
+        capacity = len(assigned) * PREFIX_BLOCKS * BLOCK_BYTES + 64 * MIB
         self._started += 1
         owner = self._start(f"holder{holder}-{self._started}", 1 + holder, capacity)
         client, cache = self._agents.open(owner, self._layout)
-        for which in mine:
+        for which in assigned:
             put_all(cache, self._keys[which], self._blocks[which[1]])
         client.close()
         self._network.rate(1 + holder, GIGABIT)
         return owner
 
-    def _visible(self, case: Case, prefix: int) -> None:
-        """Wait until the reader knows as many holders as the case has."""
+    def _wait_visible(self, case: FaultCase, prefix: int) -> None:
+        """Wait until the reader agent's block index lists every peer that holds the prefix in this benchmark case."""
         keys = self._keys[case.holders, prefix]
 
         def known() -> bool:
             depths = [depth[Tier.GONE] for depth in self._cache.match(keys).nodes.values()]
             return depths.count(len(keys)) == case.holders
 
-        wait_until("all holders to be known at the reader", known)
-        if here := self._cache.match(keys).local:
-            raise P2PKVError("the reader still has some of the prefix", blocks=here)
+        wait_until("the reader to discover all holders", known)
+        if present := self._cache.match(keys).local:
+            raise P2PKVError(
+                "the reader still caches part of the prefix, so the get would not be fully remote", blocks=present
+            )
 
-    def measure(self, rounds: int) -> dict[str, list[Sample]]:
-        """All cases in turns, in another order each time; the first round is not counted."""
-        samples: dict[str, list[Sample]] = {case.name: [] for case in CASES}
+    def measure(self, rounds: int) -> dict[str, list[GetSample]]:
+        """Run every case once per round in random order, after one untimed warm-up round."""
+        samples: dict[str, list[GetSample]] = {case.name: [] for case in CASES}
         for round_ in range(rounds + 1):
             for n, case in enumerate(self._rng.sample(CASES, len(CASES))):
                 self._progress.step("faults", round_ * len(CASES) + n, (rounds + 1) * len(CASES))
-                self._all_asked()
-                healthy = self._healthy() if case.holders == HOLDERS else 0
+                self._wait_breakers_closed()
+                healthy = self._warm_until_all_serve() if case.holders == HOLDERS else 0
                 sample = self._get(case)
                 if round_:
                     samples[case.name].append(sample._replace(healthy_bytes=healthy))
         return samples
 
-    def _healthy(self) -> int:
-        """Gets that do not count, until all four holders are sources; what the last holder's link sent of the last."""
+    def _warm_until_all_serve(self) -> int:
+        """Run warm-up fetches until all four source peers serve blocks, up to a maximum number of attempts. Return the
+        number of bytes sent in the final fetch by the peer that will later be made to fail.
+        """
         sent = 0
         for _ in range(HEALTHY_TRIES):
             before = [self._sent(holder) for holder in range(HOLDERS)]
             self._get(CASES[2])
             each = [self._sent(holder) - before[holder] for holder in range(HOLDERS)]
-            sent = each[BAD]
+            sent = each[FAULTY]
             if min(each) >= PART_BYTES:
                 break
-            self._all_asked()
+            self._wait_breakers_closed()
         return sent
 
-    def _all_asked(self) -> None:
-        wait_until("no holder's breaker to be open", lambda: not self._metric(READER, NOT_ASKED), WELL_AGAIN_S)
+    def _wait_breakers_closed(self) -> None:
+        wait_until("all circuit breakers to close", lambda: not self._metric(READER, OPEN_BREAKERS), RECOVERY_TIMEOUT_S)
 
-    def _get(self, case: Case) -> Sample:
-        prefix = self._turn % PREFIXES
-        self._turn += 1
-        self._visible(case, prefix)
+    def _get(self, case: FaultCase) -> GetSample:
+        prefix = self._gets_done % PREFIXES
+        self._gets_done += 1
+        self._wait_visible(case, prefix)
         keys = self._keys[case.holders, prefix]
         with self._fault(case.fault) as given:
             began = time.perf_counter()
             ok = self._cache.get_into(keys, self._buffers, deadline_ms=DEADLINE_MS)
             took = time.perf_counter() - began
-        came = [i for i, here in enumerate(ok) if here]
-        self._check([self._buffers[i] for i in came], [self._digests[prefix][i] for i in came])
-        return Sample(took, len(ok) - sum(ok), given_bytes=given.bytes)
+        received = [i for i, present in enumerate(ok) if present]
+        self._check([self._buffers[i] for i in received], [self._digests[prefix][i] for i in received])
+        return GetSample(took, len(ok) - sum(ok), given_bytes=given.bytes)
 
-    def crowd(self) -> CrowdRow:
-        """Many gets at once, each on a connection of its own, of the beginning of a prefix that is not here.
+    def burst(self) -> BurstRow:
+        """Request the first blocks of an uncached prefix from many clients at once, each with its own connection.
 
-        All of what they get would be 4 GiB. So each get has buffers of its own for a few of the blocks, and shares the
-        others: each block comes into buffers that one get alone writes to, for several of the gets.
+        Separate buffers for every client would take 4 GiB. Each client therefore has private buffers for a few blocks,
+        and uses shared buffers for the remaining blocks. Every block is still verified in the private buffers of
+        several clients.
         """
         case = CASES[2]
-        self._all_asked()
-        self._healthy()
-        prefix = self._turn % PREFIXES
-        self._visible(case, prefix)
-        keys = self._keys[case.holders, prefix][:CROWD_BLOCKS]
-        digests = self._digests[prefix][:CROWD_BLOCKS]
-        shared = [memoryview(bytearray(BLOCK_BYTES)) for _ in range(CROWD_BLOCKS)]
-        own = PREFIX_BLOCKS // CROWD
+        self._wait_breakers_closed()
+        self._warm_until_all_serve()
+        prefix = self._gets_done % PREFIXES
+        self._wait_visible(case, prefix)
+        keys = self._keys[case.holders, prefix][:BURST_BLOCKS]
+        digests = self._digests[prefix][:BURST_BLOCKS]
+        shared = [memoryview(bytearray(BLOCK_BYTES)) for _ in range(BURST_BLOCKS)]
+        own = PREFIX_BLOCKS // BURST_GETS
         for buffer in self._buffers:
             buffer[:] = bytes(BLOCK_BYTES)
-        mine = {  # of each get: which of the blocks, and where to
-            get: {(get + i * CROWD_BLOCKS // own) % CROWD_BLOCKS: self._buffers[get * own + i] for i in range(own)}
-            for get in range(CROWD)
+        assigned = {  # per get: block index -> private buffer
+            get: {(get + i * BURST_BLOCKS // own) % BURST_BLOCKS: self._buffers[get * own + i] for i in range(own)}
+            for get in range(BURST_GETS)
         }
-        caches = [self._agents.open(self._reader, self._layout)[1] for _ in range(CROWD)]
+        caches = [self._agents.open(self._reader, self._layout)[1] for _ in range(BURST_GETS)]
 
-        def ask(get: int) -> list[bool]:
-            buffers = [mine[get].get(block, shared[block]) for block in range(CROWD_BLOCKS)]
+        def run_get(get: int) -> list[bool]:
+            buffers = [assigned[get].get(block, shared[block]) for block in range(BURST_BLOCKS)]
             return caches[get].get_into(keys, buffers, deadline_ms=DEADLINE_MS)
 
         before = self._served()
         began = time.perf_counter()
-        with ThreadPoolExecutor(CROWD) as threads:
-            results = list(threads.map(ask, range(CROWD)))
+        with ThreadPoolExecutor(BURST_GETS) as threads:
+            results = list(threads.map(run_get, range(BURST_GETS)))
         took = time.perf_counter() - began
         sent = self._served() - before
         if not all(all(ok) for ok in results):
-            raise P2PKVError("a get of the crowd missed blocks", gets=sum(not all(ok) for ok in results))
+            raise P2PKVError("some of the concurrent gets missed blocks", gets=sum(not all(ok) for ok in results))
         self._check(shared, digests)
-        for blocks in mine.values():
+        for blocks in assigned.values():
             self._check(list(blocks.values()), [digests[block] for block in blocks])
-        return CrowdRow(
+        return BurstRow(
             case="a crowd for one cold prefix",
-            gets=CROWD,
-            prefix_bytes=CROWD_BLOCKS * BLOCK_BYTES,
+            gets=BURST_GETS,
+            prefix_bytes=BURST_BLOCKS * BLOCK_BYTES,
             bytes_sent=sent,
             seconds=took,
         )
 
     def _metric(self, host: int, name: str) -> float:
-        """All samples of a metric, whatever their labels."""
+        """Return the sum of an agent's samples of a metric, over all labels."""
         agent = self._reader if host == READER else self._owners[host - 1]
-        with namespaces.inside(self._network.names[host]):
+        with netns.inside(self._network.names[host]):
             samples = agent.metrics()
         found = [value for sample, value in samples.items() if sample.partition("{")[0] == name]
         if not found:
-            raise P2PKVError("an agent has no such metric", metric=name)
+            raise P2PKVError("the agent does not export the metric", metric=name)
         return sum(found)
 
     def _served(self) -> int:
-        """What all holders have sent to peers, by their own count."""
+        """Return the total bytes served to peers, according to the holders' metrics."""
         return int(sum(self._metric(1 + holder, SERVED) for holder in range(HOLDERS)))
 
     def _sent(self, holder: int) -> int:
-        """What a holder's link has sent, by the kernel's count."""
+        """Return the bytes sent on a holder's link, according to the kernel."""
         return sent_bytes(Path(f"/proc/{self._owners[holder].process.pid}/net/dev").read_text(), "eth0")
 
     @staticmethod
     def _check(buffers: Sequence[memoryview], digests: Sequence[bytes]) -> None:
         if [xxhash.xxh3_128_digest(buffer) for buffer in buffers] != list(digests):
-            raise IntegrityError("a get delivered bytes that are not the block's")
+            raise IntegrityError("a get returned corrupt data")
 
     @contextlib.contextmanager
-    def _fault(self, fault: str) -> Iterator[Given]:
-        """The last holder becomes bad meanwhile, and is well or replaced afterwards."""
-        given = Given()
-        owner = self._owners[BAD]
+    def _fault(self, fault: str) -> Iterator[SentBytes]:
+        """Inject a fault into one source peer for the duration of the context. On exit, restore the peer, or replace it
+        if it was killed.
+        """
+        given = SentBytes()
+        owner = self._owners[FAULTY]
         if not fault:
             yield given
         elif fault == "slow":
-            self._network.rate(1 + BAD, GIGABIT * SLOW)
-            before = self._sent(BAD)
+            self._network.rate(1 + FAULTY, GIGABIT * SLOW)
+            before = self._sent(FAULTY)
             try:
                 yield given
             finally:
-                given.bytes = self._sent(BAD) - before
-                self._network.rate(1 + BAD, GIGABIT)
+                given.bytes = self._sent(FAULTY) - before
+                self._network.rate(1 + FAULTY, GIGABIT)
         elif fault == "stopped":
             try:
                 with self._midway(given, lambda: owner.process.send_signal(signal.SIGSTOP)):
@@ -406,20 +437,22 @@ class Scene:
             with self._midway(given, owner.kill):
                 yield given
             owner.stop()
-            self._owners[BAD] = self._new_holder(BAD)
+            self._owners[FAULTY] = self._new_holder(FAULTY)
         else:
-            raise P2PKVError("no such fault", fault=fault)
+            raise P2PKVError("unknown fault type", fault=fault)
 
     @contextlib.contextmanager
-    def _midway(self, given: Given, do: Callable[[], object]) -> Iterator[None]:
-        """Do it when the last holder has sent enough of what is asked for meanwhile; not at all if it never has."""
+    def _midway(self, given: SentBytes, do: Callable[[], object]) -> Iterator[None]:
+        """Call ``do`` as soon as the faulty peer has sent ``FAULT_AFTER_BYTES`` bytes since the context was entered. If
+        the context exits first, ``do`` is not called.
+        """
         over = threading.Event()
-        before = self._sent(BAD)
+        before = self._sent(FAULTY)
 
         def watch() -> None:
-            while not over.wait(LOOK_EVERY_S):
-                sent = self._sent(BAD) - before
-                if sent >= BAD_AFTER_BYTES:
+            while not over.wait(POLL_INTERVAL_S):
+                sent = self._sent(FAULTY) - before
+                if sent >= FAULT_AFTER_BYTES:
                     do()
                     given.bytes = sent
                     return
@@ -433,17 +466,17 @@ class Scene:
             watching.join()
 
 
-class Given:
-    """What a bad holder's link has sent of a get; filled in while the get is under way."""
+class SentBytes:
+    """A mutable count of the bytes that the faulty peer sent during a fetch. The fault injector sets the count."""
 
     def __init__(self) -> None:
         self.bytes = 0
 
 
 def sent_bytes(text: str, device: str) -> int:
-    """What a device has sent, of the text of a ``/proc/PID/net/dev``."""
+    """Parse the bytes sent by a network device from the contents of ``/proc/PID/net/dev``."""
     for line in text.splitlines():
         name, _, counts = line.partition(":")
         if name.strip() == device:
             return int(counts.split()[8])
-    raise P2PKVError("there is no such network device", device=device)
+    raise P2PKVError("network device not found", device=device)

@@ -1,14 +1,15 @@
-"""What blocks from another host take, beside raw TCP and raw NIXL of the same bytes.
+"""``p2pkv bench fetch``: measure the latency and throughput of remote reads, compared with raw TCP and raw NIXL.
 
-Two agents on two hosts (:mod:`p2pkv.bench.hosts`), and this process, which is the engine of both: it puts blocks at the
-owner and reads them at the reader, either by ``load`` into a region that the agent writes to, as vLLM's connector does,
-or by ``get_into`` buffers of its own.
+Two agents run on two hosts (:mod:`p2pkv.bench.harness.hosts`), and this process acts as the engine of both agents. It
+stores blocks in the owner agent and reads them through the reader agent. A read uses either ``load``, where the agent
+writes into a shared memory region as it does for the vLLM connector, or ``get_into``, which fills this process's own
+buffers.
 
-* Every block comes from the other host: the reader's arena has lost it when its turn comes again, and the agent is
-  asked before each read.
-* A read and its limit take turns, in a new random order each round: they see the same machine.
-* Every block's bytes are checked by another implementation of the checksum than the agents', outside the timed part.
-* Nothing is measured cold: all blocks have been read once before.
+* Every read is remote. The reader agent evicts each block before the block is read again, and the benchmark confirms
+  the eviction before each read.
+* p2pkv and the raw transport are interleaved in a new random order each round, so they see the same machine load.
+* Every block is verified outside the timed interval, using a checksum implementation that the agents do not use.
+* All blocks are read once as a warm-up before timing starts.
 """
 
 from __future__ import annotations
@@ -26,17 +27,19 @@ from typing import Final, Literal, NamedTuple
 
 import xxhash
 
-from p2pkv.bench import raw_nixl, report, rival_pair, rivals
-from p2pkv.bench.agents import Fleet, fleet, layout_of, put_all, wait_remote
-from p2pkv.bench.child import process_seconds
-from p2pkv.bench.hosts import Hosts, two_hosts
+from p2pkv.bench.baselines import registry
+from p2pkv.bench.baselines.child import BaselineWorkload
+from p2pkv.bench.baselines.pair import Baseline, BaselinePair
+from p2pkv.bench.baselines.registry import BASELINES
+from p2pkv.bench.harness import raw_nixl, report
+from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote
+from p2pkv.bench.harness.child import process_seconds
+from p2pkv.bench.harness.hosts import Hosts, two_hosts
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.raw_nixl import RawNixl
+from p2pkv.bench.harness.raw_tcp import RawTcp
+from p2pkv.bench.harness.report import Report, Target, Times, at_least, at_most, ratio
 from p2pkv.bench.idle import descendants
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.raw_nixl import RawNixl
-from p2pkv.bench.raw_tcp import RawTcp
-from p2pkv.bench.report import Claim, Report, Times, at_least, at_most, ratio
-from p2pkv.bench.rival_child import Shape
-from p2pkv.bench.rivals import RIVALS
 from p2pkv.errors import IntegrityError, InvalidArgument, P2PKVError, TransportUnavailable
 
 MIB: Final = 1 << 20
@@ -44,64 +47,77 @@ KIB: Final = 1 << 10
 TRANSPORTS: Final = ("tcp", "nixl")
 DEADLINE_MS: Final = 20_000
 FAILED_SHARE_MAX: Final = 0.05
-"""More failures than this, and it is not a measurement any more."""
+"""Maximum fraction of reads that may fail before the measurement is rejected."""
 SPARE_BYTES: Final = 64 * MIB
 SPARE_BLOCKS: Final = 1_024
-"""So much more than two reads the reader's arena has room for, whichever is less."""
+"""Number of spare blocks in the reader's arena, in addition to the space for two reads. The spare space is capped at
+``SPARE_BYTES``.
+"""
 QUICK_BYTES: Final = 64 * MIB
 SMALL_BYTES: Final = 4 * MIB
 
 
-class Case(NamedTuple):
-    """So many blocks in one call of ``way``, and what is promised of it.
+class FetchCase(NamedTuple):
+    """One case of the fetch benchmark, which reads ``blocks`` blocks using the client method named by ``way``.
 
-    ``claim``: "share" of the raw transport's rate at least, "times" what it takes at most, or "cpu": milliseconds of
-    CPU time at most, of blocks so small that moving them costs next to nothing. ``rivals``: they are measured at it.
+    ``limit`` is the pass/fail threshold, and ``target`` selects what the threshold applies to:
+
+    * "share": the minimum throughput, as a fraction of the raw transport's throughput.
+    * "times": the maximum latency, as a multiple of the raw transport's latency.
+    * "cpu": the maximum CPU time per read in milliseconds. This is used for blocks so small that copying is negligible.
+
+    If ``with_baselines`` is True, third-party KV cache systems are also measured.
     """
 
     transport: str
     way: str
     blocks: int
     block_bytes: int
-    claim: Literal["share", "times", "cpu"]
+    target: Literal["share", "times", "cpu"]
     limit: float
-    rivals: bool = False
+    with_baselines: bool = False
 
     @property
     def name(self) -> str:
-        """Such as 32x8MiB."""
+        """The case's label in reports, such as ``32x8MiB``."""
         size = f"{self.block_bytes // MIB}MiB" if self.block_bytes >= MIB else f"{self.block_bytes // KIB}KiB"
         return size if self.blocks == 1 else f"{self.blocks}x{size}"
 
     @property
     def read_bytes(self) -> int:
-        """Of one call."""
+        """The number of bytes read by one call."""
         return self.blocks * self.block_bytes
 
-    def quick(self) -> Case:
-        """The same of no more than :data:`QUICK_BYTES`: most of a short run would be the making of blocks."""
+    def quick(self) -> FetchCase:
+        """Return a copy of this benchmark case that reads at most :data:`QUICK_BYTES` per call, so that generating the
+        blocks does not dominate a short run.
+        """
         return self._replace(blocks=max(1, min(self.blocks, QUICK_BYTES // self.block_bytes)))
 
     @property
     def reader_bytes(self) -> int:
-        """The reader's arena: one engine may hold half of it."""
+        """The size in bytes of the reader agent's arena. The arena holds at least twice the data of one read, because
+        an engine may pin at most half of the arena at a time.
+        """
         return 2 * self.read_bytes + min(SPARE_BYTES, SPARE_BLOCKS * self.block_bytes)
 
     @property
     def ring_reads(self) -> int:
-        """How many reads there are blocks for: about twice what the reader's arena holds."""
+        """The number of distinct block batches stored on the owner agent. Together they are about twice the size of the
+        reader's arena.
+        """
         return 2 * self.reader_bytes // self.read_bytes
 
 
 CASES: Final = (
-    Case("tcp", "load", 32, 8 * MIB, "share", 0.85, rivals=True),
-    Case("tcp", "load", 8, 32 * MIB, "share", 0.85),
-    Case("tcp", "load", 64, MIB, "share", 0.8),
-    Case("tcp", "get_into", 1, MIB, "times", 2.2, rivals=True),
-    Case("tcp", "get_into", 1, 4 * MIB, "times", 1.5, rivals=True),
-    Case("tcp", "load", 1, 4 * KIB, "cpu", 0.6),
-    Case("tcp", "load", 64, 4 * KIB, "cpu", 1.2),
-    Case("nixl", "load", 32, 8 * MIB, "share", 0.8, rivals=True),
+    FetchCase("tcp", "load", 32, 8 * MIB, "share", 0.85, with_baselines=True),
+    FetchCase("tcp", "load", 8, 32 * MIB, "share", 0.85),
+    FetchCase("tcp", "load", 64, MIB, "share", 0.8),
+    FetchCase("tcp", "get_into", 1, MIB, "times", 2.2, with_baselines=True),
+    FetchCase("tcp", "get_into", 1, 4 * MIB, "times", 1.5, with_baselines=True),
+    FetchCase("tcp", "load", 1, 4 * KIB, "cpu", 0.6),
+    FetchCase("tcp", "load", 64, 4 * KIB, "cpu", 1.2),
+    FetchCase("nixl", "load", 32, 8 * MIB, "share", 0.8, with_baselines=True),
 )
 
 
@@ -112,123 +128,139 @@ def run(
     quick: bool = False,
     progress: Progress | None = None,
 ) -> Report:
-    """Measure.
+    """Run the fetch benchmark.
 
     Args:
-        transports: of :data:`TRANSPORTS`; empty = those that this host has.
-        rival: of :data:`p2pkv.bench.rivals.RIVALS`: these too, each beside the transport that it is like.
-        quick: fewer samples, of less.
+        transports: names from :data:`TRANSPORTS`; empty selects all that are installed.
+        rival: names from :data:`p2pkv.bench.baselines.registry.BASELINES` to measure as well.
+        quick: take fewer and smaller samples.
 
     Raises:
-        InvalidArgument: no such transport or rival. TransportUnavailable: it is not installed.
-        Unavailable: a rival is not installed, or does not run here.
-        IntegrityError: a read delivered bytes that are not the block's.
+        InvalidArgument: a transport or baseline is unknown.
+        TransportUnavailable: a requested transport is not installed.
+        Unavailable: a baseline is not installed or cannot run on this host.
+        IntegrityError: a read returned corrupt data.
     """
     progress = progress or Progress()
     chosen = choose(transports, progress)
-    beside = rivals.choose(rival, chosen)
+    baselines = registry.choose(rival, chosen)
     rows: list[Times] = []
-    claims: list[Claim] = []
+    targets: list[Target] = []
     with two_hosts() as hosts:
         progress.say(f"fetch: over {hosts.link}")
         for case in (case.quick() if quick else case for case in CASES if case.transport in chosen):
-            with fleet() as agents:  # of its own: layouts would take each other's memory away
-                times = measure(Pair(agents, case, hosts), 5 if quick else 30, progress, beside)
+            with fleet() as agents:  # new agents per case, so that layouts do not compete for memory
+                times = measure(AgentPair(agents, case, hosts), 5 if quick else 30, progress, baselines)
             rows += times
-            claims += claims_of(case, times)
-    return report.make_report("fetch", rows, claims, quick=quick)
+            targets += check_targets(case, times)
+    return report.make_report("fetch", rows, targets, quick=quick)
 
 
 def choose(transports: Sequence[str], progress: Progress) -> Sequence[str]:
-    """The transports to measure."""
+    """Validate the requested transports, and return the ones to measure."""
     for transport in transports:
         if transport not in TRANSPORTS:
-            raise InvalidArgument("no such transport", transport=transport, hint=f"One of {', '.join(TRANSPORTS)}.")
+            raise InvalidArgument(
+                "unknown transport", transport=transport, hint=f"Choose from {', '.join(TRANSPORTS)}."
+            )
     if raw_nixl.installed():
         return transports or TRANSPORTS
     if "nixl" in transports:
-        raise TransportUnavailable("NIXL is not installed", hint="`make nixl`, or leave it out: --transport tcp.")
+        raise TransportUnavailable("NIXL is not installed", hint="Run `make nixl`, or pass --transport tcp.")
     progress.say("NIXL is not installed: only tcp is measured (`make nixl` installs it)")
     return ("tcp",)
 
 
-def claims_of(case: Case, rows: Sequence[Times]) -> list[Claim]:
-    """What is promised of a case, over its limit and over the rivals that were measured."""
-    middles = {row.way: row.p50_us for row in rows}
-    ours, raw = middles[case.way], f"raw_{case.transport}"
+def check_targets(case: FetchCase, rows: Sequence[Times]) -> list[Target]:
+    """Check one fetch benchmark case against its pass/fail thresholds. Latency and throughput thresholds are relative
+    to the raw transport and to any third-party systems that were measured.
+    """
+    medians = {row.way: row.p50_us for row in rows}
+    p2pkv_us, raw = medians[case.way], f"raw_{case.transport}"
     name, over = f"fetch.{case.transport}.{case.way}.{case.name}", f"interleaved, over {rows[0].link}"
-    if case.claim == "share":
-        what = f"its GB/s at p50 of that of {raw}, {over}"
-        return [at_least(f"{name}.of_{raw}", ratio(middles[raw], ours), case.limit, "x", what)]
-    if case.claim == "cpu":
+    if case.target == "share":
+        what = f"median throughput vs. {raw}, {over}"
+        return [at_least(f"{name}.of_{raw}", ratio(medians[raw], p2pkv_us), case.limit, "x", what)]
+    if case.target == "cpu":
         used_s = sum(side or math.nan for row in rows if row.way == case.way for side in row.cpu_s_gb.values())
         what = f"CPU time of one {case.way} in all processes, over {rows[0].link}"
         return [at_most(f"{name}.cpu", used_s * case.read_bytes / 1e6, case.limit, "ms", what)]
-    limits = {raw: case.limit} | {rival: 1.0 for rival in middles if rival in RIVALS}
+    limits = {raw: case.limit} | {baseline: 1.0 for baseline in medians if baseline in BASELINES}
     return [
-        at_most(f"{name}.over_{way}", ratio(ours, middles[way]), limit, "x", f"its p50 over that of {way}, {over}")
+        at_most(f"{name}.over_{way}", ratio(p2pkv_us, medians[way]), limit, "x", f"median latency vs. {way}, {over}")
         for way, limit in limits.items()
     ]
 
 
-class Taken(NamedTuple):
-    """What one read took: seconds, and seconds of CPU time by side."""
+class ReadCost(NamedTuple):
+    """The cost of one read. ``seconds`` is the wall-clock time. ``cpu`` holds the CPU seconds used on the sending
+    ("owner") and receiving ("reader") side.
+    """
 
     seconds: float
     cpu: Mapping[str, float] = {}
 
 
-Way = Callable[[], Taken | None]
-"""One read; None where a block did not come."""
+ReadMethod = Callable[[], ReadCost | None]
+"""A function that performs one timed read, and returns None if a block did not arrive."""
 
 
-def counted(read: Callable[[], float | None], cpu: Callable[[], Mapping[str, float]]) -> Taken | None:
-    """Read, and count the CPU time of it; ``cpu``: seconds that other processes have used so far.
+def measure_cpu(read: Callable[[], float | None], cpu: Callable[[], Mapping[str, float]]) -> ReadCost | None:
+    """Run one read, and measure the CPU time used on the sending and on the receiving side. ``cpu`` is a function that
+    returns the CPU seconds used so far by the child processes of each side.
 
-    This process is of the reader's side. Its own time is taken next to the read: asking for the others' takes as long.
+    The benchmark's own process counts towards the receiving side. Its CPU time is sampled immediately before and after
+    the read. This excludes the calls to ``cpu``, which can take as long as the read itself.
     """
     before = cpu()
     began = time.process_time()
     seconds = read()
     own = time.process_time() - began
     used = {side: after - before[side] for side, after in cpu().items()}
-    if used:  # else nobody says
+    if used:  # empty for baselines, whose CPU time is not measured
         used["reader"] += own
-    return None if seconds is None else Taken(seconds, used)
+    return None if seconds is None else ReadCost(seconds, used)
 
 
-def again(way: Way) -> Taken | None:
-    """A read behind one that does not count, which is how rivals are measured: all sides are awake, and warm."""
+def read_warm(way: ReadMethod) -> ReadCost | None:
+    """Run an untimed read to wake all processes, then return the cost of a timed read. Baselines are warmed up in the
+    same way.
+    """
     way()
     return way()
 
 
-def measure(pair: Pair, rounds: int, progress: Progress, beside: Sequence[rival_pair.Rival] = ()) -> list[Times]:
-    """A case and what it is compared with, interleaved; ``beside``: the rivals that run here.
+def measure(pair: AgentPair, rounds: int, progress: Progress, baselines: Sequence[Baseline] = ()) -> list[Times]:
+    """Measure one fetch benchmark case, alternating between p2pkv, the raw transport and the given third-party systems.
 
-    ``rounds``: of large reads; small ones are quicker and vary more, and take ten times as many.
+    ``rounds`` is the number of rounds for large reads. Small reads are faster and noisier, so they run ten times as
+    many rounds.
     """
     case = pair.case
-    ring = Ring(pair, case.ring_reads)
+    ring = BlockRing(pair, case.ring_reads)
     with contextlib.ExitStack() as exits:
-        ways: dict[str, Way] = {case.way: ring.read}
+        ways: dict[str, ReadMethod] = {case.way: ring.read}
         if case.transport == "nixl":
             nixl = exits.enter_context(RawNixl(case.read_bytes, pair.hosts))
-            ways["raw_nixl"] = lambda: counted(lambda: nixl.read(case.blocks, case.block_bytes), nixl.cpu)
+            ways["raw_nixl"] = lambda: measure_cpu(lambda: nixl.read(case.blocks, case.block_bytes), nixl.cpu)
         else:
             tcp = exits.enter_context(RawTcp(case.read_bytes, pair.hosts))
-            ways["raw_tcp"] = lambda: counted(lambda: tcp.read(ring.buffers), tcp.cpu)
-        for rival in (rival for rival in beside if case.rivals and rival.transport == case.transport):
-            shape = Shape(case.block_bytes, 2 * case.blocks, case.blocks)
-            theirs = exits.enter_context(rival_pair.Pair(rival, shape, pair.hosts))
-            ways[rival.name] = functools.partial(counted, functools.partial(theirs.read, case.blocks), dict)
-        if ways.keys() & RIVALS.keys():
-            ways = {name: way if name in RIVALS else functools.partial(again, way) for name, way in ways.items()}
+            ways["raw_tcp"] = lambda: measure_cpu(lambda: tcp.read(ring.buffers), tcp.cpu)
+        for baseline in (
+            baseline for baseline in baselines if case.with_baselines and baseline.transport == case.transport
+        ):
+            shape = BaselineWorkload(case.block_bytes, 2 * case.blocks, case.blocks)
+            baseline_pair = exits.enter_context(BaselinePair(baseline, shape, pair.hosts))
+            ways[baseline.name] = functools.partial(
+                measure_cpu, functools.partial(baseline_pair.read, case.blocks), dict
+            )
+        if ways.keys() & BASELINES.keys():
+            ways = {name: way if name in BASELINES else functools.partial(read_warm, way) for name, way in ways.items()}
         for _ in range(case.ring_reads):
             ring.read()
         rounds *= 1 if case.read_bytes > SMALL_BYTES else 10
         samples = interleave(ways, rounds, f"{case.transport}, {case.way} of {case.name}", progress)
-    seconds = {way: [taken.seconds for taken in samples[way]] for way in ways}
+    seconds = {way: [cost.seconds for cost in samples[way]] for way in ways}
     return [
         report.times(
             seconds[way],
@@ -240,46 +272,48 @@ def measure(pair: Pair, rounds: int, progress: Progress, beside: Sequence[rival_
             block_bytes=case.block_bytes,
             failed=rounds - len(seconds[way]),
             limits={other: seconds[other] for other in ways if other != way} if way == case.way else {},
-            cpu={side: sum(taken.cpu[side] for taken in samples[way]) for side in samples[way][0].cpu},
+            cpu={side: sum(cost.cpu[side] for cost in samples[way]) for side in samples[way][0].cpu},
         )
         for way in ways
     ]
 
 
-def interleave(ways: Mapping[str, Way], rounds: int, what: str, progress: Progress) -> dict[str, list[Taken]]:
-    """Read in turns, after one round that does not count.
+def interleave(ways: Mapping[str, ReadMethod], rounds: int, what: str, progress: Progress) -> dict[str, list[ReadCost]]:
+    """Run each read method once per round in random order, after one untimed warm-up round.
 
     Raises:
         P2PKVError: too many reads failed.
     """
-    samples: dict[str, list[Taken]] = {name: [] for name in ways}
+    samples: dict[str, list[ReadCost]] = {name: [] for name in ways}
     rng = random.Random(0)
     gc.collect()
-    gc.disable()  # its pauses are this process's, not the cache's
+    gc.disable()  # GC pauses in this process are not the cache's latency
     try:
         for round_ in range(rounds + 1):
             progress.step(what, max(0, round_ - 1), rounds)
             for name in rng.sample(list(ways), len(ways)):
-                taken = ways[name]()
-                if round_ and taken is not None:
-                    samples[name].append(taken)
+                cost = ways[name]()
+                if round_ and cost is not None:
+                    samples[name].append(cost)
     finally:
         gc.enable()
-    for name, came in samples.items():
-        if len(came) < (1 - FAILED_SHARE_MAX) * rounds:
-            raise P2PKVError("too many reads failed", case=what, way=name, came=len(came), of=rounds)
+    for name, received in samples.items():
+        if len(received) < (1 - FAILED_SHARE_MAX) * rounds:
+            raise P2PKVError("too many reads failed", case=what, way=name, succeeded=len(received), of=rounds)
     return samples
 
 
-class Pair:
-    """An agent on each host, and a client of each."""
+class AgentPair:
+    """The two agents of one fetch benchmark case, each on its own host. The owner agent stores the KV blocks, and the
+    reader agent fetches them.
+    """
 
-    def __init__(self, agents: Fleet, case: Case, hosts: Hosts) -> None:
+    def __init__(self, agents: Fleet, case: FetchCase, hosts: Hosts) -> None:
         self.agents, self.case, self.hosts = agents, case, hosts
-        # All memory is used before anything is measured, and what was read goes before its turn comes again.
+        # The warm-up touches all memory, so prefaulting is not needed.
         settings = {"store.prefault": "0"}
         if case.transport == "nixl":
-            settings["transport.nixl_tls"] = "tcp"  # else UCX finds out that both hosts are one machine
+            settings["transport.nixl_tls"] = "tcp"  # otherwise UCX detects that both hosts are one machine
         self.owner, self.reader = (
             agents.start(
                 name,
@@ -295,21 +329,23 @@ class Pair:
             )
         )
 
-        # Looked up once: to walk through /proc next to each read would take the agents' caches away.
+        # Looked up once, because walking /proc around each read would evict the agents' data from the CPU caches.
         self._processes = {
             side: [agent.process.pid, *descendants(agent.process.pid)]
             for side, agent in (("owner", self.owner), ("reader", self.reader))
         }
 
     def cpu(self) -> dict[str, float]:
-        """Seconds used so far by the agent of each side."""
+        """Return the CPU seconds used so far by the owner agent and by the reader agent."""
         return {side: sum(map(process_seconds, pids)) for side, pids in self._processes.items()}
 
 
-class Ring:
-    """Blocks at the owner, read one after the other and round again, and the memory that they are read into."""
+class BlockRing:
+    """The KV blocks that the fetch benchmark stores on the source agent and reads in round-robin order, together with
+    the destination buffers for the reads.
+    """
 
-    def __init__(self, pair: Pair, reads: int) -> None:
+    def __init__(self, pair: AgentPair, reads: int) -> None:
         self._pair, self._case = pair, (case := pair.case)
         layout = layout_of(case.block_bytes)
         _, at_owner = pair.agents.open(pair.owner, layout)
@@ -324,7 +360,7 @@ class Ring:
         self._digests: dict[bytes, bytes] = {}
         self._next = 0
         rng = random.Random(case.block_bytes)
-        content = memoryview(rng.randbytes(case.block_bytes + MIB))  # blocks differ in where in it they begin
+        content = memoryview(rng.randbytes(case.block_bytes + MIB))  # each block starts at a different offset in this
         for _ in range(reads):
             keys = [rng.randbytes(32) for _ in range(case.blocks)]
             blocks = [content[at : at + case.block_bytes] for at in rng.sample(range(MIB), case.blocks)]
@@ -335,36 +371,38 @@ class Ring:
             wait_remote(self._cache, self._keys[at : at + 1_024])
 
     def next_keys(self) -> list[bytes]:
-        """Of the next read."""
+        """Return the block keys for the next read, cycling through the owner agent's blocks."""
         keys = self._keys[self._next :][: self._case.blocks]
         self._next = (self._next + self._case.blocks) % len(self._keys)
         return keys
 
     def call(self, keys: Sequence[bytes]) -> bool:
-        """One read; whether all blocks came, and, as far as a read tells, from the other host."""
+        """Read the given KV blocks once, and return True if all of them arrived. If the case uses the ``load`` client
+        method, all blocks must also have come from the remote peer.
+        """
         if self._case.way == "get_into":
             return all(self._cache.get_into(keys, self.buffers, deadline_ms=DEADLINE_MS))
         job = self._cache.load(keys, self._region, range(len(keys)), deadline_ms=DEADLINE_MS)
         done = self._client.poll(2 * DEADLINE_MS)
         return [result.job_id for result in done] == [job] and all(done[0].ok) and set(done[0].sources) == {"peer"}
 
-    def read(self) -> Taken | None:
-        """The next read; None where a block did not come, or not from the other host.
+    def read(self) -> ReadCost | None:
+        """Time and verify the next read. Return None if a block was missing or did not come from the other host.
 
         Raises:
-            IntegrityError: other bytes came.
+            IntegrityError: the read returned corrupt data.
         """
         keys = self.next_keys()
         remote = set(self._cache.match(keys).present) == {"peer"}
-        taken = counted(lambda: self._timed(keys), self._pair.cpu)
-        if taken is None or not remote:
+        cost = measure_cpu(lambda: self._timed(keys), self._pair.cpu)
+        if cost is None or not remote:
             return None
         for key, block in zip(keys, self.buffers, strict=True):
             if xxhash.xxh3_128_digest(block) != self._digests[key]:
-                raise IntegrityError("a read delivered bytes that are not the block's", key=key.hex())
-        return taken
+                raise IntegrityError("a read returned corrupt data", key=key.hex())
+        return cost
 
     def _timed(self, keys: Sequence[bytes]) -> float | None:
         began = time.perf_counter()
-        came = self.call(keys)
-        return time.perf_counter() - began if came else None
+        received = self.call(keys)
+        return time.perf_counter() - began if received else None

@@ -1,7 +1,7 @@
-"""``p2pkv bench idle``: the CPU time of agents that have nothing to do.
+"""``p2pkv bench idle``: the CPU usage of idle agents.
 
-Two agents with an engine connected and blocks stored; some were pulled, so that every connection and endpoint is there.
-Then nothing is asked of them, and the kernel is asked what all their threads and child processes used meanwhile.
+Two agents each have a client connected and blocks stored. Some blocks are pulled first, so that all connections and
+endpoints exist. The benchmark then sends no requests and measures the CPU time of the agents and their children.
 """
 
 from __future__ import annotations
@@ -12,25 +12,27 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from p2pkv.bench import raw_nixl, report
-from p2pkv.bench.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_remote
-from p2pkv.bench.child import process_seconds
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Claim, Report, Row, below
+from p2pkv.bench.harness import raw_nixl, report
+from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_remote
+from p2pkv.bench.harness.child import process_seconds
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Row, Target, below
 from p2pkv.errors import P2PKVError
 
 IDLE_S: Final = 30.0
 IDLE_QUICK_S: Final = 5.0
 SETTLE_S: Final = 3.0
-"""After the last pull: populating, batching and serving on for a while are work, not idleness."""
+"""Seconds to wait after the last block fetch before measuring idle CPU usage. The wait keeps prefaulting and other
+follow-up work out of the measurement.
+"""
 LIMIT_PERCENT: Final = 2.0
 BLOCK_BYTES: Final = 1 << 20
 BLOCKS: Final = 16
 CAPACITY_BYTES: Final = 256 << 20
 
 
-class Idle(Row, frozen=True, kw_only=True):
-    """CPU of one agent, its NIXL process included, in percent of one core."""
+class IdleRow(Row, frozen=True, kw_only=True):
+    """Result row for one idle agent's CPU usage, including its NIXL process, in percent of one core."""
 
     agent: str
     transport: str
@@ -42,33 +44,35 @@ class Idle(Row, frozen=True, kw_only=True):
 
 
 def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
-    """Measure with each transport that this host has. The claims are nixl's where there is NIXL."""
+    """Measure idle CPU usage with each transport that is installed."""
     progress = progress or Progress()
     transports = ["tcp", "nixl"] if raw_nixl.installed() else ["tcp"]
-    rows: list[Idle] = []
+    rows: list[IdleRow] = []
     for transport in transports:
         with fleet() as agents:
             rows += measure(agents, transport, IDLE_QUICK_S if quick else IDLE_S, progress)
-    return report.make_report("idle", rows, claims_of(rows), quick=quick)
+    return report.make_report("idle", rows, check_targets(rows), quick=quick)
 
 
-def claims_of(rows: list[Idle]) -> list[Claim]:
-    """One claim per transport, about the busier of the two agents."""
-    claims = []
+def check_targets(rows: list[IdleRow]) -> list[Target]:
+    """Check idle CPU usage against the benchmark's pass/fail threshold, for each transport. Of the two measured agents,
+    the agent with the higher usage is checked.
+    """
+    targets = []
     for transport in dict.fromkeys(row.transport for row in rows):
         totals = [row.total_percent for row in rows if row.transport == transport]
         worst = float("nan") if None in totals else max(total for total in totals if total is not None)
         what = "CPU of an idle agent and its children, the busier of two"
-        claims.append(below(f"idle.{transport}.agent", worst, LIMIT_PERCENT, "% of a core", what))
-    return claims
+        targets.append(below(f"idle.{transport}.agent", worst, LIMIT_PERCENT, "% of a core", what))
+    return targets
 
 
-def measure(agents: Fleet, transport: str, idle_s: float, progress: Progress) -> list[Idle]:
-    """Bring two agents to rest and watch them."""
+def measure(agents: Fleet, transport: str, idle_s: float, progress: Progress) -> list[IdleRow]:
+    """Start two agents, pull blocks between them, and then measure their CPU usage while idle."""
     owner = agents.start("owner", capacity_bytes=CAPACITY_BYTES, transport=transport)
     reader = agents.start("reader", capacity_bytes=CAPACITY_BYTES, transport=transport)
     if transport not in owner.ready.transports:
-        raise P2PKVError("an agent runs without the transport that was asked for", transport=transport)
+        raise P2PKVError("the agent started without the requested transport", transport=transport)
     layout = layout_of(BLOCK_BYTES)
     (_, at_owner), (_, at_reader) = agents.open(owner, layout), agents.open(reader, layout)
     rng = random.Random(0)
@@ -77,7 +81,7 @@ def measure(agents: Fleet, transport: str, idle_s: float, progress: Progress) ->
     wait_remote(at_reader, keys)
     got = at_reader.get_into(keys, [bytearray(BLOCK_BYTES) for _ in keys], deadline_ms=10_000)
     if not all(got):
-        raise P2PKVError("blocks could not be pulled", got=sum(got), of=len(got))
+        raise P2PKVError("cannot fetch the warm-up blocks from the peer", got=sum(got), of=len(got))
     time.sleep(SETTLE_S)
     watched = {agent.name: agent for agent in (owner, reader)}
     began = time.monotonic()
@@ -92,7 +96,7 @@ def measure(agents: Fleet, transport: str, idle_s: float, progress: Progress) ->
     for name in watched:
         own, children = (after[name][i] - before[name][i] for i in range(2))
         rows.append(
-            Idle(
+            IdleRow(
                 agent=name,
                 transport=transport,
                 seconds=report.rounded(seconds) or seconds,
@@ -106,13 +110,13 @@ def measure(agents: Fleet, transport: str, idle_s: float, progress: Progress) ->
 
 
 def cpu_seconds(agent: AgentProcess) -> tuple[float, float]:
-    """CPU time used so far by an agent and by its children."""
+    """Return the CPU seconds used so far by an agent and by its descendants, as a pair."""
     pid = agent.process.pid
     return process_seconds(pid), sum(process_seconds(child) for child in descendants(pid))
 
 
 def descendants(pid: int, proc: Path = Path("/proc")) -> Iterator[int]:
-    """Process ids of children, their children, and so on."""
+    """Yield the process IDs of all descendants of a process."""
     for task in sorted((proc / str(pid) / "task").iterdir()):
         for child in (task / "children").read_text().split():
             yield int(child)

@@ -1,9 +1,11 @@
-"""``p2pkv bench saves``: the share of the agent's event loop that saving engines' KV pages takes.
+"""``p2pkv bench saves``: measure the fraction of the agent's event loop time spent on saving engines' KV pages.
 
-A real agent with default settings and a peer serves real pools and workers. The workers skip the device's copy; the
-agent still checksums every block. A small host cannot do that at the rate of eight GPUs, so the benchmark measures the
-CPU time of the event loop's thread per block and multiplies it by the target rate. What the loop uses per second when
-it is idle (heartbeats, timers) does not grow with the rate, and is counted once.
+The benchmark runs a real agent with default settings and one peer. Emulated engines connect to the agent using the vLLM
+connector's production code. The engines skip the GPU-to-host copy, but the agent still checksums every block.
+
+A small host cannot compute checksums as fast as eight GPUs produce blocks. The benchmark therefore measures the event
+loop's CPU time per block, and extrapolates: ``utilization = idle utilization + CPU time per block * blocks per
+second``. The idle utilization covers heartbeats and timers, which do not depend on the block rate.
 """
 
 from __future__ import annotations
@@ -15,10 +17,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pkv.bench import report
-from p2pkv.bench.agents import AgentProcess, fleet, wait_remote, wait_until
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Claim, Report, Row, at_most
+from p2pkv.bench.harness import report
+from p2pkv.bench.harness.agents import AgentProcess, fleet, wait_remote, wait_until
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Row, Target, at_most
 from p2pkv.bench.saves_replica import BLOCK_TOKENS, Model, Replica, new_keys
 from p2pkv.config import Config
 from p2pkv.errors import DeadlineExceeded
@@ -27,22 +29,26 @@ LLAMA_8B: Final = Model("8B", layers=32, block_bytes=2 << 20, ranks=1, gpu_pages
 LLAMA_70B: Final = Model("70B", layers=80, block_bytes=5 << 20, ranks=8, gpu_pages=170_000)
 LOOP_SHARE_MAX: Final = 0.5
 PREFILL_STEP_BLOCKS: Final = 8_192 // BLOCK_TOKENS
-"""vLLM's default ``max_num_batched_tokens`` for a server on H100 or H200."""
+"""Blocks per prefill step, from vLLM's default ``max_num_batched_tokens`` for a server on H100 or H200."""
 DECODE_STEP_BLOCKS: Final = 128 // BLOCK_TOKENS
-"""128 running requests fill this many pages per step on average."""
+"""Blocks per decode step: the average number of pages that 128 running requests fill."""
 DECODE_STEPS_PER_S: Final = 72.5
-"""Of each replica: 580 for a node."""
+"""Number of decode steps per second for each replica. A node with eight replicas runs 580 steps per second in total."""
 DECODE_BACKLOG_STEPS: Final = 16
-"""A decoding replica slows down when the agent's checksums fall this far behind."""
+"""Maximum number of decode steps whose KV pages may remain unsaved before a replica waits for the agent to catch up."""
 IDLE_S: Final = 1.0
 IDLE_SAMPLES: Final = 3
-"""The lowest counts: the first still has announcements in it."""
+"""Number of times the agent's idle CPU usage is sampled. The lowest sample is used, because the agent is still
+publishing the saved blocks during the first sample.
+"""
 SAVED: Final = 'p2pkv_put_blocks_total{result="stored"}'
 EVICTED: Final = "p2pkv_evictions_total"
 
 
-class Case(NamedTuple):
-    """A load on one node. ``tokens_per_s``: the target rate of each replica."""
+class SavesCase(NamedTuple):
+    """A workload for the KV page saving benchmark on one node. ``tokens_per_s`` is the token throughput per engine
+    replica to which the measurements are extrapolated.
+    """
 
     name: str
     model: Model
@@ -53,14 +59,18 @@ class Case(NamedTuple):
 
 
 CASES: Final = (
-    Case("prefill-8b", LLAMA_8B, 8, PREFILL_STEP_BLOCKS, 50_000),
-    Case("prefill-70b", LLAMA_70B, 1, PREFILL_STEP_BLOCKS, 50_000),
-    Case("decode-8b", LLAMA_8B, 8, DECODE_STEP_BLOCKS, DECODE_STEP_BLOCKS * BLOCK_TOKENS * DECODE_STEPS_PER_S, True),
+    SavesCase("prefill-8b", LLAMA_8B, 8, PREFILL_STEP_BLOCKS, 50_000),
+    SavesCase("prefill-70b", LLAMA_70B, 1, PREFILL_STEP_BLOCKS, 50_000),
+    SavesCase(
+        "decode-8b", LLAMA_8B, 8, DECODE_STEP_BLOCKS, DECODE_STEP_BLOCKS * BLOCK_TOKENS * DECODE_STEPS_PER_S, True
+    ),
 )
 
 
 class Scale(NamedTuple):
-    """The size of a run. ``resident_share``: of the GPUs' pages, the share that holds blocks throughout."""
+    """The size parameters of a benchmark run. ``resident_share`` is the fraction of GPU pages that hold cached blocks
+    for the whole run.
+    """
 
     arena_bytes: int
     rounds: int
@@ -72,11 +82,14 @@ FULL: Final = Scale(arena_bytes=9 << 30, rounds=5, round_bytes=32 << 30, residen
 QUICK: Final = Scale(arena_bytes=4 << 30, rounds=1, round_bytes=16 << 30, resident_share=0.0)
 
 
-class Saves(Row, frozen=True, kw_only=True):
-    """One case.
+class SavesRow(Row, frozen=True, kw_only=True):
+    """Result row for the CPU time that the agent's event loop spends on saving KV pages in one workload.
 
-    ``loop_us_per_block`` is all of the loop's CPU time, and ``net_us_per_block`` the same less ``idle_share``: medians
-    of the rounds. ``loop_share`` is ``idle_share`` plus the net cost at ``target_blocks_per_s``.
+    Attributes:
+        loop_us_per_block: the event loop's total CPU time per block, as the median over all rounds.
+        net_us_per_block: the median CPU time per block after subtracting the event loop's idle CPU usage.
+        idle_share: the event loop's utilization while no pages are being saved.
+        loop_share: the projected utilization at a rate of ``target_blocks_per_s``, including ``idle_share``.
     """
 
     case: str
@@ -97,14 +110,14 @@ class Saves(Row, frozen=True, kw_only=True):
 
 
 def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
-    """Measure every case, each with new agents."""
+    """Run the KV page saving benchmark, starting new agents for each workload."""
     progress = progress or Progress()
     rows = [measure(case, QUICK if quick else FULL, progress) for case in CASES]
-    return report.make_report("saves", rows, claims_of(rows), quick=quick)
+    return report.make_report("saves", rows, check_targets(rows), quick=quick)
 
 
-def claims_of(rows: list[Saves]) -> list[Claim]:
-    """Return one claim per case."""
+def check_targets(rows: list[SavesRow]) -> list[Target]:
+    """Check the agent's event loop utilization in each benchmark case against the pass/fail threshold."""
     what = "CPU time of the agent's event loop at the target rate"
     return [
         at_most(f"saves.{row.case}.loop", report.ratio(row.loop_share, 1.0), LOOP_SHARE_MAX, "of the loop", what)
@@ -112,12 +125,14 @@ def claims_of(rows: list[Saves]) -> list[Claim]:
     ]
 
 
-def measure(case: Case, scale: Scale, progress: Progress) -> Saves:
-    """Fill the arena and every pool once, then time rounds in which each new block replaces an old one."""
+def measure(case: SavesCase, scale: Scale, progress: Progress) -> SavesRow:
+    """Measure the agent's cost of saving KV pages in one workload. The arena and the page pools are filled first, so
+    that in the timed rounds each new block evicts an old block.
+    """
     model = case.model
     arena_blocks = scale.arena_bytes // model.block_bytes
     with fleet() as agents, contextlib.ExitStack() as exits:
-        settings = {"store.eviction": Config().store.eviction, "store.prefault": "0"}  # the warm-up does that
+        settings = {"store.eviction": Config().store.eviction, "store.prefault": "0"}  # the warm-up prefaults
         agent = agents.start("agent", capacity_bytes=scale.arena_bytes, transport="tcp", http=True, settings=settings)
         peer = agents.start("peer", capacity_bytes=64 << 20, transport="tcp")
         _, at_peer = agents.open(peer, model.layout)
@@ -129,8 +144,8 @@ def measure(case: Case, scale: Scale, progress: Progress) -> Saves:
         if resident := new_keys(int(scale.resident_share * model.gpu_pages * case.replicas)):
             start(len(resident), save=False).step(resident)
             wait_remote(at_peer, resident[::1_000] + resident[-1:])
-        # The active pools are smaller than the full-size arena, which is the costlier case: a block is announced
-        # three times, as in HBM, as in DRAM and as gone.
+        # The active pools are smaller than the full-size arena, which is the costlier case: each block is published
+        # three times (in HBM, in DRAM, evicted).
         pages = PREFILL_STEP_BLOCKS * (2 if case.replicas == 1 else 1)
         replicas = [start(pages) for _ in range(case.replicas)]
         warm_up = case._replace(step_blocks=PREFILL_STEP_BLOCKS, decoding=False)
@@ -145,7 +160,7 @@ def measure(case: Case, scale: Scale, progress: Progress) -> Saves:
     idle_share = min(each.cpu_s / each.seconds for each in idle)
     net_us = [(each.cpu_s - idle_share * each.seconds) / each.blocks * 1e6 for each in rounds]
     blocks, target = sum(each.blocks for each in rounds), case.replicas * case.tokens_per_s / BLOCK_TOKENS
-    return Saves(
+    return SavesRow(
         case=case.name,
         replicas=case.replicas,
         ranks=model.ranks,
@@ -185,8 +200,10 @@ def _rest() -> int:
     return 0
 
 
-def _drive(case: Case, replicas: list[Replica], blocks: int) -> int:
-    """Let the replicas take turns until they have filled at least ``blocks`` pages. Return how many they filled."""
+def _drive(case: SavesCase, replicas: list[Replica], blocks: int) -> int:
+    """Run engine steps on the replicas in turn until they have filled at least ``blocks`` KV pages. Return the number
+    of pages filled.
+    """
     filled, due = 0, time.monotonic()
     while filled < blocks:
         for replica in replicas:

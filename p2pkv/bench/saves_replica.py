@@ -1,4 +1,6 @@
-"""A replica for ``p2pkv bench saves``: the connector's real pool and workers, without a model or a device."""
+"""An emulated engine replica for ``p2pkv bench saves``. It runs the vLLM connector's real page pool and workers,
+without a model or a GPU.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +11,17 @@ import uuid
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.bench.agents import wait_until
+from p2pkv.bench.harness.agents import wait_until
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.pages.attached import soon
-from p2pkv.connectors.pages.device import Host
+from p2pkv.connectors.pages.attached import request_deadline
+from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.runs import Runs
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import AgentUnavailable, DeadlineExceeded
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Matched, MatchKeys
-from p2pkv.wire.pages import Part, WorkerPages
+from p2pkv.wire.pages import PagePart, WorkerPages
 
 BLOCK_TOKENS: Final = 16
 KEY_BYTES: Final = 32
@@ -27,7 +29,7 @@ WAIT_S: Final = 30.0
 
 
 class Model(NamedTuple):
-    """The shape of a model's KV cache. ``gpu_pages``: what one replica has on H200s."""
+    """The shape of a model's KV cache. ``gpu_pages`` is the number of pages that one replica has on H200 GPUs."""
 
     name: str
     layers: int
@@ -37,7 +39,7 @@ class Model(NamedTuple):
 
     @property
     def layout(self) -> Layout:
-        """The layout of its blocks."""
+        """The layout of the model's KV blocks."""
         return Layout(
             model=self.name,
             revision="0",
@@ -49,13 +51,13 @@ class Model(NamedTuple):
 
 
 def new_keys(count: int) -> list[bytes]:
-    """Return hashes of blocks that were never seen before."""
+    """Return ``count`` new random block hashes."""
     drawn = os.urandom(count * KEY_BYTES)
     return [drawn[at : at + KEY_BYTES] for at in range(0, len(drawn), KEY_BYTES)]
 
 
-class CountingDevice(Host):
-    """A device that counts the bytes it is asked to copy, and copies nothing."""
+class CountingDevice(HostDevice):
+    """A stub GPU device that counts the bytes it is asked to copy, without copying any data."""
 
     def __init__(self) -> None:
         self.orders = 0
@@ -63,21 +65,25 @@ class CountingDevice(Host):
         self._changed = threading.Condition()
 
     def copy(self, runs: Runs) -> None:
-        """Count one order."""
+        """Count one copy request and its bytes."""
         with self._changed:
             self.orders += 1
             self._bytes += int(runs[:, 2].sum())
             self._changed.notify()
 
     def wait_for(self, total_bytes: int) -> None:
-        """Wait until the agent has ordered this many bytes since the start."""
+        """Wait until the agent has requested copies totaling at least ``total_bytes`` bytes since this device was
+        created.
+        """
         with self._changed:
             if not self._changed.wait_for(lambda: self._bytes >= total_bytes, WAIT_S):
                 raise DeadlineExceeded("the agent did not save all pages", missing_bytes=total_bytes - self._bytes)
 
 
 class Replica:
-    """One engine. It reuses its ``pages`` in turn, as vLLM does with pages that are not hit again."""
+    """An emulated engine replica that reuses its KV pages in round-robin order. vLLM reuses pages in the same order
+    when there are no prefix cache hits.
+    """
 
     def __init__(self, socket: str, model: Model, *, pages: int, save: bool = True) -> None:
         self.device = CountingDevice()
@@ -88,17 +94,21 @@ class Replica:
         names = [uuid.uuid4().hex for _ in range(model.ranks)]
         size = model.block_bytes // model.layers // model.ranks
         for rank, name in enumerate(names):
-            parts = [[Part((n * model.ranks + rank) * size, size, n * pages * size, size) for n in range(model.layers)]]
+            parts = [
+                [PagePart((n * model.ranks + rank) * size, size, n * pages * size, size) for n in range(model.layers)]
+            ]
             own = WorkerPages(name, rank, pages, "DRAM", 0, parts)
             self._workers.append(PageWorker(socket, "bench worker", self.device, own, saved=parts, allocations=()))
         self._pool = SharedPool(socket, "bench scheduler", [self._layout], names, pages=pages, save=save)
 
     def look_up(self, keys: list[bytes]) -> None:
-        """Ask the agent for a new prompt, as the scheduler does. This also feeds the eviction policy."""
-        self._connection().request(MatchKeys(self._layout.namespace, keys, False), Matched, deadline=soon())
+        """Send the agent a prefix lookup for a new prompt, as the vLLM scheduler does. The agent also passes the lookup
+        to its eviction policy.
+        """
+        self._connection().request(MatchKeys(self._layout.namespace, keys, False), Matched, deadline=request_deadline())
 
     def step(self, keys: Sequence[bytes]) -> None:
-        """Empty the oldest pages, and fill them with these blocks."""
+        """Emulate one engine step by freeing the oldest KV pages and assigning them to the blocks in ``keys``."""
         pages = list(itertools.islice(self._pages, len(keys)))
         for page in pages:
             self._pool.empty(page)
@@ -106,19 +116,25 @@ class Replica:
         self.filled += len(keys)
 
     def wait_until_copied(self, *, except_last: int = 0) -> None:
-        """Wait until the agent has had all filled pages copied, except for the newest ``except_last``."""
+        """Wait until all filled KV pages have been copied to the arena, except for the ``except_last`` most recent
+        pages.
+        """
         self.device.wait_for((self.filled - except_last) * self._layout.block_bytes)
 
     def wait_until_saved(self, key: bytes) -> None:
-        """Wait until the arena has a block. This reads the arena's directory, and so costs the agent nothing."""
+        """Wait until the given block is stored in the arena. The check reads shared memory directly, so it adds no load
+        to the agent.
+        """
         directory, size = self._connection().directory, self._layout.block_bytes
         assert directory is not None  # the benchmark's agent has default settings
         buffers = [bytearray(size)]
-        wait_until("a save", lambda: directory.copy_here(self._layout.namespace, [key], buffers, size) == [True])
+        wait_until(
+            "a block to be saved", lambda: directory.copy_local(self._layout.namespace, [key], buffers, size) == [True]
+        )
 
     def _connection(self) -> Connection:
         if (connection := self._pool.connection) is None:
-            raise AgentUnavailable("a replica of the benchmark lost its agent")
+            raise AgentUnavailable("a benchmark replica lost its connection to the agent")
         return connection
 
     def close(self) -> None:

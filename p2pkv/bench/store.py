@@ -1,6 +1,7 @@
-"""``p2pkv bench store``: the disk tier beside a plain loop over the same disk, and how soon it is there again.
+"""``p2pkv bench store``: measure the disk tier's throughput against a plain I/O loop, and its recovery time.
 
-Blocks of 8 MiB, written and read by as many threads at once as the loop has, in turn with it, past the page cache.
+The disk tier and the plain loop use 8 MiB blocks, direct I/O and the same number of threads. Their runs are interleaved
+on the same disk.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from typing import Final
 import xxhash
 
 from p2pkv import _native
-from p2pkv.bench import report
-from p2pkv.bench.agents import layout_of
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Claim, Report, Times, at_least, at_most
+from p2pkv.bench.harness import report
+from p2pkv.bench.harness.agents import layout_of
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Target, Times, at_least, at_most
 from p2pkv.errors import P2PKVError
 from p2pkv.store.base import LeaseLimits, extent_bytes_for
 from p2pkv.store.disk import SLOT_BYTES_MIN, DiskStore
@@ -30,7 +31,7 @@ from p2pkv.store.journal import Journal
 BLOCK_BYTES: Final = 8 << 20
 BLOCKS: Final = 64
 DEPTH: Final = 4
-"""Reads or writes at once."""
+"""Number of concurrent disk reads or writes in the disk benchmark."""
 ROUNDS: Final = 12
 ROUNDS_QUICK: Final = 2
 RECORDS: Final = 1_000_000
@@ -41,7 +42,7 @@ RECOVERY_S: Final = 2.0
 
 
 def run(*, path: Path | None = None, quick: bool = False, progress: Progress | None = None) -> Report:
-    """Measure in ``path``, else where temporary files go."""
+    """Run the disk benchmark in ``path``, or in the system's temporary directory by default."""
     progress = progress or Progress()
     with tempfile.TemporaryDirectory(dir=path, prefix="p2pkv-bench-") as made:
         rows = _blocks(Path(made), ROUNDS_QUICK if quick else ROUNDS, progress)
@@ -49,23 +50,23 @@ def run(*, path: Path | None = None, quick: bool = False, progress: Progress | N
         progress.step("records recovered", 0, records)
         recovery_s = _recovery(Path(made), records)
         progress.step("records recovered", records, records)
-    claims = [_claim(rows, "write", WRITE_LIMIT), _claim(rows, "read", READ_LIMIT)]
-    what = f"until {records} blocks are known again after a restart"
-    claims.append(at_most("store.recovery", recovery_s * RECORDS / records, RECOVERY_S, "s for 10^6", what))
-    return report.make_report("store", rows, claims, quick=quick)
+    targets = [_check_target(rows, "write", WRITE_LIMIT), _check_target(rows, "read", READ_LIMIT)]
+    what = f"time to recover {records} blocks after a restart"
+    targets.append(at_most("store.recovery", recovery_s * RECORDS / records, RECOVERY_S, "s for 10^6", what))
+    return report.make_report("store", rows, targets, quick=quick)
 
 
-def _claim(rows: Sequence[Times], way: str, limit: float) -> Claim:
+def _check_target(rows: Sequence[Times], way: str, limit: float) -> Target:
     [row] = [row for row in rows if row.way == way]
-    pace = report.ratio(1.0, row.over["loop"])
-    return at_least(f"store.disk.{way}", pace, limit, "x", f"pace of a {way}, of that of a plain O_DIRECT loop")
+    throughput = report.ratio(1.0, row.over["loop"])
+    return at_least(f"store.disk.{way}", throughput, limit, "x", f"{way} throughput vs. a plain O_DIRECT loop")
 
 
 def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:
     layout = layout_of(BLOCK_BYTES)
     disk = DiskStore.open(directory / "tier", (2 * BLOCKS + 8) * BLOCK_BYTES)
     if not disk.register(layout):
-        raise P2PKVError("the disk tier takes no blocks")
+        raise P2PKVError("the disk tier rejected the benchmark's layout")
     rng = random.Random(0)
     pages = [memoryview(mmap.mmap(-1, BLOCK_BYTES)) for _ in range(DEPTH)]
     for each in pages:
@@ -78,13 +79,13 @@ def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:
     def write(i: int) -> None:
         at = i % DEPTH
         if not disk.write(layout.namespace, keys[i], pages[at], checksums[at], lambda: True):
-            raise P2PKVError("a block was not written")
+            raise P2PKVError("the disk tier failed to write a block")
 
     def read(i: int) -> None:
         pinned = disk.pin(layout.namespace, [keys[i]], 10.0)
         [block] = pinned.blocks
         if block is None or not disk.read(block, pages[i % DEPTH]):
-            raise P2PKVError("a block was not read")
+            raise P2PKVError("the disk tier failed to read a block")
         disk.release(pinned.lease_id)
 
     ways: dict[str, Callable[[int], object]] = {
@@ -101,7 +102,7 @@ def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:
             keys[:] = [rng.randbytes(32) for _ in range(BLOCKS)]
             for way, do in ways.items():
                 began = time.perf_counter()
-                # Thread i has pages i: each takes every DEPTH-th block.
+                # Thread i uses buffer i and handles every DEPTH-th block.
                 list(threads.map(lambda first, do=do: [do(i) for i in range(first, BLOCKS, DEPTH)], range(DEPTH)))
                 took[way].append(time.perf_counter() - began)
     progress.step("rounds of reads and writes", rounds, rounds)
@@ -121,29 +122,29 @@ def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:
 
 
 def _recovery(directory: Path, records: int) -> float:
-    """Seconds until the books of so many blocks are made again from their journal."""
+    """Return the seconds needed to restore the metadata of ``records`` blocks from a journal."""
     layout, rng = layout_of(SLOT_BYTES_MIN), random.Random(1)
-    written = _books(records, layout.namespace)
+    written = _new_store(records, layout.namespace)
     for _ in range(records):
         slot = written.reserve(layout.namespace, rng.randbytes(32), 0.0)
         if isinstance(slot, int):
-            raise P2PKVError("the books took no block", status=slot)
+            raise P2PKVError("cannot reserve a slot in the benchmark's store", status=slot)
         written.commit(slot, bytes(16), 0.0)
     (directory / "journal").mkdir()
     Journal(directory / "journal").begin(written.records)
-    again = _books(records, layout.namespace)
+    recovered = _new_store(records, layout.namespace)
     began = time.perf_counter()
-    restored, damaged = again.restore(Journal(directory / "journal").read(), 0.0)
+    restored, damaged = recovered.restore(Journal(directory / "journal").read(), 0.0)
     took = time.perf_counter() - began
     if restored != records or damaged:
-        raise P2PKVError("blocks were not recovered", restored=restored, damaged=damaged, of=records)
+        raise P2PKVError("journal recovery lost blocks", restored=restored, damaged=damaged, of=records)
     return took
 
 
-def _books(blocks: int, namespace: int) -> _native.Store:
+def _new_store(blocks: int, namespace: int) -> _native.Store:
     capacity = 2 * blocks * SLOT_BYTES_MIN
     limits = LeaseLimits()
-    books = _native.Store(
+    store = _native.Store(
         capacity_bytes=capacity,
         extent_bytes=extent_bytes_for(capacity),
         evict=True,
@@ -155,6 +156,6 @@ def _books(blocks: int, namespace: int) -> _native.Store:
         pinned_bytes_max=capacity,
         lease_seed=None,
     )
-    if not books.open(namespace, SLOT_BYTES_MIN, SLOT_BYTES_MIN):
-        raise P2PKVError("the books take no such blocks")
-    return books
+    if not store.open(namespace, SLOT_BYTES_MIN, SLOT_BYTES_MIN):
+        raise P2PKVError("the store rejected the benchmark's block size")
+    return store

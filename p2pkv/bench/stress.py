@@ -1,17 +1,21 @@
-"""``p2pkv bench stress``: reads between two agents while the owner evicts and reuses slots all the time.
+"""``p2pkv bench stress``: verify that KV blocks read from a peer are never corrupt, even while the peer constantly
+evicts blocks and reuses their memory.
 
-A writer in a process of its own fills the owner's small arena about once a second. Readers here ask the other agent for
-blocks of which the older ones are just being evicted, with both of an engine's ways to read, and compare every
-byte that they are given. The reader's agent keeps next to nothing, so nearly every read is a pull.
+Two agents run. The owner agent holds the blocks in a small arena, which a writer process overwrites about once per
+second. Reader threads request the blocks through the reader agent and verify every byte. They use both ``get_statuses``
+and ``load``, and include blocks that are about to be evicted. The reader agent caches almost nothing, so nearly every
+read goes to the owner agent.
 
-A pull is over in a millisecond and a slot just pinned is the last to be evicted, so that alone would seldom meet a
-reused slot. Therefore the reader's agent is stopped (SIGSTOP) again and again, in the middle of whatever it is pulling;
-while it stands still the writer fills the owner's whole arena anew; then the agent goes on. Only the leases stand
-between the bytes that it still has to read and the blocks that were written meanwhile. Every so often the owner is
-stopped in the middle of what it is sending, and goes on when nobody waits for it any more; or it is killed, and another
-one takes its place, with as many slots, other blocks in them, and a new identity.
+Reads alone would rarely race with memory reuse, because a transfer takes a millisecond and recently read blocks are
+evicted last. The benchmark therefore injects these faults:
 
-`benchmarks/without_guards.py` shows what happens without them.
+* It suspends the reader agent with SIGSTOP during a transfer, while the writer overwrites the owner agent's whole
+  arena. Only read leases then protect the blocks that have not been transferred yet.
+* It suspends the owner agent during a transfer, until the reads time out.
+* It kills the owner agent and starts a replacement, which has a new identity and different blocks in the same arena
+  slots.
+
+``benchmarks/without_guards.py`` shows what happens when leases and checksums are disabled.
 """
 
 from __future__ import annotations
@@ -30,12 +34,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from p2pkv.bench import report
-from p2pkv.bench.agents import AgentProcess, Fleet, fleet, layout_of, wait_until
-from p2pkv.bench.child import Child
+from p2pkv.bench.harness import report
+from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, wait_until
+from p2pkv.bench.harness.child import Child
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most
 from p2pkv.bench.idle import descendants
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.report import Claim, Report, Row, at_least, at_most
 from p2pkv.bench.stress_writer import BLOCK_BYTES, Counter, block_of, key_of
 from p2pkv.client import AgentClient, Status
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, P2PKVError
@@ -46,38 +50,56 @@ READERS: Final = 2
 BATCH: Final = 16
 OWNER_SLOTS: Final = 1_024
 WRITES_PER_S: Final = 1_024.0
-"""A slot is used again after about a second."""
+"""Number of KV blocks that the stress benchmark writes per second. At this rate, every arena slot of the agent that
+stores the blocks is reused after about one second.
+"""
 READER_SLOTS: Final = 128
 BURST: Final = 3 * OWNER_SLOTS // 2
-"""More than all slots: what was pinned last is evicted last."""
+"""Number of KV blocks in a write burst, which is meant to overwrite the whole arena. The number exceeds the arena's
+capacity because recently read blocks are evicted last.
+"""
 PAUSE_EVERY_S: Final = 0.25
 PAUSE_TRIES: Final = 20
 STOPS: Final = 8
 KILLS: Final = 4
-"""Of the owner, over all reads."""
+"""Number of times that a stress run kills the agent that serves the KV blocks."""
 STOP_S: Final = 0.4
-"""Longer than a reader waits for an owner that it knows."""
+"""Seconds for which the agent that serves the KV blocks is suspended with SIGSTOP. The pause is long enough for the
+reading agent's requests to time out.
+"""
 NAP_S: Final = 0.005
 PINNED: Final = 'p2pkv_arena_used_bytes{use="pinned"}'
 WINDOW: Final = (0.1, 1.1)
-"""Blocks this old are read, as shares of the owner's slots: from known at the reader to probably evicted."""
+"""Minimum and maximum age of the KV blocks that the benchmark reads.
+
+A block's age is the number of blocks written after it, divided by the capacity in blocks of the serving agent's arena.
+A block at the minimum age has already been announced to peers. A block at the maximum age has probably been evicted.
+"""
 RECENT: Final = READER_SLOTS + 2 * BATCH * READERS
-"""A reader does not ask for blocks that it asked for so few blocks ago: they may still be in its agent."""
+"""Number of recently requested KV blocks that a reader thread avoids requesting again. The thread's local agent may
+still cache these blocks, so reading them would not cause a transfer.
+"""
 TRIES: Final = 256
 WAIT_S: Final = 0.001
 DEADLINE_MS: Final = 5_000
 STUCK_S: Final = 60.0
 SETTINGS: Final = {"peer.hold_ms": "0", "peer.flush_ms": "10"}
-"""Blocks live for a second only: tell the reader about them before they are gone."""
+"""Agent settings that shorten the delay before new and evicted KV blocks are announced to peers. The stress benchmark
+needs a short delay because it evicts blocks after only one second.
+"""
 TRANSPORTS: Final = ("tcp", "nixl")
 
 
-class Stress(Row, frozen=True, kw_only=True):
-    """What came of all reads, in blocks. ``pulled`` and ``rejected`` are the reader's agent's own counts.
+class StressRow(Row, frozen=True, kw_only=True):
+    """The results of one stress benchmark run, in which a reader agent fetches KV blocks from an owner agent.
 
-    ``pauses``: times that the reader's agent was stopped in the middle of a read while the owner's arena was written
-    anew; ``held_blocks``: blocks that were under lease then, so that their slots had to be left alone. ``evicted``: by
-    the last owner.
+    Attributes:
+        pulled: number of blocks that the reader agent fetched and verified, according to its metrics.
+        rejected: number of received blocks that the reader agent rejected, according to its metrics.
+        pauses: number of times the reader agent was suspended during a read while the owner agent's arena was
+            overwritten.
+        held_blocks: total number of blocks that read leases protected during those pauses.
+        evicted: number of blocks that the owner agent evicted since it was last restarted.
     """
 
     transport: str
@@ -102,44 +124,47 @@ class Stress(Row, frozen=True, kw_only=True):
 
 
 def run(*, reads: int = READS, transport: str = "tcp", progress: Progress | None = None) -> Report:
-    """Read until so many blocks have been pulled.
+    """Run the stress benchmark until ``reads`` KV blocks have been fetched from the peer.
 
     Raises:
-        InvalidArgument: no such transport. DeadlineExceeded: nothing moves any more.
+        InvalidArgument: the transport is unknown.
+        DeadlineExceeded: the reads stopped making progress.
     """
     if transport not in TRANSPORTS:
-        raise InvalidArgument("no such transport", transport=transport, hint=f"One of {', '.join(TRANSPORTS)}.")
+        raise InvalidArgument("unknown transport", transport=transport, hint=f"Choose from {', '.join(TRANSPORTS)}.")
     progress = progress or Progress()
     with contextlib.ExitStack() as exits:
-        scene = Scene(exits.enter_context(fleet()), transport)
-        reader = scene.reader
+        setup = StressSetup(exits.enter_context(fleet()), transport)
+        reader = setup.reader
         path = Path(exits.enter_context(tempfile.TemporaryDirectory(prefix="p2pkv-bench-"))) / "written"
         written = Counter(path)
-        writer = exits.enter_context(Child("stress_writer", scene.owner.socket, str(path), str(WRITES_PER_S)))
+        writer = exits.enter_context(Child("stress_writer", setup.owner.socket, str(path), str(WRITES_PER_S)))
         writer.line()
         wait_until("the owner's arena to be full", lambda: written.value >= OWNER_SLOTS)
-        readers = [Reader(number, reader.socket, written) for number in range(READERS)]
+        readers = [VerifyingReader(number, reader.socket, written) for number in range(READERS)]
         began = time.monotonic()
         first = pulls(reader)
-        for one in readers:
-            one.start()
+        for thread in readers:
+            thread.start()
         try:
-            _wait(scene, writer, readers, first, reads, progress)
+            _wait(setup, writer, readers, first, reads, progress)
         finally:
-            for one in readers:
-                one.stopping.set()
-            for one in readers:
-                one.join()
+            for thread in readers:
+                thread.stopping.set()
+            for thread in readers:
+                thread.join()
         seconds = time.monotonic() - began
-        for one in readers:
-            if one.error is not None:
-                raise one.error
-        row = row_of(transport, readers, scene, first, written.value, seconds)
-    return report.make_report("stress", [row], claims_of(row, reads), quick=reads < READS)
+        for thread in readers:
+            if thread.error is not None:
+                raise thread.error
+        row = make_row(transport, readers, setup, first, written.value, seconds)
+    return report.make_report("stress", [row], check_targets(row, reads), quick=reads < READS)
 
 
-class Scene:
-    """Two agents, what is done to them, and how often that was."""
+class StressSetup:
+    """Manages the stress benchmark's two agents: one that serves KV blocks and one that fetches them. Provides methods
+    that inject faults into the agents, and counts the faults.
+    """
 
     def __init__(self, agents: Fleet, transport: str) -> None:
         self._agents = agents
@@ -153,7 +178,9 @@ class Scene:
         return self._agents.start(name, capacity_bytes=size, transport=self._transport, http=True, settings=SETTINGS)
 
     def pause_reader(self, writer: Child, rng: random.Random) -> None:
-        """Stop the reader's agent in the middle of a read, if one is met soon; the owner's arena is written anew."""
+        """Try to suspend the reading agent in the middle of a block transfer. While it is suspended, overwrite the
+        arena of the agent that serves the blocks.
+        """
         for _ in range(PAUSE_TRIES):
             with paused(self.reader):
                 held = int(self.owner.metrics()[PINNED])
@@ -162,17 +189,17 @@ class Scene:
                     self.pauses += 1
                     self.pinned_bytes += held
                     return
-            time.sleep(rng.uniform(0.0, NAP_S))  # it was between two pulls
+            time.sleep(rng.uniform(0.0, NAP_S))  # the agent was between pulls
 
     def stop_owner(self) -> None:
-        """Have the owner stand still for a while."""
+        """Suspend the agent that serves the KV blocks with SIGSTOP, and resume it after ``STOP_S`` seconds."""
         with paused(self.owner):
             time.sleep(STOP_S)
         self.stops += 1
 
     def kill_owner(self) -> None:
-        """Have another owner in the place of this one."""
-        # Its children first: they end by themselves when it does, and then an id may be nobody's.
+        """Kill the agent that serves the KV blocks, and start a new agent in its place."""
+        # Kill the children first. They exit on their own with the agent, after which their IDs could be reused.
         for pid in (*descendants(self.owner.process.pid), self.owner.process.pid):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -181,23 +208,29 @@ class Scene:
         self.kills += 1
 
 
-def _wait(scene: Scene, writer: Child, readers: list[Reader], first: int, reads: int, progress: Progress) -> None:
-    """Stop and kill agents, and write, until enough has been pulled."""
+def _wait(
+    setup: StressSetup, writer: Child, readers: list[VerifyingReader], first: int, reads: int, progress: Progress
+) -> None:
+    """Inject faults until ``reads`` KV blocks have been fetched. A fault suspends the agent that fetches the blocks, or
+    suspends or kills the agent that serves them.
+    """
     rng = random.Random(0)
     moved_at, last = time.monotonic(), 0
     due = sorted(
-        [(reads * n // STOPS, scene.stop_owner) for n in range(1, STOPS)]
-        + [(reads * n // KILLS - reads // KILLS // 2, scene.kill_owner) for n in range(1, KILLS + 1)],
+        [(reads * n // STOPS, setup.stop_owner) for n in range(1, STOPS)]
+        + [(reads * n // KILLS - reads // KILLS // 2, setup.kill_owner) for n in range(1, KILLS + 1)],
         key=lambda fault: fault[0],
     )
-    while (done := pulls(scene.reader) - first) < reads and all(reader.is_alive() for reader in readers):
+    while (done := pulls(setup.reader) - first) < reads and all(reader.is_alive() for reader in readers):
         progress.step("blocks pulled", done, reads)
         if done > last:
             moved_at, last = time.monotonic(), done
         elif time.monotonic() - moved_at > STUCK_S:
-            raise DeadlineExceeded("no block has been pulled for long", seconds=STUCK_S, pulled=done)
+            raise DeadlineExceeded(
+                "the stress benchmark stalled: no block was pulled within the timeout", seconds=STUCK_S, pulled=done
+            )
         time.sleep(PAUSE_EVERY_S)
-        scene.pause_reader(writer, rng)
+        setup.pause_reader(writer, rng)
         if due and done >= due[0][0]:
             due.pop(0)[1]()
     progress.step("blocks pulled", reads, reads)
@@ -205,7 +238,7 @@ def _wait(scene: Scene, writer: Child, readers: list[Reader], first: int, reads:
 
 @contextlib.contextmanager
 def paused(agent: AgentProcess) -> Iterator[None]:
-    """Stop an agent and its children for a while."""
+    """Stop an agent and its children with SIGSTOP for the duration of the context."""
     pids = [agent.process.pid, *descendants(agent.process.pid)]
     try:
         for pid in pids:
@@ -217,32 +250,34 @@ def paused(agent: AgentProcess) -> Iterator[None]:
 
 
 def pulls(agent: AgentProcess) -> int:
-    """Blocks that an agent has pulled and proven."""
+    """Return the number of KV blocks that an agent has fetched from peers and verified."""
     return int(agent.metrics()["p2pkv_pulled_blocks_total"])
 
 
-def row_of(transport: str, readers: list[Reader], scene: Scene, first: int, written: int, seconds: float) -> Stress:
-    """Sum up what the readers saw and what the agents counted."""
-    owner, reader = scene.owner.metrics(), scene.reader.metrics()
+def make_row(
+    transport: str, readers: list[VerifyingReader], setup: StressSetup, first: int, written: int, seconds: float
+) -> StressRow:
+    """Combine the reader threads' results and the agents' metrics into one row of the benchmark report."""
+    owner, reader = setup.owner.metrics(), setup.reader.metrics()
     statuses: Tally[Status] = Tally()
-    for one in readers:
-        statuses += one.statuses
+    for thread in readers:
+        statuses += thread.statuses
     pulled = int(reader["p2pkv_pulled_blocks_total"]) - first
-    return Stress(
+    return StressRow(
         transport=transport,
         block_bytes=BLOCK_BYTES,
         reads=statuses.total(),
         delivered=statuses[Status.OK],
         pulled=pulled,
-        wrong=sum(one.wrong for one in readers),
+        wrong=sum(thread.wrong for thread in readers),
         rejected=int(reader["p2pkv_rejected_blocks_total"]),
         missed=statuses.total() - statuses[Status.OK] - statuses[Status.TIMEOUT],
         missed_at_owner=int(reader["p2pkv_pull_missing_blocks_total"]),
         timed_out=statuses[Status.TIMEOUT],
-        pauses=scene.pauses,
-        held_blocks=scene.pinned_bytes // BLOCK_BYTES,
-        owner_stops=scene.stops,
-        owner_kills=scene.kills,
+        pauses=setup.pauses,
+        held_blocks=setup.pinned_bytes // BLOCK_BYTES,
+        owner_stops=setup.stops,
+        owner_kills=setup.kills,
         written=written,
         evicted=int(owner["p2pkv_evictions_total"]),
         seconds=report.rounded(seconds) or seconds,
@@ -251,19 +286,21 @@ def row_of(transport: str, readers: list[Reader], scene: Scene, first: int, writ
     )
 
 
-def claims_of(row: Stress, reads: int) -> list[Claim]:
-    """That no block was wrong, and that this was put to the test."""
+def check_targets(row: StressRow, reads: int) -> list[Target]:
+    """Evaluate the stress benchmark's pass/fail criteria: no corrupt block was delivered, enough blocks were fetched,
+    and every kind of fault was injected.
+    """
     return [
-        at_most("stress.wrong", row.wrong, 0, "blocks", "delivered as OK with other bytes"),
+        at_most("stress.wrong", row.wrong, 0, "blocks", "corrupt blocks delivered as OK"),
         at_least("stress.pulled", row.pulled, reads, "blocks", "read from the peer"),
-        at_least("stress.owner_stops", row.owner_stops, 1, "times", "the owner stood still while it was asked"),
-        at_least("stress.owner_kills", row.owner_kills, 1, "times", "the owner was killed while it was asked"),
+        at_least("stress.owner_stops", row.owner_stops, 1, "times", "the owner was stopped during reads"),
+        at_least("stress.owner_kills", row.owner_kills, 1, "times", "the owner was killed during reads"),
         at_least("stress.held_blocks", row.held_blocks, 1, "blocks", "under lease while all other slots were reused"),
     ]
 
 
-class Reader(threading.Thread):
-    """Reads with a client of its own and judges what it gets."""
+class VerifyingReader(threading.Thread):
+    """A thread that reads blocks through its own client and verifies their contents."""
 
     def __init__(self, number: int, socket: str, written: Counter) -> None:
         super().__init__(name=f"reader {number}", daemon=True)
@@ -278,32 +315,36 @@ class Reader(threading.Thread):
         self._recent: deque[int] = deque(maxlen=RECENT)
 
     def run(self) -> None:
-        """Until told to stop, or until something is wrong that is not about one block."""
+        """Read and verify KV blocks until the thread is told to stop. Misses and timeouts of individual blocks are
+        counted. A client error is recorded and ends the thread.
+        """
         try:
             with AgentClient(self._socket, name=self.name) as client, _region() as (fd, slots):
                 cache = client.open(layout_of(BLOCK_BYTES, "stress"))
                 region = cache.map_region(fd, slots=BATCH)
                 buffers = [memoryview(bytearray(BLOCK_BYTES)) for _ in range(BATCH)]
                 while keys := self._choose():
-                    self._judge(keys, buffers, cache.get_statuses(keys, buffers, DEADLINE_MS))
+                    self._verify(keys, buffers, cache.get_statuses(keys, buffers, DEADLINE_MS))
                     if not (keys := self._choose()):
                         break
                     job = cache.load(keys, region, range(BATCH), deadline_ms=DEADLINE_MS)
                     results = client.poll(4 * DEADLINE_MS)
                     if [result.job_id for result in results] != [job] or results[0].lost:
-                        raise P2PKVError("a load was lost", results=results)
-                    self._judge(keys, slots, [Status(status) for status in results[0].statuses])
+                        raise P2PKVError("a load job was lost", results=results)
+                    self._verify(keys, slots, [Status(status) for status in results[0].statuses])
         except P2PKVError as error:
             self.error = error
 
     def _choose(self) -> list[bytes]:
-        """Blocks that this reader has not asked for lately; none when it is to stop."""
+        """Pick a batch of block keys that this reader thread has not requested recently. Return an empty list if the
+        thread has been told to stop.
+        """
         recent = set(self._recent)
         chosen: list[int] = []
         tries = 0
         while len(chosen) < BATCH:
             if tries % TRIES == 0:
-                # What there is may all be in `recent` already: then the writer has to go on first.
+                # All candidates may be in `recent` already, so wait for the writer to add more.
                 if self.stopping.wait(WAIT_S if tries else 0.0):
                     return []
                 young, old = (self._written.value - int(share * OWNER_SLOTS) for share in WINDOW)
@@ -315,7 +356,7 @@ class Reader(threading.Thread):
         self._recent.extend(chosen)
         return [key_of(number) for number in chosen]
 
-    def _judge(self, keys: list[bytes], blocks: list[memoryview], statuses: list[Status]) -> None:
+    def _verify(self, keys: list[bytes], blocks: list[memoryview], statuses: list[Status]) -> None:
         for key, block, status in zip(keys, blocks, statuses, strict=True):
             if status is Status.OK and block != block_of(key):
                 self.wrong += 1
@@ -324,7 +365,7 @@ class Reader(threading.Thread):
 
 @contextlib.contextmanager
 def _region() -> Iterator[tuple[int, list[memoryview]]]:
-    """Shared memory for one batch."""
+    """Create a memfd that holds one batch of KV blocks. Yield its file descriptor and one memory view per block."""
     fd = os.memfd_create("p2pkv-stress", os.MFD_CLOEXEC)
     try:
         os.ftruncate(fd, BATCH * BLOCK_BYTES)

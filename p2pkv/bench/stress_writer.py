@@ -1,7 +1,7 @@
-"""The writer of the stress benchmark, a process of its own: puts ever new blocks at the owner, so that it must evict.
+"""Child process of the stress benchmark that keeps storing new KV blocks in an agent to force evictions.
 
-A block's bytes follow from its number: its 32-byte key again and again. Whoever reads a block can tell whether it is
-this block, another one, or a mixture, without having been told its contents.
+A block's data is its 32-byte key repeated, and the key is derived from the block's sequence number. A reader therefore
+needs only the key to detect a wrong or partly overwritten block.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from p2pkv.bench.agents import layout_of
-from p2pkv.bench.child import answer, requests
+from p2pkv.bench.harness.agents import layout_of
+from p2pkv.bench.harness.child import answer, requests
 from p2pkv.client import AgentClient, Cache
 from p2pkv.errors import AgentUnavailable, P2PKVError
 
@@ -25,19 +25,20 @@ COUNTER_BYTES: Final = 8
 
 
 def key_of(number: int) -> bytes:
-    """The key of block ``number``."""
+    """Return the key of block ``number``."""
     return hashlib.blake2b(number.to_bytes(8, "little"), digest_size=32).digest()
 
 
 def block_of(key: bytes) -> bytes:
-    """The bytes of a block."""
+    """Return the expected contents of the block with this key."""
     return key * (BLOCK_BYTES // len(key))
 
 
 class Counter:
-    """How many blocks have been written: 8 bytes of a file that both processes map.
+    """A counter of written KV blocks, shared between processes through an 8-byte memory-mapped file.
 
-    One aligned word, read and written as one: struct's pack_into would zero it first, and a reader would see that.
+    The counter is read and written as one aligned 64-bit word. ``struct.pack_into`` is avoided because it zeroes the
+    word before writing, and another process could read that zero.
     """
 
     def __init__(self, path: Path) -> None:
@@ -48,7 +49,7 @@ class Counter:
 
     @property
     def value(self) -> int:
-        """The count."""
+        """The number of blocks that the writer process has stored so far."""
         return self._word[0]
 
     @value.setter
@@ -56,8 +57,10 @@ class Counter:
         self._word[0] = number
 
 
-class Writer(threading.Thread):
-    """Puts batches, at most ``per_second`` blocks a second, or as fast as it can while a burst is asked for."""
+class BlockWriter(threading.Thread):
+    """A thread that stores KV blocks in an agent at a rate of at most ``per_second`` blocks per second. The rate limit
+    can be lifted temporarily for a burst of writes.
+    """
 
     def __init__(self, socket: str, counter: Counter, per_second: float) -> None:
         super().__init__(name="writer")
@@ -70,20 +73,20 @@ class Writer(threading.Thread):
         self._stopping = False
 
     def burst(self, blocks: int) -> None:
-        """Write so many more at once; returns when they are written, or the writer has been stopped."""
+        """Write ``blocks`` more blocks at full speed. Return once they are written or the writer is stopped."""
         with self._changed:
             self._burst_until = self._written + blocks
             self._changed.notify_all()
             self._changed.wait_for(lambda: self._stopping or self._written >= self._burst_until)
 
     def stop(self) -> None:
-        """End after the batch under way."""
+        """Stop the writer after the current batch."""
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
 
     def run(self) -> None:
-        """Write until stopped."""
+        """Store batches of new blocks in the agent until the writer thread is stopped."""
         with AgentClient(self._socket, name="p2pkv bench writer") as client:
             cache = client.open(layout_of(BLOCK_BYTES, "stress"))
             while not self._stopping:
@@ -95,18 +98,20 @@ class Writer(threading.Thread):
                         self._counter.value = self._written
                         self._changed.notify_all()
                     left = began + BATCH / self._per_second - time.monotonic()
-                    self._changed.wait_for(self._hurried, timeout=max(0.0, left))
+                    self._changed.wait_for(self._should_skip_wait, timeout=max(0.0, left))
 
-    def _hurried(self) -> bool:
+    def _should_skip_wait(self) -> bool:
         return self._stopping or self._written < self._burst_until
 
     def _put(self, cache: Cache) -> bool:
-        """The next batch. False: what could make room is under lease; the same blocks again."""
+        """Store the next batch of KV blocks, and return True on success. Return False if the batch must be retried, for
+        example because read leases prevent eviction from the full arena.
+        """
         keys = [key_of(number) for number in range(self._written, self._written + BATCH)]
         try:
             return all(cache.put(keys, [block_of(key) for key in keys]))
         except AgentUnavailable:
-            time.sleep(0.02)  # it was killed; there will be another one
+            time.sleep(0.02)  # the owner was killed and will be replaced
             return False
         except P2PKVError as error:
             print(f"stress writer: {error}", file=sys.stderr, flush=True)
@@ -115,9 +120,13 @@ class Writer(threading.Thread):
 
 
 def main() -> None:
-    """``<socket> <counter file> <blocks per second>``; a line is the length of a burst, answered when it is written."""
+    """Run the block writer process with the arguments ``<socket> <counter file> <blocks per second>``.
+
+    Each line on standard input holds a number of blocks to write at full speed. The process prints a reply when those
+    blocks have been written.
+    """
     socket, path, per_second = sys.argv[1:]
-    writer = Writer(socket, Counter(Path(path)), float(per_second))
+    writer = BlockWriter(socket, Counter(Path(path)), float(per_second))
     writer.start()
     answer("writing")
     for line in requests():

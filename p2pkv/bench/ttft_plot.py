@@ -1,6 +1,5 @@
-"""``p2pkv bench ttft`` as one SVG: time to first token with p2pkv over that without it, a line per speed of the link.
-
-Written by hand: polylines need no library.
+"""Plots the results of ``p2pkv bench ttft`` as SVG. The chart shows the ratio of TTFT with p2pkv to TTFT without p2pkv,
+with one line per link speed.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ TOP: Final = 50
 INNER_W: Final = 520
 INNER_H: Final = 280
 RATIO_MAX: Final = 1.2
-TITLE: Final = "Time to first token with p2pkv, as a multiple of that without"
+TITLE: Final = "TTFT with p2pkv relative to without (lower is better)"
 COLOURS: Final = ("#0b62a4", "#1b9e77", "#7570b3", "#d95f02", "#b2182b", "#666666")
 
 
 def svg(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The plot of a report's rows; those where nobody had the prompt are left out."""
+    """Render a TTFT report's rows as SVG, omitting the cold miss row."""
     lines: dict[float, list[tuple[int, float]]] = {}
     for row in rows:
         if row["mbit_s"] and row["ratio"] is not None:
@@ -32,7 +31,7 @@ def svg(rows: Sequence[Mapping[str, Any]]) -> str:
         f'<text x="{LEFT}" y="24" font-weight="bold">{TITLE}</text>',
         *(_level(ratio) for ratio in (0.0, 0.25, 0.5, 0.75, 1.0)),
         *(_length(tokens, lengths) for tokens in lengths),
-        f'<text x="{LEFT + INNER_W}" y="{TOP + INNER_H + 40}" text-anchor="end">tokens of the prompt</text>',
+        f'<text x="{LEFT + INNER_W}" y="{TOP + INNER_H + 40}" text-anchor="end">prompt tokens</text>',
     ]
     for number, (rate, line) in enumerate(sorted(lines.items(), reverse=True)):
         colour = COLOURS[number % len(COLOURS)]

@@ -1,10 +1,13 @@
-"""The ``p2pkv`` command: one lazily loaded module per subcommand.
+"""The ``p2pkv`` command-line tool, with one module per subcommand.
 
-``p2pkv.cli.<name>`` is imported when that subcommand runs or asks for its own help, never for ``p2pkv --help``. Such
-a module holds either ``app`` (a :class:`typer.Typer`: one command, or a group) or a function named like the module,
-whose annotations and docstring are the command. It ends with ``raise typer.Exit(code)`` for a code other than 0, and
-raises :class:`~p2pkv.errors.P2PKVError` for what the user can fix: :func:`main` prints that as ``error:`` and ``hint:``
-lines on standard error (as one JSON object where the command line has ``--json``) and exits 2.
+The ``commands`` module lists the subcommands. The ``ops`` package contains the subcommands that operate a running
+agent, and the ``checks`` package contains the checks of ``p2pkv doctor``. A subcommand's module is imported only when
+the subcommand runs or prints its help.
+
+Each subcommand module defines either ``app`` (a :class:`typer.Typer`) or a function with the same name as the module. A
+command raises ``typer.Exit(code)`` for a non-zero exit code, and :class:`~p2pkv.errors.P2PKVError` for an error that
+the user can fix. :func:`main` prints such an error to standard error and exits with code 2. The error is printed as
+``error:`` and ``hint:`` lines, or as JSON with ``--json``.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ EXIT_INTERRUPTED: Final = 130
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
-    """Run the command line and exit. ``argv`` leaves out the program's name; ``None`` = the process's own."""
+    """Run the CLI and exit. ``argv`` excludes the program name and defaults to the process's arguments."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     from p2pkv.cli.app import command
 
@@ -35,7 +38,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
 
 
 def report(error: P2PKVError, *, as_json: bool) -> None:
-    """Tell the user about an error on standard error: what went wrong, and what to do about it."""
+    """Print an error and its hint to standard error, as text or JSON."""
     if as_json:
         import json
 

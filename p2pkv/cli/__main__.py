@@ -1,4 +1,4 @@
-"""``python -m p2pkv.cli``: the ``p2pkv`` command where the script is not on the path."""
+"""Entry point for ``python -m p2pkv.cli``, equivalent to the ``p2pkv`` command."""
 
 from p2pkv.cli import main
 

@@ -1,4 +1,4 @@
-"""The typer application that :func:`p2pkv.cli.main` runs: a group that loads a subcommand when it is called for."""
+"""The typer application that :func:`p2pkv.cli.main` runs: a command group that imports subcommands on demand."""
 
 from __future__ import annotations
 
@@ -9,38 +9,38 @@ import typer
 from typer.core import TyperGroup
 
 import p2pkv
-from p2pkv.cli.commands import COMMANDS
+from p2pkv.cli.commands import COMMANDS, IN_OPS
 
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 
 
 class LazyGroup(TyperGroup):
-    """A group whose members are names and one-line helps until one of them is called, and its module imported."""
+    """A command group that imports a subcommand's module only when that subcommand is invoked."""
 
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
         names: dict[str, Any] = dict.fromkeys(COMMANDS)
-        self.commands.update(names)  # for suggestions, which need no more
+        self.commands.update(names)  # "did you mean" suggestions need only the names
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """Names in the order of :data:`~p2pkv.cli.COMMANDS`."""
+        """Return the subcommand names in the order of :data:`~p2pkv.cli.commands.COMMANDS`."""
         return list(COMMANDS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """The command, imported now; ``None`` for an unknown name."""
+        """Import and return a subcommand, or ``None`` for an unknown name."""
         return load(cmd_name) if cmd_name in COMMANDS else None
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the one-line helps."""
+        """Write each subcommand's one-line summary to the help output."""
         with formatter.section("Commands"):
             formatter.write_dl(list(COMMANDS.items()))
 
 
 def application(**options: Any) -> typer.Typer:
-    """A command or group, as all of ours are."""
+    """Create a typer application with the settings shared by all p2pkv commands."""
     return typer.Typer(
         add_completion=False,
-        rich_markup_mode=None,  # plain help: rich costs more to import than all the rest
+        rich_markup_mode=None,  # plain help, because importing rich takes longer than everything else
         pretty_exceptions_enable=False,
         context_settings=CONTEXT_SETTINGS,
         **options,
@@ -48,27 +48,27 @@ def application(**options: Any) -> typer.Typer:
 
 
 def load(name: str) -> Any:
-    """Import ``p2pkv.cli.<name>`` and make its command.
+    """Import a subcommand's module and build its command.
 
     Raises:
-        ImportError: the module, or something that it needs, is not installed.
+        ImportError: the module or one of its dependencies is not installed.
     """
     plain = name.replace("-", "_")
-    module = importlib.import_module(f"p2pkv.cli.{plain}")
-    made = getattr(module, "app", None)
-    if made is None:
-        made = application()
-        made.command(name)(getattr(module, plain))
-    loaded = typer.main.get_command(made)
+    module = importlib.import_module(f"p2pkv.cli.ops.{plain}" if name in IN_OPS else f"p2pkv.cli.{plain}")
+    app = getattr(module, "app", None)
+    if app is None:
+        app = application()
+        app.command(name)(getattr(module, plain))
+    loaded = typer.main.get_command(app)
     loaded.name = name
     return loaded
 
 
 def command() -> Any:
-    """The whole command line, ready to be called with arguments."""
-    whole = application(cls=LazyGroup, help="Peer-to-peer KV-cache sharing between LLM replicas.", no_args_is_help=True)
-    whole.callback()(_options)
-    return typer.main.get_command(whole)
+    """Build the top-level ``p2pkv`` command."""
+    root = application(cls=LazyGroup, help="Peer-to-peer KV-cache sharing between LLM replicas.", no_args_is_help=True)
+    root.callback()(_options)
+    return typer.main.get_command(root)
 
 
 def _show_version(wanted: bool) -> None:
@@ -82,4 +82,4 @@ def _options(
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """What stands before a subcommand."""
+    """Declare the global options, which precede the subcommand."""

@@ -1,4 +1,4 @@
-"""``p2pkv bench``: measure what this project promises, on this machine. The measuring is :mod:`p2pkv.bench`'s."""
+"""``p2pkv bench``: run benchmarks on this machine. They are implemented in :mod:`p2pkv.bench`."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ from typing import Annotated
 
 import typer
 
-from p2pkv.bench.report import Report, write_tables
+from p2pkv.bench.harness.report import Report, write_tables
 from p2pkv.cli.app import application
 
 app = application(
-    help="Measure against raw sockets and other limits, in the same run.",
+    help="Run benchmarks and compare them with baselines measured in the same run.",
     no_args_is_help=True,
 )
 
-Json = Annotated[bool, typer.Option("--json", help="One JSON object on standard output instead of tables.")]
-Quick = Annotated[bool, typer.Option("--quick", help="Fewer samples: for CI, and to see that it works.")]
-Check = Annotated[bool, typer.Option("--check", help="Exit with 1 when a claim does not hold.")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of tables.")]
+Quick = Annotated[bool, typer.Option("--quick", help="Take fewer samples, for CI and smoke tests.")]
+Check = Annotated[bool, typer.Option("--check", help="Exit with 1 if a benchmark target is missed.")]
 
 
 def finish(report: Report, *, json: bool, check: bool) -> None:
-    """Print a report and end."""
+    """Print a benchmark report and exit. If ``check`` is true, the exit code is 1 when any result misses its pass/fail
+    threshold.
+    """
     if json:
         print(report.to_json())
     else:
@@ -34,33 +36,38 @@ def finish(report: Report, *, json: bool, check: bool) -> None:
 
 
 @contextlib.contextmanager
-def cleaning_up() -> Iterator[None]:
-    """SIGTERM is an interrupt meanwhile, as SIGINT is, even where a shell started this in the background with SIGINT
-    ignored: engines that stand still and hosts made of namespaces are not to be left behind."""
+def interruptible() -> Iterator[None]:
+    """Make SIGINT and SIGTERM raise KeyboardInterrupt inside this context, so that an interrupted benchmark cleans up
+    its engines and network namespaces.
+
+    The handlers are installed even if SIGINT was ignored, as it is when a shell starts the command in the background.
+    """
     numbers = (signal.SIGINT, signal.SIGTERM)
     before = [signal.signal(number, signal.default_int_handler) for number in numbers]
     try:
         yield
     finally:
         for number, handler in zip(numbers, before, strict=True):
-            if handler is not None:  # it was not Python's
+            if handler is not None:  # None: the handler was not installed from Python
                 signal.signal(number, handler)
 
 
 @app.command()
 def fetch(
-    transport: Annotated[str, typer.Option(help="tcp, nixl or tcp,nixl; default: what is installed.")] = "",
+    transport: Annotated[str, typer.Option(help="tcp, nixl or tcp,nixl; default: all installed.")] = "",
     rival: Annotated[
-        str, typer.Option(help="Beside these too: mooncake,peercache,kvcr,lmcache,vllm (make bench-rivals).")
+        str, typer.Option(help="Baselines to add: mooncake,peercache,kvcr,lmcache,vllm (see make bench-rivals).")
     ] = "",
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Blocks from another host, beside raw TCP and raw NIXL of the same bytes (as root; else over loopback)."""
+    """Benchmark fetching KV blocks from another host, compared with raw TCP and raw NIXL transfers. Uses the loopback
+    interface unless run as root.
+    """
     from p2pkv.bench import fetch as bench
 
-    with cleaning_up():
+    with interruptible():
         measured = bench.run(transports=_names(transport), rival=_names(rival), quick=quick)
     finish(measured, json=json, check=check)
 
@@ -76,7 +83,9 @@ def failover(
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Local gets while a peer is killed, and the first get of what only the dead peer had."""
+    """Measure local read latency while a peer is killed, and the latency of requests for blocks that only the killed
+    peer held.
+    """
     from p2pkv.bench import failover as bench
 
     finish(bench.run(quick=quick, transport=transport), json=json, check=check)
@@ -85,14 +94,16 @@ def failover(
 @app.command()
 def stress(
     reads: Annotated[
-        int | None, typer.Option(min=1, help="Blocks to read; default: a million, quick: 100,000.")
+        int | None, typer.Option(min=1, help="Blocks to read; default: 1,000,000, or 100,000 with --quick.")
     ] = None,
     transport: Annotated[str, typer.Option(help="tcp or nixl.")] = "tcp",
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """4 KiB reads from a peer that keeps evicting and reusing slots, and is stopped and killed: not one wrong block."""
+    """Stress-test reading 4 KiB blocks from a peer that constantly evicts blocks and reuses their memory. The peer is
+    also paused and killed during the test.
+    """
     from p2pkv.bench import stress as bench
 
     count = reads or (bench.READS_QUICK if quick else bench.READS)
@@ -101,7 +112,7 @@ def stress(
 
 @app.command()
 def idle(quick: Quick = False, json: Json = False, check: Check = False) -> None:
-    """CPU time of agents that have nothing to do."""
+    """Measure the CPU usage of idle agents."""
     from p2pkv.bench import idle as bench
 
     finish(bench.run(quick=quick), json=json, check=check)
@@ -109,7 +120,9 @@ def idle(quick: Quick = False, json: Json = False, check: Check = False) -> None
 
 @app.command()
 def saves(quick: Quick = False, json: Json = False, check: Check = False) -> None:
-    """The share of the agent's event loop that saving eight GPUs' KV pages takes (10 GiB of memory; quick: 5)."""
+    """Measure the agent's event loop load while saving the KV pages of 8 GPUs. Needs 10 GiB of memory (5 GiB with
+    --quick).
+    """
     from p2pkv.bench import saves as bench
 
     finish(bench.run(quick=quick), json=json, check=check)
@@ -122,7 +135,7 @@ def store(
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """The disk tier beside a plain loop over the same disk, and how soon it is there after a restart."""
+    """Measure disk tier throughput against plain I/O on the same disk, and its recovery time after a restart."""
     from p2pkv.bench import store as bench
 
     finish(bench.run(path=path, quick=quick), json=json, check=check)
@@ -131,115 +144,130 @@ def store(
 @app.command()
 def route(
     trace: Annotated[
-        list[Path] | None, typer.Option(help="A trace of requests, as `p2pkv record` writes them; repeatable.")
+        list[Path] | None, typer.Option(help="A request trace in the format of `p2pkv record`; repeatable.")
     ] = None,
-    speed: Annotated[list[float] | None, typer.Option(help="How much faster requests come than in it.")] = None,
-    replicas: Annotated[int, typer.Option(min=1, help="Engines.")] = 8,
-    policy: Annotated[str, typer.Option(metavar="NAME,...", help="Only these, such as round-robin,ours.")] = "all",
-    plot: Annotated[typer.FileTextWrite | None, typer.Option(lazy=False, help="Write the times as SVG.")] = None,
+    speed: Annotated[list[float] | None, typer.Option(help="Speedup of the trace's request rate; repeatable.")] = None,
+    replicas: Annotated[int, typer.Option(min=1, help="Number of simulated engines.")] = 8,
+    policy: Annotated[str, typer.Option(metavar="NAME,...", help="Policies to run, such as round-robin,ours.")] = "all",
+    plot: Annotated[typer.FileTextWrite | None, typer.Option(lazy=False, help="Write an SVG plot of TTFT.")] = None,
     engines: Annotated[
-        str, typer.Option(metavar="URL,...", help="Real ones, idle: a small trace on them and simulated.")
+        str, typer.Option(metavar="URL,...", help="Run a small trace on these idle engines and in the simulator.")
     ] = "",
-    seed: Annotated[str, typer.Option(metavar="HOST:PORT", help="With them: an agent of their cell.")] = "",
+    seed: Annotated[str, typer.Option(metavar="HOST:PORT", help="With --engines: an agent in their cell.")] = "",
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Ways to choose an engine for a request, simulated on a trace: round robin, affinity, weights, the router's."""
+    """Simulate routing policies on a trace: round robin, affinity, weighted scores and the p2pkv router."""
     if engines:
         from p2pkv import config
-        from p2pkv.bench import route_real
+        from p2pkv.bench.route import real_engines
 
-        given = [config.Given("peer.port", 0, "this command")]
+        given = [config.SettingValue("peer.port", 0, "this command")]
         if seed:
-            given.append(config.Given("peer.seeds", seed, "--seed"))
+            given.append(config.SettingValue("peer.seeds", seed, "--seed"))
         finish(
-            route_real.run(urls=engines.split(","), settings=config.load(None, overrides=given)), json=json, check=check
+            real_engines.run(urls=engines.split(","), settings=config.load(None, overrides=given)),
+            json=json,
+            check=check,
         )
-    from p2pkv.bench import route as bench
-    from p2pkv.bench.route_plot import svg
+    from p2pkv.bench.route import run as bench
+    from p2pkv.bench.route.plot import svg
 
-    made = bench.run(
+    report = bench.run(
         traces=trace or (),
         speeds=speed or (1.0, 2.0, 4.0),
         policies=() if policy == "all" else policy.split(","),
-        engines=bench.Engines(replicas=replicas),
+        engines=bench.SimulatedEngines(replicas=replicas),
         quick=quick,
     )
     if plot is not None:
-        plot.write(svg([row for row in made.rows if isinstance(row, bench.Routed)]))
-    finish(made, json=json, check=check)
+        plot.write(svg([row for row in report.rows if isinstance(row, bench.RouteRow)]))
+    finish(report, json=json, check=check)
 
 
 @app.command()
 def index(
-    rival: Annotated[str, typer.Option(help="dynamo: beside its radix tree too (pip install ai-dynamo-runtime).")] = "",
+    rival: Annotated[
+        str, typer.Option(help="dynamo: compare with Dynamo's radix tree (needs ai-dynamo-runtime).")
+    ] = "",
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """The prefix index: lookups, stores and memory of a hundred nodes, beside a dict and the reference."""
-    from p2pkv.bench import index as bench
+    """Measure the prefix index's lookup latency, insert cost and memory for 100 nodes, compared with a plain dictionary
+    and the reference implementation.
+    """
+    from p2pkv.bench.index import run as bench
 
     finish(bench.run(quick=quick, rival=rival), json=json, check=check)
 
 
 @app.command()
 def gossip(quick: Quick = False, json: Json = False, check: Check = False) -> None:
-    """What the news of a thousand-node cell costs one agent, with real sockets and seals."""
-    from p2pkv.bench import gossip as bench
+    """Measure the overhead of gossip for one agent in a 1,000-node cluster, with real sockets and encryption."""
+    from p2pkv.bench.gossip import run as bench
 
     finish(bench.run(quick=quick), json=json, check=check)
 
 
 @app.command()
 def faults(quick: Quick = False, json: Json = False, check: Check = False) -> None:
-    """A long prefix from four holders behind 1 Gb/s links, and what a bad one among them costs (needs root)."""
+    """Measure fetching a long prefix from four peers on 1 Gb/s links, with and without a faulty peer. Needs root."""
     from p2pkv.bench import faults as bench
 
-    with cleaning_up():
+    with interruptible():
         measured = bench.run(quick=quick)
     finish(measured, json=json, check=check)
 
 
 @app.command()
 def ttft(
-    model: Annotated[Path, typer.Option(help="Where the small model is kept between runs.")] = Path(
+    model: Annotated[Path, typer.Option(help="Directory in which the small test model is cached.")] = Path(
         ".cache/demo-model"
     ),
+    tokens: Annotated[
+        list[int] | None,
+        typer.Option(min=256, max=8192, help="Prompt length, a multiple of 256. Repeatable. Default: 256 to 8192."),
+    ] = None,
+    mbit: Annotated[
+        list[float] | None, typer.Option(min=1, help="Link speed in Mb/s. Repeatable. Default: 10 to 10000.")
+    ] = None,
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Real vLLM, with p2pkv and without: prompt lengths against link speeds (needs `make vllm`, and root)."""
+    """Measure vLLM's TTFT with and without p2pkv, by prompt length and link speed. Needs `make vllm` and root."""
     from p2pkv.bench import ttft as bench
-    from p2pkv.bench.progress import Progress
+    from p2pkv.bench.harness.progress import Progress
     from p2pkv.demo.ttft import throttled
 
-    progress = Progress()
-    with cleaning_up(), throttled(model_dir=model, progress=progress.say) as scene:
-        measured = bench.run(scene, quick=quick, progress=progress)
+    if any(length % 256 for length in tokens or ()):
+        raise typer.BadParameter("must be a multiple of 256, the block size", param_hint="--tokens")
+    progress, rates = Progress(), [rate * 1e6 for rate in mbit or ()]
+    with interruptible(), throttled(model_dir=model, progress=progress.say) as scene:
+        measured = bench.run(scene, lengths=tokens or (), rates=rates, quick=quick, progress=progress)
     finish(measured, json=json, check=check)
 
 
 @app.command()
 def busy(
     transport: Annotated[str, typer.Option(help="auto, tcp or nixl.")] = "auto",
-    model: Annotated[Path, typer.Option(help="Where the small model is kept between runs.")] = Path(
+    model: Annotated[Path, typer.Option(help="Directory in which the small test model is cached.")] = Path(
         ".cache/demo-model"
     ),
     quick: Quick = False,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Pulls from beside a vLLM engine that is idle, inside a long prefill, stopped, dead (needs `make vllm`)."""
+    """Measure fetches from a node whose vLLM engine is idle, prefilling, stopped or dead. Needs `make vllm`."""
     from p2pkv.bench import busy as bench
-    from p2pkv.bench.progress import Progress
+    from p2pkv.bench.harness.progress import Progress
     from p2pkv.demo.busy import busy_source
 
     progress = Progress()
     with (
-        cleaning_up(),
+        interruptible(),
         busy_source(
             transport=transport, prompt_tokens=bench.PROMPT_TOKENS, model_dir=model, progress=progress.say
         ) as scene,

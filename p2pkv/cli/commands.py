@@ -4,22 +4,27 @@ from typing import Final
 
 COMMANDS: Final[dict[str, str]] = {
     "agent": "Run this node's agent.",
-    "router": "Send requests where their first token comes soonest.",
-    "status": "Say how this node is, what is wrong, and what to do next.",
-    "top": "Show the cell live: who pulls from whom, and how fast.",
+    "router": "Route requests to the engine with the lowest TTFT.",
+    "status": "Show a node's usage, hit rate and problems.",
+    "top": "Show live usage and throughput for all nodes.",
     "drain": "Hand hot blocks to peers before this node is stopped.",
-    "evict": "Drop blocks of this node, or count them.",
-    "lookup": "Ask an agent who holds a prefix.",
-    "explain": "Say how an agent would get a prefix, how far, and why.",
-    "warm": "Fill a cold agent with what its peers used last.",
-    "doctor": "Say what does not work on this host, and what to do.",
-    "support-bundle": "Pack what others need to help you, without secrets.",
-    "bench": "Measure, beside raw sockets and other limits.",
-    "keys": "Make and rotate the keys of a cell.",
-    "token": "Make a token for an operator.",
-    "sim": "Simulate a cell: deaths, partitions, restarts, chaos.",
+    "evict": "Evict or count a node's blocks.",
+    "lookup": "Show which nodes hold a prompt's prefix.",
+    "explain": "Show an agent's fetch plan for a prompt.",
+    "warm": "Prefetch the blocks that peers used most recently.",
+    "doctor": "Check this host, its GPUs or the cluster for problems.",
+    "support-bundle": "Collect diagnostics into an archive, without secrets.",
+    "bench": "Run benchmarks.",
+    "keys": "Generate and rotate the cell's keys.",
+    "token": "Create a token for the HTTP API.",
+    "sim": "Simulate gossip with failures, partitions and restarts.",
     "record": "Record a node's requests as a trace for sim-cache.",
-    "sim-cache": "Try eviction policies on a trace of requests.",
-    "demo": "One prefix, two vLLM replicas: cold, pulled, recomputed.",
+    "sim-cache": "Compare eviction policies on a request trace.",
+    "demo": "Compare cold, fetched and recomputed prefixes on vLLM.",
 }
-"""Subcommands in the order that help shows them, each with its line there. The module is ``p2pkv.cli.<name>``."""
+"""Maps each subcommand's name to its one-line summary, in the order shown in the help. A subcommand is implemented in
+the module ``p2pkv.cli.<name>`` or ``p2pkv.cli.ops.<name>``.
+"""
+
+IN_OPS: Final = {"status", "top", "drain", "evict", "lookup", "explain", "warm", "doctor", "support-bundle", "record"}
+"""The subcommands that are implemented in ``p2pkv.cli.ops.<name>``."""

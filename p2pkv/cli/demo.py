@@ -1,4 +1,4 @@
-"""``p2pkv demo``: one prefix, two vLLM replicas."""
+"""``p2pkv demo``: share a prompt prefix between vLLM replicas on one machine."""
 
 from __future__ import annotations
 
@@ -15,48 +15,49 @@ from p2pkv.demo.cluster import Cluster, Connector
 
 
 def demo(
-    replicas: Annotated[int, typer.Option(min=2, max=8, help="vLLM replicas, each with an agent.")] = 2,
-    prompts: Annotated[int, typer.Option(min=1, max=64, help="Prompts, each with a prefix of its own.")] = 3,
-    prompt_tokens: Annotated[int, typer.Option(help="Tokens of each prefix.")] = 4096,
-    transport: Annotated[str, typer.Option(help="auto, tcp or nixl.")] = "auto",
+    replicas: Annotated[int, typer.Option(min=2, max=8, help="Number of vLLM replicas, each with an agent.")] = 2,
+    prompts: Annotated[int, typer.Option(min=1, max=64, help="Number of prompts, each with its own prefix.")] = 3,
+    prompt_tokens: Annotated[int, typer.Option(help="Length of each prefix in tokens.")] = 4096,
+    transport: Annotated[str, typer.Option(help="Transport for block data: auto, tcp or nixl.")] = "auto",
     connector: Annotated[
         Connector, typer.Option(help="tier: P2PKVTier. pages: P2PKVConnector, which shares vLLM's own KV pages.")
     ] = Connector.TIER,
-    model: Annotated[Path, typer.Option(help="Directory of a model. Where there is none, a small one is made.")] = Path(
+    model: Annotated[Path, typer.Option(help="Model directory. If it has no model, a small one is generated.")] = Path(
         ".cache/demo-model"
     ),
     scale_out: Annotated[
-        bool, typer.Option("--scale-out", help="At the end a node joins, and is warm before its first request.")
+        bool, typer.Option("--scale-out", help="Finally add a node and warm it up before its first request.")
     ] = False,
-    keep: Annotated[bool, typer.Option(help="Leave the cluster up afterwards, until Ctrl-C.")] = False,
+    keep: Annotated[bool, typer.Option(help="Keep the cluster running afterwards, until Ctrl-C.")] = False,
     json_: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the table.")] = False,
 ) -> None:
-    """Send the same prompts cold to A, pulled to B, and recomputed on B without p2pkv; compare time and tokens.
+    """Demonstrate KV cache sharing between two vLLM replicas. Compares TTFT and output when replica A computes a
+    prompt, when replica B fetches the prompt's KV cache from A, and when B recomputes the prompt.
 
-    Needs vLLM: installed beside p2pkv, or in another environment whose Python P2PKV_VLLM_PYTHON names.
+    Requires vLLM. If vLLM is installed in another environment, set P2PKV_VLLM_PYTHON to that environment's interpreter.
 
-    Exits 1 when anything is not as promised, 2 when something does not start.
+    Exits with 1 if a check fails, and with 2 if a process does not start.
     """
-    from p2pkv.demo.report import Outcome, table
+    from p2pkv.demo.report import DemoReport, table
     from p2pkv.demo.run import run_demo, wait_for_interrupt
 
     started = time.monotonic()
-    # However it is asked to end, and even where a shell started it in the background with SIGINT ignored: clean up.
+    # Clean up on both signals, even if a shell started this in the background with SIGINT ignored.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
 
-    def say(text: str) -> None:
+    def progress(text: str) -> None:
         print(f"[{time.monotonic() - started:5.1f} s] {text}", file=sys.stderr, flush=True)
 
-    def show(outcome: Outcome) -> None:
+    def show(outcome: DemoReport) -> None:
         if json_:
             print(msgspec.json.encode({**msgspec.to_builtins(outcome), "ok": outcome.ok}).decode(), flush=True)
         else:
             print(table(outcome), flush=True)
 
-    def show_and_wait(cluster: Cluster, outcome: Outcome) -> None:
+    def show_and_wait(cluster: Cluster, outcome: DemoReport) -> None:
         show(outcome)
-        wait_for_interrupt(cluster, say)
+        wait_for_interrupt(cluster, progress)
 
     outcome = run_demo(
         replicas=replicas,
@@ -64,7 +65,7 @@ def demo(
         prompt_tokens=prompt_tokens,
         transport=transport,
         model_dir=model,
-        progress=say,
+        progress=progress,
         connector=connector,
         scale_out=scale_out,
         keep=show_and_wait if keep else None,

@@ -1,6 +1,7 @@
-"""An agent's HTTP endpoint, as commands reach it: by this host's settings, with its token and certificates.
+"""The HTTP client that CLI commands use to reach an agent.
 
-On a node nothing has to be typed: the agent's own configuration says where it listens, and where its tokens are.
+On a node that runs an agent, the client needs no command-line options. It reads the address, token and certificates
+from the local agent's configuration.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import os
 import ssl
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
@@ -19,143 +20,166 @@ from urllib.parse import urlsplit
 
 import typer
 
-from p2pkv.agent import tokens
-from p2pkv.config import Config, Given, Http, load
+from p2pkv.agent.http import auth
+from p2pkv.config import Config, Http, SettingValue, load
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, InvalidArgument
 
 SYSTEM_FILE: Final = Path("/etc/p2pkv/p2pkv.yaml")
-"""Where docs/install.md puts it: a login shell has none of the service's variables."""
+"""The system-wide configuration file described in docs/install.md. CLI commands fall back to this file, because login
+shells do not have the agent service's environment variables.
+"""
 PORT: Final = 7840
 TIMEOUT_S: Final = 90.0
-"""An agent that asks a thousand nodes, half of them dead, takes a minute."""
+"""Timeout in seconds for HTTP requests to an agent. The timeout is long because a cluster-wide query takes about a
+minute when half of 1,000 nodes are dead.
+"""
 ANSWER_BYTES_MAX: Final = 64 << 20
 REASON_BYTES_MAX: Final = 2_000
 TOKEN: Final = "P2PKV_TOKEN"
 NOTE: Final = "p2pkv-note"
 
 AgentOption = Annotated[
-    str, typer.Option(metavar="HOST:PORT", help="An agent's HTTP endpoint; default: this node's, by its settings.")
+    str, typer.Option(metavar="HOST:PORT", help="The agent's HTTP endpoint; default: this node's agent.")
 ]
 ConfigOption = Annotated[
     Path | None,
-    typer.Option(help=f"The agent's configuration file; default: $P2PKV_CONFIG, else {SYSTEM_FILE} if it is there."),
+    typer.Option(help=f"The agent's configuration file; default: $P2PKV_CONFIG, else {SYSTEM_FILE} if it exists."),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 
-def settings(config: Path | None, overrides: Iterable[Given] = ()) -> Config:
-    """Of this node's agent.
+def settings(config: Path | None, overrides: Iterable[SettingValue] = ()) -> Config:
+    """Load the configuration of this node's agent.
 
     Raises:
-        ConfigError: they are not good.
+        ConfigError: the configuration is invalid.
     """
     if config is None and not os.environ.get("P2PKV_CONFIG") and os.access(SYSTEM_FILE, os.R_OK):
         config = SYSTEM_FILE
     return load(config, overrides=overrides)
 
 
-class Fields(dict[str, Any]):
-    """An object of an answer. Whoever reads a field that it lacks has asked somebody else than an agent of today."""
+class ResponseFields(dict[str, Any]):
+    """A JSON object in an agent's HTTP response. Reading a missing field raises ``AgentUnavailable``, because a missing
+    field means that the server is not a compatible agent.
+    """
 
     def __missing__(self, name: str) -> Any:
-        hint = "Is --agent an agent's HTTP endpoint, of this version?"
-        raise AgentUnavailable("this is not what an agent answers", lacks=name, hint=hint)
+        hint = "Check that --agent is the HTTP endpoint of an agent of this version."
+        raise AgentUnavailable("unexpected response from the agent: a field is missing", lacks=name, hint=hint)
 
 
 def _decode(body: bytes) -> Any:
-    return json.loads(body, object_hook=Fields)
+    return json.loads(body, object_hook=ResponseFields)
 
 
-class Answer(NamedTuple):
-    """An agent's answer, and what it says beside it: what it leaves out."""
+class AgentResponse(NamedTuple):
+    """The decoded body of an agent's HTTP response, and the value of its ``p2pkv-note`` header. The header explains why
+    results were omitted.
+    """
 
     body: Any
     note: str
 
 
 class Endpoint:
-    """One agent.
+    """An HTTP client for one agent.
 
     Args:
-        agent: as people name it; empty: this node's.
-        config: this node's settings, or their file.
+        agent: the agent's address as given to ``--agent``; empty for this node's agent.
+        config: this node's configuration, or the path of its file.
 
     Raises:
-        ConfigError: this node's agent has no endpoint.
+        ConfigError: this node's agent has no HTTP endpoint, or its port is unknown.
     """
 
     def __init__(self, agent: str, config: Path | Config | None = None) -> None:
         self.settings = config if isinstance(config, Config) else settings(config)
         http = self.settings.http
         if not agent and not http.enabled:
-            hint = "Set http.enabled: true, and restart it; or name another agent with --agent."
+            hint = "Set http.enabled: true and restart the agent, or select another agent with --agent."
             raise ConfigError("this node's agent has no HTTP endpoint", hint=hint)
         if not agent and not http.port:
-            raise ConfigError("the agent's port is not known: http.port is 0", hint="Name it: --agent 127.0.0.1:PORT")
+            raise ConfigError("the agent's port is unknown: http.port is 0", hint="Pass --agent 127.0.0.1:PORT")
         self.url = endpoint(agent) if agent else _own(http)
         self._own = not agent
         self._opener = _opener(self.url, http, own=self._own)
 
     def get(self, path: str) -> Any:
-        """What the agent answers; see :meth:`_ask`."""
-        return self._ask(urllib.request.Request(self.url + path)).body
+        """Send a GET request to the agent and return the decoded JSON response. Raises the same errors as
+        :meth:`_send`.
+        """
+        return self._send(urllib.request.Request(self.url + path)).body
 
     def get_with(self, path: str, right: str) -> Any:
-        """The same with a token that has a right."""
-        return self._ask(self._with_token(urllib.request.Request(self.url + path), right)).body
+        """Send an authenticated GET request to the agent and return the decoded JSON response. ``right`` names the
+        permission that the API token must grant.
+        """
+        return self._send(self._with_token(urllib.request.Request(self.url + path), right)).body
 
     def text(self, path: str) -> str:
-        """The same of what is no JSON."""
-        return str(self._ask(urllib.request.Request(self.url + path), lambda body: body.decode(errors="replace")).body)
+        """Send a GET request and return the response as text."""
+        return str(self._send(urllib.request.Request(self.url + path), lambda body: body.decode(errors="replace")).body)
 
     def post(self, path: str, body: dict[str, Any], right: str) -> Any:
-        """The same with a body."""
+        """Send an authenticated POST request to the agent and return the decoded JSON response. ``right`` names the
+        permission that the API token must grant.
+        """
         return self.ask(path, body, right).body
 
-    def ask(self, path: str, body: dict[str, Any], right: str = "") -> Answer:
-        """The same with what the agent says beside its answer. Questions need no right."""
+    def ask(self, path: str, body: dict[str, Any], right: str = "") -> AgentResponse:
+        """Send a POST request, and return the JSON response together with its ``p2pkv-note`` header. ``right`` is the
+        token permission that the request needs, and is empty for read-only queries.
+        """
         request = urllib.request.Request(
             self.url + path, json.dumps(body).encode(), {"Content-Type": "application/json"}
         )
-        return self._ask(self._with_token(request, right) if right else request)
+        return self._send(self._with_token(request, right) if right else request)
 
     def _with_token(self, request: urllib.request.Request, right: str) -> urllib.request.Request:
         if token := self._token(right):
             request.add_unredirected_header("Authorization", f"Bearer {token}")
         return request
 
-    def _ask(self, request: urllib.request.Request, decode: Callable[[bytes], Any] = _decode) -> Answer:
-        """An answer.
+    def _send(self, request: urllib.request.Request, decode: Callable[[bytes], Any] = _decode) -> AgentResponse:
+        """Send an HTTP request to the agent and decode the response.
 
         Raises:
-            InvalidArgument: the agent refuses. Busy: it has too much to do. AgentUnavailable: none answers.
+            InvalidArgument: the agent rejected the request.
+            Busy: the agent returned HTTP 503.
+            AgentUnavailable: the agent is unreachable, or its response is malformed.
         """
         try:
             with self._opener.open(request, timeout=TIMEOUT_S) as response:
-                return Answer(decode(response.read(ANSWER_BYTES_MAX)), response.headers.get(NOTE, ""))
+                return AgentResponse(decode(response.read(ANSWER_BYTES_MAX)), response.headers.get(NOTE, ""))
         except urllib.error.HTTPError as error:
-            reason, hint = _told(error)
+            reason, hint = _parse_error(error)
             if error.code == HTTPStatus.SERVICE_UNAVAILABLE:
-                raise Busy("the agent is busy", url=self.url, reason=reason, hint=hint) from error
+                raise Busy("the agent is temporarily unavailable", url=self.url, reason=reason, hint=hint) from error
             if error.code == HTTPStatus.UNAUTHORIZED:
-                hint += f" Commands take it from {TOKEN}; without --agent, also from that file."
-            raise InvalidArgument("the agent refuses", status=error.code, reason=reason, hint=hint) from error
+                hint += f" Commands read the token from {TOKEN} or, without --agent, from the token file."
+            raise InvalidArgument(
+                "the agent rejected the request", status=error.code, reason=reason, hint=hint
+            ) from error
         except (OSError, ValueError, HTTPException) as error:
-            hint = "Does it run (systemctl status p2pkv), and would it start (p2pkv doctor)? Else name it with --agent."
-            raise AgentUnavailable("no agent answers", url=self.url, reason=error, hint=hint) from error
+            hint = "Check the agent with `systemctl status p2pkv` and `p2pkv doctor`, or select one with --agent."
+            raise AgentUnavailable("the agent is unreachable", url=self.url, reason=error, hint=hint) from error
 
     def _token(self, right: str) -> str:
-        """Of the environment, else, for this node's agent alone, of its own file; none: the agent says what is
-        missing."""
-        if token := os.environ.get(TOKEN):
+        """Return the API token for a request, or an empty string if no token is found.
+
+        The token is read from the ``P2PKV_TOKEN`` environment variable. If the variable is unset and the request goes
+        to this node's agent, the token is read from the agent's token file.
+        """
+        if token := os.environ.get(TOKEN, "").strip().lstrip("\ufeff"):  # $(cat FILE) keeps a byte-order mark
             return token
         path = self.settings.http.tokens
         if not path or not self._own:
             return ""
         try:
-            return next((each.secret for each in tokens.read(path) if right in tokens.ROLES[each.role]), "")
+            return next((each.secret for each in auth.read(path) if right in auth.ROLES[each.role]), "")
         except ConfigError as error:
-            hint = f"Do this as root or as the agent's user, or put a token into {TOKEN}. {error.hint}"
+            hint = f"Run this as root or as the agent's user, or set {TOKEN}. {error.hint}"
             raise ConfigError(error.message, hint=hint, **error.context) from error
 
 
@@ -165,7 +189,9 @@ def _own(http: Http) -> str:
 
 
 def _opener(url: str, http: Http, *, own: bool) -> urllib.request.OpenerDirector:
-    """Asks an agent itself, whatever proxy this shell has for the rest of the world. ``own``: it is this node's."""
+    """Build a URL opener that ignores proxy environment variables. ``own`` indicates that the URL points to this node's
+    agent.
+    """
     direct: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
     if url.startswith("https:"):
         direct.append(urllib.request.HTTPSHandler(context=_context(http, own=own)))
@@ -173,10 +199,12 @@ def _opener(url: str, http: Http, *, own: bool) -> urllib.request.OpenerDirector
 
 
 def _context(http: Http, *, own: bool) -> ssl.SSLContext:
-    """Trusts the agents' authority and the system's, and shows this node's certificate where agents want one."""
+    """Build a TLS context for connecting to an agent. The context trusts the system's CAs and the CA in
+    ``http.tls_authority``. If that setting is present, the context also presents a client certificate.
+    """
     try:
         context = ssl.create_default_context()
-        if own:  # whoever has signed its certificate, and whatever that names: others have to prove their name
+        if own:  # trust the local agent's certificate directly; other agents must pass hostname verification
             context.load_verify_locations(http.tls_certificate)
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             context.check_hostname = False
@@ -185,34 +213,45 @@ def _context(http: Http, *, own: bool) -> ssl.SSLContext:
             context.load_cert_chain(http.tls_certificate, http.tls_key)
         return context
     except OSError as error:
-        hint = "Do this as root or as the agent's user: http.tls_* are its files."
-        raise ConfigError("the certificates cannot be read", reason=error, hint=hint) from error
+        hint = "Run this as root or as the agent's user, who can read the http.tls_* files."
+        raise ConfigError("cannot read the TLS certificates", reason=error, hint=hint) from error
 
 
 def endpoint(agent: str) -> str:
-    """The base URL of an agent that is named as people name it: ``host``, ``host:port`` or ``http://host:port/``."""
+    """Convert an agent address (``host``, ``host:port`` or ``http://host:port/``) to a base URL."""
     parts = urlsplit(agent if "://" in agent else f"http://{agent}")
     try:
         port = parts.port or PORT
     except ValueError:
         port = 0
     if not parts.hostname or not port or parts.scheme not in ("http", "https"):
-        raise InvalidArgument("this names no agent", agent=agent, hint=f"For instance --agent 10.0.0.5:{PORT}")
+        raise InvalidArgument("invalid agent address", agent=agent, hint=f"For example: --agent 10.0.0.5:{PORT}")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{parts.scheme}://{host}:{port}{parts.path.rstrip('/')}"
 
 
-def _told(refusal: urllib.error.HTTPError) -> tuple[str, str]:
-    """An agent's refusal: what is wrong, and what to do about it. Of whoever else answers: its text."""
+def _parse_error(response: urllib.error.HTTPError) -> tuple[str, str]:
+    """Return the error message and the suggested fix from an agent's HTTP error response. If the body is not in the
+    agent's JSON format, the start of the raw body is used as the message.
+    """
     body = b""
     try:
-        body = refusal.read(REASON_BYTES_MAX)
-        told = json.loads(body)
-        return str(told["error"]), str(told.get("hint") or "Correct what the reason names, and ask again.")
+        body = response.read(REASON_BYTES_MAX)
+        fields = json.loads(body)
+        return str(fields["error"]), str(fields.get("hint") or "Correct the request and try again.")
     except (OSError, HTTPException, ValueError, TypeError, KeyError):
-        return body[:500].decode(errors="replace"), "Is --agent an agent's HTTP endpoint, of this version?"
+        return body[:500].decode(
+            errors="replace"
+        ), "Check that --agent is the HTTP endpoint of an agent of this version."
+
+
+def node_text(row: Mapping[str, Any]) -> str:
+    """Format a node from an agent's JSON response as ``name (ID)``. Only the ID is shown if the name is missing, as in
+    responses from agent version 1.0.0.
+    """
+    return plain(f"{row['name']} ({row['node']})" if row.get("name") else row["node"])
 
 
 def plain(text: object) -> str:
-    """Text of others, without what a terminal would obey."""
+    """Replace non-printable characters with ``?``, so that untrusted text cannot control the terminal."""
     return "".join(c if c.isprintable() else "?" for c in str(text))

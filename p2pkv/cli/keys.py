@@ -1,4 +1,6 @@
-"""``p2pkv keys``: make the cell's keys, and rotate them without downtime."""
+"""``p2pkv keys``: generate the shared keys that authenticate agents to each other, and rotate the keys without
+downtime.
+"""
 
 from __future__ import annotations
 
@@ -13,36 +15,36 @@ import typer
 
 from p2pkv.cli.app import application
 from p2pkv.errors import ConfigError, InvalidArgument
-from p2pkv.gossip.keyfile import read, write
-from p2pkv.gossip.keyring import KEY_BYTES, Key, Keyring
+from p2pkv.gossip.auth.keyfile import read, write
+from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 
 app = application(
-    help="Make and rotate the keys of a cell. All nodes have the same keys. To rotate: `install` makes a new key in "
-    "one file, and `install --from` brings it from there to every other node; when all have it, `use` it on every "
-    "node; when all do, `remove` the old one on every node. docs/keys.md has the commands.",
+    help="Generate and rotate the cell's keys. All nodes share the same keys. To rotate, finish each step on all nodes "
+    "before the next: `install` a new key on one node, copy it to the others with `install --from`, `use` it, then "
+    "`remove` the old key. See docs/keys.md.",
     no_args_is_help=True,
 )
 
 File = Annotated[Path, typer.Option("--file", metavar="PATH", help="The key file.")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
-Id = Annotated[str, typer.Argument(metavar="ID", help="A key's id, as `p2pkv keys list` shows it.")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="A key ID from `p2pkv keys list`.")]
 
 
 @app.command()
 def generate(file: File, json_: Json = False) -> None:
-    """Make a key file with one new key. Refuses where there is a file already."""
+    """Create a key file with one new key. Fails if the file already exists."""
     if os.path.lexists(file):
-        raise ConfigError("there is a file already", path=file, hint="`p2pkv keys install` adds a key to it.")
+        raise ConfigError("the key file already exists", path=file, hint="Use `p2pkv keys install` to add a key.")
     _save(file, Keyring([Key(secrets.token_bytes(KEY_BYTES))]), json_)
 
 
 @app.command("list")
 def list_(
     file: File,
-    in_use: Annotated[bool, typer.Option("--in-use", help="Only the id of the key in use, for scripts.")] = False,
+    in_use: Annotated[bool, typer.Option("--in-use", help="Print only the ID of the key in use.")] = False,
     json_: Json = False,
 ) -> None:
-    """Show the ids of the keys; the one in use is the first."""
+    """List the IDs of the keys in the key file. The key used for outgoing messages is listed first."""
     keyring = read(file)
     if in_use and not json_:
         print(f"{keyring.in_use.id:08x}")
@@ -55,44 +57,53 @@ def install(
     file: File,
     source: Annotated[
         Path | None,
-        typer.Option("--from", metavar="PATH", help="A key file that has it (- = standard input); default: a new key."),
+        typer.Option("--from", metavar="PATH", help="Key file to import (- for stdin); default: generate a new key."),
     ] = None,
     json_: Json = False,
 ) -> None:
-    """Make a new key, on one node; with --from, add what another node has. It is accepted now, and not used yet."""
+    """Add a new key to the key file, or import another node's keys with --from. Added keys are accepted for incoming
+    messages, but are not yet used for outgoing messages.
+    """
     keyring = read(file)
     if source is None:
         added = [Key(secrets.token_bytes(KEY_BYTES))]
-        then = f"note: only this file has {added[0].id:08x}. Every other node gets it by `p2pkv keys install --from`."
+        note = (
+            f"note: only this file has {added[0].id:08x}. Copy it to all other nodes with `p2pkv keys install --from`."
+        )
     else:
         added = [key for key in read(source) if key not in keyring]
-        then = "" if added else f"note: {source} has no key that is not here already"
+        note = "" if added else f"note: all keys in {source} are already installed"
     if added:
         write(file, keyring := keyring.install(*added))
     _show(keyring, json_)
-    if then:
-        print(then, file=sys.stderr)
+    if note:
+        print(note, file=sys.stderr)
 
 
 @app.command()
 def use(
     file: File,
     key: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="As `p2pkv keys list` shows it; default: the only other one.")
+        str | None,
+        typer.Argument(metavar="[ID]", help="A key ID from `p2pkv keys list`; default: the only unused key."),
     ] = None,
     json_: Json = False,
 ) -> None:
-    """Seal with another key that is installed. First see that every node has it."""
+    """Use a different key from the key file for outgoing messages. Install the key on every node first."""
     keyring = read(file)
     others = [other for other in keyring if other != keyring.in_use]
     if key is None and len(others) != 1:
-        raise ConfigError("which key is not clear", others=[f"{other.id:08x}" for other in others], hint="Name its id.")
+        raise ConfigError(
+            "cannot determine which key to use", others=[f"{other.id:08x}" for other in others], hint="Pass the key ID."
+        )
     _save(file, keyring.use(others[0].id if key is None else _id(key)), json_)
 
 
 @app.command()
 def remove(file: File, key: Id, json_: Json = False) -> None:
-    """Take a key out that is not in use. First see that no node uses it any more."""
+    """Remove an inactive key from the key file. First make sure that no node still uses the key for
+    outgoing messages.
+    """
     _save(file, read(file).remove(_id(key)), json_)
 
 
@@ -100,7 +111,7 @@ def _id(text: str) -> int:
     try:
         return int(text, 16)
     except ValueError as error:
-        raise InvalidArgument("a key's id is hexadecimal", id=text, hint="`p2pkv keys list` shows them.") from error
+        raise InvalidArgument("a key ID must be hexadecimal", id=text, hint="See `p2pkv keys list`.") from error
 
 
 def _save(file: Path, keyring: Keyring, json_: bool) -> None:

@@ -1,4 +1,4 @@
-"""An agent as a process: its signals, its standard descriptors, and whom it tells that it is up."""
+"""Process management for the agent: signals, standard descriptors and readiness notification."""
 
 from __future__ import annotations
 
@@ -21,16 +21,21 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("p2pkv.agent")
 
-ENDS: Final = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 TIER_THREADS: Final = ("p2pkv-disk", "p2pkv-shared", "p2pkv-demote", "p2pkv-renew")
-STANDARD: Final = 3
-"""Descriptors below this one are never closed: whatever was opened next would take the place of standard output."""
+STANDARD_FDS: Final = 3
+"""Number of standard file descriptors (stdin, stdout and stderr). The agent never closes these descriptors. Otherwise,
+a file opened later could reuse the number of stdout or stderr and receive log output.
+"""
 
 
 def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None] = lambda: None) -> None:
-    """Run an agent until SIGTERM, SIGINT, or the end of the terminal that it was started from.
+    """Run an agent until it receives SIGTERM or SIGINT, or until its controlling terminal closes.
 
-    ``ready_fd`` is told once it is up. ``reload``: what any other SIGHUP asks for.
+    Args:
+        ready_fd: a file descriptor to which one JSON line is written once the agent has started.
+        reload: a callback that reloads the configuration. It is called on SIGHUP, unless the signal was sent because
+            the terminal closed.
     """
     import uvloop
 
@@ -49,36 +54,36 @@ def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None
             else:
                 loop.call_soon_threadsafe(stop.set)
 
-        # Not ``loop.add_signal_handler``: taking that away goes through the default action, and a second signal that
-        # comes just then turns a clean end into a death.
-        for number in (*ENDS, signal.SIGHUP):
+        # Avoid ``loop.add_signal_handler``: removing its handler briefly restores the default action, so a second
+        # signal at that moment would kill the process during a clean shutdown.
+        for number in (*STOP_SIGNALS, signal.SIGHUP):
             signal.signal(number, on_signal)
         await daemon.start()
         try:
             if ready_fd is not None:
-                tell_ready(daemon, ready_fd)
-            tell_systemd("READY=1")
+                notify_ready(daemon, ready_fd)
+            notify_systemd("READY=1")
             await stop.wait()
         finally:
-            tell_systemd("STOPPING=1")
+            notify_systemd("STOPPING=1")
             await daemon.stop()
-            for number in (*ENDS, signal.SIGHUP):
+            for number in (*STOP_SIGNALS, signal.SIGHUP):
                 signal.signal(number, signal.SIG_IGN)
-            leave_what_hangs()
+            exit_if_storage_hangs()
 
     uvloop.run(main())
 
 
-def leave_what_hangs() -> None:
-    """End the process now if a thread waits for a device or a file system that does not answer."""
+def exit_if_storage_hangs() -> None:
+    """Exit the process immediately if a storage thread is still blocked on an unresponsive device or file system."""
     if any(thread.name.startswith(TIER_THREADS) for thread in threading.enumerate()):
-        log.warning("a disk or the shared storage does not answer: the process ends without it")
+        log.warning("a disk or the shared storage is not responding: exiting without waiting for its I/O")
         logging.shutdown()
         os._exit(0)
 
 
 def has_terminal() -> bool:
-    """Whether this process belongs to a terminal that is still there."""
+    """Return whether this process still has a controlling terminal."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
@@ -87,10 +92,11 @@ def has_terminal() -> bool:
 
 
 def check_descriptor(descriptor: int) -> None:
-    """Look at ``--ready-fd`` before anything else is opened, and could get its number.
+    """Validate the ``--ready-fd`` descriptor. Call this before opening any file, because a newly opened file could take
+    the same descriptor number.
 
     Raises:
-        ConfigError: it is not open, or not for writing.
+        ConfigError: the descriptor is not open for writing.
     """
     hint = "Open it in the shell that starts the agent: --ready-fd 3 3>FILE."
     try:
@@ -102,14 +108,18 @@ def check_descriptor(descriptor: int) -> None:
 
 
 def fill_standard_descriptors() -> None:
-    """Open those of 0, 1 and 2 that are closed: else the arena becomes standard error, and gets what is printed."""
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) < STANDARD:
+    """Open /dev/null in place of stdin, stdout or stderr if any of them is closed.
+
+    Otherwise, the arena's shared-memory file could be assigned that descriptor number, and log output would overwrite
+    KV blocks.
+    """
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) < STANDARD_FDS:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
 
 
-def tell_ready(daemon: Agent, descriptor: int) -> None:
-    """One JSON line: who this agent is and which ports it got (they may have been asked for as 0)."""
+def notify_ready(daemon: Agent, descriptor: int) -> None:
+    """Write a JSON line with the agent's identity and bound ports to the ``--ready-fd`` descriptor."""
     line = {
         "node": f"{daemon.node:016x}",
         "epoch": daemon.identity.epoch,
@@ -122,15 +132,17 @@ def tell_ready(daemon: Agent, descriptor: int) -> None:
     try:
         os.write(descriptor, json.dumps(line).encode() + b"\n")
     except BrokenPipeError:
-        pass  # whoever wanted to know has gone
+        pass  # the reader has exited
     except OSError as error:
-        log.warning("--ready-fd %d could not be told: %s", descriptor, error.strerror)
-    if descriptor >= STANDARD:
+        log.warning("cannot write to --ready-fd %d: %s", descriptor, error.strerror)
+    if descriptor >= STANDARD_FDS:
         os.close(descriptor)
 
 
-def tell_systemd(state: str) -> None:
-    """sd_notify(3), for units of ``Type=notify``; nothing where no service manager asks for it."""
+def notify_systemd(state: str) -> None:
+    """Send a service state notification, such as ``READY=1``, to systemd as described in sd_notify(3). Does nothing
+    unless ``NOTIFY_SOCKET`` is set.
+    """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
@@ -138,4 +150,4 @@ def tell_systemd(state: str) -> None:
         try:
             out.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)
         except OSError as error:
-            log.warning("the service manager could not be told %s: %s", state, error.strerror)
+            log.warning("cannot send %s to the service manager: %s", state, error.strerror)

@@ -1,4 +1,4 @@
-"""``p2pkv router``: an OpenAI-compatible proxy that knows what each engine has, and what it could pull."""
+"""``p2pkv router``: run the KV-cache-aware, OpenAI-compatible proxy."""
 
 from __future__ import annotations
 
@@ -18,45 +18,48 @@ import typer
 from p2pkv import config as configuration
 from p2pkv.cli.logs import set_up_logging
 from p2pkv.cli.process import check_descriptor
-from p2pkv.config import Config, Given
+from p2pkv.config import Config, SettingValue
 from p2pkv.config import Router as Settings
 from p2pkv.errors import ConfigError
+from p2pkv.extras import install_hint
 
 if TYPE_CHECKING:
-    from p2pkv.scheduler.ext_proc import Processor
-    from p2pkv.scheduler.traffic import Traffic
+    import grpc
+
+    from p2pkv.scheduler.server.ext_proc import EndpointPicker
+    from p2pkv.scheduler.server.traffic import Traffic
 
 
 def router(
     endpoint: Annotated[
-        list[str] | None, typer.Option(metavar="URL", help="An engine; repeatable (router.endpoints).")
+        list[str] | None, typer.Option(metavar="URL", help="An engine's URL; repeatable (router.endpoints).")
     ] = None,
     seed: Annotated[
-        list[str] | None, typer.Option(metavar="HOST:PORT", help="An agent of the cell; repeatable (peer.seeds).")
+        list[str] | None, typer.Option(metavar="HOST:PORT", help="An agent to join through; repeatable (peer.seeds).")
     ] = None,
-    port: Annotated[int | None, typer.Option(help="Port to listen on; 0 = any (router.port).")] = None,
-    config: Annotated[str | None, typer.Option(help="YAML file; P2PKV_CONFIG names one too.")] = None,
+    port: Annotated[int | None, typer.Option(help="Port to listen on; 0: any free port (router.port).")] = None,
+    config: Annotated[str | None, typer.Option(help="YAML configuration file; default: $P2PKV_CONFIG.")] = None,
     set_: Annotated[
-        list[str] | None, typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="Set one key; repeatable.")
+        list[str] | None, typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="Override a setting; repeatable.")
     ] = None,
     ready_fd: Annotated[
-        int | None, typer.Option(metavar="FD", help="Write a JSON line (the port) to this descriptor when up.")
+        int | None, typer.Option(metavar="FD", help="Write a JSON line (ports) to this descriptor after startup.")
     ] = None,
 ) -> None:
-    """Send each request where its first token comes soonest. Runs until SIGTERM or Ctrl-C."""
+    """Route each request to the engine with the lowest predicted TTFT. Runs until SIGTERM or Ctrl-C."""
     if ready_fd is not None:
         check_descriptor(ready_fd)
     flags = [
-        Given("router.endpoints", ",".join(endpoint) if endpoint else None, "--endpoint"),
-        Given("peer.seeds", ",".join(seed) if seed else None, "--seed"),
-        Given("router.port", port, "--port"),
+        SettingValue("router.endpoints", ",".join(endpoint) if endpoint else None, "--endpoint"),
+        SettingValue("peer.seeds", ",".join(seed) if seed else None, "--seed"),
+        SettingValue("router.port", port, "--port"),
     ]
-    first = [Given("peer.port", 0, "this command")]  # the agent of this host has the usual one
-    overrides = [*first, *configuration.pairs(set_), *(flag for flag in flags if flag.value is not None)]
+    defaults = [SettingValue("peer.port", 0, "this command")]  # this host's agent uses the default port
+    overrides = [*defaults, *configuration.pairs(set_), *(flag for flag in flags if flag.value is not None)]
     settings = configuration.load(config, overrides=overrides)
     set_up_logging(settings.log)
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a request takes two, and shells give 1,024
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # each request uses two; the default is 1,024
     import uvloop
 
     uvloop.run(_run(settings, ready_fd))
@@ -64,76 +67,91 @@ def router(
 
 async def _run(settings: Config, ready_fd: int | None) -> None:
     try:
-        from p2pkv.scheduler.engine_client import EngineClient
+        from p2pkv.scheduler.engines.client import EngineClient
     except ImportError as error:
-        raise ConfigError("p2pkv router needs aiohttp", hint="pip install 'p2pkv[router]'") from error
-    from p2pkv.agent.tokenizers import Tokenizers
-    from p2pkv.scheduler.choice import Chooser
-    from p2pkv.scheduler.fleet import Fleet
-    from p2pkv.scheduler.leaving import LeavingServer
-    from p2pkv.scheduler.observer import Observer
-    from p2pkv.scheduler.policy import Policy
-    from p2pkv.scheduler.proxy import READY, application
-    from p2pkv.scheduler.tokens import Tokenizing
-    from p2pkv.scheduler.traffic import Traffic
+        raise ConfigError("p2pkv router needs aiohttp", hint=install_hint("router")) from error
+    from p2pkv.query.tokenizers import Tokenizers
+    from p2pkv.scheduler.engines.fleet import Fleet
+    from p2pkv.scheduler.policy.pipeline import RoutingPolicy
+    from p2pkv.scheduler.requests.tokens import RequestTokenizer
+    from p2pkv.scheduler.routing.observer import Observer
+    from p2pkv.scheduler.routing.ranking import EngineRanker
+    from p2pkv.scheduler.server.proxy import READY, application
+    from p2pkv.scheduler.server.responses import StoredResponses
+    from p2pkv.scheduler.server.shutdown import GracefulServer
+    from p2pkv.scheduler.server.traffic import Traffic
 
     own = settings.router
-    policy = Policy.load(own.policy)
+    policy = RoutingPolicy.load(own.policy)
     async with EngineClient(key_file=own.api_key_file, silence_s=own.silence_s) as client:
-        observer = Observer(settings)
-        fleet = Fleet(own.endpoints, client, dns=own.dns, vitals=observer.vitals)
-        chooser = Chooser(observer, fleet, policy, Tokenizing(client, Tokenizers(own.tokenizers)))
-        traffic = Traffic(chooser, own)
+        observer = Observer(settings, lambda: traffic.problems())
+        fleet = Fleet(own.endpoints, client, dns=own.dns, node_stats=observer.node_stats, is_alive=observer.is_alive)
+        chooser = EngineRanker(observer, fleet, policy, RequestTokenizer(client, Tokenizers(own.tokenizers)))
+        traffic: Traffic = Traffic(chooser, StoredResponses(client), own)
 
         def state() -> str:
             if server.leaving:
                 return "leaving"
             if not chooser.informed:
                 return "starting"
-            return READY if fleet.usable() else fleet.why_none
+            return READY if fleet.reachable else fleet.why_none
 
         async def stop_processor(finish_s: float) -> None:
             if processor is not None:
                 await processor.stop(finish_s)
 
         app = application(traffic, client, state)
-        server = LeavingServer(app, leave_s=own.leave_s, finish_s=own.finish_s, beside=stop_processor)
+        server = GracefulServer(app, leave_s=own.leave_s, finish_s=own.finish_s, beside=stop_processor)
         listener = _listen(own.host, own.port)
         await observer.start()
-        fleet.start()
         processor = await _processor(traffic, own, lambda: state() == READY) if own.ext_proc else None
+        health, health_port = await _health(own, lambda: state() == READY) if own.health else (None, 0)
+        fleet.start()
         if ready_fd is not None:
             line = {
                 "port": listener.getsockname()[1],
                 "ext_proc": processor.port if processor else 0,
+                "health": health_port,
                 "pid": os.getpid(),
             }
             os.write(ready_fd, json.dumps(line).encode() + b"\n")
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, server.leave)
-        loop.add_signal_handler(signal.SIGINT, lambda: server.leave(at_once=True))  # a person waits
+        loop.add_signal_handler(signal.SIGINT, lambda: server.leave(at_once=True))  # Ctrl-C is interactive
         try:
             await server.serve(sockets=[listener])
         finally:
             await stop_processor(0.0)
+            if health is not None:
+                await health.stop(None)
             await fleet.stop()
             await asyncio.wait_for(observer.stop(), 5.0)
 
 
-async def _processor(traffic: Traffic, settings: Settings, ready: Callable[[], bool]) -> Processor:
+async def _processor(traffic: Traffic, settings: Settings, ready: Callable[[], bool]) -> EndpointPicker:
     try:
-        from p2pkv.scheduler.ext_proc import Processor
+        from p2pkv.scheduler.server.ext_proc import EndpointPicker
     except ImportError as error:
-        raise ConfigError("router.ext_proc needs gRPC", hint="pip install 'p2pkv[envoy]'") from error
+        raise ConfigError("router.ext_proc needs gRPC", hint=install_hint("envoy")) from error
     for engine in traffic.chooser.fleet.all:
         try:
             ipaddress.ip_address(urlsplit(engine.url).hostname or "")
         except ValueError:
-            hint = "Write its IP address, or put the name into router.dns."
-            raise ConfigError("Envoy cannot be sent to an engine's name", endpoint=engine.url, hint=hint) from None
-    made = Processor(traffic, ready=ready)
-    await made.start(settings.ext_proc, tls=settings.ext_proc_tls)
-    return made
+            hint = "Use the engine's IP address, or put the hostname in router.dns."
+            raise ConfigError(
+                "Envoy requires an engine's IP address, not a hostname", endpoint=engine.url, hint=hint
+            ) from None
+    processor = EndpointPicker(traffic, ready=ready)
+    await processor.start(settings.ext_proc, tls=settings.ext_proc_tls)
+    return processor
+
+
+async def _health(settings: Settings, ready: Callable[[], bool]) -> tuple[grpc.aio.Server, int]:
+    try:
+        from p2pkv.scheduler.server.grpc_health import serve_health
+    except ImportError as error:
+        raise ConfigError("router.health needs gRPC", hint=install_hint("envoy")) from error
+    return await serve_health(settings.health, ready)
 
 
 def _listen(host: str, port: int) -> socket.socket:

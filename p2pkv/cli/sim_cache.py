@@ -1,4 +1,4 @@
-"""``p2pkv sim-cache``: eviction policies on a trace. The simulating is :mod:`p2pkv.bench.sim_cache`'s."""
+"""``p2pkv sim-cache``: compare eviction policies on a request trace (:mod:`p2pkv.bench.sim.cache`)."""
 
 from __future__ import annotations
 
@@ -9,74 +9,77 @@ from typing import Annotated
 
 import typer
 
-from p2pkv.bench import sim_cache as bench
-from p2pkv.bench import trace as traces
-from p2pkv.bench.progress import Progress
-from p2pkv.bench.sim_cache_plot import svg
+from p2pkv.bench.harness import trace as traces
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.sim import cache as bench
+from p2pkv.bench.sim.cache_plot import svg
 from p2pkv.cli.bench import Check, Json, finish
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.policy import POLICIES, Policy, policy_class
 
 
 def sim_cache(
-    trace: Annotated[Path, typer.Option(help="Requests, a JSON object a line; may be gzipped.")],
+    trace: Annotated[Path, typer.Option(help="Request trace in JSON Lines format, optionally gzipped.")],
     policy: Annotated[
-        str, typer.Option(help=f"all, or some of {', '.join(POLICIES)} and your own module:Class, with commas.")
+        str, typer.Option(help="all, or a comma-separated list of lru, s3-fifo, reuse (ours) or module:Class.")
     ] = "all",
     sizes: Annotated[
-        str, typer.Option(help="Of the cache: shares of the trace's different blocks, or numbers of blocks.")
+        str, typer.Option(help="Cache sizes, as block counts or percentages of the trace's distinct blocks.")
     ] = "1%,2%,5%,10%",
     store: Annotated[
-        bool, typer.Option("--store", help="Let policies advise the agent's own store, which is LRU by itself.")
+        bool, typer.Option("--store", help="Run the policies on the agent's real store, which falls back to LRU.")
     ] = False,
-    plot: Annotated[Path | None, typer.Option(help="Write hit ratio against size as SVG.")] = None,
+    plot: Annotated[Path | None, typer.Option(help="Write an SVG plot of hit rate by cache size.")] = None,
     json: Json = False,
     check: Check = False,
 ) -> None:
-    """Hit ratios of eviction policies on a trace, beside the optimum and an endless cache."""
-    policies = policies_of(policy)
+    """Replay a request trace with several eviction policies, and compare their hit rates with those of the optimal
+    policy and of an unbounded cache.
+    """
+    policies = parse_policies(policy)
     if plot is not None and not plot.parent.is_dir():
-        raise InvalidArgument("there is no such directory for the plot", path=plot.parent)
+        raise InvalidArgument("the directory for --plot does not exist", path=plot.parent)
     progress = Progress()
     requests = traces.read(trace)
-    different = bench.different_blocks(requests)
-    progress.say(f"{len(requests)} requests, {different} different blocks")
-    report = bench.run(requests, policies, blocks_of(sizes, different), progress, in_store=store)
+    distinct = bench.distinct_blocks(requests)
+    progress.say(f"{len(requests)} requests, {distinct} distinct blocks")
+    report = bench.run(requests, policies, parse_sizes(sizes, distinct), progress, in_store=store)
     if plot is not None:
         rows = [row for row in report.rows if isinstance(row, bench.CacheRow)]
         plot.write_text(svg(f"Hit ratio of {trace.name}", rows))
     finish(report, json=json, check=check)
 
 
-def policies_of(text: str) -> dict[str, type[Policy]]:
-    """The policies of a list with commas, by name. Modules are found in the working directory, too.
+def parse_policies(text: str) -> dict[str, type[Policy]]:
+    """Resolve a comma-separated list of eviction policy names to classes. The module of a custom policy may be in the
+    working directory.
 
     Raises:
-        InvalidArgument: there is none of a name.
+        InvalidArgument: the list is empty or a policy is unknown.
     """
     names = list(POLICIES) if text == "all" else [name.strip() for name in text.split(",") if name.strip()]
     if not names:
-        raise InvalidArgument("--policy names none", hint=f"Known are all, {', '.join(POLICIES)}.")
+        raise InvalidArgument("--policy is empty", hint=f"Choose from all, reuse, {', '.join(POLICIES)}.")
     if any(":" in name for name in names) and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     return {name: policy_class(name) for name in names}
 
 
-def blocks_of(text: str, different: int) -> list[int]:
-    """``1%,500`` as numbers of blocks, each once, from small to large.
+def parse_sizes(text: str, distinct: int) -> list[int]:
+    """Convert a ``--sizes`` value such as ``1%,500`` to a sorted list of unique block counts.
 
     Raises:
-        InvalidArgument: it is something else.
+        InvalidArgument: a size is malformed or out of range.
     """
     found = set()
     for size in text.split(","):
         number, percent, rest = size.strip().partition("%")
         try:
-            blocks = different * float(number) / 100 if percent else int(number)
-            if rest or not 0 < blocks <= different:
+            blocks = distinct * float(number) / 100 if percent else int(number)
+            if rest or not 0 < blocks <= distinct:
                 raise ValueError(size)
         except ValueError:
-            hint = f"For example 1%,5%,2000: up to 100%, which is {different} blocks here."
-            raise InvalidArgument("--sizes are shares or numbers of blocks", value=size, hint=hint) from None
+            hint = f"For example 1%,5%,2000: up to 100%, which is {distinct} blocks here."
+            raise InvalidArgument("--sizes takes percentages or block counts", value=size, hint=hint) from None
         found.add(max(1, int(blocks)))
     return sorted(found)

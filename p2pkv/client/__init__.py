@@ -1,10 +1,13 @@
-"""What engines import: talk to the agent on this host.
+"""The client library that inference engines use to reach the agent on their host.
 
     client = AgentClient()                       # the agent's socket, or P2PKV_SOCKET
     cache  = client.open(Layout(...))            # one namespace
     cache.put(keys, buffers); cache.get_into(keys, buffers, deadline_ms=200)
 
-Light on purpose (no torch, numpy, nixl, fastapi or zeroconf; under 100 ms to import). See ``docs/client.md``.
+The ``client`` and ``cache`` modules are the public API. Internally, ``link`` reconnects and tracks asynchronous jobs,
+``connection`` performs the handshake, ``channel`` multiplexes requests on the socket, and ``arguments`` validates
+input. Importing the package takes under 100 ms and does not load torch, numpy, nixl, fastapi or zeroconf. See
+``docs/client.md``.
 """
 
 from p2pkv.client.cache import Cache, Match

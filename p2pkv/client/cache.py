@@ -1,8 +1,10 @@
-"""One namespace of the agent's store as an engine uses it: put, get, match, and regions of the engine's own memory.
+"""An engine's interface for storing, reading and looking up KV blocks in one cache namespace of the agent.
 
-Bytes never travel through the socket. ``get_into`` copies out of the agent's arena, mapped read-only here, while the
-agent holds the blocks under a lease; ``put`` copies into a staging region that the agent reads; ``store`` and ``load``
-make the agent copy from and to the engine's own shared memory.
+Block data is exchanged through shared memory and never passes through the socket:
+
+* ``get_into`` copies blocks out of the agent's arena, which the client maps read-only.
+* ``put`` copies blocks into a staging buffer that the agent reads.
+* ``store`` and ``load`` ask the agent to copy blocks from or to the engine's own shared memory.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from p2pkv.client.arguments import (
     whole,
 )
 from p2pkv.client.connection import Connection
-from p2pkv.client.gets import GET_KEYS, ask_for, into_buffers
+from p2pkv.client.gets import GET_KEYS, get_through_agent, into_buffers
 from p2pkv.client.holds import Hold
 from p2pkv.client.jobs import SOURCE_NAMES, STORED
 from p2pkv.client.link import DEADLINE_MS, Link
@@ -34,23 +36,30 @@ from p2pkv.client.region import Region, Staging
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from p2pkv.types import MASK64, Layout, Status, Tier
 from p2pkv.wire.engine import Done, Load, Matched, MatchKeys, Open, Opened, Prefetch, Replicate, Replicated, Store
-from p2pkv.wire.engine_types import Pace
+from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.limits import REGION_FILES_MAX
 
 PAGE: Final = 4096
 PREFETCH_MS: Final = 60_000
-LATE_S: Final = 1.0
-"""The agent answers at its deadline; the answer may come a little later."""
+RESPONSE_GRACE_S: Final = 1.0
+"""Extra seconds that the client waits for a prefetch response after the request's deadline. The extra time is needed
+because the agent may send its response only when the deadline is reached.
+"""
 
 STATUSES: Final[dict[int, Status]] = {status: status for status in Status}
 
 
 class Match(NamedTuple):
-    """Who holds how much of a chain. Counts are blocks from the beginning without a hole.
+    """The result of looking up a prompt's prefix in the cache. Each count is a number of consecutive KV blocks from the
+    start of the prompt.
 
-    ``local``: in this agent's store. ``anywhere``: by the best use of every live holder. ``nodes``: per node id (as 16
-    hexadecimal digits) the depth in any tier (``Tier.GONE``) and in each.
+    Attributes:
+        local: number of blocks in the local agent's memory.
+        anywhere: number of blocks available from all live nodes combined.
+        present: the location of each requested block: "local", "peer", or None if the block is not cached.
+        nodes: maps each node ID (16 hexadecimal digits) to the node's number of matched blocks per storage tier. The
+            special key ``Tier.GONE`` holds the node's count across all of its tiers.
     """
 
     local: int
@@ -60,8 +69,14 @@ class Match(NamedTuple):
 
 
 class Replica(NamedTuple):
-    """What a node does about blocks that it was told to replicate: so many are there, so many it begins to pull;
-    ``reason``: why it does not do more ("": it does all that its free memory allows)."""
+    """One node's response to a request to replicate KV blocks.
+
+    Attributes:
+        here: number of requested blocks that the node already has.
+        begun: number of blocks that the node started to fetch.
+        reason: a message that explains why the node is not fetching more blocks. Empty if the node is fetching all
+            requested blocks that fit in its free memory.
+    """
 
     here: int
     begun: int
@@ -69,10 +84,10 @@ class Replica(NamedTuple):
 
 
 class Cache:
-    """Made by :meth:`AgentClient.open`. Thread-safe.
+    """A thread-safe handle on one namespace of the cache, returned by :meth:`AgentClient.open`.
 
-    Keys are the engine's block hashes (8 to 64 bytes); buffers are anything with a contiguous buffer of exactly
-    ``layout.block_bytes`` bytes: bytearray, memoryview, numpy arrays, torch CPU tensors.
+    Keys are the engine's block hashes (8 to 64 bytes). A buffer is any contiguous object of exactly
+    ``layout.block_bytes`` bytes, such as a bytearray, memoryview, numpy array or torch CPU tensor.
     """
 
     def __init__(self, client: Link, layout: Layout, namespace: int) -> None:
@@ -82,20 +97,21 @@ class Cache:
         self._block_bytes = layout.block_bytes
 
     def announce(self, connection: Connection, deadline: float) -> None:
-        """Open the namespace with another agent, whose version may give it another number."""
+        """Reopen the cache namespace after a reconnect, since an upgraded agent may assign it a different ID."""
         self.namespace = connection.request(Open(self.layout), Opened, deadline=deadline).namespace
 
     # --- blocking ---
 
     def put(self, keys: Sequence[bytes], buffers: Sequence[Any], *, deadline_ms: int = DEADLINE_MS) -> list[bool]:
-        """Copy blocks into the agent's store. True where the block is there afterwards (also if it already was).
+        """Copy KV blocks into the agent's cache. Return True for each block that is now cached or was already cached.
 
-        The buffers are the caller's again on return. What does not fit, or is not done by the deadline, is False.
+        The buffers may be reused once this call returns. The result is False for blocks that do not fit or are not
+        stored before the deadline.
 
         Raises:
-            InvalidArgument: keys or buffers are of the wrong kind, number or size.
-            AgentUnavailable: no agent.
-            Busy: too many requests of this client are unanswered, or the agent takes none now.
+            InvalidArgument: keys or buffers have the wrong type, count or size.
+            AgentUnavailable: the agent is unreachable.
+            Busy: too many requests are in flight, or the agent is not accepting requests.
         """
         keys = block_keys(keys, buffers)
         views = self._views(buffers, writable=False)
@@ -105,7 +121,7 @@ class Cache:
     def put_from(
         self, keys: Sequence[bytes], write: Callable[[int, memoryview], object], *, deadline_ms: int = DEADLINE_MS
     ) -> list[Status]:
-        """:meth:`put` for blocks that lie in pieces: ``write`` gets a key's position, and a block to fill whole."""
+        """Store KV blocks, calling ``write(index, buffer)`` to fill in each block's data. Return one status per key."""
         keys, deadline_ms = block_keys(keys), milliseconds(deadline_ms)
         deadline = time.monotonic() + deadline_ms / 1000
         stored: list[Status] = []
@@ -125,10 +141,12 @@ class Cache:
         return stored + [Status.TIMEOUT] * (len(keys) - len(stored))
 
     def hold(self, keys: Sequence[bytes], *, deadline_ms: int = DEADLINE_MS) -> Hold:
-        """Have blocks in the arena, and read them there. One client may hold half of it; beyond that is BUSY.
+        """Fetch KV blocks into the agent's shared-memory arena, and pin them there for zero-copy reading.
+
+        One client may pin at most half of the arena. Blocks beyond that limit get the status BUSY.
 
         Raises:
-            AgentUnavailable: no agent.
+            AgentUnavailable: the agent is unreachable.
         """
         keys, deadline = block_keys(keys), time.monotonic() + milliseconds(deadline_ms) / 1000
         held = Hold(len(keys))
@@ -136,15 +154,15 @@ class Cache:
         return held
 
     def delete(self, keys: Sequence[bytes], *, deadline_ms: int = 2 * DEADLINE_MS) -> list[bool]:
-        """Drop blocks here, and at every peer that answers. True for those that there were.
+        """Delete blocks on this node and on every peer that responds. Return True for each block that existed.
 
         Raises:
-            AgentUnavailable, DeadlineExceeded: no agent, or no answer in time.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         request = Delete(self.namespace, block_keys(keys))
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
-        gone = set(self._client.connection(deadline).request(request, Deleted, deadline=deadline).keys)
-        return [key in gone for key in request.keys]
+        deleted = set(self._client.connection(deadline).request(request, Deleted, deadline=deadline).keys)
+        return [key in deleted for key in request.keys]
 
     def _views(self, buffers: Sequence[Any], *, writable: bool) -> list[memoryview]:
         return [
@@ -152,20 +170,20 @@ class Cache:
         ]
 
     def get_into(self, keys: Sequence[bytes], buffers: Sequence[Any], deadline_ms: int | None = None) -> list[bool]:
-        """Read blocks, from this host or from peers, into the caller's buffers. True where the bytes are the block's.
+        """Read blocks from this node or from peers into the caller's buffers. Return True for each hit.
 
-        Where it is False the buffer's contents are undefined. No agent, no holder, too slow: all are misses.
-        ``deadline_ms`` None: as long as the agent's ``transport.deadline_ms`` says.
+        After a miss, the buffer's contents are undefined. An unreachable agent and a timeout also count as misses.
+        ``deadline_ms`` defaults to the agent's ``transport.deadline_ms``.
 
         Raises:
-            InvalidArgument: keys or buffers are of the wrong kind, number or size.
+            InvalidArgument: keys or buffers have the wrong type, count or size.
         """
         return [status == Status.OK for status in self.get_statuses(keys, buffers, deadline_ms)]
 
     def get_statuses(
         self, keys: Sequence[bytes], buffers: Sequence[Any], deadline_ms: int | None = None
     ) -> list[Status]:
-        """Like :meth:`get_into`, saying why not."""
+        """Read KV blocks into the caller's buffers. Return one status per key: OK, or the reason for the miss."""
         keys = block_keys(keys, buffers)
         views = self._views(buffers, writable=True)
         deadline_ms = self._client.deadline_ms if deadline_ms is None else clamped_ms(deadline_ms)
@@ -178,24 +196,26 @@ class Cache:
             return [Status.LOST] * len(keys)
         here = None
         if connection.directory is not None:
-            here = connection.directory.copy_here(self.namespace, keys, views, self._block_bytes)
+            here = connection.directory.copy_local(self.namespace, keys, views, self._block_bytes)
         statuses = [Status.OK] * len(keys)
         rest = [i for i, copied in enumerate(here) if not copied] if here and any(here) else range(len(keys))
         for first in range(0, len(rest), GET_KEYS):
-            some = rest[first : first + GET_KEYS]
-            answers: list[int] = [Status.TIMEOUT] * len(some)
+            batch = rest[first : first + GET_KEYS]
+            answers: list[int] = [Status.TIMEOUT] * len(batch)
             if not first or time.monotonic() < deadline:
-                wanted, copy = [keys[i] for i in some], partial(into_buffers, connection, [views[i] for i in some])
-                answers = ask_for(connection, self.namespace, wanted, self._block_bytes, copy, deadline)
-            for i, status in zip(some, answers, strict=True):
+                wanted, copy = [keys[i] for i in batch], partial(into_buffers, connection, [views[i] for i in batch])
+                answers = get_through_agent(connection, self.namespace, wanted, self._block_bytes, copy, deadline)
+            for i, status in zip(batch, answers, strict=True):
                 statuses[i] = STATUSES[status]
         return statuses
 
     def match(self, keys: Sequence[bytes], *, deadline_ms: int = DEADLINE_MS) -> Match:
-        """Who holds this chain, by the agent's own index: no network.
+        """Look up which nodes hold the KV blocks of a prompt's prefix. ``keys`` are the prompt's block hashes in order.
+
+        The lookup uses the local agent's block index and contacts no peer.
 
         Raises:
-            AgentUnavailable, DeadlineExceeded: no agent, or no answer in time.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         request = MatchKeys(self.namespace, block_keys(keys), True)
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
@@ -213,26 +233,31 @@ class Cache:
         return Match(answer.local, answer.anywhere, [SOURCE_NAMES.get(s) for s in answer.present], nodes)
 
     def prefetch(self, keys: Sequence[bytes], *, deadline_ms: int = PREFETCH_MS) -> list[bool]:
-        """Have blocks in the agent's store ahead of need. True where they are there. Comes behind all gets and loads.
+        """Fetch KV blocks into the local agent's cache, at a lower priority than regular reads.
+
+        Returns True for each block that is cached locally afterwards.
 
         Raises:
-            InvalidArgument: keys or a deadline that cannot be.
-            AgentUnavailable, DeadlineExceeded: no agent, or no answer in time. Busy: it has too much to do.
+            InvalidArgument: the keys or the deadline are invalid.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
+            Busy: the agent is overloaded.
         """
         request = Prefetch(self.namespace, block_keys(keys), milliseconds(deadline_ms))
         deadline = time.monotonic() + request.deadline_ms / 1000
-        answer = self._client.connection(deadline).request(request, Done, deadline=deadline + LATE_S)
+        answer = self._client.connection(deadline).request(request, Done, deadline=deadline + RESPONSE_GRACE_S)
         return [status == Status.OK for status in answer.statuses]
 
     def replicate(
         self, keys: Sequence[bytes], nodes: Sequence[str], *, deadline_ms: int = DEADLINE_MS
     ) -> dict[str, Replica]:
-        """Have other nodes (ids as :meth:`match` names them) pull blocks, into what memory they have free. They do so
-        after they have answered; :meth:`match` shows when.
+        """Ask the given nodes to replicate KV blocks into their free memory.
+
+        ``nodes`` lists node IDs as returned by :meth:`match`. Each node responds immediately and fetches the blocks in
+        the background. Call :meth:`match` to check whether the blocks have arrived.
 
         Raises:
-            InvalidArgument: not a node id, or too many of them.
-            AgentUnavailable, DeadlineExceeded: no agent, or no answer in time.
+            InvalidArgument: a node ID is invalid, or too many nodes are given.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         request = Replicate(self.namespace, block_keys(keys), numbers := node_numbers(nodes))
         if not numbers:
@@ -252,20 +277,24 @@ class Cache:
         more: Sequence[tuple[int, int]] = (),
         deadline_ms: int = DEADLINE_MS,
     ) -> Region:
-        """Let the agent read and write the engine's own shared memory (a memfd, a file in /dev/shm), by descriptor.
+        """Share a region of the engine's memory (a memfd or a file in /dev/shm) with the agent for reading and writing.
 
-        Slot ``i`` is the ``layout.block_bytes`` bytes at ``offset + i * slot_bytes``. The descriptor is duplicated.
-        ``more``: further files that the region goes on in, each from its beginning: (descriptor, slots in it).
+        The region is an array of slots that hold one KV block each. Slot ``i`` starts at ``offset + i * slot_bytes``.
+        ``more`` extends the region with additional files, given as (descriptor, slot count) pairs, whose slots start at
+        offset 0. The file descriptors are duplicated.
 
         Raises:
-            InvalidArgument: a file is smaller than that, or a slot is smaller than a block.
-            AgentUnavailable, DeadlineExceeded: no agent, or no answer in time. Unavailable: it knows one file only.
+            InvalidArgument: a file is too small for its slots, or a slot is smaller than a block.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
+            Unavailable: the agent is too old to support a region that spans several files.
         """
         files = [(each, whole(count, "slots")) for each, count in ((fd, slots), *more)]
         slots, offset = whole(sum(count for _, count in files), "slots"), whole(offset, "offset", MASK64)
         slot_bytes = whole(slot_bytes, "slot_bytes", MASK64) or self.layout.block_bytes
         if offset > MASK64 - slots * slot_bytes:
-            raise InvalidArgument("no file holds that", offset=offset, slots=slots, slot_bytes=slot_bytes)
+            raise InvalidArgument(
+                "the region exceeds the maximum file size", offset=offset, slots=slots, slot_bytes=slot_bytes
+            )
         if len(files) > REGION_FILES_MAX:
             raise InvalidArgument("too many files for a region", files=len(files), limit=REGION_FILES_MAX)
         if slot_bytes < self.layout.block_bytes:
@@ -275,8 +304,8 @@ class Cache:
         try:
             region = Region(self._client, [(os.dup(each), count) for each, count in files], offset, slot_bytes)
         except TypeError:
-            hint = "Of a file pass file.fileno()."
-            raise InvalidArgument("fd is no descriptor", type=type(fd).__name__, hint=hint) from None
+            hint = "For a file object, pass file.fileno()."
+            raise InvalidArgument("fd is not a file descriptor", type=type(fd).__name__, hint=hint) from None
         try:
             region.announce(connection, deadline)
         except BaseException:
@@ -284,27 +313,34 @@ class Cache:
             raise
         return region
 
-    # --- jobs: wait for nobody ---
+    # --- non-blocking jobs ---
 
     def submit_match(
         self,
         keys: Sequence[bytes],
         *,
         deadline_ms: int = DEADLINE_MS,
-        pace: Pace = UNKNOWN_PACE,
+        pace: PrefillRate = UNKNOWN_PACE,
         first: int = 0,
         before: Sequence[bytes] = (),
     ) -> int:
-        """Ask who holds these blocks; the answer comes out of :meth:`AgentClient.poll`.
+        """Start an asynchronous job that looks up which KV blocks are cached, and return the job ID.
+        :meth:`AgentClient.poll` returns the result.
 
-        ``pace``: what computing takes this engine, from the first key on. The keys are then a chain, and blocks that a
-        peer has but that would come later than they are computed are answered as if nobody had them. ``first``: so many
-        blocks of the chain are before these; the dashboard counts prefixes by it. ``before``: their keys; the agent's
-        eviction policy goes by whole prompts, and passes over those whose beginning it is not told.
+        Args:
+            pace: the engine's estimated prefill time per block, starting at the first key. If given, ``keys`` must be
+                consecutive blocks of one prompt. Remote blocks that would take longer to fetch than to recompute are
+                then reported as misses.
+            first: the number of blocks that precede ``keys`` in the prompt. Used for the dashboard's prefix statistics.
+            before: the keys of the blocks that precede ``keys`` in the prompt. The eviction policy tracks whole
+                prompts, so it ignores a lookup if the prompt's first blocks are unknown.
 
-        Raises (all jobs):
-            InvalidArgument: keys, slots, or a number that cannot be.
-            Busy: too much is unanswered. AgentUnavailable: not connected (a connection is being made).
+        Raises:
+            InvalidArgument: the keys or a numeric argument are invalid.
+            Busy: too many requests are in flight.
+            AgentUnavailable: the client is not connected. It reconnects in the background.
+
+        The other methods that start a job raise the same errors.
         """
         keys = block_keys(keys)
         known = block_keys(before)
@@ -312,12 +348,15 @@ class Cache:
         return self._client.submit(request, "match", len(keys), milliseconds(deadline_ms))
 
     def submit_prefetch(self, keys: Sequence[bytes], *, deadline_ms: int = PREFETCH_MS) -> int:
-        """:meth:`prefetch` as a job."""
+        """Start :meth:`prefetch` as a non-blocking job, and return the job ID."""
         request = Prefetch(self.namespace, block_keys(keys), milliseconds(deadline_ms))
         return self._client.submit(request, "prefetch", len(request.keys), request.deadline_ms)
 
     def store(self, keys: Sequence[bytes], region: Region, slots: Sequence[int], *, deadline_ms: int = 10_000) -> int:
-        """Copy slots of a region into the agent's store. They must not change until the job's result."""
+        """Start a job that copies KV blocks from slots of a shared-memory region into the agent's cache.
+
+        The caller must not modify the slots until the job completes.
+        """
         keys, slots = self._job_of(keys, region, slots)
         request = Store(self.namespace, keys, region.number, slots, milliseconds(deadline_ms))
         return self._client.submit(request, "store", len(keys), request.deadline_ms)
@@ -329,12 +368,17 @@ class Cache:
         slots: Sequence[int],
         deadline_ms: int | None = None,
         *,
-        pace: Pace = UNKNOWN_PACE,
+        pace: PrefillRate = UNKNOWN_PACE,
     ) -> int:
-        """Write blocks, from this host or from peers, into slots of a region. They are the agent's until the result.
+        """Start an asynchronous job that loads local or remote KV blocks into slots of a shared-memory region, and
+        return the job ID.
 
-        ``deadline_ms`` None: as long as the agent's ``transport.deadline_ms`` says. ``pace``: what computing takes this
-        engine. What falls behind that is given up before the deadline, the rest of the chain with it.
+        The agent may write to the slots until the job completes.
+
+        Args:
+            deadline_ms: the timeout in milliseconds. Defaults to the agent's ``transport.deadline_ms``.
+            pace: the engine's estimated prefill time per block. If fetching a block would take longer than recomputing
+                it, that block and all later blocks are skipped.
         """
         keys, slots = self._job_of(keys, region, slots)
         deadline_ms = self._client.deadline_ms if deadline_ms is None else milliseconds(deadline_ms)
@@ -344,6 +388,6 @@ class Cache:
 
     def _job_of(self, keys: Sequence[bytes], region: Region, slots: Sequence[int]) -> tuple[list[bytes], list[int]]:
         if not isinstance(region, Region) or region.client is not self._client:
-            hint = "Pass what map_region() of a cache of this client has returned."
-            raise InvalidArgument("region is none of this client's", type=type(region).__name__, hint=hint)
+            hint = "Pass a region that map_region() returned on this client."
+            raise InvalidArgument("region does not belong to this client", type=type(region).__name__, hint=hint)
         return block_keys(keys, slots, "slots"), slots_of(slots)

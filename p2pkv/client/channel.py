@@ -1,11 +1,12 @@
-"""One stream socket to the agent: requests out, answers in, shared by threads without a thread of its own.
+"""Multiplexes requests from several threads over one stream socket to the agent, without a dedicated reader thread.
 
-Whoever waits for an answer reads the socket for everybody (leader and followers): the first waiter polls the socket
-with the lock released, hands each frame to whom it belongs, and passes the lead on when its own answer is there. With
-one thread that is a plain send and receive. Nothing here waits longer than the deadline it was given.
+Waiting threads use the leader/followers pattern. The leader polls the socket without holding the lock, and dispatches
+each response to the request that it answers. When the leader's own response arrives, another waiting thread becomes the
+leader. With a single thread, this reduces to a plain send and receive. No call waits beyond its deadline.
 
-A connection ends in two steps. Once it is :attr:`~Channel.broken`, nobody is answered any more, and the agent is told
-so; once it has :attr:`~Channel.ended`, the agent has closed its side, and neither reads nor writes the engine's memory.
+A connection shuts down in two steps. First, :attr:`~Channel.broken` is set: requests fail and the client closes its
+write side. Then :attr:`~Channel.ended` is set: the agent has closed its side too and no longer accesses the engine's
+memory.
 """
 
 from __future__ import annotations
@@ -35,42 +36,45 @@ from p2pkv.wire.engine import CODEC, EngineError, Got, ReleaseLease
 from p2pkv.wire.frame import FrameDecoder
 
 RECV_BYTES: Final = 16 << 10
-"""CPython allocates this much for every receive; much more would be mapped and unmapped each time."""
+"""Maximum number of bytes read per ``recv`` call. The value is small because CPython allocates a buffer of this size on
+every call, and a large allocation would require an mmap system call.
+"""
 IN_FLIGHT_MAX: Final = 256
-"""Unanswered requests; the agent's own default bound is the same."""
-REST_S: Final = 0.01
-"""Until a thread that waits for another one to read looks again whether the agent takes the rest of a frame."""
+"""Maximum number of in-flight requests per connection. Matches the agent's default ``engine.in_flight_max``."""
+SEND_RETRY_S: Final = 0.01
+"""Seconds between attempts to send the rest of a partially sent frame, while another thread is reading the socket."""
 RELEASE_S: Final = 0.05
-"""For giving a lease back; one that is not given back expires by itself."""
+"""Timeout in seconds for sending the message that releases a read lease. Unreleased leases eventually expire."""
 
 A = TypeVar("A", bound=msgspec.Struct)
 
 OnAnswer = Callable[[msgspec.Struct | P2PKVError], None]
-"""Called once: with the answer, or with why there will be none. It asks nothing of the channel."""
+"""Callback invoked once with a request's response or error. It must not call methods of the :class:`Channel`."""
 
 
 class Channel:
-    """A connected socket. Thread-safe.
+    """A thread-safe request/response channel over a socket that is connected to the agent.
 
-    Once broken it stays broken: :attr:`broken` says why, and every waiter gets :class:`AgentUnavailable`. Once it has
-    ended, the callbacks of submitted requests that were not answered are left in :meth:`take_lost`.
+    After a connection failure, the channel is permanently unusable: :attr:`broken` holds the cause, and all waiting
+    callers get :class:`AgentUnavailable`. Once the socket is fully closed, :meth:`take_lost` returns the callbacks of
+    the unanswered requests.
     """
 
     def __init__(self, sock: socket.socket) -> None:
-        """Takes the socket over."""
+        """Take ownership of a connected socket."""
         sock.setblocking(False)
         self._sock = sock
         self._lock = threading.Lock()
         self._arrived = threading.Condition(self._lock)
-        self._send_lock = threading.Lock()  # held for as long as the kernel takes, and no longer
-        self._unsent = memoryview(b"")  # of a frame that has begun; guarded by the send lock
+        self._send_lock = threading.Lock()  # held only during non-blocking sends
+        self._unsent = memoryview(b"")  # remainder of a partially sent frame; guarded by the send lock
         self._reading = False
-        self._followers = 0  # threads that wait for the one that reads
-        self._decoder: FrameDecoder | None = FrameDecoder()  # None: what comes can no longer be understood
+        self._followers = 0  # threads waiting for the leader
+        self._decoder: FrameDecoder | None = FrameDecoder()  # None once the stream is out of sync
         self._ids = itertools.count(1)
         self._inboxes: dict[int, deque[msgspec.Struct]] = {}  # of blocking requests
         self._callbacks: dict[int, OnAnswer] = {}
-        self._unwanted: list[int] = []  # leases that came for nobody
+        self._orphan_leases: list[int] = []  # leases in responses that no caller waits for
         self.broken: AgentUnavailable | None = None
         self.ended = False
         self._poll = select.poll()
@@ -78,40 +82,44 @@ class Channel:
         self._poll_both = select.poll()
         self._poll_both.register(sock, select.POLLIN | select.POLLOUT)
         self.hangup = select.poll()
-        """Says when the agent has gone, or this has been closed; for somebody who must not keep this object."""
+        """A ``select.poll`` object that reports when the socket closes. It lets a thread wait for a disconnect without
+        holding a reference to the channel.
+        """
         self.hangup.register(sock, 0)
 
     def __del__(self) -> None:
-        if hasattr(self, "_sock"):  # else it could not even be made
-            self._shut_down(socket.SHUT_RDWR)  # whoever watches it would keep it open
+        if hasattr(self, "_sock"):  # missing if construction failed
+            self._shut_down(socket.SHUT_RDWR)  # a thread that polls the socket would keep it open
             self._sock.close()
 
     def _shut_down(self, how: int) -> None:
         with contextlib.suppress(OSError):
-            self._sock.shutdown(how)  # wakes whoever sleeps on it; closing does not
+            self._sock.shutdown(how)  # unlike close(), this wakes threads blocked in poll
 
-    # --- asking ---
+    # --- requests ---
 
     def request(self, message: msgspec.Struct, kind: type[A], *, deadline: float, fds: tuple[int, ...] = ()) -> A:
-        """Send one request and wait for its one answer, which is of this kind.
+        """Send a request and wait for its single response, which must be of type ``kind``.
 
         Raises:
-            DeadlineExceeded: no answer in time; a later answer is dropped.
-            AgentUnavailable: the connection is or becomes broken.
-            P2PKVError: what the agent's ERROR means; or it has answered something else.
+            DeadlineExceeded: no response arrived in time; a late response is discarded.
+            AgentUnavailable: the connection is broken.
+            P2PKVError: the agent returned an error or an unexpected message.
         """
-        with contextlib.closing(self.answers(message, deadline=deadline, fds=fds)) as answers:
+        with contextlib.closing(self.responses(message, deadline=deadline, fds=fds)) as answers:
             answer = next(answers)
         if not isinstance(answer, kind):
-            raise P2PKVError("unexpected answer", request=type(message).__name__, got=type(answer).__name__)
+            raise P2PKVError(
+                "unexpected response from the agent", request=type(message).__name__, got=type(answer).__name__
+            )
         return answer
 
-    def answers(
+    def responses(
         self, message: msgspec.Struct, *, deadline: float, fds: tuple[int, ...] = ()
     ) -> Generator[msgspec.Struct]:
-        """Send one request and wait for one part of its answer after the other. To be closed after the last one.
+        """Send a request and yield each part of its response. The caller must close the generator.
 
-        Raises what :meth:`request` does.
+        Raises the same errors as :meth:`request`.
         """
         inbox: deque[msgspec.Struct] = deque()
         with self._lock:
@@ -127,14 +135,15 @@ class Channel:
         finally:
             with self._lock:
                 self._inboxes.pop(request_id, None)
-                self._unwanted += _leases(inbox)
-            self._give_back()
+                self._orphan_leases += _leases(inbox)
+            self._release_orphans()
 
     def submit(self, message: msgspec.Struct, on_answer: OnAnswer) -> int:
-        """Send one request without waiting; ``on_answer`` is called by whoever reads the answer (:meth:`pump`).
+        """Send a request to the agent without waiting for the response. The callback ``on_answer`` is later called by
+        whichever thread reads the response, for example in :meth:`pump`.
 
         Raises:
-            Busy: too many requests are unanswered, or the socket is full; nothing was sent.
+            Busy: too many requests are in flight, or the socket's send buffer is full. Nothing was sent.
             AgentUnavailable: the connection is broken.
         """
         with self._lock:
@@ -144,24 +153,24 @@ class Channel:
             self._send(CODEC.encode(message, request_id), (), deadline=0.0)
         except BaseException as error:
             with self._lock:
-                untold = self._callbacks.pop(request_id, None) is not None
+                still_pending = self._callbacks.pop(request_id, None) is not None
             if not isinstance(error, P2PKVError):
-                # A signal's handler has raised. The agent may have the request, and the caller takes its memory back:
-                # of an engine that has left, nothing is stored.
-                self.leave("interrupted while a request was sent")
+                # A signal handler raised. The agent may have received the request while the caller reuses its memory,
+                # so break the connection: the agent stores nothing for a disconnected engine.
+                self.mark_broken("interrupted while sending a request")
                 raise
-            if untold:
+            if still_pending:
                 raise
-            # else another thread has found the connection broken meanwhile, and ends this request as a lost one
+            # Otherwise another thread saw the connection break, and reports this request as lost.
         return request_id
 
     def release(self, lease: int) -> None:
-        """Give back what a GOT holds."""
+        """Release a read lease, which the agent granted to protect the blocks of a get request from eviction."""
         with contextlib.suppress(P2PKVError):
             self._send(CODEC.encode(ReleaseLease(lease)), (), deadline=time.monotonic() + RELEASE_S)
 
     def pump(self) -> None:
-        """Take in whatever has arrived, without waiting."""
+        """Read and dispatch any responses that have arrived, without blocking."""
         self._send_rest()
         with self._lock:
             if self._reading or self.ended:
@@ -170,9 +179,12 @@ class Channel:
         self._read_once(0.0)
 
     def wait_readable(self, timeout_s: float, *, unless: Callable[[], object] = lambda: None) -> None:
-        """Sleep until something arrives (or somebody else takes it in), at most ``timeout_s``.
+        """Wait up to ``timeout_s`` seconds for responses from the agent. The responses are dispatched by whichever
+        thread is reading the socket.
 
-        ``unless``: whether what the caller waits for is there; another thread may just have taken it in.
+        Args:
+            unless: a callback that is checked before waiting. If it returns a true value, this method returns
+                immediately. Callers use it to detect that another thread has already received their response.
         """
         self._send_rest()
         with self._lock:
@@ -185,7 +197,8 @@ class Channel:
         self._read_once(timeout_s)
 
     def take_lost(self) -> list[OnAnswer]:
-        """After the end: the callbacks of requests that will never be answered."""
+        """Remove and return the callbacks of unanswered requests. Returns an empty list while the socket is still
+        open."""
         with self._lock:
             if not self.ended:
                 return []
@@ -193,40 +206,44 @@ class Channel:
             self._callbacks.clear()
             return lost
 
-    def leave(self, reason: str) -> None:
-        """Break the connection, and let the agent end it: it may still be writing into the engine's memory."""
+    def mark_broken(self, reason: str) -> None:
+        """Mark the connection as broken and shut down its write side.
+
+        The socket stays open until the agent closes it, because until then the agent may write to the engine's memory.
+        """
         with self._lock:
             self._break(reason)
 
     def close(self, reason: str = "closed") -> None:
-        """End the connection at once."""
+        """Close the connection immediately."""
         with self._lock:
             self._end(reason)
 
-    # --- inside ---
+    # --- internals ---
 
     def _new_id(self) -> int:
         if self.broken is not None:
             raise self._unavailable()
         if len(self._inboxes) + len(self._callbacks) >= IN_FLIGHT_MAX:
-            raise Busy("too many unanswered requests", limit=IN_FLIGHT_MAX)
+            raise Busy("too many requests to the agent are in flight", limit=IN_FLIGHT_MAX)
         while True:
             request_id = next(self._ids) & 0xFFFFFFFF
             if request_id and request_id not in self._inboxes and request_id not in self._callbacks:
                 return request_id
 
     def _send(self, data: bytes, fds: tuple[int, ...], *, deadline: float) -> None:
-        """Send a whole frame, or nothing. Of one that has begun, the rest may go out later (:meth:`_send_rest`).
+        """Send a frame to the agent. If the socket accepts only part of the frame, :meth:`_send_rest` sends the
+        remainder later. If the socket accepts nothing before the deadline, ``Busy`` is raised.
 
-        To give the connection up for a frame that does not get through would end all jobs as lost, while an agent that
-        only hangs goes on with its loads later, and writes into memory that the engine has given to others by then.
+        A partial send must not close the connection. Closing would report all jobs as lost, so the engine would reuse
+        their memory. A stalled agent could then resume its load jobs and overwrite that memory.
         """
         while True:
             with self._send_lock:
-                if self._push():
+                if self._flush():
                     self._unsent = memoryview(data)
                     try:
-                        self._push(fds)
+                        self._flush(fds)
                     finally:
                         begun = len(self._unsent) < len(data)
                         if not begun:
@@ -235,20 +252,23 @@ class Channel:
                         return
             left = deadline - time.monotonic()
             if left <= 0 or not _writable(self._sock, left):
-                raise Busy("the agent does not read its socket")
+                raise Busy("the socket is full: the agent is not reading requests")
 
     def _send_rest(self) -> None:
-        """Go on with a frame that has been sent in part, without waiting."""
+        """Continue sending a partially sent frame, without blocking."""
         if self._unsent and self.broken is None and self._send_lock.acquire(blocking=False):
             try:
-                self._push()
+                self._flush()
             except AgentUnavailable:
-                pass  # as whoever waits will find out
+                pass  # waiters will see that the channel is broken
             finally:
                 self._send_lock.release()
 
-    def _push(self, fds: tuple[int, ...] = ()) -> bool:
-        """Under the send lock: send what is unsent, as far as the agent takes it now. Was that all?"""
+    def _flush(self, fds: tuple[int, ...] = ()) -> bool:
+        """Send as much pending data as the socket accepts, and return True if none remains.
+
+        The caller must hold the send lock.
+        """
         while self._unsent:
             try:
                 if fds:
@@ -260,15 +280,15 @@ class Channel:
             except BlockingIOError:
                 return False
             except OSError as error:
-                self.leave(f"send failed: {error.strerror}")
+                self.mark_broken(f"send failed: {error.strerror}")
                 raise self._unavailable() from error
         return True
 
-    def _give_back(self) -> None:
-        """Release what came for nobody: those who asked had waited for long enough."""
-        while self._unwanted and self.broken is None:
+    def _release_orphans(self) -> None:
+        """Release the read leases granted in responses that arrived after the caller stopped waiting."""
+        while self._orphan_leases and self.broken is None:
             with self._lock:
-                leases, self._unwanted = self._unwanted, []
+                leases, self._orphan_leases = self._orphan_leases, []
             for lease in leases:
                 self.release(lease)
 
@@ -290,14 +310,17 @@ class Channel:
             self._read_once(left)
 
     def _unavailable(self) -> AgentUnavailable:
-        """To raise: a new one each time. :attr:`broken` itself would keep a traceback, with it this object and so the
-        memory of the agent that has gone, until garbage is collected."""
+        """Return a new exception that reports the broken connection.
+
+        The exception stored in :attr:`broken` is never raised, because raising it would attach a traceback and create a
+        reference cycle. The cycle would keep the disconnected agent's arena mapped until the next garbage collection.
+        """
         reason = "closed" if self.broken is None else self.broken.context.get("reason")
-        return AgentUnavailable("the connection to the agent is gone", reason=reason)
+        return AgentUnavailable("the connection to the agent was lost", reason=reason)
 
     def _break(self, reason: str) -> None:
         if self.broken is None:
-            self.broken = AgentUnavailable("the connection to the agent is gone", reason=reason)
+            self.broken = AgentUnavailable("the connection to the agent was lost", reason=reason)
             self._shut_down(socket.SHUT_WR)
             self._arrived.notify_all()
 
@@ -310,21 +333,27 @@ class Channel:
             self._arrived.notify_all()
 
     def _follow(self, timeout_s: float) -> None:
-        """With the lock: wait for whoever is reading."""
+        """Wait for the thread that is reading the socket to dispatch responses. The caller must hold the channel's
+        lock.
+        """
         self._followers += 1
         try:
-            self._arrived.wait(min(timeout_s, REST_S) if self._unsent else timeout_s)
+            self._arrived.wait(min(timeout_s, SEND_RETRY_S) if self._unsent else timeout_s)
         finally:
             self._followers -= 1
 
     def _read_once(self, timeout_s: float) -> None:
-        """As the leader: wait for bytes, take them in, dispatch, give up the lead. Enter with the lock released."""
+        """Read from the socket once, dispatch the received frames, and let another thread take over reading.
+
+        The caller must have marked itself as the only thread that reads the socket, and must not hold the channel's
+        lock.
+        """
         data: bytes | None = None
-        lossy, reason = False, "the agent closed it"
-        try:  # a signal's handler may raise anywhere: the lead is given up all the same
+        lossy, reason = False, "closed by the agent"
+        try:  # a signal handler may raise at any point, and leadership must still be released
             if timeout_s > 0:
                 (self._poll_both if self._unsent and self.broken is None else self._poll).poll(timeout_s * 1000)
-            lossy = True  # what recv returned may be lost
+            lossy = True  # an exception from here on may discard received bytes
             data = self._sock.recv(RECV_BYTES)
             lossy = False
         except BlockingIOError:
@@ -336,14 +365,14 @@ class Channel:
                 self._reading = False
                 if lossy:
                     self._decoder = None
-                    self._break("interrupted while it was read")
+                    self._break("interrupted while reading a response")
                 elif data == b"":
                     self._end(reason)
                 elif data:
                     self._dispatch(data)
                 if self._followers:
                     self._arrived.notify_all()
-        self._give_back()
+        self._release_orphans()
 
     def _dispatch(self, data: bytes) -> None:
         if self._decoder is None:
@@ -356,7 +385,7 @@ class Channel:
                 elif (on_answer := self._callbacks.pop(frame.request_id, None)) is not None:
                     on_answer(message)
                 else:
-                    self._unwanted += _leases([message])
+                    self._orphan_leases += _leases([message])
         except RemoteProtocolError as error:
             self._decoder = None
             self._break(str(error))
@@ -367,7 +396,7 @@ def _leases(answers: Iterable[msgspec.Struct]) -> list[int]:
 
 
 def to_error(error: EngineError) -> P2PKVError:
-    """The exception that an ERROR from the agent stands for."""
+    """Convert an ERROR message from the agent to the corresponding exception."""
     if error.code == "layout":
         return LayoutMismatch(error.message, fields=tuple(error.fields))
     if error.code == "invalid":
@@ -381,6 +410,6 @@ def _writable(sock: socket.socket, timeout_s: float) -> bool:
     poll = select.poll()
     try:
         poll.register(sock, select.POLLOUT)
-    except ValueError:  # closed by another thread: who sends finds out
+    except ValueError:  # closed by another thread; the next send reports the error
         return True
     return bool(poll.poll(timeout_s * 1000))

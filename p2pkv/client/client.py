@@ -1,14 +1,15 @@
-"""The engine's handle on its agent: connects lazily, reconnects by itself, never waits longer than it was allowed.
+"""The client for the local agent. It connects lazily, reconnects automatically, and honors every deadline.
 
-Two ways to work, both thread-safe. *Blocking calls* (open, put, get_into, match) have a deadline each. *Jobs*
-(submit_match, store, load) wait for nobody and are collected by :meth:`AgentClient.poll`: for a scheduler's step.
+The client has two thread-safe kinds of methods. *Blocking calls* (``open``, ``put``, ``get_into``, ``match``) each have
+a deadline. *Jobs* (``submit_match``, ``store``, ``load``) never block, so an engine can start them within a scheduler
+step. :meth:`AgentClient.poll` collects the results of jobs.
 
-When the agent goes away, blocking calls raise :class:`AgentUnavailable` (or count as misses, where that is the answer a
-cache gives), running jobs come back with ``lost=True``, and the next use reconnects, with backoff, and tells the new
-agent again which layouts and regions are in use.
+If the agent exits, reads return misses, other blocking calls raise :class:`AgentUnavailable`, and in-flight jobs
+complete with ``lost=True``. The next call reconnects with backoff, then reopens the caches and registers the
+shared-memory regions again.
 
-A child that the process forks has a connection of its own from its first call on. Regions are its own, too, but their
-memory is the parent's; jobs that the parent has submitted are the parent's alone.
+A forked child process opens its own connection on its first call. The child inherits the parent's shared-memory
+regions, but not the parent's jobs.
 """
 
 from __future__ import annotations
@@ -24,23 +25,24 @@ from p2pkv.wire.engine import Open, Opened, Warm, Warming
 
 
 class AgentClient(Link):
-    """See the module's docstring.
+    """A thread-safe client for the agent on this host, which connects lazily and reconnects automatically.
 
     Args:
-        socket_path: the agent's Unix socket; ``None`` = ``$P2PKV_SOCKET``, else wherever one listens.
-        name: shown by the agent beside this connection.
+        socket_path: path of the agent's Unix socket. Defaults to ``$P2PKV_SOCKET``, then to the standard locations.
+        name: the label that the agent shows for this connection.
     """
 
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, *, name: str = "") -> None:
         super().__init__(socket_path, name)
 
     def open(self, layout: Layout, *, deadline_ms: int = CONNECT_MS) -> Cache:
-        """Use a layout's namespace.
+        """Open the cache namespace for KV blocks of the model and block format that ``layout`` describes.
 
         Raises:
-            LayoutMismatch: another engine of this cell keeps the same cache with another layout; ``fields`` says where.
-            InvalidArgument: the layout itself is impossible.
-            AgentUnavailable, DeadlineExceeded: no agent, or no answer in time.
+            LayoutMismatch: another engine uses the same cache with a different KV cache layout. The error's ``fields``
+                attribute lists the differences.
+            InvalidArgument: the layout is invalid.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         request = Open(layout_of(layout))
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
@@ -52,12 +54,15 @@ class AgentClient(Link):
             return cache
 
     def warm(self, top_bytes: int = 0, *, within_ms: int = 600_000, stop: bool = False) -> Warming:
-        """Have the agent pull what its peers used last, ``top_bytes`` of it, into what memory it has free: in the
-        background, behind all that anybody waits for. Returns at once; call it with 0 bytes to hear how it goes.
+        """Warm up the local cache by prefetching up to ``top_bytes`` of the blocks that peers used most recently.
+
+        The warm-up uses only free memory and runs in the background at low priority, so this call returns immediately.
+        If ``top_bytes`` is 0, no warm-up is started and the current progress is returned.
 
         Raises:
-            InvalidArgument: a number that cannot be. Busy: it is warming up already.
-            AgentUnavailable, DeadlineExceeded: no agent, or no answer in time.
+            InvalidArgument: a numeric argument is invalid.
+            Busy: a warm-up is already running.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         request = Warm(whole(top_bytes, "top_bytes", MASK64), milliseconds(within_ms, "within_ms"), bool(stop))
         deadline = time.monotonic() + CONNECT_MS / 1000

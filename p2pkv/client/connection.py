@@ -1,4 +1,4 @@
-"""A client's connection to its agent: the introduction, and the agent's memory mapped read-only."""
+"""A client's connection to its agent: the handshake and the read-only mapping of the arena."""
 
 from __future__ import annotations
 
@@ -20,26 +20,30 @@ from p2pkv.wire.frame import FrameDecoder
 log = logging.getLogger("p2pkv.client")
 
 SEND_BYTES: Final = 1 << 20
-"""Room for requests that the agent has not read yet: one step of an engine may submit hundreds, and never waits. The
-kernel gives ``net.core.wmem_max`` at most."""
+"""Size in bytes of the socket's send buffer. The buffer is large because one engine step may submit hundreds of
+requests before the agent reads any of them. The kernel caps the size at ``net.core.wmem_max``.
+"""
 
 
 class Connection(Channel):
-    """A connected, introduced socket and the agent's arena mapped read-only. Thread-safe."""
+    """A thread-safe channel to the agent after a successful handshake, with the agent's arena mapped read-only."""
 
     def __init__(self, path: str, *, name: str, deadline: float) -> None:
-        """Connect and introduce ourselves.
+        """Connect to the agent, perform the handshake and map the agent's arena. ``deadline`` is a ``time.monotonic()``
+        timestamp.
 
         Raises:
-            AgentUnavailable: nobody listens there, or it does not answer by ``deadline`` (``time.monotonic()``).
+            AgentUnavailable: no agent is listening on the socket, or the agent did not respond before the deadline.
         """
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         try:
-            self.ready, descriptors = _introduce(sock, path, name, deadline)
+            self.ready, descriptors = _handshake(sock, path, name, deadline)
             try:
                 self.arena = memoryview(_native.Mapping(descriptors[0], self.ready.arena_bytes, False))
                 self.directory = _directory(descriptors[1:], self.arena)
-                """What the arena holds. None: the agent is asked for everything."""
+                """Reader for the shared-memory index of the arena's blocks. If None, every read requires a request to
+                the agent.
+                """
             finally:
                 for descriptor in descriptors:
                     os.close(descriptor)
@@ -57,17 +61,21 @@ class Connection(Channel):
         super().__init__(sock)
 
     def leave_to_parent(self) -> None:
-        """In a child that this process has forked: close our end, so that the parent's tells when it has gone.
+        """Close a forked child's copy of the socket, so that the agent can detect when the parent exits.
 
-        The rest is never touched again, nor destroyed: threads that are not here may have held its locks.
+        The child must never use or destroy this connection afterwards, because threads of the parent may have held its
+        locks at the time of the fork.
         """
         _native.never_free(self)
-        if self._sock.fileno() >= 0:  # else it has ended, and its number may be another's
+        if self._sock.fileno() >= 0:  # otherwise already closed, and the number may have been reused
             os.close(self._sock.fileno())
 
 
 def _directory(descriptors: list[int], arena: memoryview) -> _native.DirectoryReader | None:
-    """The arena's directory (its table, and the marks that we may write), if the agent gave one that can be used."""
+    """Map the shared-memory index of the arena's blocks, and return a reader for it.
+
+    Returns None if the agent does not share the index or the index is unusable.
+    """
     if not descriptors:
         return None
     try:
@@ -83,19 +91,22 @@ def _directory(descriptors: list[int], arena: memoryview) -> _native.DirectoryRe
 
 @functools.cache
 def _log_unusable(reason: str) -> None:
-    """Once per reason, however often a client reconnects."""
-    log.warning("the directory of the agent's arena is not used: %s", reason)
+    """Log a warning that the shared-memory block index is unusable. Each distinct reason is logged only once."""
+    log.warning("cannot use the arena's directory, so all gets go through the agent: %s", reason)
 
 
-def _introduce(sock: socket.socket, path: str, name: str, deadline: float) -> tuple[Ready, list[int]]:
-    """Attach. Returns what the agent says, and its descriptors: the arena's, and perhaps those of the arena's directory
-    (table, marks)."""
+def _handshake(sock: socket.socket, path: str, name: str, deadline: float) -> tuple[Ready, list[int]]:
+    """Perform the handshake with the agent, and return the agent's READY message and the file descriptors sent with it.
+
+    The agent sends a descriptor for the arena. If the agent shares its block index, it also sends a descriptor for the
+    index.
+    """
     sock.settimeout(max(0.001, deadline - time.monotonic()))
     descriptors: list[int] = []
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BYTES)
         sock.connect(path)
-        with contextlib.suppress(ConnectionError):  # it may have said why, and gone
+        with contextlib.suppress(ConnectionError):  # the agent may have sent an error and closed
             sock.sendall(CODEC.encode(Attach(ENGINE_PROTOCOL_MIN, ENGINE_PROTOCOL_MAX, name, os.getpid()), 1))
         decoder = FrameDecoder()
         while True:
@@ -103,7 +114,7 @@ def _introduce(sock: socket.socket, path: str, name: str, deadline: float) -> tu
             data, fds, _, _ = socket.recv_fds(sock, 4096, 4)
             descriptors += fds
             if not data:
-                raise AgentUnavailable("the agent closed the connection at once", socket=path)
+                raise AgentUnavailable("the agent closed the connection during the handshake", socket=path)
             for frame in decoder.feed(data):
                 answer = CODEC.decode(frame)
                 if isinstance(answer, Ready):
@@ -115,15 +126,15 @@ def _introduce(sock: socket.socket, path: str, name: str, deadline: float) -> tu
                         given, descriptors = descriptors, []
                         return answer, given
                 reason = answer.message if isinstance(answer, EngineError) else type(answer).__name__
-                raise AgentUnavailable("the agent refuses this client", socket=path, reason=reason)
+                raise AgentUnavailable("the agent rejected this client", socket=path, reason=reason)
     except TimeoutError as error:
-        raise AgentUnavailable("the agent does not answer", socket=path) from error
+        raise AgentUnavailable("the handshake with the agent timed out", socket=path) from error
     except RemoteProtocolError as error:
         raise AgentUnavailable(
-            "what listens on the socket is no agent of this version", socket=path, reason=error.message
+            "the process on the socket is not a compatible agent", socket=path, reason=error.message
         ) from error
     except PermissionError as error:
-        hint = "It is another user's: set the agent's engine.socket_mode and engine.socket_group."
+        hint = "The agent runs as another user. Set its engine.socket_mode and engine.socket_group."
         raise AgentUnavailable("this user may not connect to the agent", socket=path, hint=hint) from error
     except OSError as error:
         raise AgentUnavailable(

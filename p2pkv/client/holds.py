@@ -1,4 +1,4 @@
-"""Blocks that are read where they lie, in the agent's arena."""
+"""Zero-copy access to blocks that are pinned in the agent's arena."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ from collections.abc import Sequence
 from typing import Self
 
 from p2pkv.client.connection import Connection
-from p2pkv.client.gets import GET_KEYS, checked
+from p2pkv.client.gets import GET_KEYS, validate_got
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.types import Status
 from p2pkv.wire.engine import Keep
 
 
 class Hold:
-    """Made by :meth:`Cache.hold`. A context manager.
+    """A context manager for KV blocks that are pinned in the agent's arena, returned by :meth:`Cache.hold`.
 
-    ``blocks``: a read-only view for each key, or None where ``statuses`` says why not. They stay as they are until
-    :meth:`release`, a day at most, also if the agent ends meanwhile.
+    ``statuses`` holds one status per key. ``blocks`` holds one read-only memory view per key, or None for a block that
+    could not be pinned.
+
+    The views stay valid until :meth:`release` is called, even if the agent exits. A pin that is not released expires
+    after one day.
     """
 
     def __init__(self, count: int, status: Status = Status.LOST) -> None:
@@ -27,13 +30,13 @@ class Hold:
         self._leases: list[tuple[Connection, int]] = []
 
     def take(self, connection: Connection, namespace: int, keys: Sequence[bytes], size: int, deadline: float) -> None:
-        """Have the agent bring and keep what it can."""
+        """Ask the agent to fetch and pin KV blocks, and record each block's status and memory view."""
         try:
             for first in range(0, len(keys), GET_KEYS):
-                some, left_ms = list(keys[first : first + GET_KEYS]), max(0, int((deadline - time.monotonic()) * 1000))
-                answers = connection.answers(Keep(namespace, some, left_ms), deadline=deadline)
+                batch, left_ms = list(keys[first : first + GET_KEYS]), max(0, int((deadline - time.monotonic()) * 1000))
+                answers = connection.responses(Keep(namespace, batch, left_ms), deadline=deadline)
                 with contextlib.closing(answers):
-                    while self._add(connection, next(answers), first, len(some), size):
+                    while self._add(connection, next(answers), first, len(batch), size):
                         pass
         except DeadlineExceeded:
             self.statuses = [Status.TIMEOUT if status is Status.LOST else status for status in self.statuses]
@@ -41,7 +44,7 @@ class Hold:
             pass
 
     def _add(self, connection: Connection, answer: object, first: int, count: int, size: int) -> bool:
-        got = checked(answer, connection, count, size)
+        got = validate_got(answer, connection, count, size)
         if got.lease:
             self._leases.append((connection, got.lease))
         for index, status, extent in zip(got.indices, got.statuses, got.extents, strict=True):
@@ -51,7 +54,7 @@ class Hold:
         return got.more
 
     def release(self) -> None:
-        """The views may be other blocks from now on. Idempotent."""
+        """Unpin the blocks. Their views must not be used afterwards. Idempotent."""
         self.blocks = [None] * len(self.blocks)
         while self._leases:
             connection, lease = self._leases.pop()

@@ -1,4 +1,4 @@
-"""Results of work that was submitted without waiting."""
+"""Results and bookkeeping of the client's non-blocking jobs."""
 
 from __future__ import annotations
 
@@ -12,22 +12,30 @@ import msgspec
 from p2pkv.errors import P2PKVError
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done, EngineError, Matched
-from p2pkv.wire.engine_types import Source
+from p2pkv.wire.engine_types import BlockOrigin
 
 JobKind = Literal["match", "store", "load", "prefetch"]
 FINISHED_MAX: Final = 65_536
-"""Results nobody fetched by :meth:`AgentClient.poll`; beyond it the oldest are dropped."""
+"""Maximum number of job results queued for :meth:`AgentClient.poll`. When the queue is full, the oldest result is
+dropped.
+"""
 
 _LOST: Final = bytes([Status.LOST])
 _INVALID: Final = bytes([Status.INVALID])
 
 
 class JobResult(NamedTuple):
-    """How a submitted job ended. ``ok``, ``statuses`` and ``sources`` have one entry per key, in the order submitted.
+    """The result of an asynchronous job. ``ok``, ``statuses`` and ``sources`` have one entry per key, in request order.
 
-    ``ok``: for store, the block is in the agent's store; for load, the block's bytes are in its slot; for match, the
-    block is here or at a live peer; for prefetch, it is here. ``sources``: "local", "peer" or None. ``lost``: the agent
-    went away meanwhile.
+    The meaning of ``ok`` depends on the job type:
+
+    * store: the block is in the agent's cache.
+    * load: the block was written to its destination slot.
+    * match: this node or a live peer has the block.
+    * prefetch: this node has the block.
+
+    Each entry of ``sources`` is "local", "peer" or None. ``lost`` is True if the connection to the agent was lost
+    before the job completed.
     """
 
     job_id: int
@@ -41,12 +49,16 @@ class JobResult(NamedTuple):
     error: str = ""
 
 
-SOURCE_NAMES: Final[dict[int, str | None]] = {Source.NONE: None, Source.LOCAL: "local", Source.PEER: "peer"}
+SOURCE_NAMES: Final[dict[int, str | None]] = {
+    BlockOrigin.NONE: None,
+    BlockOrigin.LOCAL: "local",
+    BlockOrigin.PEER: "peer",
+}
 STORED: Final = frozenset({Status.OK, Status.EXISTS})
 
 
 class Jobs:
-    """The finished jobs of one client, and the numbers of the running ones. Thread-safe."""
+    """A thread-safe queue of one client's job results, with a count of its running jobs."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -55,20 +67,22 @@ class Jobs:
         self.running = 0
 
     def begin(self) -> int:
-        """Count a job in."""
+        """Increment the number of running jobs and return a new job ID."""
         with self._lock:
             self.running += 1
             return next(self._ids)
 
     def forget(self) -> None:
-        """A job that could not even be submitted."""
+        """Decrement the number of running jobs, for a job that was counted by :meth:`begin` but could not
+        be submitted.
+        """
         with self._lock:
             self.running -= 1
 
     def finish(self, job_id: int, kind: JobKind, keys: int, answer: msgspec.Struct | P2PKVError) -> None:
-        """Turn an answer (or what came instead) into a result."""
+        """Convert the agent's response, or an error, to a job result and queue it."""
         if isinstance(answer, Matched):
-            ok = [source != Source.NONE for source in answer.present]
+            ok = [source != BlockOrigin.NONE for source in answer.present]
             statuses = answer.statuses or bytes(Status.OK if held else Status.MISS for held in ok)
             result = JobResult(job_id, kind, ok, statuses, [SOURCE_NAMES.get(s) for s in answer.present])
         elif isinstance(answer, Done) and len(answer.statuses) == keys:
@@ -91,10 +105,10 @@ class Jobs:
             )
         with self._lock:
             self.finished.append(result)
-            self.running -= 1  # last: who sees that nothing runs finds the result
+            self.running -= 1  # last, so that a thread that sees no running jobs also sees the result
 
     def take(self) -> list[JobResult]:
-        """Every result that has not been taken yet, oldest first."""
+        """Remove and return all queued job results, oldest first."""
         results: list[JobResult] = []
         try:
             while self.finished:

@@ -1,7 +1,7 @@
-"""What keeps an engine connected to its agent: connects lazily, reconnects, and collects what jobs have come to.
+"""Keep a client connected to its agent: lazy connection, reconnection with backoff, and job tracking.
 
-Caches and regions ask it for the connection, and are told of to each new agent. A child that the process forks has a
-connection of its own from its first call on.
+:class:`Link` owns the current connection. After a reconnect, it registers the open caches and shared-memory regions
+with the new agent. A forked child opens its own connection on its first call.
 """
 
 from __future__ import annotations
@@ -24,91 +24,103 @@ from p2pkv.wire.limits import NAME_CHARS_MAX
 
 DEADLINE_MS: Final = 2_000
 CONNECT_MS: Final = 2_000
-SHORT_S: Final = 1.0
-"""Whoever waits for less leaves connecting to a thread: it has to end some time, however busy the agent."""
+CONNECT_INLINE_MIN_S: Final = 1.0
+"""Minimum number of seconds that must remain before a call's deadline for the client to connect on the caller's thread.
+
+If less time remains, the client connects on a background thread. A slow handshake can then finish even after the call
+has timed out.
+"""
 BACKOFF_S: Final = (0.05, 2.0)
-"""First and longest pause between attempts to reach an agent that is not there."""
+"""Initial and maximum delay between attempts to reconnect to the agent."""
 
 WATCH_MS: Final = 60_000
-"""Until the thread that watches for an agent's end looks whether its client is still there."""
-LAST_WORDS_S: Final = 1.0
-"""For reading what an agent had answered before it went."""
+"""Interval in milliseconds at which the disconnect-monitoring thread checks whether the client was garbage collected.
+"""
+FINAL_READ_S: Final = 1.0
+"""Maximum number of seconds to spend reading buffered responses from the socket after the agent has disconnected."""
 
 ABANDON_MS: Final = 5_000
-"""A match or store unanswered so long after its own deadline is given up, with the connection: the agent is stuck.
+"""Milliseconds that the client waits for the agent's response after a job's deadline has passed. After this time, the
+client closes the connection.
 
-Never a load: until the agent has answered, or is gone (which ends the connection), it may write into the engine's
-slots, and a slot that the engine has reused would be overwritten. An agent that is stopped (SIGSTOP) holds up the loads
-that it had begun until it is continued or killed; nothing else waits for it."""
+As an exception, the connection stays open while any load job is in flight. The agent may write to a load job's
+destination memory until it responds or disconnects, so the engine must not reuse that memory earlier. If the agent is
+suspended with SIGSTOP, load jobs therefore stay pending until the agent is resumed or killed. All other calls time out.
+"""
 
 
-class Announced(Protocol):
-    """What an agent that was started again is told of."""
+class Announceable(Protocol):
+    """An object that must be registered with the agent again after a reconnect."""
 
     def announce(self, connection: Connection, deadline: float) -> None: ...
 
 
-class Held(Protocol):
-    """Memory that goes with the link."""
+class Releasable(Protocol):
+    """Protocol for a shared-memory object that the client releases when it is closed."""
 
     def forget(self) -> None: ...
 
 
-class Mapped(Announced, Held, Protocol):
-    """A region."""
+class MappedRegion(Announceable, Releasable, Protocol):
+    """Protocol for a shared-memory region that the client registers again after a reconnect and releases on close."""
 
 
 class Link:
-    """The connection to one agent, whichever process that is now. Thread-safe."""
+    """A thread-safe connection to the local agent that survives agent restarts."""
 
     def __init__(self, socket_path: str | os.PathLike[str] | None, name: str) -> None:
         self._given_path = os.fspath(socket_path) if socket_path is not None else None
         self._path = self._given_path or find_socket()
         self._name = str(name)[:NAME_CHARS_MAX]
-        self._caches: weakref.WeakValueDictionary[int, Announced] = weakref.WeakValueDictionary()
-        self._regions: dict[int, Mapped] = {}
+        self._caches: weakref.WeakValueDictionary[int, Announceable] = weakref.WeakValueDictionary()
+        self._regions: dict[int, MappedRegion] = {}
         self._next_region = 1
         self._closed = False
-        self._begin()
+        self._reset()
         _links.add(self)
 
-    def _begin(self) -> None:
-        """Without a connection, and with nothing under way."""
+    def _reset(self) -> None:
+        """Reset the client to the disconnected state, with no jobs in flight."""
         self._lock = threading.RLock()
         self._connection: Connection | None = None
         self._retry_at = 0.0
         self._backoff_s = BACKOFF_S[0]
         self._connecting: threading.Thread | None = None
-        self.staging: dict[int, Held] = {}
-        """What blocks are put through, by the size of its slots."""
+        self.staging: dict[int, Releasable] = {}
+        """The shared-memory staging buffers for put requests, keyed by the page-aligned block size."""
         self.jobs = Jobs()
         self._job_deadlines: dict[int, float] = {}
         self._loads: set[int] = set()
 
-    def _begin_in_child(self) -> None:
-        """In a child that this process has forked: have nothing in common with the parent but regions' memory."""
+    def _reset_after_fork(self) -> None:
+        """Reset the client in a forked child process.
+
+        The child drops the parent's connection, jobs and staging buffers, and keeps the shared-memory regions.
+        """
         connection, staging = self._connection, self.staging
-        self._begin()
+        self._reset()
         if connection is not None:
             connection.leave_to_parent()
         for each in staging.values():
-            each.forget()  # what the parent puts is copied through it
+            each.forget()  # the parent still uses this buffer for its puts
 
     def poll(self, timeout_ms: float = 0) -> list[JobResult]:
-        """Results of jobs that have ended since the last call; waits at most ``timeout_ms`` for the first one."""
+        """Return the results of the jobs that completed since the last call. If jobs are running but none has
+        completed, wait up to ``timeout_ms`` milliseconds for a result.
+        """
         deadline = time.monotonic() + timeout_ms / 1000
         while True:
             if not self.jobs.running and (results := self.jobs.take()):
-                return results  # nothing else is under way: no need to look at the socket
+                return results  # no jobs in flight, so skip the socket
             connection, left = self._connection, deadline - time.monotonic()
             if connection is not None:
                 if left <= 0 or not self.jobs.running:
-                    connection.pump()  # else waiting takes in what is there already
+                    connection.pump()  # otherwise wait_readable() reads the pending data
                 if self._job_deadlines:
-                    self._give_up_stuck(connection)
+                    self._abandon_if_stuck(connection)
                 if connection.broken is not None:
                     self._collect_lost(connection)
-            running = self.jobs.running  # before the results are taken: another thread may be reading the last one
+            running = self.jobs.running  # read before take(): another thread may be finishing the last job
             results = self.jobs.take()
             if results or left <= 0 or not running or connection is None:
                 return results
@@ -116,23 +128,23 @@ class Link:
 
     @property
     def jobs_running(self) -> int:
-        """Submitted jobs whose results have not been seen by :meth:`poll` yet."""
+        """The number of submitted jobs whose results :meth:`poll` has not returned yet."""
         return self.jobs.running + len(self.jobs.finished)
 
     @property
     def connected(self) -> bool:
-        """Whether the agent was there when last looked."""
+        """Whether the client has a connection to the agent that is not known to be broken."""
         connection = self._connection
         return connection is not None and connection.broken is None
 
     def close(self) -> None:
-        """Leave the agent. Regions are unmapped on its side; running jobs are lost."""
+        """Disconnect from the agent. The agent unmaps all regions, and in-flight jobs complete as lost."""
         with self._lock:
             self._closed = True
             if self._connection is not None:
                 self._connection.close()
                 self._collect_lost(self._connection)
-                self._connection = None  # its descriptors close with the last thread that is still in it
+                self._connection = None  # its descriptors close when the last thread drops its reference
             self._caches.clear()
             self.staging.clear()
             for region in list(self._regions.values()):
@@ -149,22 +161,24 @@ class Link:
 
     @property
     def live(self) -> Connection | None:
-        """The connection if there is one; what it is asked may find it broken."""
+        """The current connection to the agent, or None if there is no connection. The connection may be broken. Reading
+        this property never opens a connection.
+        """
         return self._connection
 
     @property
     def node(self) -> int:
-        """The agent's node id, while there is a connection; 0: there is none."""
+        """The agent's node ID, or 0 while disconnected."""
         connection = self._connection
         return connection.ready.node if connection is not None and connection.broken is None else 0
 
     def connection(self, deadline: float) -> Connection:
-        """A live connection, made now if need be; for blocking calls."""
+        """Return a live connection for a blocking call, connecting first if necessary."""
         connection = self._connection
         if connection is not None and connection.broken is None:
             return connection
         left_s = deadline - time.monotonic()
-        if left_s < SHORT_S:
+        if left_s < CONNECT_INLINE_MIN_S:
             return self._connection_soon(left_s)
         if not self._lock.acquire(timeout=left_s):
             raise AgentUnavailable("not connected to the agent", socket=self._path)
@@ -177,7 +191,11 @@ class Link:
             self._lock.release()
 
     def connection_now(self) -> Connection:
-        """A live connection if there is one; otherwise starts to make one in the background and raises. Never waits."""
+        """Return the connection to the agent without blocking.
+
+        Raises:
+            AgentUnavailable: the client is not connected. A reconnect is started in the background.
+        """
         connection = self._connection
         if connection is not None and connection.broken is None:
             return connection
@@ -185,12 +203,15 @@ class Link:
         raise AgentUnavailable("not connected to the agent", socket=self._path)
 
     def _connection_soon(self, left_s: float) -> Connection:
-        """For whom connecting may take longer than it waits: then it goes on all the same, for the next call."""
+        """Connect to the agent in a background thread, and wait up to ``left_s`` seconds for the connection.
+
+        After a timeout, the thread keeps connecting so that later calls can use the connection.
+        """
         self._connect_later()
         connecting, left_s = self._connecting, max(0.0, left_s)
         if connecting is not None and connecting.is_alive():
             connecting.join(left_s)
-        elif self._lock.acquire(timeout=left_s):  # another call is at it
+        elif self._lock.acquire(timeout=left_s):  # another call is connecting
             self._lock.release()
         connection = self._connection
         if connection is None or connection.broken is not None:
@@ -198,19 +219,23 @@ class Link:
         return connection
 
     def _connect_later(self) -> None:
-        """Have a thread connect, unless somebody is at it (who has the lock), or has just tried. Never waits."""
+        """Start connecting to the agent in a background thread, unless an attempt is in progress or the retry backoff
+        is active.
+        """
         if not self._lock.acquire(blocking=False):
             return
         try:
             if (self._connecting is None or not self._connecting.is_alive()) and time.monotonic() >= self._retry_at:
                 self._connecting = threading.Thread(target=self._connect_quietly, name="p2pkv-connect", daemon=True)
-                with contextlib.suppress(RuntimeError):  # no more threads to be had: the next call tries again
+                with contextlib.suppress(RuntimeError):  # thread limit reached; the next call retries
                     self._connecting.start()
         finally:
             self._lock.release()
 
     def submit(self, message: msgspec.Struct, kind: JobKind, keys: int, deadline_ms: int) -> int:
-        """Send a job's request; the result comes out of :meth:`poll`."""
+        """Send the request for an asynchronous job to the agent, and return the job ID. :meth:`poll` later returns the
+        job's result.
+        """
         connection = self.connection_now()
         job_id = self.jobs.begin()
 
@@ -234,17 +259,22 @@ class Link:
 
     @property
     def deadline_ms(self) -> int:
-        """Of gets and loads whose caller names none: as the agent has it, where there is one."""
+        """The default timeout for reading blocks, in milliseconds: the agent's configured value, or 2,000 if not
+        connected.
+        """
         connection = self._connection
         return DEADLINE_MS if connection is None else connection.ready.deadline_ms
 
     def give_up(self, connection: Connection, reason: str) -> None:
-        """End a connection to an agent that may be there, unless it has loads: see :data:`ABANDON_MS`."""
+        """Close the connection to an unresponsive agent.
+
+        Does nothing while load jobs are in flight, because the agent may still write to their destination memory.
+        """
         if not self._loads:
             connection.close(reason)
 
-    def add_region(self, region: Mapped) -> int:
-        """Number a region and remember it for reconnects."""
+    def add_region(self, region: MappedRegion) -> int:
+        """Track a shared-memory region so that it is registered again after a reconnect, and return its new ID."""
         with self._lock:
             number = self._next_region
             self._next_region += 1
@@ -252,17 +282,17 @@ class Link:
             return number
 
     def drop_region(self, number: int) -> None:
-        """Forget a region."""
+        """Stop tracking a region, so that it is not registered again after a reconnect."""
         with self._lock:
             self._regions.pop(number, None)
 
-    # --- inside ---
+    # --- internals ---
 
     def _connect_quietly(self) -> None:
         try:
             self.connection(time.monotonic() + CONNECT_MS / 1000)
         except P2PKVError:
-            pass  # the backoff says when to try again; whoever asks meanwhile gets AgentUnavailable
+            pass  # retried after the backoff; until then, callers get AgentUnavailable
 
     def _connect(self, deadline: float) -> Connection:
         if self._closed:
@@ -271,16 +301,16 @@ class Link:
             last.pump()
             if self._loads and not last.ended:
                 self._retry_at = time.monotonic() + BACKOFF_S[0]
-                raise AgentUnavailable("the agent has not ended the loads of a broken connection yet")
+                raise AgentUnavailable("cannot reconnect yet: the previous connection still has loads in flight")
             last.close()
             self._collect_lost(last)
             self._connection = None
         now = time.monotonic()
         if now < self._retry_at:
-            raise AgentUnavailable("the agent was not there a moment ago", socket=self._path)
+            raise AgentUnavailable("the agent is unreachable; waiting before the next attempt", socket=self._path)
         connection: Connection | None = None
         try:
-            self._path = self._given_path or find_socket()  # the agent may have come since, at another place
+            self._path = self._given_path or find_socket()  # a new agent may listen at another path
             connection = Connection(self._path, name=self._name or f"pid {os.getpid()}", deadline=deadline)
             for cache in list(self._caches.values()):
                 cache.announce(connection, deadline)
@@ -288,10 +318,10 @@ class Link:
                 try:
                     region.announce(connection, deadline)
                 except InvalidArgument:
-                    pass  # the engine has cut its file off: the agent refuses the jobs that name it, and only these
+                    pass  # the engine truncated the file; the agent rejects only the jobs for this region
         except P2PKVError:
             if connection is not None:
-                connection.close("the agent did not take up what is in use here")
+                connection.close("registering the open layouts and regions failed")
             self._retry_at = time.monotonic() + self._backoff_s
             self._backoff_s = min(self._backoff_s * 2, BACKOFF_S[1])
             raise
@@ -302,31 +332,31 @@ class Link:
         )
         try:
             watcher.start()
-        except RuntimeError:  # no more threads to be had: who always asks the agent notices its end
+        except RuntimeError:  # no watcher: send all gets to the agent, so that a disconnect is noticed
             connection.directory = None
         return connection
 
-    def _notice_end(self, hangup: select.poll) -> None:
-        """The agent has gone, perhaps while nobody here asks it anything: let go of its memory."""
+    def _on_hangup(self, hangup: select.poll) -> None:
+        """Handle the agent's disconnect and unmap its arena, even if the client is idle."""
         if self._closed or (connection := self._connection) is None or connection.hangup is not hangup:
             return
-        until = time.monotonic() + LAST_WORDS_S
+        until = time.monotonic() + FINAL_READ_S
         while not connection.ended and time.monotonic() < until:
-            connection.wait_readable(LAST_WORDS_S)
-        connection.close("the agent closed it")
+            connection.wait_readable(FINAL_READ_S)
+        connection.close("closed by the agent")
         with self._lock:
             if self._connection is connection:
                 self._collect_lost(connection)
                 self._connection = None
 
-    def _give_up_stuck(self, connection: Connection) -> None:
+    def _abandon_if_stuck(self, connection: Connection) -> None:
         now = time.monotonic()
         if any(now > deadline for deadline in list(self._job_deadlines.values())):
-            self.give_up(connection, "a job was not answered long after its deadline")
+            self.give_up(connection, "the agent did not respond to a job long after its deadline")
 
     def _collect_lost(self, connection: Connection) -> None:
         for on_answer in connection.take_lost():
-            on_answer(connection.broken or AgentUnavailable("gone"))
+            on_answer(connection.broken or AgentUnavailable("the connection to the agent was lost"))
 
 
 def _watch(client: weakref.ref[Link], hangup: select.poll) -> None:
@@ -334,15 +364,15 @@ def _watch(client: weakref.ref[Link], hangup: select.poll) -> None:
         if client() is None:
             return
     if (found := client()) is not None:
-        found._notice_end(hangup)
+        found._on_hangup(hangup)
 
 
 _links: weakref.WeakSet[Link] = weakref.WeakSet()
 
 
-def _begin_in_child() -> None:
+def _reset_after_fork() -> None:
     for link in list(_links):
-        link._begin_in_child()
+        link._reset_after_fork()
 
 
-os.register_at_fork(after_in_child=_begin_in_child)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -1,4 +1,6 @@
-"""Memory that an engine shares with its agent, by descriptor: slots of its own, and what puts are copied through."""
+"""Shared memory through which an engine exchanges KV blocks with its agent: regions that the engine owns, and staging
+buffers for put requests.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +22,18 @@ from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX
 from p2pkv.wire.limits import KEYS_MAX
 
 STAGING_BYTES: Final = 32 << 20
-"""Allocated at the first put: enough that one copy hides behind the other."""
+"""Size of the shared-memory staging buffer for put requests, which is allocated on first use. It is large enough to
+amortize the round trip to the agent.
+"""
 
 
 class Region:
-    """Memory of this engine that its agent maps. Made by :meth:`Cache.map_region`."""
+    """A region of engine memory that is shared with the agent, returned by :meth:`Cache.map_region`."""
 
     def __init__(self, client: Link, files: Sequence[tuple[int, int]], offset: int, slot_bytes: int) -> None:
-        """``files``: descriptors, which are this object's from now on, and the slots in each."""
+        """Create a shared-memory region from a list of files, and take ownership of their descriptors. Each file is
+        given as a pair of its descriptor and the number of KV blocks that it holds.
+        """
         self.client = client
         self._files = list(files)
         self.offset = offset
@@ -36,30 +42,30 @@ class Region:
         self.number = client.add_region(self)
 
     def announce(self, connection: Connection, deadline: float) -> None:
-        """Tell an agent of this region (again)."""
+        """Register the region with the agent, initially or after a reconnect."""
         fds, slots = zip(*self._files, strict=True)
         if len(fds) > 1 and connection.ready.protocol < ENGINE_PROTOCOL_MAX:
-            raise Unavailable("the agent is too old for a region of several files", hint="Upgrade it, too.")
+            raise Unavailable("the agent is too old for a region of several files", hint="Upgrade the agent.")
         request = MapRegion(self.number, self.offset, self.slot_bytes, slots[0], list(slots[1:]))
         connection.request(request, Ok, deadline=deadline, fds=fds)
 
     def unmap(self, *, deadline_ms: int = DEADLINE_MS) -> None:
-        """Take the memory back: returns once the agent neither reads nor writes it any more.
+        """Unmap the region, and wait until the agent no longer accesses its memory.
 
         Raises:
-            DeadlineExceeded: the agent has not said so in time; the memory may still be in use.
+            DeadlineExceeded: the agent did not confirm in time; the memory may still be in use.
         """
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         try:
             self.client.connection(deadline).request(UnmapRegion(self.number), Ok, deadline=deadline)
         except AgentUnavailable:
-            pass  # no agent, no use
+            pass  # a disconnected agent does not access the memory
         self._drop()
 
     def forget(self) -> None:
-        """Drop our side without waiting for the agent, which lets go of the memory once no job of its uses it."""
+        """Unmap the region without waiting. The agent releases the memory once no job uses it."""
         if (connection := self.client.live) is not None:
-            with contextlib.suppress(P2PKVError):  # else it does so when the connection ends
+            with contextlib.suppress(P2PKVError):  # on failure, the agent unmaps it when the connection closes
                 connection.submit(UnmapRegion(self.number), lambda answer: None)
         self._drop()
 
@@ -70,7 +76,11 @@ class Region:
 
 
 class Staging:
-    """Shared memory that blocks are put through, one per client and size of slots. For whoever holds :attr:`lock`."""
+    """A shared-memory buffer through which put requests pass KV blocks to the agent.
+
+    A client has one such buffer for each block size, rounded up to whole memory pages. Callers must hold :attr:`lock`
+    while they use the buffer.
+    """
 
     def __init__(self, client: Link, slot_bytes: int) -> None:
         self.lock = threading.Lock()
@@ -82,14 +92,20 @@ class Staging:
 
     @classmethod
     def of(cls, client: Link, slot_bytes: int) -> Staging:
-        """The client's own for blocks of this size."""
+        """Return the client's staging buffer for KV blocks of the page-aligned size ``slot_bytes``, creating the buffer
+        if necessary.
+        """
         found = client.staging.get(slot_bytes) or client.staging.setdefault(slot_bytes, cls(client, slot_bytes))
         return cast(Staging, found)
 
     def put(
         self, namespace: int, keys: Sequence[bytes], write: Callable[[int, memoryview], object], deadline: float
     ) -> list[Status]:
-        """Have the agent store at most :attr:`slots` blocks; ``write`` fills the slot of each."""
+        """Write KV blocks to the staging buffer and ask the agent to store them. Return one status per key.
+
+        The callback ``write(index, buffer)`` fills in each block's data. The number of keys must not exceed
+        :attr:`slots`, the staging buffer's capacity in blocks.
+        """
         connection = self._client.connection(deadline)
         region = self._region or self._map(connection, deadline)
         for slot in range(len(keys)):
@@ -100,14 +116,17 @@ class Staging:
         try:
             answer = connection.request(request, Done, deadline=deadline + 0.05)
         except Busy:
-            raise  # the agent has not looked at the memory
-        except BaseException:  # a signal's handler may raise, too
-            self.forget()  # the agent may still be reading: this memory is never written to again
+            raise  # the agent has not read the memory
+        except BaseException:  # includes exceptions from signal handlers
+            self.forget()  # the agent may still be reading, so never write to this buffer again
             raise
         return [Status(status) for status in answer.statuses]
 
     def forget(self) -> None:
-        """Let go of the memory; the next put gets another. A put under way keeps it until it is done."""
+        """Discard the staging buffer, so that the next put request allocates a new one.
+
+        The old buffer stays mapped until any in-flight put request completes.
+        """
         region, self._region = self._region, None
         if region is not None:
             region.forget()

@@ -1,14 +1,14 @@
-"""Every setting of an agent, and how it is read. Frozen once read.
+"""The settings of the agent and the router, and how they are loaded. A loaded configuration is immutable.
 
-Sources, later ones win: defaults, a YAML file, ``P2PKV_<SECTION>_<FIELD>`` environment variables, command-line flags
-(``--set section.field=value``). A value means the same wherever it stands. Every error names the key, where its value
-came from, and what would be right.
+Sources in increasing precedence: defaults, a YAML file, ``P2PKV_<SECTION>_<FIELD>`` environment variables, and
+command-line flags (``--set section.field=value``). Values are parsed the same way in every source. Each error names
+the key, the source of its value, and the allowed values.
 
-``settings``: the sections, field by field. ``values``: what a value may look like. ``files``: the YAML file.
-``sources``: all sources together, and the rules between settings. ``without_effect``: what old files may still set.
+``settings`` defines the fields, ``values`` parses values, ``files`` reads the YAML file, ``sources`` merges and
+validates all sources, and ``without_effect`` lists obsolete settings that are still accepted.
 """
 
-from p2pkv.config.files import Given, decode
+from p2pkv.config.files import SettingValue, decode
 from p2pkv.config.settings import (
     Config,
     Disk,
@@ -33,12 +33,12 @@ __all__ = [
     "Disk",
     "Engine",
     "Events",
-    "Given",
     "Http",
     "Log",
     "Peer",
     "Router",
     "Section",
+    "SettingValue",
     "Shared",
     "Store",
     "Transport",

@@ -1,7 +1,7 @@
-"""A configuration file as people save it: its settings as text, each with the line that it stands on.
+"""Read a YAML or JSON configuration file into settings with their line numbers.
 
-Values stay the text that was typed, so that ``no``, ``007`` or ``1:30`` mean what they mean in a variable or a flag,
-and not what YAML makes of them. JSON is YAML, too.
+Values are kept as raw text, so that ``no``, ``007`` and ``1:30`` mean the same as in an environment variable or a
+flag. YAML's implicit type conversion is not applied.
 """
 
 from __future__ import annotations
@@ -17,45 +17,55 @@ if TYPE_CHECKING:
     import yaml
 
 BYTES_MAX: Final = 1 << 20
-MARKS: Final = (
+BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF32_LE, "utf-32"), (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"),
 )  # fmt: skip
-"""UTF-32 before UTF-16, whose mark is the beginning of it."""
+"""Byte-order marks and the text encodings that they indicate. UTF-32 is listed first because the UTF-32 little-endian
+mark starts with the UTF-16 little-endian mark.
+"""
 TAGS: Final = frozenset(f"tag:yaml.org,2002:{name}" for name in ("str", "int", "float", "bool", "null", "timestamp"))
 
 
-class Given(NamedTuple):
-    """One setting as somebody gave it: a text, or what Python has for it. ``source``: where, for messages."""
+class SettingValue(NamedTuple):
+    """One setting as the user supplied it, as text or a Python value. ``source`` names its origin in error messages."""
 
     key: str
     value: Any
     source: str = "--set"
 
 
+def encoding_of(start: bytes) -> str:
+    """Detect a file's text encoding from its first four bytes.
+
+    A byte-order mark takes precedence. Otherwise, a zero in the first two bytes indicates UTF-16. The default is UTF-8.
+    """
+    encoding = next((name for mark, name in BYTE_ORDER_MARKS if start.startswith(mark)), "utf-8")
+    if encoding == "utf-8" and len(start) > 1 and not (start[0] and start[1]):
+        return "utf-16-le" if start[0] else "utf-16-be"
+    return encoding
+
+
 def decode(data: bytes, path: str | os.PathLike[str]) -> str:
-    """Text of a file in UTF-8, or in what its byte-order mark (or, for UTF-16 without one, its zeros) says.
+    """Decode a file's bytes as UTF-8, or as UTF-16 or UTF-32 if :func:`encoding_of` detects one of them.
 
     Raises:
-        ConfigError: naming the line that is no text.
+        ConfigError: the bytes cannot be decoded; the error names the line.
     """
-    encoding = next((name for mark, name in MARKS if data.startswith(mark)), "utf-8")
-    if encoding == "utf-8" and len(data) > 1 and not (data[0] and data[1]):
-        encoding = "utf-16-le" if data[0] else "utf-16-be"
     try:
-        return data.decode(encoding)
+        return data.decode(encoding_of(data))
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
-            "the file is not UTF-8", path=path, line=line, hint="Save it as UTF-8, or write that line without accents."
+            "the file is not UTF-8", path=path, line=line, hint="Save it as UTF-8, or use only ASCII on that line."
         ) from error
 
 
-def read(path: str | os.PathLike[str]) -> list[Given]:
-    """The settings of a YAML or JSON file.
+def read(path: str | os.PathLike[str]) -> list[SettingValue]:
+    """Return the settings in a YAML or JSON file.
 
     Raises:
-        ConfigError: it cannot be read, is not YAML, or has a key or section twice.
+        ConfigError: the file is unreadable, is not valid YAML, or has a duplicate key or section.
     """
     import yaml
 
@@ -65,8 +75,8 @@ def read(path: str | os.PathLike[str]) -> list[Given]:
     except OSError as error:
         raise ConfigError("cannot read the configuration file", path=path, reason=error.strerror) from error
     if len(data) > BYTES_MAX:
-        raise ConfigError("the configuration file is too large to be one", path=path, limit=BYTES_MAX)
-    text = _spaces(decode(data, path))
+        raise ConfigError("the configuration file is too large", path=path, limit=BYTES_MAX)
+    text = _replace_tabs(decode(data, path))
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
         return [] if root is None or _is_null(root) else _Reader(Path(path).name).settings(root)
@@ -83,8 +93,10 @@ def read(path: str | os.PathLike[str]) -> list[Given]:
         raise ConfigError("configuration file is not YAML", path=path, reason=reason) from error
 
 
-def _spaces(text: str) -> str:
-    """Tabs as YAML 1.2 has them: white space anywhere but in an indentation, and everywhere in JSON."""
+def _replace_tabs(text: str) -> str:
+    """Replace tabs with spaces in the places where YAML 1.2 allows tabs. In a YAML document, tabs in indentation are
+    left unchanged. In a JSON document, all tabs are replaced.
+    """
     text = text.replace("\u00a0", " ")  # pasted from a web page
     if text.lstrip().startswith("{"):
         return text.replace("\t", " ")
@@ -101,37 +113,37 @@ def _is_null(node: yaml.Node) -> bool:
 
 
 class _Reader:
-    """Walks over what YAML composed. ``file``: its name, for messages."""
+    """Extracts settings from a YAML node tree. ``file`` is the file name for error messages."""
 
     def __init__(self, file: str) -> None:
         self._file = file
 
-    def settings(self, root: yaml.Node) -> list[Given]:
-        """``section.field`` with its text, for everything that stands in the file."""
+    def settings(self, root: yaml.Node) -> list[SettingValue]:
+        """Return every setting in the file, keyed by ``section.field``."""
         found: dict[str, tuple[Any, int]] = {}
         for name, node, number in self._pairs(root, "the configuration file"):
             inner = self._pairs(node, name) if node.id == "mapping" else []
             settings = [(f"{name}.{key}", value, at) for key, value, at in inner] or [(name, node, number)]
             for key, value, at in settings:
                 if key in found:  # once as "peer.port", once within "peer"
-                    raise ConfigError(f"{key!r} stands twice in {self._file}", lines=f"{found[key][1]} and {at}")
+                    raise ConfigError(f"{key!r} appears twice in {self._file}", lines=f"{found[key][1]} and {at}")
                 found[key] = self._value(value, key), at
-        return [Given(key, value, f"{self._file}, line {at}") for key, (value, at) in found.items()]
+        return [SettingValue(key, value, f"{self._file}, line {at}") for key, (value, at) in found.items()]
 
     def _pairs(self, node: yaml.Node, what: str) -> list[tuple[str, Any, int]]:
         import yaml
 
         if not isinstance(node, yaml.MappingNode):
-            raise ConfigError(f"{what} is not a mapping", hint="Write key: value, one a line.", file=self._file)
+            raise ConfigError(f"{what} is not a mapping", hint="Write one `key: value` per line.", file=self._file)
         lines: dict[str, int] = {}
         for key, _ in node.value:
             number = key.start_mark.line + 1
             if not isinstance(key, yaml.ScalarNode):
-                raise ConfigError("a key is not text", file=self._file, line=number)
+                raise ConfigError("a configuration key is not a string", file=self._file, line=number)
             if key.value in lines:
                 raise ConfigError(
-                    f"{key.value!r} stands twice in {what}", file=self._file, lines=f"{lines[key.value]} and {number}",
-                    hint="Keep one of them, with everything that belongs to it.",
+                    f"{key.value!r} appears twice in {what}", file=self._file, lines=f"{lines[key.value]} and {number}",
+                    hint="Merge the two entries into one.",
                 )  # fmt: skip
             lines[key.value] = number
         constructor = yaml.constructor.SafeConstructor()
@@ -140,12 +152,15 @@ class _Reader:
         return list(last.values())
 
     def _value(self, node: Any, key: str) -> str | tuple[str, ...] | None:
-        """None where there is nothing, as in a section whose lines are all commented out."""
+        """Return a YAML node's value as unparsed text, or a tuple of texts for a list.
+
+        Returns None for an empty node, such as a section whose lines are all commented out.
+        """
         if _is_null(node) or (node.id == "mapping" and not node.value):
             return None
         number = node.start_mark.line + 1
         if node.tag == "tag:yaml.org,2002:seq" and all(part.id == "scalar" for part in node.value):
             return tuple(str(part.value) for part in node.value if not _is_null(part))
         if node.id != "scalar" or node.tag not in TAGS:
-            raise ConfigError(f"{key} is neither a value nor a list of them", file=self._file, line=number)
+            raise ConfigError(f"{key} must be a single value or a list of values", file=self._file, line=number)
         return str(node.value)

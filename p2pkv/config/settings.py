@@ -1,6 +1,6 @@
-"""The settings, section by section: name, what it takes, default; under each, what it does and what it trades.
+"""All settings by section, each with its type, allowed values, default and description.
 
-docs/configuration.md is made of this file (``scripts/write_configuration.py``; a test holds them together).
+``scripts/write_configuration.py`` generates docs/configuration.md and the Helm chart's schema from this file.
 """
 
 from __future__ import annotations
@@ -30,297 +30,421 @@ Port = Annotated[int, number(0, 65_535)]
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Base of the sections: keyword-only, frozen, closed."""
+    """Base class of the configuration sections: keyword-only, frozen, and rejecting unknown fields."""
 
 
 class Engine(Section, frozen=True):
-    """The Unix socket that engines on this host connect to."""
+    """Settings for the Unix socket through which engines on this host connect to the agent."""
 
     socket: Annotated[str, PATH] = ""
-    """Where it lies. Empty: `$XDG_RUNTIME_DIR/p2pkv/agent.sock`; without that variable `/run/p2pkv/agent.sock` where
-    the agent may write there, else `p2pkv-UID/agent.sock` in `$TMPDIR` or `/tmp`. Engines look in all of them."""
+    """Path of the Unix socket that engines connect to. If empty, defaults to `$XDG_RUNTIME_DIR/p2pkv/agent.sock`. If
+    that variable is unset, the agent uses `/run/p2pkv/agent.sock` if writable, and otherwise `p2pkv-UID/agent.sock`
+    under `$TMPDIR` or `/tmp`. Engines search all of these locations.
+    """
     socket_mode: Annotated[str, mode("0600", "0660", "0666")] = "0600"
-    """Who may connect: the agent's user; also `socket_group`; everybody on the host. Whoever connects can read and
-    write the cache, and so learn about prompts and change what models say."""
+    """File mode of the engine socket. `0600` allows only the agent's user, `0660` also allows members of
+    `socket_group`, and `0666` allows every user. Any process that connects can read and write the cache, and can
+    therefore learn about prompts and alter model output.
+    """
     socket_group: str = ""
-    """Group of the socket, by name or number, for engines that run as another user. Empty: the agent's own group."""
+    """Group of the engine socket (name or GID), for engines that run as another user. Empty: the agent's group."""
     tenants: Annotated[tuple[str, ...], pair("user", "tenant")] = ()
-    """Whose caches engines may open and fill, by the user that they run as (name or number); `default`: those of no
-    tenant. Empty: all may use all. [What it protects from](security.md#engines-and-tenants)."""
+    """Maps the user that an engine runs as (name or UID) to the tenants whose caches it may read and write. `default`
+    stands for caches without a tenant. Empty: no restriction. See [tenants](security.md#engines-and-tenants)."""
     directory: bool = True
-    """Engines find what is in the arena by themselves, in shared memory, and copy it out without asking."""
+    """Share the index of locally cached blocks with engines through shared memory, so that they can read those blocks
+    without a request to the agent.
+    """
     connections_max: Annotated[int, number(1, 65_536)] = 256
-    """Engines (and their helpers) at once; more are refused."""
+    """Maximum number of connections from engines and their workers. Further connections are rejected."""
     in_flight_max: Annotated[int, number(1, 65_536)] = 256
-    """Unanswered requests per connection; more are answered "busy"."""
+    """Maximum number of in-flight requests per engine connection. Further requests fail as busy."""
     regions_max: Annotated[int, number(1, 1_024)] = 64
-    """Mapped regions per connection."""
+    """Maximum number of shared-memory regions that one engine connection may map."""
 
 
 class Store(Section, frozen=True):
-    """The host-memory tier."""
+    """Settings for the KV cache tier in host memory."""
 
     capacity: Annotated[str, size(percent_of="the memory available at start")] = "25%"
-    """Size of the arena, the one piece of memory that holds all blocks. More hits against less memory for the rest of
-    the host."""
+    """Size of the arena, the shared-memory area that holds this node's blocks. A larger arena raises the hit rate and
+    leaves less memory for the rest of the host."""
     extent: Annotated[str, size(4_096, 1 << 40, word="auto")] = "auto"
-    """Unit in which memory moves between layouts. auto: 2 MiB to 64 MiB, by the capacity."""
+    """Size of the chunks in which arena memory is assigned to each KV block format (a model's block size and layout).
+    `auto` selects 2 MiB to 64 MiB, depending on the arena's capacity.
+    """
     huge_pages: Literal["auto", "huge", "thp", "none"] = "auto"
-    """Fewer TLB misses and page faults. `huge` needs reserved pages, `thp` transparent ones; `auto` takes what there
-    is."""
+    """Back the arena with huge pages, which reduces TLB misses and page faults. `huge` requires reserved huge pages,
+    `thp` requires transparent huge pages, and `auto` uses whichever is available."""
     prefault: Annotated[str, size(percent_of="the arena", word="auto")] = "auto"
-    """Memory that the arena takes from the start, in the background. The rest comes with the first blocks, which are
-    written several times slower then. `auto`: all of it, as long as a quarter of the host's or the container's memory
-    stays available to others; `100%`: all of it in any case."""
+    """Amount of arena memory to fault in at startup, in the background. The rest is faulted in on first write, which
+    makes that write several times slower. `auto` faults in the whole arena, as long as a quarter of the host's or
+    container's memory stays available. `100%` faults in the whole arena unconditionally.
+    """
     lock_memory: bool = False
-    """Lock the arena in memory, all of it at start. Needs a memory-lock limit (`ulimit -l`) of that size. RDMA pins it
-    anyway."""
-    eviction: Annotated[str, policy("ours", "lru", "s3-fifo", "none")] = "ours"
-    """What goes when the arena is full ([policies](eviction.md)): `ours` what is least likely to be used again, `lru`
-    what was used least recently, `none` nothing: new blocks are then refused."""
+    """Lock the whole arena in memory at startup. Requires a memory-lock limit (`ulimit -l`) of at least the arena's
+    size. RDMA pins the arena regardless of this setting."""
+    eviction: Annotated[str, policy("reuse", "ours", "lru", "s3-fifo", "none")] = "ours"
+    """[Eviction policy](eviction.md) for a full arena. `reuse` (also named `ours`) evicts the blocks least likely to
+    be reused, `lru` the least recently used. `none` evicts nothing, so a full arena rejects new blocks."""
     quotas: Annotated[tuple[str, ...], pair("tenant", "size")] = ()
-    """How much each tenant may fill, as `tenant=20%` or `tenant=50GiB`; `default`: who belongs to none. A tenant that
-    has more loses what it used least recently. What all quotas leave is the others' for certain."""
+    """Per-tenant limits on arena usage, as `tenant=20%` or `tenant=50GiB`. The name `default` stands for blocks without
+    a tenant. When a tenant exceeds its quota, its least recently used blocks are evicted. The remaining capacity is
+    reserved for tenants that have no quota.
+    """
     lease_ttl_ms: Annotated[int, number(100, 600_000, "ms")] = 10_000
-    """Longest hold on a block that a peer or engine gets. Longer survives slower readers, shorter frees memory
-    sooner."""
+    """Maximum duration of a read lease, which protects blocks from eviction while a peer or an engine copies them. A
+    longer lease tolerates slower readers, and a shorter lease frees memory sooner after a reader crashes. Blocks pinned
+    with `cache.hold` are exempt: they stay pinned until released, for up to a day.
+    """
     leases_max: Annotated[int, number(16, 10_000_000)] = 65_536
-    """Holds at once; more are refused."""
+    """Maximum number of concurrent leases. Further lease requests are rejected."""
     copy_threads: Annotated[int, number(0, 64)] = 0
-    """Threads that move bytes between engines and the arena. More fill more memory channels, and take more
-    processors. 0: a quarter of the host's processors, two at least and 16 at most."""
+    """Number of threads that copy blocks between engines and the arena. More threads use more memory bandwidth and
+    more CPU. 0: a quarter of the host's CPUs, at least 2 and at most 16."""
 
 
 class Disk(Section, frozen=True):
-    """The disk tier: what leaves memory and is worth keeping, also over a restart ([tiers](tiers.md))."""
+    """The [disk tier](tiers.md), which keeps blocks evicted from memory and survives restarts."""
 
     path: Annotated[tuple[str, ...], PATH] = ()
-    """A directory of its own on a local disk, best an NVMe, or one on each of several. Empty: there is no disk tier."""
+    """Directories of the disk tier, one per local disk (preferably NVMe). Each directory must be dedicated to the disk
+    tier. If empty, the disk tier is disabled.
+    """
     capacity: Annotated[str, size(4 << 20, 1 << 60)] = "100GiB"
-    """Of all that is in each directory. It is taken at the start."""
+    """Size of the disk tier in each directory. The space is allocated at startup."""
     write: Literal["reused", "all", "through"] = "reused"
-    """What is written when it has to leave memory. `reused`: blocks that were used since they came, or that had to go
-    before and came again; what is asked for once does not wear the disk. `all`: everything. `through`:
-    everything, as soon as an engine has stored it, so that it outlives a crash."""
+    """Write policy of the disk tier. `reused` writes a block on eviction from memory, but only if the block has been
+    reused. A block counts as reused if it was read, or if it was evicted earlier and then stored again. This policy
+    avoids SSD wear from single-use blocks. `all` writes every block on eviction. `through` writes every block as soon
+    as an engine stores it, so that the block survives a crash.
+    """
     quotas: Annotated[tuple[str, ...], pair("tenant", "size")] = ()
-    """As `store.quotas`, of the disk."""
+    """Per-tenant limits on disk tier usage, in the same format as `store.quotas`."""
     write_max_per_day: Annotated[str, size(1, 1 << 60, word="")] = ""
-    """Bytes that may be written in a day, for disks that wear out. Empty: no limit."""
+    """Maximum number of bytes written to the disk tier per day, to limit SSD wear. Empty: no limit."""
     threads: Annotated[int, number(1, 256)] = 16
-    """Reads at once, for each directory."""
+    """Number of concurrent disk reads per directory."""
     stop_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 5.0
-    """An agent that stops writes what is in memory for so long, the hottest blocks first."""
+    """Maximum time that the agent spends at shutdown writing in-memory blocks to disk. The hottest blocks are written
+    first.
+    """
 
 
 class Shared(Section, frozen=True):
-    """Storage that all nodes reach: the last tier, and the one that needs no node alive ([tiers](tiers.md))."""
+    """[Shared storage](tiers.md): the lowest tier, which all nodes can reach and which outlives any node."""
 
     url: Annotated[str, PATH_OR_URL] = ""
-    """A directory that all nodes mount, or `s3://bucket/prefix`, `gs://bucket/prefix`, `az://container/prefix`,
-    `redis://host:6379/0`. Clouds' keys and endpoints come from the environment, as for their own tools. Empty: none."""
+    """Location of shared storage: a directory that all nodes mount, `s3://bucket/prefix`, `gs://bucket/prefix`,
+    `az://container/prefix` or `redis://host:6379/0`. Cloud credentials and endpoints come from the provider's standard
+    environment variables. If empty, shared storage is disabled.
+    """
     capacity: Annotated[str, size(1 << 20, 1 << 62, word="")] = "1TiB"
-    """Of all that is in it: what was not used for longest is deleted. Empty: no limit."""
+    """Total size limit of shared storage. Above it, the least recently used blocks are deleted. Empty: no limit."""
     keep_hours: Annotated[int, number(0, 1_000_000)] = 0
-    """What was not used for so long is deleted. 0: nothing is for its age."""
+    """Delete blocks from shared storage that have not been used for this many hours. 0: no age limit."""
     write: Literal["reused", "all", "through", "none"] = "reused"
-    """What this node writes to it: see `disk.write`. `none`: it only reads."""
+    """Write policy for shared storage. `reused` writes a block that is evicted from memory only if the block has been
+    reused, `all` writes every evicted block, and `through` writes every block as soon as an engine stores it (see
+    `disk.write`). `none` makes shared storage read-only for this node.
+    """
     threads: Annotated[int, number(1, 256)] = 16
-    """Reads at once."""
+    """Number of concurrent reads from shared storage."""
     stop_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 5.0
-    """An agent that stops writes what is in memory for so long, the hottest blocks first."""
+    """Maximum time that the agent spends at shutdown writing in-memory blocks to shared storage. The hottest blocks are
+    written first.
+    """
 
 
 class Peer(Section, frozen=True):
-    """The port for other agents (TCP and UDP), and how they are found."""
+    """Settings for communication between agents: the TCP and UDP listen port, peer discovery, authentication and
+    gossip.
+    """
 
     host: Annotated[str, own_host("an address of this host")] = "127.0.0.1"
-    """Address to listen on. Anything but loopback needs `keys`, or `insecure`."""
+    """Address on which the agent listens for peer connections. A non-loopback address requires either a key file
+    (`keys`) or the `insecure` setting.
+    """
     port: Port = 7841
-    """For TCP and UDP. 0 = any free port."""
+    """TCP and UDP port for peers. 0: any free port."""
     advertise: Annotated[str, address(or_host=True)] = ""
-    """What peers dial. Empty: `host:port` as bound; for a host of `0.0.0.0` or `::` the agent finds its address out."""
+    """Address that peers use to connect to this agent. If empty, the agent advertises the `host:port` that it listens
+    on. If `host` is `0.0.0.0` or `::`, the agent detects its own address.
+    """
     cell: Annotated[str, text("a name")] = "default"
-    """Only agents of one cell talk to each other."""
+    """Name of the cell (the cluster of agents that share a cache). Agents communicate only within their own cell."""
     seeds: Annotated[tuple[str, ...], address()] = ()
-    """Some members of the cell; any one alive is enough."""
+    """Addresses of running agents to contact when joining the cluster. One reachable address is enough."""
     dns: Annotated[str, address(or_srv=True)] = ""
-    """A headless service, or SRV records: every address behind the name is a seed. Looked up again every 10 s while no
-    peer is known, then every 5 minutes."""
+    """DNS name for discovering peers: a Kubernetes headless service or a name with SRV records. The agent contacts the
+    resolved addresses to join the cluster. The name is resolved every 10 s while no peer is known, and every 5 minutes
+    afterwards.
+    """
     zeroconf: bool = False
-    """Find seeds on the local network by multicast DNS."""
+    """Use multicast DNS to discover other agents on the local network and join their cluster."""
     keys: Annotated[str, PATH] = ""
-    """The cell's key file ([keys](keys.md)); read again when it changes. Empty: no key."""
+    """Path of the [key file](keys.md) with the shared keys that authenticate agents to each other. The file is reloaded
+    when it changes. If empty, no shared key is used.
+    """
     tls_certificate: Annotated[str, PATH] = ""
-    """PEM file. With `tls_key` and `tls_authority`: mutual TLS between agents, which is slower. All three are read
-    again when they change."""
+    """PEM file with this agent's certificate. Setting it together with `tls_key` and `tls_authority` enables mutual TLS
+    between agents, which lowers throughput. All three files are reloaded when they change.
+    """
     tls_key: Annotated[str, PATH] = ""
-    """PEM file: the certificate's private key."""
+    """PEM file with the private key of `tls_certificate`."""
     tls_authority: Annotated[str, PATH] = ""
-    """PEM file: whose certificates are good."""
+    """PEM file with the certificate authorities that sign peers' certificates."""
+    name: str = ""
+    """Name of this node in the dashboard, command output and logs, truncated to 63 characters. The name need not be
+    unique, and defaults to the host name. The Helm chart sets it to the name of the Kubernetes node that the agent runs
+    on.
+    """
     rack: str = ""
-    """Label: peers of the same rack are expected to be near, those of another one behind its uplink."""
+    """Label of this node's rack, used to estimate transfer times from peers that have not been measured yet. Peers in
+    the same rack are assumed to have lower latency. Peers in other racks are assumed to have less bandwidth, because
+    they share their rack's uplink.
+    """
     insecure: bool = False
-    """Allow a `host` beyond loopback without a key: whoever reaches the port can join."""
+    """Allow the agent to listen on a non-loopback `host` without a key file (`keys`). Anyone who can reach the port can
+    then join the cluster.
+    """
     heartbeat_ms: Annotated[int, number(10, 60_000, "ms")] = 200
-    """Between two signs of life of an idle node. Shorter notices lost news sooner, and costs every peer more."""
+    """Interval between heartbeats of an idle node. A shorter interval detects lost updates sooner and costs every peer
+    more CPU."""
     flush_ms: Annotated[int, number(1, 10_000, "ms")] = 100
-    """What changed here is told in batches of so long. Longer costs less, and peers know later."""
+    """Interval at which this node publishes batches of index updates. A longer interval costs less CPU, but peers
+    learn about new blocks later."""
     frames_per_s: Annotated[int, number(10, 1_000_000)] = 5_000
-    """About so many datagrams are sent at most: heartbeat and flush stretch with the cell (200 ms at 1,000 nodes), and
-    silence with the heartbeat."""
+    """Approximate maximum number of gossip datagrams that this node sends per second. In a large cluster, the agent
+    stays within this limit by sending heartbeats and index updates less often. With the default limit and 1,000 nodes,
+    both intervals are 200 ms. A longer heartbeat interval also lengthens the failure detection timeout.
+    """
     hold_ms: Annotated[int, number(0, 10_000, "ms")] = 200
-    """Changes of one block within this time are told as one."""
+    """Time window for coalescing index updates. Changes to one block within this window are published as a single
+    update.
+    """
     silence_ms: Annotated[int, number(30, 600_000, "ms")] = 3_000
-    """Nothing heard for this long, and for 15 heartbeats: the peer's blocks are hidden. At least 3 heartbeats. Shorter
-    notices deaths sooner, and takes more slow nodes for dead."""
+    """Failure detection timeout. A peer that sends nothing for this long is marked unreachable, and its blocks are not
+    fetched. The effective timeout is never shorter than 15 heartbeat intervals. The value must be at least 3 times
+    `heartbeat_ms`. A shorter timeout detects failures sooner, but marks more slow nodes as unreachable.
+    """
     purge_s: Annotated[float, number(1, 86_400, "s", whole=False)] = 60.0
-    """Hidden for this long: the peer's blocks are forgotten."""
+    """Time after which the blocks of an unreachable peer are removed from the index."""
     hand_over_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 0.0
-    """An agent that is told to stop gives peers so long to take over the hot blocks that nobody else has, as
-    `p2pkv drain` does. Whoever stops it has to wait for so long and some 10 s more. 0: it stops at once."""
+    """Maximum time that the agent waits at shutdown for peers to copy the hot blocks that exist only on this node.
+    `p2pkv drain` performs the same handover. Set the service manager's stop timeout about 10 s higher than this value.
+    If 0, the agent shuts down without handing over blocks.
+    """
     members_max: Annotated[int, number(1, 4_096)] = 1_024
-    """Agents in the cell; more are not let in."""
+    """Maximum number of agents in the cell. Further agents cannot join."""
     handshake_ms: Annotated[int, number(10, 60_000, "ms")] = 2_000
-    """A connection that has not introduced itself by then is closed."""
+    """Timeout for the handshake of a peer connection, after which the connection is closed."""
     connections_max: Annotated[int, number(8, 1_000_000)] = 8_192
-    """Accepted connections of peers."""
+    """Maximum number of incoming peer connections."""
     send_queue: Annotated[str, size(4_096, 1 << 40)] = "64MiB"
-    """A peer that reads slower than this much behind is disconnected."""
+    """Maximum size of the send queue for one peer. A peer whose queue exceeds this size is disconnected."""
 
 
 class Transport(Section, frozen=True):
-    """How block bytes travel between nodes."""
+    """Settings for transferring KV block data between nodes."""
 
     kind: Literal["auto", "tcp", "nixl"] = "auto"
-    """auto: NIXL where both ends can use RDMA, else TCP."""
+    """Transport for block data. `auto`: NIXL if both nodes can use RDMA, otherwise TCP."""
     deadline_ms: Annotated[int, number(1, 600_000, "ms")] = 2_000
-    """Of an engine's get or load that names none."""
+    """Default timeout for an engine's block read requests, used when a request does not specify a deadline."""
     in_flight: Annotated[str, size(percent_of="the arena")] = "50%"
-    """What pulls may have on their way at once; more wait their turn."""
+    """Maximum total size of the blocks being fetched concurrently. Further fetches are queued."""
     serve_max: Annotated[str, size(1, 1 << 50, percent_of="the link", word="")] = ""
-    """Bytes a second that peers may read from here; beyond it they are told "busy". Empty: no limit."""
+    """Maximum bytes per second that this node serves to peers. Further requests fail as busy. Empty: no limit."""
     stall_ms: Annotated[int, number(1, 600_000, "ms")] = 500
-    """A peer of which nothing comes for this long is asked for no more until it is heard again. What it was asked for
-    is waited for, as long as the deadline allows, computing would take longer, and it answers within
-    `peer.silence_ms`."""
+    """Time without receiving data after which a peer is considered stalled. A stalled peer is sent no new block
+    requests until it responds again. A request that is already in flight is abandoned only when its deadline passes,
+    when recomputing its blocks becomes faster than waiting, or when the peer has been silent for `peer.silence_ms`.
+    """
     streams: Annotated[int, number(0, 64)] = 0
-    """TCP connections used for one large pull. More fill fat links, fewer spare sockets. 0: four, and up to 16 on
-    hosts with many processors."""
+    """Maximum number of parallel TCP connections for one large block transfer. More connections saturate faster links
+    but use more sockets. 0 selects 4 connections, or up to 16 on hosts with many CPUs.
+    """
     stream_bytes: Annotated[str, size(4_096, 1 << 40)] = "8MiB"
-    """A pull uses one more TCP connection for each so many bytes."""
+    """Approximate minimum amount of data per TCP connection when a block transfer is split across parallel connections.
+    The number of connections is the transfer size divided by this value, rounded down, with a minimum of 1 and a
+    maximum set by `streams`.
+    """
     idle_connections: Annotated[int, number(1, 1_024)] = 8
-    """Connections kept open for each peer. More of them are kept while bursts of pulls use them."""
+    """Number of idle TCP connections kept open per peer. During a burst of block transfers, more connections may stay
+    open temporarily.
+    """
     allow_bbr: bool = False
-    """Blocks are sent with the host's congestion control, but with CUBIC or Reno in place of BBR, which stalls on
-    bursts. Allow it for long links that lose packets."""
+    """Allow BBR congestion control for block transfers. Transfers normally use the host's default algorithm. If that
+    algorithm is BBR and this setting is off, CUBIC or Reno is used instead, because BBR stalls on bursty traffic.
+    Enable this setting for long-distance links with packet loss.
+    """
     nixl_devices: Annotated[str, text("as UCX_NET_DEVICES")] = ""
-    """Network devices for NIXL, such as `mlx5_0:1`. Empty: [the rails](hbm.md#rdma); `lo` on loopback."""
+    """Network devices for NIXL, such as `mlx5_0:1`. If empty, the host's [RDMA devices](hbm.md#rdma) are detected
+    automatically, or `lo` is used if the agent is on a loopback address.
+    """
     nixl_tls: Annotated[str, text("as UCX_TLS")] = ""
-    """Transports for NIXL, in the agent and in engines' workers. Workers with pages on a GPU add `cuda_copy`. Empty:
-    UCX chooses."""
+    """UCX transports that NIXL uses in the agent and in engine workers. Workers whose KV cache is on a GPU also enable
+    `cuda_copy`. If empty, UCX selects the transports.
+    """
     quarantine: Annotated[str, size(percent_of="the arena")] = "25%"
-    """Memory that given-up NIXL reads may hold; beyond it the NIXL process is replaced."""
+    """Maximum amount of arena memory that may be held for abandoned NIXL reads. Such a read may still write to its
+    destination memory, so the memory cannot be reused yet. When this limit is exceeded, the NIXL worker process is
+    restarted.
+    """
     quarantine_s: Annotated[float, number(0.1, 86_400, "s", whole=False)] = 30.0
-    """A given-up NIXL read older than this: likewise."""
+    """Maximum time that an abandoned NIXL read may remain unfinished before the NIXL worker process is restarted."""
 
 
 class Http(Section, frozen=True):
-    """The HTTP endpoint: health, metrics, lookups."""
+    """Settings for the agent's HTTP endpoint, which serves health checks, metrics, lookups and administration."""
 
     enabled: bool = True
-    """Whether there is one."""
+    """Serve the HTTP endpoint."""
     host: Annotated[str, own_host("an address of this host, 0.0.0.0 for all")] = "127.0.0.1"
-    """Address to listen on. Answers name nodes and blocks: beyond loopback only where those who reach it may know."""
+    """Address on which the HTTP endpoint listens. Responses reveal the cluster's nodes and cached blocks, so expose the
+    endpoint only to trusted clients.
+    """
     port: Port = 7840
-    """0 = any free port."""
+    """HTTP port. 0: any free port."""
     tokenizers: Annotated[tuple[str, ...], named_path("model")] = ()
-    """Each model's `tokenizer.json`, for questions about text. Needs `pip install 'p2pkv[tokenizers]'`."""
+    """Path of each model's `tokenizer.json`, for lookups by prompt text. Requires the `tokenizers` package."""
     adapters: Annotated[tuple[str, ...], named_path(here=False)] = ()
-    """Paths of LoRA adapters as engines were given them (vLLM's `--lora-modules`), for routers that send names only."""
+    """LoRA adapters as `name=path`, exactly as passed to the engines (vLLM's `--lora-modules`). Needed for lookups from
+    routers that identify an adapter only by name.
+    """
     tokens: Annotated[str, PATH] = ""
-    """File of tokens for [drain, evict, recording and support bundles](security.md#tokens). Read again when it
-    changes. Empty: nothing over HTTP changes anything."""
+    """Path of a file of [bearer tokens](security.md#tokens) that authorize administrative requests: draining, evicting,
+    recording and collecting support bundles. The file is reloaded when it changes. If empty, the HTTP API is read-only.
+    """
     tls_certificate: Annotated[str, PATH] = ""
-    """PEM file. With `tls_key`: HTTPS instead of HTTP. Both, and the authority, are read again when they change."""
+    """PEM file with the HTTP server's certificate. Setting it together with `tls_key` enables HTTPS. The TLS files are
+    reloaded when they change.
+    """
     tls_key: Annotated[str, PATH] = ""
-    """PEM file: the certificate's private key."""
+    """PEM file with the private key of `tls_certificate`."""
     tls_authority: Annotated[str, PATH] = ""
-    """PEM file: whose certificates clients have to show, but for `/healthz`, `/readyz` and `/metrics`. Empty: none."""
+    """PEM file with the certificate authorities that sign client certificates. If set, every route except `/healthz`,
+    `/readyz` and `/metrics` requires a client certificate."""
 
 
 class Events(Section, frozen=True):
-    """vLLM's [KV events](kv-events.md), for routers that listen to them. Needs `pip install 'p2pkv[events]'`."""
+    """[KV events](kv-events.md) in vLLM's format, for routers that subscribe to them. Requires the `pyzmq` package."""
 
     publish: Annotated[str, ENDPOINT] = ""
-    """Where this node tells what its tiers hold, such as `tcp://127.0.0.1:5557`; `tcp://*:5557` for other hosts, too:
-    whoever reaches it learns the hashes of prompts. Empty: nowhere."""
+    """Endpoint on which this node publishes KV events for its tiers, such as `tcp://127.0.0.1:5557`, or `tcp://*:5557`
+    for remote subscribers. Subscribers learn the block hashes of prompts. Empty: disabled."""
     replay: Annotated[str, ENDPOINT] = ""
-    """Where consumers ask again for messages that they missed, such as `tcp://127.0.0.1:5558`. Empty: nowhere."""
+    """ZeroMQ endpoint on which subscribers can request a replay of missed KV events, such as `tcp://127.0.0.1:5558`.
+    Empty: disabled.
+    """
     topic: str = ""
-    """The topic of all messages; `{model}` stands for the model's name. llm-d wants `kv@10.0.0.5:8000@{model}`, with
-    the address of the engine that requests go to."""
+    """ZeroMQ topic of published KV events. `{model}` is replaced by the model name. llm-d requires the form
+    `kv@NAME@{model}`, where NAME is arbitrary. A topic that starts with `kv@` also makes event replay follow llm-d's
+    conventions.
+    """
     subscribe: Annotated[tuple[str, ...], ENGINE_EVENTS] = ()
-    """Where this node's engines tell what they have in HBM. Routers count it then, and get tokens with `publish`. With
-    several models on a node write each one's behind its address: `tcp://127.0.0.1:5557=Qwen/Qwen3-8B`."""
+    """Endpoints on which this node's engines publish KV events. The agent subscribes to these events so that routers
+    can count the blocks in GPU memory, and so that the agent's own events include token IDs. If the node serves several
+    models, append each engine's model name: `tcp://127.0.0.1:5557=Qwen/Qwen3-8B`.
+    """
     subscribe_replay: Annotated[tuple[str, ...], ENDPOINT] = ()
-    """Where these engines send messages again, in the same order. Empty: nowhere, and a message that is missed costs
-    all that was known of its engine."""
+    """Endpoints from which the agent requests a replay of missed KV events, one for each engine in `subscribe` and in
+    the same order. If empty, a missed event makes the agent discard everything it knows about that engine's blocks.
+    """
 
 
 class Router(Section, frozen=True):
-    """`p2pkv router`: an OpenAI-compatible proxy that sends each request where its first token comes soonest
-    ([router](router.md)). It joins the cell by the settings of `peer`, on any free port."""
+    """Settings of [`p2pkv router`](router.md), an OpenAI-compatible proxy that sends each request to the engine with
+    the lowest predicted TTFT. The router uses the `peer` settings to join the cluster of agents, but listens for peers
+    on any free port.
+    """
 
     host: Annotated[str, own_host("an address of this host")] = "127.0.0.1"
-    """Address to listen on. Whoever reaches it can use the engines."""
+    """Address that the router listens on. Any client that can reach it can use the engines."""
     port: Port = 7843
-    """0 = any free port."""
+    """Port that the router listens on. 0: any free port."""
     endpoints: Annotated[tuple[str, ...], text("a URL")] = ()
-    """The engines, as `http://host:port`. One that does not say at which agent it is takes its node's id behind `=`."""
+    """Engine URLs, as `http://host:port`. If an engine does not report its agent's node ID, append `=NODE_ID`."""
     dns: Annotated[str, address(or_host=True)] = ""
-    """A name, as of a headless service, and a port: every address behind it is an engine. Looked up every 5 s."""
+    """DNS name and port for discovering engines, such as a Kubernetes headless service. The name is resolved every 5 s,
+    and each address is treated as an engine.
+    """
     api_key_file: Annotated[str, PATH] = ""
-    """Has the key of engines that were started with `--api-key`. The router lists their models with it; clients still
-    bring their own."""
+    """File with the API key of engines started with `--api-key`. The router uses it to list their models; clients must
+    still send their own key."""
     tokenizers: Annotated[tuple[str, ...], named_path("model")] = ()
-    """As `http.tokenizers`, by the names that clients use: completions are tokenized without asking an engine."""
+    """Path of each model's `tokenizer.json`, as `model=path` with the model name that clients use. Lets the router
+    tokenize completion requests without calling an engine.
+    """
     policy: Annotated[str, PATH] = ""
-    """An `EndpointPickerConfig`. Empty: the engine with the soonest first token."""
+    """Path of an `EndpointPickerConfig` file that defines the routing policy. If empty, the router picks the engine
+    with the lowest predicted TTFT.
+    """
     ext_proc: Annotated[str, text("host:port")] = ""
-    """Address to answer Envoy on, as its external processor ([Envoy](router.md#behind-envoy)). Empty: nowhere."""
+    """Address on which to serve [Envoy's external processing API](router.md#behind-envoy). Empty: disabled."""
     ext_proc_tls: bool = False
-    """There with TLS, by a certificate of its own that nobody can verify: gateways with an `InferencePool` want it."""
+    """Serve Envoy's external processing API (`ext_proc`) over TLS with a self-signed certificate. Gateways that use an
+    `InferencePool` expect TLS.
+    """
+    ext_proc_fallbacks: Annotated[int, number(0, 8)] = 0
+    """Number of fallback engines to list after the selected engine in the `x-gateway-destination-endpoint` header.
+    Envoy's `override_host` policy retries on the fallbacks. Use 0 with an `ORIGINAL_DST` cluster, which fails any
+    request that lists more than one address.
+    """
+    health: Annotated[str, text("host:port")] = ""
+    """Address on which the router serves a plaintext gRPC health service, for gateways that send health checks to a
+    separate port. GKE uses port 9003. If empty, the service is disabled.
+    """
+    why_header: bool = True
+    """Add the `x-p2pkv-why` header to successful responses. The header reveals to the client how much of its prompt was
+    cached. See the [security implications](security.md#the-router).
+    """
+    allow_paths: Annotated[tuple[str, ...], text("a path")] = ()
+    """Additional URL paths that the router forwards to engines, such as `/v1/load_lora_adapter`. Paths that change or
+    expose an engine's state are blocked unless listed here. Each request is forwarded to only one engine.
+    """
     body_max: Annotated[str, size(1 << 10, 1 << 32)] = "64MiB"
-    """Larger requests are refused. All that wait for an answer take eight times as much at most."""
+    """Maximum size of a request body. Larger requests are rejected. The total size of all pending request bodies is
+    limited to 8 times this value.
+    """
     requests_max: Annotated[int, number(1, 1_000_000)] = 8_192
-    """Requests under way; more get a 429."""
+    """Maximum number of in-flight requests. Further requests get HTTP 429."""
     queue_max_s: Annotated[float, number(0, 86_400, "s", whole=False)] = 0.0
-    """A request that would wait longer at every engine gets a 429. 0: it waits."""
+    """Maximum predicted queueing time. A request that would wait longer at every engine is rejected with HTTP 429. 0:
+    no limit.
+    """
     silence_s: Annotated[float, number(1, 86_400, "s", whole=False)] = 3_600.0
-    """The proxy gives up an answer of which nothing comes for so long. One that is not streamed is silent until its
-    end."""
+    """Maximum time without data from the engine before the router aborts a response. An engine sends no data for a
+    non-streaming response until generation is complete.
+    """
     leave_s: Annotated[float, number(0, 3_600, "s", whole=False)] = 5.0
-    """A router that gets SIGTERM says for so long that it is not ready, and still takes requests: others need time to
-    learn of it."""
+    """Time for which the router keeps accepting requests after SIGTERM while it reports not ready. The delay gives load
+    balancers time to stop sending traffic.
+    """
     finish_s: Annotated[float, number(0, 86_400, "s", whole=False)] = 600.0
-    """Then it takes no more, and running answers may take so long. Whoever stops it has to wait for both."""
+    """Maximum time that the router waits at shutdown for in-flight responses, after it stops accepting requests. The
+    termination grace period must be at least `leave_s` plus this value.
+    """
 
 
 class Log(Section, frozen=True):
-    """What the agent writes to standard error."""
+    """Logging to standard error."""
 
     level: Literal["debug", "info", "warning", "error"] = "info"
-    """The least that is written."""
+    """Minimum severity of logged messages."""
     format: Literal["text", "json"] = "text"
-    """json: one object a line."""
+    """Log format. `json` writes one object per line."""
 
 
 class Config(Section, frozen=True):
-    """All sections."""
+    """The complete configuration of an agent or a router."""
 
     state_dir: Annotated[str, PATH] = ""
-    """The node's identity, and what it remembers of peers. Empty: `/var/lib/p2pkv` for root, else
-    `~/.local/state/p2pkv`, if that can be written. `:memory:`: none, the node is a new one at each start."""
+    """Directory in which the node's identity and peer state are saved. If empty, defaults to `/var/lib/p2pkv` for root
+    and `~/.local/state/p2pkv` for other users, provided that the directory is writable. The special value `:memory:`
+    disables saving, so the node gets a new identity at each start.
+    """
     engine: Engine = Engine()
     store: Store = Store()
     disk: Disk = Disk()
@@ -334,5 +458,7 @@ class Config(Section, frozen=True):
 
     @property
     def socket_path(self) -> str:
-        """The Unix socket's path, with the default filled in."""
+        """The path of the Unix socket that engines connect to: `engine.socket` if set, and otherwise the
+        default path.
+        """
         return self.engine.socket or default_socket_path()

@@ -1,4 +1,4 @@
-"""All sources of settings together: file, environment, flags; and the rules that hold between settings."""
+"""Merge settings from the file, the environment and flags, and validate the constraints between them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pkv.config.files import Given, read
+from p2pkv.config.files import SettingValue, read
 from p2pkv.config.settings import Config, Section
 from p2pkv.config.values import Kind, expand, is_loopback, kind_of
 from p2pkv.config.without_effect import WITHOUT_EFFECT
@@ -20,14 +20,14 @@ ENV_PREFIX: Final = "P2PKV_"
 ENV_RESERVED: Final = frozenset(
     {"P2PKV_SOCKET", "P2PKV_CONFIG", "P2PKV_TOKEN", "P2PKV_VLLM_PYTHON", "P2PKV_TEST_SEED", "P2PKV_TEST_READS"}
 )
-"""Variables that are not settings of the agent: the client's, the demo's, the tests'."""
+"""``P2PKV_*`` variables that are not agent settings. The client, the CLI, the demo and the tests use them."""
 SERVICE_NAME: Final = re.compile(r"_SERVICE_HOST$|_SERVICE_PORT(_\w+)?$|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?$")
 SERVICE_ADDRESS: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+$", re.IGNORECASE)
-SHOW: Final = "`p2pkv agent --show-config` prints every key."
+SHOW_CONFIG_HINT: Final = "`p2pkv agent --show-config` prints every key."
 
 
 def _known() -> dict[str, tuple[Kind, bool]]:
-    """Every key, with what it takes and whether it takes several."""
+    """Return a mapping from each setting's key to its value type and whether the setting takes a list."""
     found = {}
     for field in msgspec.structs.fields(Config):
         if isinstance(field.type, type) and issubclass(field.type, Section):
@@ -46,24 +46,24 @@ def load(
     path: str | os.PathLike[str] | None = None,
     *,
     environ: Mapping[str, str] | None = None,
-    overrides: Iterable[tuple[str, Any] | Given] = (),
+    overrides: Iterable[tuple[str, Any] | SettingValue] = (),
     ignored: set[str] | None = None,
 ) -> Config:
-    """Read a configuration.
+    """Load and validate the configuration.
 
     Args:
-        path: YAML file; ``None`` = ``$P2PKV_CONFIG``, else none.
-        environ: environment to read ``P2PKV_*`` from; ``None`` = the process's.
-        overrides: ``("section.field", value)`` pairs from flags; values may be strings.
-        ignored: gets the keys that were given and are in ``WITHOUT_EFFECT``.
+        path: path of the YAML file. Defaults to ``$P2PKV_CONFIG``. If neither is set, no file is read.
+        environ: the environment to read ``P2PKV_*`` variables from. Defaults to ``os.environ``.
+        overrides: ``("section.field", value)`` pairs from command-line flags. Values may be strings.
+        ignored: a set to which the keys of any supplied obsolete settings are added.
 
     Raises:
-        ConfigError: naming the key, its source, and what would be right.
+        ConfigError: a setting is invalid. The error names the key, its source and the allowed values.
     """
     env = os.environ if environ is None else environ
     file = path or env.get("P2PKV_CONFIG")
-    given = [*(read(expand(os.fspath(file))) if file else ()), *_of_environment(env)]
-    given += [Given(*pair) for pair in overrides]
+    given = [*(read(expand(os.fspath(file))) if file else ()), *_from_environment(env)]
+    given += [SettingValue(*pair) for pair in overrides]
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for each in given:
@@ -85,23 +85,23 @@ def load(
     return config
 
 
-def pairs(texts: list[str] | None) -> list[Given]:
-    """What ``--set`` was given.
+def pairs(texts: list[str] | None) -> list[SettingValue]:
+    """Parse the ``SECTION.FIELD=VALUE`` arguments of ``--set``.
 
     Raises:
-        ConfigError: a text has no ``=``.
+        ConfigError: an argument has no ``=``.
     """
     found = []
     for text in texts or []:
         key, separator, value = text.partition("=")
         if not separator:
             raise ConfigError("--set takes SECTION.FIELD=VALUE", got=text)
-        found.append(Given(key.strip(), value, "--set"))
+        found.append(SettingValue(key.strip(), value, "--set"))
     return found
 
 
 def changed(before: Config, after: Config) -> list[str]:
-    """Keys whose values differ."""
+    """Return the keys whose values differ between two configurations."""
 
     def value(config: Config, key: str) -> Any:
         section, _, name = key.rpartition(".")
@@ -111,20 +111,20 @@ def changed(before: Config, after: Config) -> list[str]:
 
 
 def service_variables(environ: Mapping[str, str]) -> list[str]:
-    """Variables that Kubernetes made for Services called ``p2pkv`` or ``p2pkv-...``, and that are no settings.
+    """Return the ``P2PKV_*`` variables that Kubernetes injected for Services named ``p2pkv`` or ``p2pkv-...``.
 
-    It gives every pod such variables for each Service of its namespace. ``P2PKV_PEER_PORT`` may be either: of a Service
-    called ``p2pkv-peer`` it is an address (``tcp://10.0.0.1:7841``).
+    Kubernetes sets such variables in every pod for each Service in the namespace. ``P2PKV_PEER_PORT`` is ambiguous: it
+    is treated as a Service variable if its value is a URL such as ``tcp://10.0.0.1:7841``, and otherwise as a setting.
     """
-    ours = [name for name in environ if name.startswith(ENV_PREFIX) and name not in ENV_RESERVED]
+    prefixed = [name for name in environ if name.startswith(ENV_PREFIX) and name not in ENV_RESERVED]
     return sorted(
         name
-        for name in ours
+        for name in prefixed
         if SERVICE_NAME.search(name) or (name.endswith("_PORT") and SERVICE_ADDRESS.match(environ[name]))
     )
 
 
-def _of_environment(environ: Mapping[str, str]) -> list[Given]:
+def _from_environment(environ: Mapping[str, str]) -> list[SettingValue]:
     found = []
     others = ENV_RESERVED.union(service_variables(environ))
     for name in sorted(environ):
@@ -132,37 +132,37 @@ def _of_environment(environ: Mapping[str, str]) -> list[Given]:
             words = name.removeprefix(ENV_PREFIX).lower()
             section, _, rest = words.partition("_")
             found.append(
-                Given(f"{section}.{rest}" if section in SECTIONS else words, environ[name], f"variable {name}")
+                SettingValue(f"{section}.{rest}" if section in SECTIONS else words, environ[name], f"variable {name}")
             )
     return found
 
 
-def _read(given: Given) -> Any:
-    """The value that was meant.
+def _read(given: SettingValue) -> Any:
+    """Parse and return the value of one supplied setting.
 
     Raises:
-        ConfigError: there is no such setting, or it takes no such value.
+        ConfigError: the key is unknown or the value is invalid.
     """
     key, value, source = given
     if key not in KNOWN:
         raise _unknown(key, source)
-    kind, several = KNOWN[key]
+    kind, is_list = KNOWN[key]
     if isinstance(value, list | tuple):
-        if not several:
+        if not is_list:
             raise ConfigError(f"{key} takes one value, not a list ({source})", hint=f"Allowed: {kind.allowed}.")
         parts = list(value)
     else:
-        text = _bare("" if value is None else str(value))
-        if several and text.startswith("[") and text.endswith("]"):
-            text = text[1:-1]  # a list as in the file, in a variable or a flag
-        parts = text.split(",") if several else [text]
-    texts = [_bare(str(part)) for part in parts]
-    read = [_value(key, kind, text, source) for text in texts if text or not several]
-    return tuple(read) if several else read[0]
+        text = _unquote("" if value is None else str(value))
+        if is_list and text.startswith("[") and text.endswith("]"):
+            text = text[1:-1]  # YAML list syntax in a variable or a flag
+        parts = text.split(",") if is_list else [text]
+    texts = [_unquote(str(part)) for part in parts]
+    read = [_value(key, kind, text, source) for text in texts if text or not is_list]
+    return tuple(read) if is_list else read[0]
 
 
-def _bare(text: str) -> str:
-    """Without white space and quotes around it: `docker --env-file` leaves them in."""
+def _unquote(text: str) -> str:
+    """Strip surrounding whitespace and quotes, which `docker --env-file` leaves in values."""
     text = text.strip()
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
 
@@ -181,54 +181,62 @@ def _value(key: str, kind: Kind, text: str, source: str) -> Any:
 
 def _unknown(key: str, source: str) -> ConfigError:
     if key in SECTIONS:
-        return ConfigError(f"{key!r} is a section, not a value ({source})", hint=f"Write {key}: {{key: value}}. {SHOW}")
+        return ConfigError(
+            f"{key!r} is a section, not a value ({source})", hint=f"Write {key}: {{key: value}}. {SHOW_CONFIG_HINT}"
+        )
     plain = key.lower().replace("-", "_")
     near = difflib.get_close_matches(plain, KNOWN, n=1, cutoff=0.5)
     same = [known for known in KNOWN if known.rpartition(".")[2] == plain.rpartition(".")[2]]
     near = same[:1] if same and plain not in KNOWN and "." not in plain else near or same[:1]
-    return ConfigError(f"unknown key {key!r} from {source}", hint=f"Did you mean {near[0]!r}?" if near else SHOW)
+    return ConfigError(
+        f"unknown key {key!r} from {source}", hint=f"Did you mean {near[0]!r}?" if near else SHOW_CONFIG_HINT
+    )
 
 
 def _check(config: Config, sources: Mapping[str, str]) -> None:
-    """The rules between settings.
+    """Validate the constraints between settings.
 
     Raises:
-        ConfigError: naming both, and where they come from.
+        ConfigError: settings conflict; the error names them and their sources.
     """
 
-    def wrong(message: str, *keys: str, hint: str = "") -> ConfigError:
+    def conflict(message: str, *keys: str, hint: str = "") -> ConfigError:
         given = {key.replace(".", "_"): sources[key] for key in keys if key in sources}
         return ConfigError(message, hint=hint, **given)
 
     peer, http = config.peer, config.http
     if peer.port and peer.port == http.port and http.enabled:
-        raise wrong(f"peer.port and http.port are the same, {peer.port}", "peer.port", "http.port")
+        raise conflict(f"peer.port and http.port are the same, {peer.port}", "peer.port", "http.port")
     if peer.silence_ms < 3 * peer.heartbeat_ms:
-        hint = f"At least 3 heartbeats: {3 * peer.heartbeat_ms}, or a shorter peer.heartbeat_ms."
-        raise wrong(
+        hint = f"Use at least 3 heartbeats: {3 * peer.heartbeat_ms}, or lower peer.heartbeat_ms."
+        raise conflict(
             f"peer.silence_ms is too short: {peer.silence_ms}", "peer.silence_ms", "peer.heartbeat_ms", hint=hint
         )
     names = ("peer.tls_certificate", "peer.tls_key", "peer.tls_authority")
     tls = {name: getattr(peer, name.partition(".")[2]) for name in names}
     if any(tls.values()) and not all(tls.values()):
         missing = " and ".join(name for name, value in tls.items() if not value)
-        raise wrong(f"{', '.join(names[:2])} and {names[2]} go together", *names, hint=f"Set {missing}, too.")
+        raise conflict(
+            f"{', '.join(names[:2])} and {names[2]} must be set together", *names, hint=f"Set {missing}, too."
+        )
     if bool(http.tls_certificate) != bool(http.tls_key) or (http.tls_authority and not http.tls_key):
         names = ("http.tls_certificate", "http.tls_key", "http.tls_authority")
-        raise wrong(
-            "http.tls_certificate and http.tls_key go together", *names, hint="Set both, or none of http.tls_*."
+        raise conflict(
+            "http.tls_certificate and http.tls_key must be set together",
+            *names,
+            hint="Set both, or none of http.tls_*.",
         )
     engines, replays = config.events.subscribe, config.events.subscribe_replay
     if replays and len(replays) != len(engines):
-        raise wrong(
-            f"events.subscribe has {len(engines)} addresses, and events.subscribe_replay {len(replays)}",
+        raise conflict(
+            f"events.subscribe has {len(engines)} addresses, but events.subscribe_replay has {len(replays)}",
             "events.subscribe", "events.subscribe_replay", hint="Give one for each engine, or none.",
         )  # fmt: skip
     if config.events.replay and not config.events.publish:
-        raise wrong("events.replay needs events.publish", "events.replay", hint="Set events.publish, too.")
+        raise conflict("events.replay needs events.publish", "events.replay", hint="Set events.publish, too.")
     if config.engine.socket_group and config.engine.socket_mode == "0600":
         hint = "Set engine.socket_mode: 0660."
-        raise wrong("engine.socket_group has no right to connect", "engine.socket_group", hint=hint)
+        raise conflict("engine.socket_group has no effect with socket mode 0600", "engine.socket_group", hint=hint)
     if not is_loopback(peer.host) and not peer.keys and not peer.insecure:
         hint = "Set peer.keys (`p2pkv keys generate --file PATH`); on a network you trust, peer.insecure: true."
-        raise wrong(f"peer.host is not loopback ({peer.host}), and the cell has no key", "peer.host", hint=hint)
+        raise conflict(f"peer.host is not loopback ({peer.host}), and the cell has no key", "peer.host", hint=hint)

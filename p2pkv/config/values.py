@@ -1,6 +1,6 @@
-"""What a value may look like, as people type it: one ``read`` for the file, the environment and flags.
+"""Parsers for setting values, shared by the configuration file, the environment and flags.
 
-Each kind of value says in ``allowed`` what it takes, for error messages and for docs/configuration.md. Pure.
+Each :class:`Kind` describes its allowed values for error messages and docs/configuration.md.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ _SWITCH: Final = {"true": True, "yes": True, "on": True, "1": True} | {
 
 @dataclass(frozen=True)
 class Kind:
-    """A kind of value: what it takes, in words that end a sentence, and the value that a text means.
+    """A type of setting value, with its description (``allowed``), its parser (``read``) and its JSON Schema.
 
-    ``read`` raises ValueError where a text is none, with the nearest right one if there is one. ``schema``: as much of
-    that as JSON Schema can say, for those who check a configuration elsewhere.
+    ``read`` raises ValueError for invalid text, with a suggestion if there is a close match. ``schema`` approximates
+    the same rules for external validators such as Helm.
     """
 
     allowed: str
@@ -42,7 +42,11 @@ class Kind:
 
 
 def number(low: float, high: float, unit: str = "", *, whole: bool = True) -> Kind:
-    """A number within bounds. ``unit``: that of the setting's name; another one may be written behind the number."""
+    """Return a setting type for a number between ``low`` and ``high``.
+
+    If ``unit`` is a time unit, the setting also accepts a duration with a suffix, such as ``2s``, and converts it to
+    ``unit``.
+    """
 
     def read(text: str) -> float:
         if unit and (match := _TIME.match(text)):
@@ -61,7 +65,7 @@ def number(low: float, high: float, unit: str = "", *, whole: bool = True) -> Ki
 
 
 def _number(text: str) -> float:
-    """As Python reads it; 256.0 and 1e3, as exporters write them, are whole numbers as well."""
+    """Parse a number in Python syntax. Forms such as 256.0 and 1e3, which some tools emit, are accepted too."""
     if text[:2].lower() in ("0x", "0o", "0b"):
         return int(text, 0)
     try:
@@ -71,7 +75,7 @@ def _number(text: str) -> float:
 
 
 def _switch(text: str) -> bool:
-    """In every way that YAML has."""
+    """Parse a boolean: true/false, yes/no, on/off or 1/0, in any case."""
     if text.lower() not in _SWITCH:
         raise ValueError
     return _SWITCH[text.lower()]
@@ -81,7 +85,7 @@ SWITCH: Final = Kind("true or false (also yes, no, on, off)", _switch, {"type": 
 
 
 def choice(*words: str) -> Kind:
-    """One of some words."""
+    """Return a setting type that accepts one of the given words, ignoring case."""
 
     def read(text: str) -> str:
         if text.lower() in words:
@@ -93,7 +97,9 @@ def choice(*words: str) -> Kind:
 
 
 def policy(*words: str) -> Kind:
-    """One of some words, or a class of one's own."""
+    """Return a setting type that accepts the name of a built-in eviction policy, or a custom policy as
+    ``module:Class``.
+    """
     one = choice(*words)
     own = r"^[\w.]+:\w+$"
     return Kind(
@@ -104,13 +110,15 @@ def policy(*words: str) -> Kind:
 
 
 def mode(*words: str) -> Kind:
-    """A file's mode, as chmod takes it."""
+    """Return a setting type that accepts one of the given octal file modes, written as for chmod."""
     one = choice(*words)
     return Kind(one.allowed, lambda text: one.read(text.lower().removeprefix("0o").zfill(4)), one.schema)
 
 
 def text(what: str = "text", *, empty: bool = True) -> Kind:
-    """Any text, taken as it stands. ``what``: in words."""
+    """Return a setting type that accepts free text. ``what`` describes the expected content in errors and
+    documentation.
+    """
 
     def read(text: str) -> str:
         if not text and not empty:
@@ -121,30 +129,37 @@ def text(what: str = "text", *, empty: bool = True) -> Kind:
 
 
 def own_host(what: str) -> Kind:
-    """An address or a name to listen on. One of IPv6 may stand in brackets, as in a URL."""
+    """Return a setting type that accepts a listen address or hostname. An IPv6 address may be in brackets."""
     given = text(what, empty=False)
     return Kind(what, lambda text: given.read(text.removeprefix("[").removesuffix("]")), given.schema)
 
 
 def expand(path: str) -> str:
-    """A path with ``~`` and ``$NAME`` filled in; ``file:///x`` is ``/x``.
+    """Expand ``~`` and ``$NAME`` in a path, and convert ``file:///x`` to ``/x``.
 
     Raises:
-        ConfigError: there is no such home or variable: a directory called ``~`` or ``$NAME`` is never meant.
+        ConfigError: the path refers to an unknown user's home directory or to an undefined environment variable.
     """
     filled = os.path.expandvars(os.path.expanduser(re.sub(r"^file://(?=/)", "", path)))
     left = re.search(r"^~[\w.-]*|\$(\w+|\{[^}]*\})", filled)
     if left:
-        raise ConfigError(f"{left[0]} in a path stands for nothing here", path=path, hint="Write the path in full.")
+        raise ConfigError(f"cannot expand {left[0]} in a path: it is not defined", path=path, hint="Use the full path.")
     return filled
 
 
 PATH: Final = Kind("a path", expand)
-"""``~`` and variables are the agent's own; relative ones start where the agent was started."""
+"""The setting type for file paths. ``~`` and environment variables are expanded. Relative paths are resolved against
+the agent's working directory.
+"""
 
 
 def named_path(what: str = "name", *, here: bool = True) -> Kind:
-    """``name=path``. ``what``: that has the name. ``here``: the path is this host's, so ``~`` and variables count."""
+    """Return a setting type that accepts ``name=path``.
+
+    Args:
+        what: the word that error messages use for the name part, such as "model".
+        here: whether the path refers to this host. If true, ``~`` and environment variables in the path are expanded.
+    """
 
     def read(text: str) -> str:
         name, _, path = (part.strip() for part in text.partition("="))
@@ -156,7 +171,7 @@ def named_path(what: str = "name", *, here: bool = True) -> Kind:
 
 
 def pair(left: str, right: str) -> Kind:
-    """``left=right``, both taken as they stand."""
+    """Return a setting type that accepts a ``left=right`` pair of non-empty strings."""
 
     def read(text: str) -> str:
         name, _, value = (part.strip() for part in text.partition("="))
@@ -168,7 +183,12 @@ def pair(left: str, right: str) -> Kind:
 
 
 def address(*, or_host: bool = False, or_srv: bool = False) -> Kind:
-    """``host:port``. ``or_host``: or a host alone; ``or_srv``: or the name of SRV records. These may also be empty."""
+    """Return a setting type that accepts ``host:port``.
+
+    Args:
+        or_host: whether to also accept a host without a port, or an empty value.
+        or_srv: whether to also accept a DNS SRV name, or an empty value.
+    """
 
     def read(text: str) -> str:
         if (not text and (or_host or or_srv)) or (or_srv and text.startswith("_")):
@@ -191,7 +211,7 @@ def _endpoint(text: str) -> str:
 
 
 ENDPOINT: Final = Kind("tcp://host:port or ipc://path", _endpoint)
-"""A ZeroMQ address; may be empty."""
+"""The setting type for an optional ZeroMQ endpoint (``tcp://`` or ``ipc://``)."""
 
 
 def _engine_events(text: str) -> str:
@@ -201,8 +221,8 @@ def _engine_events(text: str) -> str:
     return _endpoint(endpoint) + f"={model}" * bool(model)
 
 
-ENGINE_EVENTS: Final = Kind("tcp://host:port or ipc://path, and =model behind it if need be", _engine_events)
-"""Where an engine publishes its KV events, and the model that it serves."""
+ENGINE_EVENTS: Final = Kind("tcp://host:port or ipc://path, optionally followed by =model", _engine_events)
+"""The setting type for an engine's KV event endpoint, optionally followed by ``=model``."""
 
 
 def _location(text: str) -> str:
@@ -210,13 +230,19 @@ def _location(text: str) -> str:
 
 
 PATH_OR_URL: Final = Kind("a path or a URL", _location)
-"""A path as :data:`PATH` takes it; what has a scheme is taken as it stands."""
+"""The setting type for a URL or a file path. ``~`` and environment variables are expanded in paths only."""
 
 
 def size(low: int = 0, high: int = 1 << 60, *, percent_of: str = "", word: str | None = None) -> Kind:
-    """A size in bytes, kept as it was written, because a percentage counts from what the host has.
+    """Return a setting type that accepts a size in bytes, such as ``64MiB``.
 
-    ``percent_of``: what a percentage is of, where one may be given. ``word``: taken instead: "auto", or nothing.
+    The value is validated but kept as text, because a percentage can be converted to bytes only on the host that runs
+    the agent.
+
+    Args:
+        percent_of: a description of what a percentage refers to, such as "the arena". If empty, percentages are
+            rejected.
+        word: a special value to accept in addition to sizes, either "auto" or the empty string.
     """
     allowed = "a size (268435456, 64MiB, 2GB)"
     if low or high < 1 << 60:
@@ -250,7 +276,7 @@ def _short(size: int) -> str:
 
 
 def kind_of(annotation: Any) -> tuple[Kind, bool]:
-    """What a field takes, from its annotation; whether it takes several."""
+    """Return the setting type declared in a field's annotation, and whether the field takes a list."""
     if get_origin(annotation) is Annotated:
         inner, *notes = get_args(annotation)
         return next(note for note in notes if isinstance(note, Kind)), get_origin(inner) is tuple
@@ -260,10 +286,12 @@ def kind_of(annotation: Any) -> tuple[Kind, bool]:
 
 
 def parse_size(text: str | int, *, key: str = "size", percent_of: int | None = None) -> int:
-    """Bytes from ``1048576``, ``"64MiB"``, ``"1.5 GB"`` or, where ``percent_of`` is given, ``"25%"`` of it.
+    """Convert a size such as ``1048576``, ``"64MiB"`` or ``"1.5 GB"`` to a number of bytes.
+
+    If ``percent_of`` is given, a percentage such as ``"25%"`` is accepted and is relative to that number of bytes.
 
     Raises:
-        ConfigError: not a size, or a percentage where none makes sense.
+        ConfigError: the text is not a size, or is a percentage although ``percent_of`` is not given.
     """
     raw = str(text).strip()
     if raw.endswith("%"):
@@ -283,10 +311,10 @@ def parse_size(text: str | int, *, key: str = "size", percent_of: int | None = N
 
 
 def parse_address(text: str, *, key: str = "address") -> tuple[str, int]:
-    """``host:port`` or ``[v6]:port`` as a pair.
+    """Parse ``host:port`` or ``[v6]:port`` into a host and a port.
 
     Raises:
-        ConfigError: not an address.
+        ConfigError: the text is not a valid address.
     """
     host, separator, port = text.strip().rpartition(":")
     if (
@@ -302,7 +330,7 @@ def parse_address(text: str, *, key: str = "address") -> tuple[str, int]:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether binding to this host keeps the port on this machine."""
+    """Return whether ``host`` is a loopback address, which other machines cannot reach."""
     if host == "localhost":
         return True
     try:

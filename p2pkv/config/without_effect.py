@@ -1,6 +1,6 @@
-"""Settings that are accepted for old configurations and do nothing. The agent says so once, at its start.
+"""Obsolete settings that are still accepted but ignored. The agent logs a warning for each one at startup.
 
-A setting whose mechanism goes moves from its section in ``settings`` to this table. Any value is accepted.
+When a feature is removed, move its setting from ``settings`` to this table. Any value is accepted.
 """
 
 from __future__ import annotations
@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Final
 
 WITHOUT_EFFECT: Final[dict[str, str]] = {
-    "peer.remember_s": "peers tell a restarted agent within seconds what they hold, and `/readyz` waits for that",
-    "peer.protocol_max": "all versions speak the same protocol",
-    "engine.short_way": "there is one way for all gets",
-    "transport.neighbour_max": "agents of one host are read as all others are",
-    "transport.one_sided_min": "whatever comes from a peer comes over one transport",
+    "peer.remember_s": "a restarted agent syncs its peers' indexes within seconds, and `/readyz` waits for that",
+    "peer.protocol_max": "all versions use the same peer protocol",
+    "engine.short_way": "all gets use the same code path",
+    "transport.neighbour_max": "agents on the same host are read like any other peer",
+    "transport.one_sided_min": "all reads from a peer use the same transport",
 }
-"""``section.field``, and a sentence for whoever still sets it: what does this job now, or why nothing has to."""
+"""Maps each obsolete setting (``section.field``) to the reason why it is no longer needed."""

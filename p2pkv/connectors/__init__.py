@@ -1,4 +1,18 @@
-"""Connectors: where inference engines plug in. Each module imports its own engine and the client, never the agent.
+"""Connectors that integrate inference engines with p2pkv. A connector imports its engine and the p2pkv client, but
+never the agent's code.
 
-Importing this package imports no engine; import the module of the engine you run (``p2pkv.connectors.vllm``).
+Importing this package does not import any engine. Import the module for the engine that you run.
+
+The modules for engines are ``vllm``, ``vllm_cpu`` (vLLM's CPU platform), ``sglang`` and ``trtllm``. The modules for KV
+cache libraries are ``lmcache``, ``aibrix`` and ``priskv``. The ``plugin`` module registers the AIBrix connector with
+vLLM.
+
+The remaining modules are shared between connectors:
+
+* ``store`` stores and loads KV blocks for all connectors except vLLM's.
+* ``options`` parses connector options.
+* ``identity`` and ``weights`` identify the model.
+* ``agent_metric`` tells routers which agent an engine uses.
+* ``pages`` shares GPU KV pages directly with peers.
+* ``cuda_runtime`` makes CUDA calls from background threads.
 """

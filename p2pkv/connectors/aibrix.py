@@ -1,7 +1,9 @@
-"""An L2 connector of AIBrix's KVCache offloading (``docs/aibrix.md``). Importing this makes ``P2PKV`` a backend.
+"""An L2 connector for AIBrix's KVCache offloading (``docs/aibrix.md``). Importing this module registers the backend
+``P2PKV``.
 
-AIBrix 0.8 takes the *number* of hits in a batch for the length of a prefix, and goes on with the next batch after a
-miss. So there is one batch, and everything behind a miss is a miss.
+AIBrix 0.8 assumes that the hits in a batch form a contiguous prefix, and it continues with the next batch even after a
+miss. A hit that follows a miss would therefore be counted as part of the prefix. To prevent this, the connector puts
+all keys in a single batch and reports every block after the first miss as a miss.
 """
 
 from __future__ import annotations
@@ -21,22 +23,22 @@ from aibrix_kvcache.l2.connectors.connector import Connector, ConnectorFeature, 
 from aibrix_kvcache.l2.l2_cache import L2Cache
 from aibrix_kvcache.l2.placement import Placement
 from aibrix_kvcache.memory import MemoryRegion
-from aibrix_kvcache.status import Status as Answer
+from aibrix_kvcache.status import Status as AIBrixStatus
 from aibrix_kvcache.status import StatusCodes
 
 from p2pkv import _native
 from p2pkv.client import Hold
-from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration
-from p2pkv.connectors.identity import digest, of_host_engine
+from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_device
+from p2pkv.connectors.identity import digest, model_fields_from_engine
 from p2pkv.connectors.options import StoreOptions, from_environment
-from p2pkv.connectors.store import Pieces, Store, gather, key_of, leading, scatter
+from p2pkv.connectors.store import Segments, Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import ConfigError, InvalidArgument, LayoutMismatch
 from p2pkv.types import Layout, Status
 
 NAME: Final = "P2PKV"
 VARIABLES: Final = "AIBRIX_KV_CACHE_OL_P2PKV_"
 ALLOCATED_BYTES_MAX: Final = 4 << 30
-"""Handed out by ``allocate``, and neither sealed nor dropped."""
+"""Maximum total size of the zero-copy write buffers that AIBrix has allocated but not yet stored or discarded."""
 ONE_BATCH: Final = 1 << 30
 
 CODES: Final = {
@@ -50,18 +52,24 @@ CODES: Final = {
 
 T = TypeVar("T")
 Regions = Any
-"""A ``MemoryRegion``, or several that make one block."""
+"""The host memory of one block: an AIBrix ``MemoryRegion``, or a sequence of them."""
 
 
 class Options(StoreOptions, frozen=True, kw_only=True):
-    """``zero_copy``: the engine reads blocks where they lie in the arena."""
+    """Options of the AIBrix connector. If ``zero_copy`` is true, the engine reads KV blocks directly from the agent's
+    shared-memory arena instead of copying them to its own host memory first.
+    """
 
     zero_copy: bool = False
 
 
 @dataclass(eq=False)
 class _Block(ConnectorZeroCopyMemoryRegion):  # type: ignore[misc]
-    """``memory``: a tensor that is being filled, or a hold in the arena."""
+    """A KV block handed to AIBrix in zero-copy mode.
+
+    For a write, ``memory`` is the tensor that AIBrix fills. For a read, it is the handle that pins the block in the
+    arena.
+    """
 
     key: bytes
     memory: Any
@@ -71,7 +79,9 @@ class _Block(ConnectorZeroCopyMemoryRegion):  # type: ignore[misc]
 
 
 class _PinnedArena:
-    """An agent's arena, registered with the GPU for as long as the connector or an acquired block refers to this."""
+    """Keeps an agent's shared-memory arena registered with CUDA. The arena is unregistered once neither the connector
+    nor any KV block in use by AIBrix references this object.
+    """
 
     def __init__(self, device: int, mapping: Any) -> None:
         self.mapping = mapping
@@ -79,16 +89,18 @@ class _PinnedArena:
         weakref.finalize(self, self.registration.release).atexit = False
 
 
-def _answer(status: Status) -> Answer:
-    return Answer(CODES.get(status, StatusCodes.ERROR))
+def _to_aibrix_status(status: Status) -> AIBrixStatus:
+    return AIBrixStatus(CODES.get(status, StatusCodes.ERROR))
 
 
-def _each(regions: Regions) -> Sequence[MemoryRegion]:
+def _as_regions(regions: Regions) -> Sequence[MemoryRegion]:
     return regions if isinstance(regions, Sequence) else [regions]
 
 
 class P2PKVConnector(Connector):  # type: ignore[misc]
-    """Its coroutines run on AIBrix's loop, and wait in its executor."""
+    """The AIBrix L2 cache backend that stores KV blocks in p2pkv. Coroutines run on AIBrix's event loop, and blocking
+    calls run in AIBrix's executor.
+    """
 
     name = NAME
 
@@ -98,7 +110,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         self._store = Store(options, "aibrix")
         self._zero_copy = zero_copy
         self._allocated: weakref.WeakSet[_Block] = weakref.WeakSet()
-        self._forgotten: list[Hold] = []  # at its timeout, AIBrix drops what it has acquired without a release
+        self._unreleased: list[Hold] = []  # after a timeout, AIBrix drops acquired blocks without releasing them
         # AIBrix's loop and executor threads have not selected the engine's GPU.
         self._device = torch.cuda.current_device() if zero_copy and torch.cuda.is_available() else None
         self._arena: _PinnedArena | None = None
@@ -107,152 +119,178 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
 
     @classmethod
     def from_envs(cls, conn_id: str, executor: Executor, **kwargs: Any) -> P2PKVConnector:
-        """``block_spec``: the cache's. Keys say neither its type nor its model."""
+        """Create a connector from environment variables. Requires ``block_spec``, which describes the KV blocks."""
         options = from_environment(Options, VARIABLES)
         return cls(_layout(options, conn_id, kwargs["block_spec"]), executor, options, zero_copy=options.zero_copy)
 
     @property
     def feature(self) -> ConnectorFeature:
-        """No memory has to be registered."""
+        """Return the AIBrix connector features that this backend supports. Memory registration is not required."""
         return ConnectorFeature(mput_mget=True, prefetch=True, zero_copy=self._zero_copy)
 
-    def open(self) -> Answer:
-        """Also without an agent: it is found later."""
+    def open(self) -> AIBrixStatus:
+        """Open this model's cache namespace on the local agent. Succeeds even if no agent is running, in which case the
+        connector connects later.
+        """
         try:
             self._store.open(self._layout)
         except (LayoutMismatch, InvalidArgument) as error:
-            return Answer(StatusCodes.DENIED, error)
-        return Answer.ok()
+            return AIBrixStatus(StatusCodes.DENIED, error)
+        return AIBrixStatus.ok()
 
-    def close(self) -> Answer:
-        """What is asked from now on is cancelled."""
+    def close(self) -> AIBrixStatus:
+        """Disconnect from the agent. Later gets and puts return ``CANCELLED``."""
         self._closed, self._arena = True, None
         self._store.close()
-        return Answer.ok()
+        return AIBrixStatus.ok()
 
-    def register_slabs(self, slabs: list[torch.Tensor]) -> Answer:
-        """Any host memory will do."""
-        return Answer.ok() if all(slab.is_cpu for slab in slabs) else Answer(StatusCodes.INVALID, "not host memory")
+    def register_slabs(self, slabs: list[torch.Tensor]) -> AIBrixStatus:
+        """Check that AIBrix's memory slabs are in host memory. This backend does not need to register the slabs."""
+        return (
+            AIBrixStatus.ok()
+            if all(slab.is_cpu for slab in slabs)
+            else AIBrixStatus(StatusCodes.INVALID, "not host memory")
+        )
 
     def get_batches(self, keys: Sequence[Any], mrs: Sequence[Regions], batch_size: int) -> list[list[Any]]:
-        """One, so that the agent plans the whole chain."""
+        """Return all keys as a single batch, so that the agent sees the whole prefix when it decides where to fetch
+        each block from.
+        """
         return [list(zip(keys, mrs, strict=False))] if keys else []
 
     async def prefetch(self, keys: Sequence[bytes] | bytes | str) -> None:
-        """AIBrix declares a list, and passes one key."""
-        several: Sequence[bytes | str] = [keys] if isinstance(keys, bytes | str) else keys
-        await self._run(self._store.prefetch, [key_of(key) for key in several])
+        """Start fetching KV blocks in the background. ``keys`` may be a list or a single key, because AIBrix calls this
+        method with a single key.
+        """
+        key_list: Sequence[bytes | str] = [keys] if isinstance(keys, bytes | str) else keys
+        await self._run(self._store.prefetch, [key_of(key) for key in key_list])
 
-    async def exists(self, key: bytes) -> Answer:
-        """Anywhere in the cell."""
-        (there,) = await self._run(self._store.present, [key_of(key)])
-        return _answer(Status.OK if there else Status.MISS)
+    async def exists(self, key: bytes) -> AIBrixStatus:
+        """Return ``OK`` if any node in the cluster has the block, and ``NOT_FOUND`` otherwise."""
+        (found,) = await self._run(self._store.present, [key_of(key)])
+        return _to_aibrix_status(Status.OK if found else Status.MISS)
 
-    async def get(self, key: bytes, mr: Regions) -> Answer:
-        """:meth:`mget` of one."""
+    async def get(self, key: bytes, mr: Regions) -> AIBrixStatus:
+        """Load one block into a memory region."""
         return (await self.mget([key], [mr]))[0]
 
-    async def put(self, key: bytes, mr: Regions) -> Answer:
-        """A key keeps its first value."""
-        answers = await self.mput([key], [mr])
-        return answers[0] if isinstance(answers, list) else answers
+    async def put(self, key: bytes, mr: Regions) -> AIBrixStatus:
+        """Store one block. If the key already exists, its value is left unchanged."""
+        results = await self.mput([key], [mr])
+        return results[0] if isinstance(results, list) else results
 
-    async def mget(self, keys: Sequence[bytes], mrs: Sequence[Regions]) -> list[Answer]:
-        """AIBrix frees the regions at its own timeout. They are kept until nothing is written to them any more."""
-        if isinstance(pieces := self._pieces(mrs), Answer):
-            return [pieces] * len(keys)
-        kept, wanted = [region for each in mrs for region in _each(each)], True
-        for region in kept:
+    async def mget(self, keys: Sequence[bytes], mrs: Sequence[Regions]) -> list[AIBrixStatus]:
+        """Load KV blocks into AIBrix memory regions. All blocks after the first failure are reported as misses.
+
+        AIBrix frees the regions when a load times out, even if the copy is still running. This method therefore holds a
+        reference to each region until the copy has stopped.
+        """
+        if isinstance(segments := self._segments(mrs), AIBrixStatus):
+            return [segments] * len(keys)
+        referenced, wanted = [region for each in mrs for region in _as_regions(each)], True
+        for region in referenced:
             region.ref_up()
 
         def read(at: int, block: memoryview) -> None:
             if wanted:
-                scatter(block, pieces[at])
+                scatter(block, segments[at])
 
-        getting = self._executor.submit(self._store.get, self._layout, [key_of(key) for key in keys], read)
-        getting.add_done_callback(lambda _: [region.ref_down() for region in kept])
+        get_future = self._executor.submit(self._store.get, self._layout, [key_of(key) for key in keys], read)
+        get_future.add_done_callback(lambda _: [region.ref_down() for region in referenced])
         try:
-            statuses = await asyncio.wrap_future(getting)
+            statuses = await asyncio.wrap_future(get_future)
         finally:
             wanted = False
-        known = statuses[: leading(status is Status.OK for status in statuses) + 1]
-        return [_answer(status) for status in known + [Status.MISS] * (len(keys) - len(known))]
+        known = statuses[: count_leading(status is Status.OK for status in statuses) + 1]
+        return [_to_aibrix_status(status) for status in known + [Status.MISS] * (len(keys) - len(known))]
 
-    async def mput(self, keys: Sequence[bytes], mrs: Sequence[Regions]) -> list[Answer] | Answer:
-        """One answer for all if any has failed: AIBrix 0.8 raises at a failure in a list."""
-        if isinstance(pieces := self._pieces(mrs), Answer):
-            return pieces
-        statuses = await self._put(keys, pieces)
-        return next((_answer(each) for each in statuses if each is not Status.OK), [Answer.ok()] * len(keys))
+    async def mput(self, keys: Sequence[bytes], mrs: Sequence[Regions]) -> list[AIBrixStatus] | AIBrixStatus:
+        """Store KV blocks, and return a list of OK statuses, or a single error status if any block fails.
 
-    async def delete(self, key: bytes) -> Answer:
-        """At every node."""
+        Errors are not returned in a list, because AIBrix 0.8 raises an exception if the list contains an error.
+        """
+        if isinstance(segments := self._segments(mrs), AIBrixStatus):
+            return segments
+        statuses = await self._put(keys, segments)
+        return next(
+            (_to_aibrix_status(each) for each in statuses if each is not Status.OK), [AIBrixStatus.ok()] * len(keys)
+        )
+
+    async def delete(self, key: bytes) -> AIBrixStatus:
+        """Delete a block from every node."""
         (status,) = await self._run(self._store.delete, [key_of(key)])
-        return _answer(Status.OK if status is Status.MISS else status)
+        return _to_aibrix_status(Status.OK if status is Status.MISS else status)
 
-    async def allocate(self, key: bytes, length: int) -> Answer:
-        """Memory of the engine's: no engine of this kind writes into the arena itself."""
+    async def allocate(self, key: bytes, length: int) -> AIBrixStatus:
+        """Allocate a write buffer for one KV block in the engine's own memory. After AIBrix has filled the buffer,
+        :meth:`seal` copies its contents into the agent's cache.
+        """
         if length != self._layout.block_bytes:
-            return Answer(StatusCodes.INVALID, f"a block has {self._layout.block_bytes} bytes")
+            return AIBrixStatus(StatusCodes.INVALID, f"a block has {self._layout.block_bytes} bytes")
         if (len(self._allocated) + 1) * length > ALLOCATED_BYTES_MAX:
-            return _answer(Status.NO_SPACE)
+            return _to_aibrix_status(Status.NO_SPACE)
+        if self._device is not None:
+            enter_device(self._device)  # allocating pinned memory makes CUDA calls on AIBrix's thread
         memory = torch.empty(length, dtype=torch.uint8, pin_memory=torch.cuda.is_available())
         self._allocated.add(block := _Block(key, memory, memory.data_ptr(), length))
-        return Answer.ok(block)
+        return AIBrixStatus.ok(block)
 
     async def seal(self, mr: _Block) -> None:
-        """Store what was allocated."""
+        """Store the contents of an allocated buffer, and free the buffer."""
         await self._put([mr.key], [[(mr.addr, mr.length)]])
         await self.drop(mr)
 
     async def drop(self, mr: _Block) -> None:
-        """Give it up."""
+        """Discard an allocated buffer without storing it."""
         self._allocated.discard(mr)
 
-    async def acquire(self, key: bytes) -> Answer:
-        """The block in the arena, read-only, until :meth:`release`."""
-        while self._forgotten:
-            self._forgotten.pop().release()
-        holding = self._executor.submit(self._store.hold, self._layout, [key_of(key)])
+    async def acquire(self, key: bytes) -> AIBrixStatus:
+        """Return a read-only view of a block in the arena, which stays valid until :meth:`release`."""
+        while self._unreleased:
+            self._unreleased.pop().release()
+        hold_future = self._executor.submit(self._store.hold, self._layout, [key_of(key)])
         try:
-            held: Hold = await asyncio.wrap_future(holding)
+            held: Hold = await asyncio.wrap_future(hold_future)
         except asyncio.CancelledError:
-            holding.add_done_callback(lambda _: None if holding.cancelled() else holding.result().release())
+            hold_future.add_done_callback(lambda _: None if hold_future.cancelled() else hold_future.result().release())
             raise
         if (view := held.blocks[0]) is None:
-            return _answer(held.statuses[0])
+            return _to_aibrix_status(held.statuses[0])
         block = _Block(key, held, _native.address_of(view), len(view))
-        weakref.finalize(block, self._forgotten.append, held)
+        weakref.finalize(block, self._unreleased.append, held)
         if self._device is not None:
             block.arena = await asyncio.wrap_future(self._executor.submit(self._pin, self._device, view))
             if block.arena is None:
                 held.release()
-                return Answer(StatusCodes.ERROR, "the GPU cannot read the arena")
-        return Answer.ok(block)
+                return AIBrixStatus(StatusCodes.ERROR, "cannot register the agent's arena with the GPU")
+        return AIBrixStatus.ok(block)
 
     async def release(self, mr: _Block) -> None:
-        """The block may be evicted again."""
+        """Release an acquired block, so that the agent may evict it."""
         mr.memory.release()
         mr.arena = None
 
     def _pin(self, device: int, block: memoryview) -> _PinnedArena | None:
-        """Make a block readable for AIBrix's kernels, which access host memory directly. Return None on failure."""
+        """Register a block's arena memory with CUDA, because AIBrix's GPU kernels read host memory directly.
+
+        Returns the registered arena, or None if registration fails.
+        """
         with self._arena_lock:
             if (arena := self._arena) is None or arena.mapping is not block.obj:
                 arena = self._arena = _PinnedArena(device, block.obj)
         return arena if arena.registration.require(_native.address_of(block), len(block)) else None
 
-    def _pieces(self, mrs: Sequence[Regions]) -> list[Pieces] | Answer:
-        regions = [region for each in mrs for region in _each(each)]
+    def _segments(self, mrs: Sequence[Regions]) -> list[Segments] | AIBrixStatus:
+        regions = [region for each in mrs for region in _as_regions(each)]
         if self._closed or not all(region.ref_count for region in regions):
-            return Answer(StatusCodes.CANCELLED)
-        sizes = {sum(region.length for region in _each(each)) for each in mrs}
+            return AIBrixStatus(StatusCodes.CANCELLED)
+        sizes = {sum(region.length for region in _as_regions(each)) for each in mrs}
         if sizes - {self._layout.block_bytes} or not all(region.slab.is_cpu for region in regions):
-            return Answer(StatusCodes.INVALID, f"a block is {self._layout.block_bytes} bytes of host memory")
-        return [[(region.data_ptr(), region.length) for region in _each(each)] for each in mrs]
+            return AIBrixStatus(StatusCodes.INVALID, f"a block is {self._layout.block_bytes} bytes of host memory")
+        return [[(region.data_ptr(), region.length) for region in _as_regions(each)] for each in mrs]
 
-    async def _put(self, keys: Sequence[bytes], pieces: Sequence[Pieces]) -> list[Status]:
-        return await self._run(self._store.put, [key_of(key) for key in keys], lambda at, to: gather(pieces[at], to))
+    async def _put(self, keys: Sequence[bytes], segments: Sequence[Segments]) -> list[Status]:
+        return await self._run(self._store.put, [key_of(key) for key in keys], lambda at, to: gather(segments[at], to))
 
     async def _run(self, call: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, call, self._layout, *arguments)
@@ -261,7 +299,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
 def _layout(options: Options, conn_id: str, spec: Any) -> Layout:
     if not MemoryRegion.use_compact_layout():
         raise ConfigError(
-            "with AIBRIX_KV_CACHE_OL_TOKEN_VALIDATION_ENABLED every block has another size",
+            "p2pkv does not support AIBRIX_KV_CACHE_OL_TOKEN_VALIDATION_ENABLED, which makes blocks vary in size",
             hint="Set AIBRIX_KV_CACHE_OL_L2_CACHE_KEY_BUILDER=RAW instead: keys are then 256-bit hashes of all tokens.",
         )
     return Layout(
@@ -270,44 +308,48 @@ def _layout(options: Options, conn_id: str, spec: Any) -> Layout:
         block_tokens=spec.block_ntokens,
         block_bytes=spec.block_nbytes,
         order=f"{spec.block_layout.name}/{digest(spec.tensor_spec)}",
-        **of_host_engine(options, "AIBrix"),
+        **model_fields_from_engine(options, "AIBrix"),
     )
 
 
 def _install() -> None:
-    """AIBrix has no registry of backends, and tells a connector nothing of its blocks."""
+    """Monkey-patch AIBrix to add the p2pkv backend. Patching is necessary because AIBrix has no backend registry and
+    does not tell connectors the shape and dtype of KV blocks.
+    """
     create, construct = Connector.create, L2Cache.__init__
-    making: ContextVar[Any] = ContextVar("block_spec")
+    block_spec_var: ContextVar[Any] = ContextVar("block_spec")
 
     def conn_id(config: Any) -> str:
         return f"{config.namespace}_{config.partition_id}_{config.key_builder_signature}"
 
-    def created(config: Any, **member: Any) -> Any:
+    def patched_create(config: Any, **member: Any) -> Any:
         if config.backend_name != NAME:
             return create(config, **member)
         if hasattr(config, "p2pkv_layout"):
-            # A member of a placement. Each is the local agent, and AIBrix passes no zero-copy calls on to them.
+            # A member of a placement. Every member is the local agent, and AIBrix forwards no zero-copy calls to it.
             return P2PKVConnector(config.p2pkv_layout, config.executor, config.p2pkv_options, zero_copy=False)
-        if (spec := making.get(None)) is None:
+        if (spec := block_spec_var.get(None)) is None:
             raise ConfigError(
-                "AIBrix's ConnectorConfig does not say the type and size of the blocks",
-                hint="Let an L2Cache or a cache manager make the connector or the placement.",
+                "cannot create the p2pkv backend: AIBrix's ConnectorConfig lacks the type and size of the blocks",
+                hint="Create the connector or the placement through an L2Cache or a cache manager.",
             )
         return P2PKVConnector.from_envs(conn_id(config), config.executor, block_spec=spec)
 
-    def constructed(cache: Any, *arguments: Any, **named: Any) -> None:
-        before = making.set(inspect.signature(construct).bind(cache, *arguments, **named).arguments["block_spec"])
+    def patched_init(cache: Any, *arguments: Any, **kwargs: Any) -> None:
+        token = block_spec_var.set(
+            inspect.signature(construct).bind(cache, *arguments, **kwargs).arguments["block_spec"]
+        )
         try:
-            construct(cache, *arguments, **named)
+            construct(cache, *arguments, **kwargs)
         finally:
-            making.reset(before)
+            block_spec_var.reset(token)
         if isinstance(backend := cache._backend, P2PKVConnector) and backend.feature.zero_copy:
             cache.op_batch = ONE_BATCH
         elif isinstance(backend, Placement) and (config := backend.conn_config).backend_name == NAME:
             config.p2pkv_options = from_environment(Options, VARIABLES)
             config.p2pkv_layout = _layout(config.p2pkv_options, conn_id(config), cache.block_spec)
 
-    Connector.create, L2Cache.__init__ = staticmethod(created), constructed
+    Connector.create, L2Cache.__init__ = staticmethod(patched_create), patched_init
 
 
 _install()

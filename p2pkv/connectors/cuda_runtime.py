@@ -1,4 +1,6 @@
-"""CUDA calls that are safe on a connector's background threads, while the engine runs or captures graphs."""
+"""Helpers for making CUDA calls from a connector's background threads. The helpers are safe to use while the engine
+runs the model or captures CUDA graphs.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,15 @@ import torch
 log = logging.getLogger("vllm.p2pkv")
 
 CHUNK_BYTES: Final = 16 << 20
-"""Registered per call. The driver holds its lock for about 0.1 s per GB, so other threads wait for about 2 ms."""
+"""Number of bytes registered per ``cudaHostRegister`` call. The CUDA driver holds its lock for about 0.1 s per GB, so a
+call of this size blocks other threads for about 2 ms.
+"""
 PAUSE_FACTOR: Final = 2.0
-"""The pause after each call, relative to its duration. Back-to-back calls would starve the engine of the lock."""
+"""Length of the pause after each ``cudaHostRegister`` call, as a multiple of the call's duration. The pause lets the
+engine acquire the CUDA driver's lock.
+"""
 READ_ONLY: Final = 8
-"""``cudaHostRegisterReadOnly``."""
+"""The CUDA flag ``cudaHostRegisterReadOnly``."""
 _CAPTURE_MODE_RELAXED: Final = 2
 
 _exiting = threading.Event()
@@ -32,51 +38,60 @@ _registering = threading.Lock()
 
 @atexit.register
 def _stop_registering() -> None:
-    """Wait for the call in progress: the CUDA runtime is about to be unloaded."""
+    """Stop registering host memory with CUDA at process exit, and wait for any registration call in progress.
+
+    This must happen before the CUDA runtime is unloaded.
+    """
     _exiting.set()
     if _registering.acquire(timeout=1.0):
         _registering.release()
 
 
 def _runtime_function(name: str) -> Any:
-    """Return a function that PyTorch has no binding for, from the runtime that PyTorch has loaded."""
+    """Look up a CUDA or HIP runtime function that PyTorch does not expose, in the runtime library that PyTorch
+    loaded."""
     symbol = ("hip" if torch.version.hip else "cuda") + name
     return getattr(ctypes.CDLL(None), symbol, None) or getattr(ctypes.CDLL(torch._C.__file__), symbol)
 
 
 def enter_device(device: int) -> None:
-    """Prepare a background thread for CUDA. Call this before any other CUDA call on it, even a wait for an event.
+    """Select the GPU and enable relaxed stream capture mode for the calling thread.
 
-    A new thread is on GPU 0, where its first call would create a context of several hundred MiB. Unless its capture
-    mode is relaxed, its allocations and waits also invalidate a graph that another thread is capturing.
+    A background thread must call this function before any other CUDA call, including waiting for a CUDA event. New
+    threads default to GPU 0, so their first CUDA call would otherwise create a context of several hundred MiB on that
+    GPU. Without relaxed capture mode, the thread's memory allocations and synchronization calls would invalidate a CUDA
+    graph that another thread is capturing.
     """
     torch.cuda.set_device(device)
     _runtime_function("ThreadExchangeStreamCaptureMode")(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
 
 
 def side_stream() -> Any:
-    """Return a stream for copies on the current device.
+    """Return a high-priority CUDA stream for copies on the current device.
 
-    PyTorch hands out the streams of each priority round robin, so one of normal priority may be the model's own.
+    PyTorch assigns streams round-robin from one pool per priority, so a normal-priority stream could be the stream that
+    runs the model.
     """
     return torch.cuda.Stream(priority=-1)
 
 
 @contextlib.contextmanager
-def _paced() -> Iterator[None]:
+def _throttled() -> Iterator[None]:
     start = time.monotonic()
     yield
     time.sleep(PAUSE_FACTOR * (time.monotonic() - start))
 
 
 class HostRegistration:
-    """Host memory that a background thread registers for DMA, chunk by chunk, and unregisters after :meth:`release`.
+    """Registers a range of host memory with CUDA for DMA, chunk by chunk, on a background thread. The memory is
+    unregistered after :meth:`release` is called.
 
-    Thread-safe. A DMA copy must stay within one chunk; chunks are counted from ``address``.
+    This class is thread-safe. A single DMA copy must not cross a chunk boundary. Boundaries lie at multiples of the
+    chunk size from ``address``.
 
     Args:
-        owner: what keeps the memory mapped. It is referenced until the last chunk is unregistered.
-        flags: for ``cudaHostRegister``.
+        owner: the object that keeps the memory mapped. A reference to it is held until the last chunk is unregistered.
+        flags: the flags to pass to ``cudaHostRegister``.
     """
 
     def __init__(self, device: int, address: int, length: int, *, owner: object = None, flags: int = 0) -> None:
@@ -88,22 +103,26 @@ class HostRegistration:
         self._flags = flags
         self._registered = np.zeros(-(-length // CHUNK_BYTES), np.bool_)
         self._failed = False
-        self._settled = threading.Event()
+        self._finished = threading.Event()
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()  # unlike an Event, safe in a finalizer
         threading.Thread(target=self._run, name="p2pkv-register", daemon=True).start()
 
     @property
     def registered_bytes(self) -> int:
-        """How much is registered now."""
+        """The number of bytes of host memory that are currently registered with CUDA."""
         padding = -self.length % CHUNK_BYTES if self._registered[-1] else 0
         return int(self._registered.sum()) * CHUNK_BYTES - padding
 
     def covers(self, addresses: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-        """Return for each address, which must lie in this memory, whether its chunk is registered."""
+        """Return a boolean mask that is True for each address that is already registered with CUDA. All addresses must
+        lie within the host memory that this object manages.
+        """
         return self._registered[(addresses - self.address) // CHUNK_BYTES]
 
     def require(self, address: int, length: int) -> bool:
-        """Register a range now, on the caller's thread, ahead of its turn. Return whether it is registered."""
+        """Register a range of host memory with CUDA on the caller's thread, without waiting for the background thread
+        to reach it. Return True if the whole range is registered.
+        """
         first, last = ((at - self.address) // CHUNK_BYTES for at in (address, address + length - 1))
         if self._registered[first : last + 1].all():
             return True
@@ -111,11 +130,15 @@ class HostRegistration:
         return all(self._register(chunk) for chunk in range(first, last + 1))
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until registration has finished or failed. Return whether all of the memory is registered."""
-        return self._settled.wait(timeout_s) and bool(self._registered.all())
+        """Wait until registering the host memory with CUDA has finished or failed. Return True if all of the memory is
+        registered.
+        """
+        return self._finished.wait(timeout_s) and bool(self._registered.all())
 
     def release(self) -> None:
-        """Start unregistering, without waiting. The caller ensures that no copy uses the memory any more."""
+        """Start unregistering the host memory from CUDA, without waiting. The caller must ensure that no copy still
+        uses the memory.
+        """
         self.released = True
         self._wakeup.put(None)
 
@@ -124,13 +147,13 @@ class HostRegistration:
     def _run(self) -> None:
         enter_device(self._device)
         for chunk in range(len(self._registered)):
-            with _paced():
+            with _throttled():
                 if not self._register(chunk):
                     break
-        self._settled.set()
+        self._finished.set()
         self._wakeup.get()
         for chunk in np.flatnonzero(self._registered).tolist():
-            with _paced(), _registering:
+            with _throttled(), _registering:
                 if _exiting.is_set():
                     return
                 self._registered[chunk] = False

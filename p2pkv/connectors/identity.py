@@ -1,4 +1,7 @@
-"""Whose KV it is. Most engines' keys name tokens only, so model, weights and settings go into the layout."""
+"""Identifies the model, weights and settings that produced a KV cache.
+
+Most engines' cache keys hash only the tokens, so the keys alone cannot distinguish models.
+"""
 
 from __future__ import annotations
 
@@ -13,42 +16,55 @@ from p2pkv.errors import ConfigError
 
 
 def digest(value: object) -> str:
-    """Of something whose ``repr`` is the same in every process."""
+    """Return a short hash of a value's ``repr``. The caller must ensure that the ``repr`` is identical in every
+    process.
+    """
     return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
 
 
-def of_files(options: StoreOptions, model: str, revision: str | None, loading: Any) -> dict[str, Any]:
-    """Fields of a layout, for a folder or a model of the Hub. ``loading``: has ``load_format`` and ``download_dir``.
+def model_fields_from_files(options: StoreOptions, model: str, revision: str | None, loading: Any) -> dict[str, Any]:
+    """Return the ``model``, ``revision`` and ``tenant`` fields of a KV cache layout, given a model's directory or its
+    name on the Hugging Face Hub.
+
+    Args:
+        loading: the engine's weight loading configuration. It must have the attributes ``load_format`` and
+            ``download_dir``.
 
     Raises:
-        ConfigError: the weights cannot be told.
+        ConfigError: the weights cannot be identified.
     """
     try:
         named = SimpleNamespace(model=model, revision=revision)
         name, weights = weights_identity(named, loading, need_revision=not options.revision)
     except ConfigError as error:
-        raise ConfigError(error.message, hint='Name the weights with the p2pkv option "revision".') from error
+        raise ConfigError(error.message, hint='Set the p2pkv option "revision" to identify the weights.') from error
     return {"model": options.model or name, "revision": options.revision or weights, "tenant": options.tenant}
 
 
-def of_host_engine(options: StoreOptions, library: str, model: str = "") -> dict[str, Any]:
-    """The same for a cache library: from the vLLM that it is being started in, or else from the options.
+def model_fields_from_engine(options: StoreOptions, library: str, model: str = "") -> dict[str, Any]:
+    """Return the fields of a KV cache layout that identify the model, for a cache library such as LMCache or AIBrix.
+
+    If the library runs inside vLLM, the fields are derived from vLLM's configuration. Otherwise they come from the
+    connector options.
 
     Raises:
-        ConfigError: neither tells, or the library's keys are not enough for that engine.
+        ConfigError: the model cannot be identified, or vLLM uses a feature that the library's cache keys do not account
+            for, such as LoRA adapters.
     """
     if "vllm.config" in sys.modules:
-        from p2pkv.connectors._vllm_engine import find_vllm_config
-        from p2pkv.connectors._vllm_fields import values_of
+        from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
+        from p2pkv.connectors.vllm.common.introspection import find_vllm_config
 
         if (config := find_vllm_config()) is not None:
             _check_keys(config, library)
-            fields = of_files(options, config.model_config.model, config.model_config.revision, config.load_config)
-            return fields | {"engine_format": f"in-vllm/{digest(values_of(config))}"}
+            fields = model_fields_from_files(
+                options, config.model_config.model, config.model_config.revision, config.load_config
+            )
+            return fields | {"engine_format": f"in-vllm/{digest(kv_affecting_settings(config))}"}
     if not options.revision or not (options.model or model):
         raise ConfigError(
-            f"{library} does not say which weights the KV is of",
-            hint='Set the p2pkv options "model" and "revision", equal only for replicas whose KV is equal.',
+            f"cannot determine which weights the KV cache belongs to: {library} does not report them",
+            hint='Set the p2pkv options "model" and "revision". Use equal values only for replicas with equal KV.',
         )
     return {"model": options.model or model, "revision": options.revision, "tenant": options.tenant}
 
@@ -56,16 +72,16 @@ def of_host_engine(options: StoreOptions, library: str, model: str = "") -> dict
 def _check_keys(config: Any, library: str) -> None:
     media = config.model_config.multimodal_config
     images = media is not None and not media.language_model_only
-    if images and library == "LMCache":  # it has vLLM's names for them, which may be running numbers
+    if images and library == "LMCache":  # its keys include vLLM's image identifiers, which may be mere counters
         images = media.mm_processor_cache_gb == 0 and not config.cache_config.enable_prefix_caching
-    for there, what, remedy in (
-        (config.lora_config, "LoRA adapters", "Leave out --enable-lora"),
-        (config.weight_transfer_config, "updated weights", "Leave out --weight-transfer-config"),
-        (config.model_config.enable_prompt_embeds, "prompt embeddings", "Leave out --enable-prompt-embeds"),
+    for enabled, what, remedy in (
+        (config.lora_config, "LoRA adapters", "Remove --enable-lora"),
+        (config.weight_transfer_config, "updated weights", "Remove --weight-transfer-config"),
+        (config.model_config.enable_prompt_embeds, "prompt embeddings", "Remove --enable-prompt-embeds"),
         (images, "images", "Add --language-model-only"),
     ):
-        if there:
+        if enabled:
             raise ConfigError(
-                f"{library}'s keys do not tell {what} apart, so a request would get the KV of others",
-                hint=f"{remedy}, or attach p2pkv to vLLM itself.",
+                f"{library}'s cache keys do not tell {what} apart, so a request could load the wrong KV cache",
+                hint=f"{remedy}, or use one of p2pkv's vLLM connectors instead.",
             )

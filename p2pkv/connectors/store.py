@@ -1,4 +1,4 @@
-"""The cell as a store for a connector: whatever goes wrong once the engine runs is a status, never an exception."""
+"""A block store API for connectors. After startup, failures are reported as per-block statuses, never raised."""
 
 from __future__ import annotations
 
@@ -12,68 +12,79 @@ from typing import Any, Final, TypeVar
 
 from p2pkv import _native
 from p2pkv.client import AgentClient, Cache, Hold
+from p2pkv.connectors.agent_metric import AgentMetric
 from p2pkv.connectors.options import StoreOptions
 from p2pkv.errors import Busy, DeadlineExceeded, InvalidArgument, LayoutMismatch, P2PKVError
+from p2pkv.index.key_recipe import KeyRecipe
 from p2pkv.types import Layout, Status
 from p2pkv.wire.limits import KEYS_MAX
 
 log = logging.getLogger("p2pkv.connectors")
 
-REST_S: Final = 2.0
-"""An agent that has not answered in time is not asked for so long: some engines wait for it in their scheduler."""
+BACKOFF_S: Final = 2.0
+"""Backoff period in seconds after a request to the agent times out. During this period, calls fail immediately. Some
+engines call the connector on their scheduler thread, so repeated timeouts would stall the engine.
+"""
 HOLD_BYTES: Final = 128 << 20
-"""Held at once while they are copied out."""
+"""Maximum total size of the KV blocks stored or loaded in one request to the agent."""
 
-Pieces = Sequence[tuple[int, int]]
-"""A block in host memory: address and length of each piece."""
+Segments = Sequence[tuple[int, int]]
+"""The location of a block in host memory: the address and length of each of its segments."""
 T = TypeVar("T")
 
 
 def key_of(name: str | bytes) -> bytes:
-    """For an engine's key of any length."""
+    """Hash an engine's cache key of any length to a 32-byte block key."""
     return hashlib.blake2b(name.encode() if isinstance(name, str) else name, digest_size=32).digest()
 
 
-def leading(flags: Iterable[object]) -> int:
-    """How many are true from the beginning."""
+def count_leading(flags: Iterable[object]) -> int:
+    """Return the number of consecutive true values at the start of ``flags``."""
     return sum(1 for _ in itertools.takewhile(bool, flags))
 
 
 def memory_at(address: int, length: int) -> Any:
-    """As a buffer. The caller keeps the memory alive."""
+    """Return a buffer over raw memory. The caller must keep the memory alive."""
     return (ctypes.c_char * length).from_address(address)
 
 
-def gather(pieces: Pieces, block: memoryview) -> None:
-    """Into the beginning of a block."""
-    for address, length in pieces:
+def gather(segments: Segments, block: memoryview) -> None:
+    """Copy memory segments, one after another, to the start of a block."""
+    for address, length in segments:
         _native.copy(block[:length], memory_at(address, length))
         block = block[length:]
 
 
-def scatter(block: memoryview, pieces: Pieces) -> None:
-    """From the beginning of a block."""
-    for address, length in pieces:
+def scatter(block: memoryview, segments: Segments) -> None:
+    """Copy the start of a block into memory segments, one after another."""
+    for address, length in segments:
         _native.copy(memory_at(address, length), block[:length])
         block = block[length:]
 
 
 class Store:
-    """Thread-safe. Statuses beside the client's: LOST without an agent, INVALID where it refuses the layout."""
+    """A thread-safe interface through which connectors store and load blocks in the distributed cache.
 
-    def __init__(self, options: StoreOptions, name: str) -> None:
+    Errors are reported as per-block statuses: ``LOST`` if the agent is unreachable, and ``INVALID`` if the agent
+    rejects the block layout.
+    """
+
+    def __init__(self, options: StoreOptions, name: str, metric: AgentMetric | None = None) -> None:
         self.client = AgentClient(options.socket, name=name)
         self.close = self.client.close
         self._deadline_ms = options.deadline_ms
         self._caches: dict[Layout, Cache] = {}
-        self._rests_until = 0.0
-        self._works = True
+        self._recipes: dict[Layout, bool] = {}  # each recipe, encoded as a layout -> whether it has been sent
+        self._metric = metric
+        self._backoff_until = 0.0
+        self._healthy = True
 
     def open(self, layout: Layout) -> Layout:
-        """At the engine's start, which goes on without an agent.
+        """Register a block layout with the agent at engine startup, and return the layout. An unreachable agent is not
+        an error.
 
         Raises:
-            LayoutMismatch, InvalidArgument: the agent can never serve this engine as it is configured.
+            LayoutMismatch, InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
         """
         try:
             self._cache(layout)
@@ -81,97 +92,129 @@ class Store:
             self.close()
             raise
         except P2PKVError as error:
-            self._failed(error)
+            self._on_failure(error)
         return layout
 
+    def describe(self, layout: Layout, recipe: KeyRecipe) -> None:
+        """Record how the engine hashes tokens into cache keys for a layout, so that routers can compute the keys.
+
+        The description is sent to the agent along with the next request.
+        """
+        encoded = recipe.as_layout(layout)
+        if recipe.problem and encoded not in self._recipes:
+            log.warning("p2pkv: routers cannot look up this engine's blocks: %s", recipe.problem)
+        self._recipes.setdefault(encoded, False)
+
     def present(self, layout: Layout, keys: Sequence[bytes]) -> list[bool]:
-        """Whether anybody has each, by the agent's index."""
+        """Return, for each key, whether any node has cached the block, according to the agent's block index."""
 
-        def ask(cache: Cache, some: Sequence[bytes], first: int) -> list[bool]:
-            return [where is not None for where in cache.match(some, deadline_ms=self._deadline_ms).present]
+        def match(cache: Cache, batch: Sequence[bytes], first: int) -> list[bool]:
+            return [where is not None for where in cache.match(batch, deadline_ms=self._deadline_ms).present]
 
-        return self._each(layout, keys, KEYS_MAX, ask, lambda status: False)
+        return self._in_batches(layout, keys, KEYS_MAX, match, lambda status: False)
 
     def put(self, layout: Layout, keys: Sequence[bytes], write: Callable[[int, memoryview], object]) -> list[Status]:
-        """``write`` fills the block of the key at a position. OK also for one that was there."""
+        """Store KV blocks, and return one status per key. Blocks that already exist are reported as ``OK``.
 
-        def put(cache: Cache, some: Sequence[bytes], first: int) -> list[Status]:
-            statuses = cache.put_from(some, lambda at, block: write(first + at, block), deadline_ms=self._deadline_ms)
+        The callback ``write(position, block)`` must fill the buffer of each new block. ``position`` is the block's
+        index in ``keys``.
+        """
+
+        def put(cache: Cache, batch: Sequence[bytes], first: int) -> list[Status]:
+            statuses = cache.put_from(batch, lambda at, block: write(first + at, block), deadline_ms=self._deadline_ms)
             return [Status.OK if status is Status.EXISTS else status for status in statuses]
 
-        return self._each(layout, keys, _at_once(layout), put, lambda status: status)
+        return self._in_batches(layout, keys, _batch_size(layout), put, lambda status: status)
 
     def get(self, layout: Layout, keys: Sequence[bytes], read: Callable[[int, memoryview], object]) -> list[Status]:
-        """``read`` gets each block that has come, with its position. Nothing more is asked for after a timeout."""
+        """Load KV blocks, and return one status per key. After the first timeout, no further blocks are requested.
+
+        The callback ``read(position, block)`` is called for each block that is found. ``position`` is the block's index
+        in ``keys``.
+        """
         statuses: list[Status] = []
         while (first := len(statuses)) < len(keys) and Status.TIMEOUT not in statuses:
-            with self.hold(layout, keys[first : first + _at_once(layout)]) as held:
+            with self.hold(layout, keys[first : first + _batch_size(layout)]) as held:
                 for at, block in enumerate(held.blocks, first):
                     if block is not None:
                         read(at, block)
-            came = leading(status is not Status.BUSY for status in held.statuses)  # a small arena holds fewer at once
-            statuses += held.statuses[: came or None]
+            completed = count_leading(
+                status is not Status.BUSY for status in held.statuses
+            )  # a small arena holds fewer
+            statuses += held.statuses[: completed or None]
         return statuses + [Status.TIMEOUT] * (len(keys) - len(statuses))
 
     def hold(self, layout: Layout, keys: Sequence[bytes]) -> Hold:
-        """See :meth:`Cache.hold`."""
+        """Fetch KV blocks into the arena and pin them. Return a :class:`Hold`, which unpins the blocks when
+        released."""
         try:
             return self._cache(layout).hold(keys, deadline_ms=self._deadline_ms)
         except P2PKVError as error:
-            return Hold(len(keys), self._failed(error))
+            return Hold(len(keys), self._on_failure(error))
 
     def delete(self, layout: Layout, keys: Sequence[bytes]) -> list[Status]:
-        """OK for those that there were, MISS for the others."""
+        """Delete blocks from every node. The status is ``OK`` for those that existed, and ``MISS`` for the others."""
 
-        def delete(cache: Cache, some: Sequence[bytes], first: int) -> list[Status]:
-            return [Status.OK if gone else Status.MISS for gone in cache.delete(some, deadline_ms=self._deadline_ms)]
+        def delete(cache: Cache, batch: Sequence[bytes], first: int) -> list[Status]:
+            return [
+                Status.OK if deleted else Status.MISS for deleted in cache.delete(batch, deadline_ms=self._deadline_ms)
+            ]
 
-        return self._each(layout, keys, KEYS_MAX, delete, lambda status: status)
+        return self._in_batches(layout, keys, KEYS_MAX, delete, lambda status: status)
 
     def prefetch(self, layout: Layout, keys: Sequence[bytes]) -> None:
-        """Have the agent bring these in the background."""
+        """Ask the agent to fetch blocks in the background."""
         try:
             self.client.poll()
             self._cache(layout).submit_prefetch(keys[:KEYS_MAX])
         except P2PKVError as error:
-            self._failed(error)
+            self._on_failure(error)
 
     def _cache(self, layout: Layout) -> Cache:
-        if time.monotonic() < self._rests_until:
-            raise Busy("the agent did not answer a moment ago")
+        if time.monotonic() < self._backoff_until:
+            raise Busy("calls to the agent are paused because it recently timed out")
         if (cache := self._caches.get(layout)) is None:
             cache = self._caches[layout] = self.client.open(layout, deadline_ms=self._deadline_ms)
+        for recipe in [recipe for recipe, sent in self._recipes.copy().items() if not sent]:
+            try:
+                # The client reopens a layout after a reconnection only while its cache is referenced.
+                self._caches[recipe] = self.client.open(recipe, deadline_ms=self._deadline_ms)
+            except (LayoutMismatch, InvalidArgument) as error:
+                log.warning("p2pkv: routers cannot look up this engine's blocks: %s", error)
+            self._recipes[recipe] = True
+        if self._metric is not None:
+            self._metric.publish(self.client.node)
         return cache
 
-    def _each(
+    def _in_batches(
         self,
         layout: Layout,
         keys: Sequence[bytes],
-        most: int,
+        batch_size: int,
         call: Callable[[Cache, Sequence[bytes], int], list[T]],
-        instead: Callable[[Status], T],
+        on_error: Callable[[Status], T],
     ) -> list[T]:
-        answers: list[T] = []
+        results: list[T] = []
         try:
-            for first in range(0, len(keys), most):
-                answers += call(self._cache(layout), keys[first : first + most], first)
-                if answers[-1] is Status.TIMEOUT:
+            for first in range(0, len(keys), batch_size):
+                results += call(self._cache(layout), keys[first : first + batch_size], first)
+                if results[-1] is Status.TIMEOUT:
                     raise DeadlineExceeded("the agent did not answer in time")
-                self._works = True
+                self._healthy = True
         except P2PKVError as error:
-            answers += [instead(self._failed(error))] * (len(keys) - len(answers))
-        return answers
+            results += [on_error(self._on_failure(error))] * (len(keys) - len(results))
+        return results
 
-    def _failed(self, error: P2PKVError) -> Status:
-        if self._works:
-            log.warning("p2pkv: going on without the agent: %s", error)
-        self._works = False
+    def _on_failure(self, error: P2PKVError) -> Status:
+        if self._healthy:
+            log.warning("p2pkv: continuing without the agent: %s", error)
+        self._healthy = False
         if isinstance(error, DeadlineExceeded):
-            self._rests_until = time.monotonic() + REST_S
-        if time.monotonic() < self._rests_until:
+            self._backoff_until = time.monotonic() + BACKOFF_S
+        if time.monotonic() < self._backoff_until:
             return Status.TIMEOUT
         return Status.INVALID if isinstance(error, LayoutMismatch | InvalidArgument) else Status.LOST
 
 
-def _at_once(layout: Layout) -> int:
+def _batch_size(layout: Layout) -> int:
     return max(1, min(KEYS_MAX, HOLD_BYTES // layout.block_bytes))

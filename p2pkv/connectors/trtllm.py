@@ -1,7 +1,9 @@
-"""TensorRT-LLM's KV cache connector (``docs/tensorrt-llm.md``): a scheduler on rank 0, and a worker on every rank.
+"""A KV cache connector for TensorRT-LLM (``docs/tensorrt-llm.md``). It consists of a scheduler on rank 0 and a worker
+on every rank.
 
-TensorRT-LLM has no way to hear that a load has failed. So the scheduler promises only what it has read, for all ranks,
-into a file in memory; the workers copy from there. Blocks of prompts are stored, not those of answers.
+TensorRT-LLM has no way for a connector to report a failed load. The scheduler therefore reports a hit only after it has
+read the KV blocks of all ranks into an in-memory file. The workers then copy the blocks from that file to the GPU. Only
+the KV blocks of prompt tokens are stored.
 """
 
 from __future__ import annotations
@@ -22,9 +24,9 @@ from tensorrt_llm._utils import local_mpi_size, mpi_rank
 
 from p2pkv import _native
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, enter_device
-from p2pkv.connectors.identity import digest, of_files
+from p2pkv.connectors.identity import digest, model_fields_from_files
 from p2pkv.connectors.options import StoreOptions, from_environment
-from p2pkv.connectors.store import Store, leading, log
+from p2pkv.connectors.store import Store, count_leading, log
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout, Status
 
@@ -34,23 +36,37 @@ except ImportError:  # TensorRT-LLM 1.2
     from tensorrt_llm._torch.pyexecutor import kv_cache_connector as base
 
 LOAD_BYTES_MAX: Final = 16 << 30
-"""Read for requests that have not begun yet. The rest of a longer prefix is computed."""
+"""Maximum total size of the KV blocks buffered for requests that have not started yet. The part of a prefix that
+exceeds this limit is recomputed.
+"""
 READERS: Final = 8
 READ_BYTES: Final = 128 << 20
-"""The engine waits while a prefix is read. One thread fills a new file at about 2 GB/s, which is slower than a GPU's
-prefill, so several read this much at a time."""
+"""Number of bytes of a cached prefix that one reader task copies into the in-memory file from which the workers load KV
+blocks.
+
+The engine is blocked until the whole prefix has been read, so the read is split across several threads. A single thread
+writes only about 2 GB/s to a new file, which is slower than prefill on a GPU.
+"""
 SAVE_BYTES_MAX: Final = 4 << 30
-"""Copied from one rank's device and not stored yet: four steps of 8,192 tokens of an 8B model. Beyond it, blocks are
-not stored."""
-NOT_BY_TOKENS: Final = ("lora_task_id", "multimodal_hashes", "multimodal_embedding", "prompt_embedding_table")
-"""Of a request: its KV depends on more than what its tokens say, so it is not shared."""
+"""Maximum number of bytes per rank that have been copied from the GPU but not yet stored in the agent. KV blocks beyond
+this limit are not saved. The limit is enough for four scheduler steps of 8,192 tokens each with an 8B model.
+"""
+NON_TOKEN_INPUTS: Final = ("lora_task_id", "multimodal_hashes", "multimodal_embedding", "prompt_embedding_table")
+"""Request fields that affect the KV cache in addition to the tokens. A request that sets any of these fields neither
+loads nor stores blocks.
+"""
 
 _workers: dict[int, P2PKVWorker] = {}
-"""Of rank 0, by the id of the engine's arguments. The scheduler runs beside it, and is told nothing of the pages."""
+"""Maps ``id(llm_args)`` to the engine's rank-0 connector worker. The connector scheduler reuses that worker's block
+store and layouts.
+"""
 
 
 class Load(NamedTuple):
-    """``path``: of a file with ``blocks`` blocks for each rank in turn, of which the first go into these pages."""
+    """A cached prefix that each worker must copy into the GPU pages ``pages``.
+
+    The in-memory file at ``path`` holds the data, and ``blocks`` is the number of KV blocks per rank in that file.
+    """
 
     path: str
     blocks: int
@@ -58,7 +74,10 @@ class Load(NamedTuple):
 
 
 class Step(NamedTuple):
-    """``saves``: keys of the pages that are whole after this step."""
+    """The connector scheduler's instructions to the workers for one step.
+
+    ``saves`` maps each GPU page that is filled in this step to its block hash.
+    """
 
     loads: list[Load]
     saves: dict[int, bytes]
@@ -66,7 +85,13 @@ class Step(NamedTuple):
 
 @dataclass
 class _Request:
-    """``first``: blocks that the engine had; ``done``: those that need no storing; ``fd``: of what was read for it."""
+    """The connector scheduler's state for one request.
+
+    Attributes:
+        first: number of leading blocks that were already in the engine's own prefix cache.
+        done: number of leading blocks that are already cached or saved, and so need not be stored.
+        fd: descriptor of the in-memory file that holds the blocks fetched for the request.
+    """
 
     keys: list[bytes]
     first: int
@@ -77,11 +102,11 @@ class _Request:
 
 
 class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
-    """Raises ConfigError for an engine whose KV cannot be shared."""
+    """Loads and saves the KV pages of one TensorRT-LLM rank. Raises ``ConfigError`` for unsupported engine settings."""
 
     def __init__(self, llm_args: Any) -> None:
         super().__init__(llm_args)
-        refused = {
+        unsupported = {
             "pipeline or context parallelism": llm_args.pipeline_parallel_size * llm_args.context_parallel_size > 1,
             "ranks on several hosts": local_mpi_size() < llm_args.tensor_parallel_size,
             "enable_attention_dp": llm_args.enable_attention_dp,
@@ -90,8 +115,8 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
             "nvfp4 KV": llm_args.kv_cache_config.dtype == "nvfp4",
             "speculative decoding": llm_args.speculative_config,
         }
-        if what := ", ".join(name for name, given in refused.items() if given):
-            raise ConfigError(f"p2pkv's connector does not work with {what}")
+        if what := ", ".join(name for name, given in unsupported.items() if given):
+            raise ConfigError(f"p2pkv's TensorRT-LLM connector does not support {what}")
         self._options = from_environment(StoreOptions, "TRTLLM_P2PKV_")
         self._rank = mpi_rank()
         self.store = Store(self._options, f"tensorrt-llm rank {self._rank}")
@@ -103,29 +128,31 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
             _workers[id(llm_args)] = self
 
     def register_kv_caches(self, kv_cache_tensor: torch.Tensor) -> None:
-        """Its first dimension is the pages."""
-        told, page = self._llm_args, kv_cache_tensor[0]
+        """Derive the KV block layout from the engine's KV cache tensor, and register the layout with the agent. The
+        first dimension of the tensor indexes pages.
+        """
+        info, page = self._llm_args, kv_cache_tensor[0]
         self._pages = kv_cache_tensor.view(torch.uint8)
         if self._pages.is_cuda:
             self._thread.submit(enter_device, self._pages.device.index).result()
-        loading = SimpleNamespace(load_format=getattr(told.load_format, "name", told.load_format).lower())
-        values = [getattr(told, name, None) for name in ("dtype", "max_seq_len", "model_kwargs", "attn_backend")]
-        values.append(str(getattr(told, "quant_config", None)))
+        loading = SimpleNamespace(load_format=getattr(info.load_format, "name", info.load_format).lower())
+        values = [getattr(info, name, None) for name in ("dtype", "max_seq_len", "model_kwargs", "attn_backend")]
+        values.append(str(getattr(info, "quant_config", None)))
         layout = Layout(
             engine="tensorrt-llm",
             engine_format=f"{tensorrt_llm.__version__}/{digest(values)}",
             kv_dtype=str(page.dtype).removeprefix("torch."),
-            block_tokens=told.kv_cache_config.tokens_per_block,
+            block_tokens=info.kv_cache_config.tokens_per_block,
             block_bytes=page.nbytes,
             order=str(tuple(page.shape)),
-            world=told.tensor_parallel_size,
-            **of_files(self._options, str(told.model), told.revision, loading),
+            world=info.tensor_parallel_size,
+            **model_fields_from_files(self._options, str(info.model), info.revision, loading),
         )
         self.layouts = [layout.replace(rank=rank) for rank in range(layout.world)]
         self.store.open(self.layouts[self._rank])
 
     def start_load_kv(self, stream: Any) -> None:
-        """All layers, before the forward pass."""
+        """Copy all layers of this step's loads into the KV cache, before the forward pass."""
         for load in self._step.loads:
             size = self._pages[0].nbytes
             with open(load.path, "r+b") as file, torch.cuda.stream(stream):
@@ -134,13 +161,13 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
                     self._pages[page].copy_(block.view(self._pages.shape[1:]))
 
     def wait_for_layer_load(self, layer_idx: int, stream: Any) -> None:
-        """It is there."""
+        """Do nothing: :meth:`start_load_kv` has already loaded all layers."""
 
     def save_kv_layer(self, layer_idx: int, stream: Any) -> None:
-        """Whole pages are saved."""
+        """Do nothing: :meth:`wait_for_save` saves all layers at once."""
 
     def wait_for_save(self, stream: Any) -> None:
-        """Queues the copies behind the forward pass, so before any other use of the pages. A thread stores them."""
+        """Queue copies of the completed pages after the forward pass. A background thread stores them."""
         self._saving = {saving: size for saving, size in self._saving.items() if not saving.done()}
         page_bytes = self._pages[0].nbytes
         saves = list(self._step.saves.items())[: (SAVE_BYTES_MAX - sum(self._saving.values())) // page_bytes]
@@ -168,7 +195,7 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
     def get_finished(
         self, finished_gen_req_ids: list[int], started_loading_req_ids: list[int]
     ) -> tuple[list[int], ...]:
-        """No request ever waits for this connector."""
+        """Return no request IDs, because no request ever waits asynchronously for this connector."""
         return [], []
 
     @property
@@ -177,7 +204,9 @@ class P2PKVWorker(base.KvCacheConnectorWorker):  # type: ignore[misc]
 
 
 class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
-    """The engine waits in :meth:`get_num_new_matched_tokens` while blocks are pulled."""
+    """The scheduler side of the TensorRT-LLM connector, which decides which KV blocks to load and save.
+    :meth:`get_num_new_matched_tokens` does not return until the matched blocks have been fetched.
+    """
 
     def __init__(self, llm_args: Any) -> None:
         super().__init__(llm_args)
@@ -186,13 +215,16 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="p2pkv-read")
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
-        """Once for each allocation of a request."""
+        """Fetch a request's cached prefix, and return the number of matched tokens beyond ``num_computed_tokens``.
+
+        TensorRT-LLM calls this each time it allocates KV pages for a request.
+        """
         if (earlier := self._requests.get(request.request_id)) is not None:
-            # It was paused. Versions differ in which of its new pages they tell of, so it neither loads nor stores.
+            # The request was paused. Versions differ in which new pages they report, so it neither loads nor stores.
             _close(earlier)
             earlier.keys = []
             return 0, False
-        if any(_field(request, name) is not None for name in NOT_BY_TOKENS) or _field(request, "py_multimodal_data"):
+        if any(_field(request, name) is not None for name in NON_TOKEN_INPUTS) or _field(request, "py_multimodal_data"):
             return 0, False
         tokens, size = request.get_tokens(0), self._block_tokens
         keys = [repr((_field(request, "cache_salt"), _field(request, "cache_salt_id"))).encode()]
@@ -209,7 +241,7 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         size, ranks = worker.layouts[0].block_bytes, len(worker.layouts)
         keys = keys[: LOAD_BYTES_MAX // (size * ranks) - sum(each.blocks for each in self._requests.values())]
         for layout in worker.layouts:
-            keys = keys[: leading(worker.store.present(layout, keys))]
+            keys = keys[: count_leading(worker.store.present(layout, keys))]
         if not keys:
             return 0
         state.fd = fd = os.memfd_create("p2pkv-load")
@@ -222,12 +254,12 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
             with mmap.mmap(fd, 0) as file, memoryview(file) as blocks:  # write() would serialize the threads
                 offset = (layout.rank * len(keys) + first) * size
 
-                def keep(at: int, block: memoryview) -> None:
+                def copy_block(at: int, block: memoryview) -> None:
                     if not _native.copy(blocks[offset + at * size :][:size], block):
                         gaps.append(first + at)  # the host is out of memory
 
-                statuses = worker.store.get(layout, wanted, keep)
-            if (found := leading(status is Status.OK for status in statuses)) < len(wanted):
+                statuses = worker.store.get(layout, wanted, copy_block)
+            if (found := count_leading(status is Status.OK for status in statuses)) < len(wanted):
                 gaps.append(first + found)
 
         batches = itertools.product(range(0, len(keys), batch), worker.layouts)
@@ -238,24 +270,24 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         return min(gaps)
 
     def update_state_after_alloc(self, request: Any, block_ids: list[int]) -> None:
-        """Pages also come with each step, as far as they are allocated by then."""
+        """Do nothing: each step's scheduler output also lists the newly allocated pages."""
 
     def build_connector_meta(self, scheduler_output: Any) -> Step:
-        """For the workers."""
+        """Return the loads and saves that the workers perform in this step."""
         step, size = Step([], {}), self._block_tokens
-        for told in scheduler_output.cached_requests:
-            if (state := self._requests.get(told.request_id)) is not None and state.pages and told.new_tokens:
-                _close(state)  # a token has come, so every rank has loaded
-        for told in (*scheduler_output.new_requests, *scheduler_output.cached_requests):
-            if (state := self._requests.get(told.request_id)) is None:
+        for info in scheduler_output.cached_requests:
+            if (state := self._requests.get(info.request_id)) is not None and state.pages and info.new_tokens:
+                _close(state)  # a token was generated, so every rank has finished loading
+        for info in (*scheduler_output.new_requests, *scheduler_output.cached_requests):
+            if (state := self._requests.get(info.request_id)) is None:
                 continue
-            begins = not state.pages
-            state.pages += told.new_block_ids
-            if begins and state.fd is not None:
+            is_first_step = not state.pages
+            state.pages += info.new_block_ids
+            if is_first_step and state.fd is not None:
                 path = f"/proc/{os.getpid()}/fd/{state.fd}"
                 step.loads.append(Load(path, state.blocks, state.pages[state.first : state.done]))
-            # In its first step a request's position leaves out what is loaded, so the rest is saved with the next.
-            whole = min((told.computed_position + told.num_scheduled_tokens) // size, len(state.keys), len(state.pages))
+            # In its first step, a request's position excludes loaded tokens, so the rest is saved in the next step.
+            whole = min((info.computed_position + info.num_scheduled_tokens) // size, len(state.keys), len(state.pages))
             step.saves.update(
                 (state.pages[at], state.keys[at]) for at in range(state.done, whole) if state.pages[at] >= 0
             )
@@ -263,14 +295,15 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         return step
 
     def request_finished(self, request: Any, cache_block_ids: list[int]) -> bool:
-        """Its pages are free at once."""
+        """Discard the state of a finished request. Return False, so that TensorRT-LLM frees its KV pages
+        immediately."""
         if (state := self._requests.pop(request.request_id, None)) is not None:
             _close(state)
         return False
 
 
 def _field(request: Any, name: str) -> Any:
-    """TensorRT-LLM's bindings have some as properties and some as methods."""
+    """Return a request's field, which TensorRT-LLM's bindings expose as either a property or a method."""
     value = getattr(request, name, None)
     return value() if callable(value) else value
 

@@ -1,11 +1,12 @@
-"""vLLM's tiered KV offloading on the CPU platform, for laptops, tests and CI.
+"""Enables vLLM's tiered KV offloading on the CPU platform, for laptops, tests and CI.
 
-vLLM's own offloading specs move blocks with CUDA streams and refuse every other platform. The spec here,
-:class:`CpuTieringOffloadingSpec`, replaces only the worker: the "GPU" blocks already lie in host memory, so a thread
-copies them to and from the shared offload region. Manager, tiers, region and metrics are vLLM's.
-``P2PKVOffloadingConnector`` selects it on the CPU platform.
+vLLM's own offloading specs copy blocks with CUDA streams and reject other platforms. :class:`CpuTieringOffloadingSpec`
+replaces only the offloading worker. On the CPU platform, the engine's KV blocks are already in host memory, so a plain
+thread copies them to and from the shared offload region. The offloading manager, tiers, region and metrics are
+unchanged. ``P2PKVOffloadingConnector`` selects this spec automatically on the CPU platform.
 
-Runs in vLLM's worker process (the spec also in the scheduler's); knows nothing of p2pkv's client or agent.
+The offloading worker runs in vLLM's worker process, and the spec is also instantiated in the scheduler. This module
+does not use p2pkv's client or agent.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
-# Below "vllm", so that vLLM's logging configuration shows it.
+# A child of the "vllm" logger, so that vLLM's logging configuration applies.
 logger = init_logger("vllm.p2pkv.cpu")
 
 Ids = npt.NDArray[np.int32]
@@ -40,7 +41,9 @@ Bytes = npt.NDArray[np.int8]
 
 
 class Placement(NamedTuple):
-    """Where one engine block lies in the offload region: page ``sub`` of chunk ``chunk``."""
+    """The location of one of the engine's KV blocks in the offload region. ``sub`` is the block's index within the
+    chunk ``chunk``.
+    """
 
     block: int
     chunk: int
@@ -55,15 +58,16 @@ class _Copy(NamedTuple):
 
 
 def placements(engine: GPULoadStoreSpec, chunk_ids: Ids, blocks_per_chunk: int) -> Iterator[list[Placement]]:
-    """The blocks of a transfer, group by group, each with its place in the region.
+    """Yield, for each KV cache group, the KV blocks of a transfer with their locations in the offload region.
 
-    A group's first block may lie in the middle of its first chunk (``block_indices`` says where), and its last chunk
-    may be filled in part.
+    A group's first block may lie in the middle of the group's first chunk, at the position given by
+    ``engine.block_indices``. The group's last chunk may be partly filled.
 
     Args:
-        engine: block ids of all groups one after another, ``group_sizes[g]`` of them for group g.
-        chunk_ids: the chunks of all groups one after another, shape (chunks,).
-        blocks_per_chunk: engine blocks in one chunk.
+        engine: vLLM's transfer spec. It holds the engine's block IDs for all groups, concatenated. Group g has
+            ``group_sizes[g]`` blocks.
+        chunk_ids: one-dimensional array of the offload region's chunk IDs for all groups, concatenated.
+        blocks_per_chunk: number of engine blocks in one chunk.
     """
     blocks = engine.block_ids
     block_at = chunk_at = 0
@@ -83,46 +87,50 @@ def placements(engine: GPULoadStoreSpec, chunk_ids: Ids, blocks_per_chunk: int) 
         block_at += size
         chunk_at += chunk_count
     if chunk_at != len(chunk_ids):
-        raise ValueError(f"{len(chunk_ids)} chunks for groups that fill {chunk_at}")
+        raise ValueError(f"got {len(chunk_ids)} chunks for KV-cache groups that fill {chunk_at}")
 
 
 class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
-    """Copies blocks between the engine's KV cache and the offload region on one thread, in order of submission.
+    """An offloading worker that copies KV blocks between the engine's KV cache and the offload region on one background
+    thread.
 
-    The order matters: a load may follow a store of the same chunk. Numpy releases the interpreter lock while it copies,
-    so the model runs on. Owns ``region`` and closes it in :meth:`shutdown`. All methods are for the engine's thread.
+    Copies run in submission order, because a load of a chunk may follow a store to that chunk. NumPy releases the GIL
+    while copying, so the model keeps running. The worker owns ``region`` and closes it in :meth:`shutdown`. Call the
+    worker's methods from the engine thread.
     """
 
     def __init__(self, kv_caches: CanonicalKVCaches, blocks_per_chunk: int, region: SharedOffloadRegion) -> None:
         self._region = region
         self._blocks_per_chunk = blocks_per_chunk
         self._refs = kv_caches.group_data_refs
-        # Views as numpy arrays: copying torch tensors would start a second team of OpenMP threads on this thread, which
-        # spins against the model's.
+        # Use NumPy views: copying torch tensors would start a second OpenMP thread pool, which would compete with the
+        # model's for the CPU.
         self._engine: list[Bytes] = []  # per tensor: (blocks, page bytes)
         self._host: list[Bytes] = []  # per tensor: (chunks, blocks per chunk, page bytes)
         for cache in kv_caches.tensors:
             page = cache.page_size_bytes
             if cache.tensor.device.type != "cpu":
-                raise ValueError(f"this KV cache is on {cache.tensor.device}: use vLLM's own spec there")
-            # view() refuses where it would have to copy; a copy would be filled and thrown away.
+                raise ValueError(f"the CPU offloading worker cannot copy a KV cache on {cache.tensor.device}")
+            # Unlike reshape(), view() raises instead of making a copy, into which loads would be lost.
             self._engine.append(cache.tensor.view(torch.int8).view(cache.tensor.shape[0], -1).numpy())
             rows = region.create_next_worker_view(page * blocks_per_chunk)
             self._host.append(rows.unflatten(1, (blocks_per_chunk, page)).numpy())
         self._jobs: queue.SimpleQueue[_Copy | None] = queue.SimpleQueue()
         self._changed = threading.Condition()
-        self._open: set[int] = set()  # guarded by _changed, as are the results
+        self._pending: set[int] = set()  # guarded by _changed, as are the results
         self._results: list[TransferResult] = []
         self._thread = threading.Thread(target=self._run, name="p2pkv-cpu-offload", daemon=True)
         self._thread.start()
 
     def submit_store(self, job_id: int, src_spec: Any, dst_spec: LoadStoreSpec) -> bool:
-        """Start to copy engine blocks into chunks of the region."""
+        """Start copying engine blocks into chunks of the offload region."""
         return self._submit(job_id, src_spec, dst_spec, is_store=True)
 
     def submit_load(self, job_id: int, src_spec: LoadStoreSpec, dst_spec: Any, expedited: bool = False) -> bool:
-        """Start to copy chunks of the region into engine blocks. ``expedited`` (vLLM 0.33) changes nothing: a load may
-        follow a store of the same chunk."""
+        """Start copying chunks of the offload region into engine blocks.
+
+        ``expedited`` (vLLM 0.33) is ignored, because a load must not overtake a store of the same chunk.
+        """
         return self._submit(job_id, dst_spec, src_spec, is_store=False)
 
     def _submit(self, job_id: int, engine: Any, host: LoadStoreSpec, *, is_store: bool) -> bool:
@@ -131,12 +139,14 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
         if not isinstance(engine, GPULoadStoreSpec):
             engine = self._blocks_at(engine)
         with self._changed:
-            self._open.add(job_id)
+            self._pending.add(job_id)
         self._jobs.put(_Copy(job_id, engine, host.block_ids, is_store))
         return True
 
     def _blocks_at(self, pointers: Any) -> GPULoadStoreSpec:
-        """Convert the ``DevicePointers`` of vLLM 0.34 and later, ordered by group, tensor and block, to block ids."""
+        """Convert vLLM's ``DevicePointers`` (vLLM 0.34 and later) to block IDs. The pointers are ordered by KV cache
+        group, then by tensor, then by block.
+        """
         blocks, at = [], 0
         for refs, count in zip(self._refs, pointers.group_block_counts, strict=True):
             if count:
@@ -146,18 +156,18 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
         return GPULoadStoreSpec(blocks, group_sizes=pointers.group_block_counts, block_indices=pointers.block_indices)
 
     def get_finished(self) -> list[TransferResult]:
-        """The transfers that ended since the last call."""
+        """Return the transfers that have finished since the last call."""
         with self._changed:
             results, self._results = self._results, []
         return results
 
     def wait(self, job_ids: set[int]) -> None:
-        """Block until the named transfers have ended (vLLM calls it before it reuses their blocks)."""
+        """Block until the given transfers have finished. vLLM calls this before it reuses their blocks."""
         with self._changed:
-            self._changed.wait_for(lambda: self._open.isdisjoint(job_ids))
+            self._changed.wait_for(lambda: self._pending.isdisjoint(job_ids))
 
     def shutdown(self) -> None:
-        """Finish what is queued, stop the thread, give the region back. Idempotent."""
+        """Finish the queued copies, stop the thread, and release the offload region. Idempotent."""
         self._jobs.put(None)
         self._thread.join()
         self._engine.clear()
@@ -169,13 +179,13 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
             started = time.perf_counter()
             try:
                 copied_bytes, ok = self._copy(job), True
-            except Exception:  # whatever it is, the engine has to hear of it: vLLM stops on a failed transfer
+            except Exception:  # report every failure to vLLM, which stops on a failed transfer
                 logger.exception("Copying the KV blocks of job %d failed", job.job_id)
                 copied_bytes, ok = 0, False
             result = TransferResult(job.job_id, ok, copied_bytes, time.perf_counter() - started)
             with self._changed:
                 self._results.append(result)
-                self._open.discard(job.job_id)
+                self._pending.discard(job.job_id)
                 self._changed.notify_all()
 
     def _copy(self, job: _Copy) -> int:
@@ -185,30 +195,32 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
             for ref in refs:
                 engine, host, size = self._engine[ref.tensor_idx], self._host[ref.tensor_idx], ref.page_size_bytes
                 for block, chunk, sub in group:
-                    inside, outside = engine[block, :size], host[chunk, sub, :size]
+                    engine_page, region_page = engine[block, :size], host[chunk, sub, :size]
                     if job.is_store:
-                        np.copyto(outside, inside)
+                        np.copyto(region_page, engine_page)
                     else:
-                        np.copyto(inside, outside)
+                        np.copyto(engine_page, region_page)
                 copied_bytes += size * len(group)
         return copied_bytes
 
 
 class CpuTieringOffloadingSpec(TieringOffloadingSpec):  # type: ignore[misc]
-    """vLLM's ``TieringOffloadingSpec`` (same options) with a worker for the CPU platform."""
+    """A subclass of vLLM's ``TieringOffloadingSpec`` whose offloading worker runs on the CPU platform. It accepts the
+    same options as the base class.
+    """
 
     _worker: OffloadingWorker | None
 
     def get_worker(self, kv_caches: CanonicalKVCaches) -> OffloadingWorker:
-        """The worker of this rank; made on the first call.
+        """Return this rank's offloading worker, creating it on the first call.
 
         Raises:
-            ValueError: the offload region would hold no chunk, or a layout was asked for that needs vLLM's own worker.
+            ValueError: the offload region is smaller than one chunk, or the layout requires vLLM's GPU worker.
         """
         worker = self._worker
         if worker is None:
             if self.config.canonical_layout:
-                raise ValueError("canonical_layout needs vLLM's own worker: leave it out on the CPU platform")
+                raise ValueError("canonical_layout is not supported on the CPU platform; remove it")
             if self.num_chunks < 1:
                 raise ValueError(
                     f"cpu_bytes_to_use={self.extra_config.get('cpu_bytes_to_use')} is less than one chunk of "

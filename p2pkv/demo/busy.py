@@ -1,7 +1,9 @@
-"""A pair of replicas whose source can be kept busy, stopped or killed, while the other one pulls from its agent.
+"""Runs two vLLM replicas for ``p2pkv bench busy``. The reader replica fetches KV blocks that the source replica
+computed, while the source is busy, suspended or killed.
 
-The engines are pinned to different cores, one thread each, and both agents to the reader's cores, so that whatever the
-source's engine does, nobody waits for its processor: what is left is what the *design* makes the reader wait for.
+The engines are single-threaded and pinned to different cores, and both agents share the reader's cores. The source
+engine therefore never competes with the reader for CPU, so any slowdown of the reader is caused by p2pkv's design and
+not by CPU contention.
 """
 
 from __future__ import annotations
@@ -20,49 +22,61 @@ from p2pkv.demo.cluster import CHUNK_TOKENS, AgentNode, Cluster, Replica, find_v
 from p2pkv.demo.measure import complete, prompt_of, wait_visible
 from p2pkv.demo.processes import ProcessFailed, cpu_seconds
 from p2pkv.demo.progress import Progress, working
-from p2pkv.demo.run import ANSWER_TOKENS, QUESTION_TOKENS, measure_run, warm
+from p2pkv.demo.run import ANSWER_TOKENS, SUFFIX_TOKENS, measure_run, warm
 from p2pkv.errors import ConfigError
 
 LONG_TOKENS: Final = 14_000
-"""More than a minute of one core, in one step of the scheduler."""
+"""Prompt length in tokens that keeps a single-core engine busy in one prefill step for more than a minute."""
 CAPACITY: Final = "3GiB"
-"""Of each agent. 14 prompts of 4,096 tokens are 0.9 GiB with the demo's model, and each long prefill stores 0.2 more:
-with less, they push out the prompts that were computed first and have not been pulled yet."""
-INSIDE_CPU_S: Final = 1.0
-"""After so much CPU time the source is past tokenizing and queueing, and in the step."""
-INSIDE_WITHIN_S: Final = 60.0
-AFTER_S: Final = 300.0
+"""Cache capacity of each agent in the benchmark. It is large enough that no prompt's KV blocks are evicted before the
+reader fetches them.
+
+With the demo's model, 14 prompts of 4,096 tokens take 0.9 GiB, and each long prefill adds 0.2 GiB.
+"""
+PREFILL_STARTED_CPU_S: Final = 1.0
+"""CPU time in seconds that the source engine must spend on a request before the benchmark assumes that prefill has
+started. Tokenizing and queueing take less than this.
+"""
+PREFILL_START_TIMEOUT_S: Final = 60.0
+PREFILL_END_TIMEOUT_S: Final = 300.0
 
 
 class Pinning(NamedTuple):
-    """CPU lists for taskset; empty = no pinning."""
+    """The CPU lists, in ``taskset`` format, to which the benchmark pins its processes. ``source`` is for the engine
+    that computes the prompts, and ``others`` is for all other processes. An empty string means no pinning.
+    """
 
     source: str = ""
     others: str = ""
 
 
-class Pull(NamedTuple):
-    """One prompt of the source's, asked of the reader. ``right``: it gave the tokens that the source gave."""
+class MeasuredPull(NamedTuple):
+    """Measurements of one request to the reader replica, for a prompt that the source replica has already computed.
+    ``tokens_match`` is True if both replicas generated identical output tokens.
+    """
 
     ttft_s: float
     prompt_tokens: int
     from_peer_tokens: int
-    right: bool
+    tokens_match: bool
 
 
 def pinning() -> Pinning:
-    """The first core for the source's engine, all others for the rest; nothing on a host with one core."""
+    """Assign the first CPU core to the engine that computes the benchmark's prompts, and the remaining cores to all
+    other processes. If only one core is available, no process is pinned.
+    """
     first, *others = sorted(os.sched_getaffinity(0))
     return Pinning(str(first), ",".join(map(str, others))) if others else Pinning()
 
 
 class BusySource:
-    """Fills the source with prompts, keeps it busy, and pulls them from elsewhere.
+    """A benchmark driver that computes prompts on a source replica and then sends the prompts to a reader replica. In
+    between, it can keep the source busy, suspend it or kill it.
 
     Args:
-        agent: the reader's.
-        prompt_tokens: of each prefix; whole blocks.
-        seed: where the prompts' numbers begin; what they stand for must be new to the cluster.
+        agent: the reader replica's agent.
+        prompt_tokens: length of each shared prefix, rounded down to whole KV blocks.
+        seed: initial random seed for generating prompts. The generated prompts must not be cached in the cluster yet.
     """
 
     def __init__(
@@ -84,75 +98,83 @@ class BusySource:
         self._long: threading.Thread | None = None
 
     def fill(self, prompts: int) -> None:
-        """Have the source compute so many new prompts, and wait until the reader's agent knows of them."""
+        """Compute new prompts on the source replica, and wait until their KV blocks appear in the block index of the
+        reader replica's agent.
+        """
         with working(self._progress, f"computing {prompts} prompts of {self._prompt_tokens} tokens on the source"):
             for _ in range(prompts):
                 self._seed += 1
-                prompt = prompt_of(self._seed, self._prompt_tokens + QUESTION_TOKENS)
+                prompt = prompt_of(self._seed, self._prompt_tokens + SUFFIX_TOKENS)
                 answer = complete(self._source.url, prompt, max_tokens=ANSWER_TOKENS).tokens
                 wait_visible(self._agent.http, self._model, prompt, self._prompt_tokens)
                 self._filled.append((prompt, answer))
 
-    def pull(self) -> Pull:
-        """Ask the reader for the next prompt that the source was filled with."""
+    def pull(self) -> MeasuredPull:
+        """Send the reader replica the next prompt that the source replica has computed, and return the TTFT and the
+        number of tokens loaded from the peer.
+        """
         prompt, answer = self._filled.pop(0)
         run = measure_run(0, "pulled", "B", self._reader, self._agent, prompt)
-        return Pull(run.ttft_s, self._prompt_tokens, run.from_peer_tokens, run.tokens == answer)
+        return MeasuredPull(run.ttft_s, self._prompt_tokens, run.from_peer_tokens, run.tokens == answer)
 
     @contextlib.contextmanager
     def busy(self) -> Iterator[None]:
-        """While this lasts, the source's engine is inside one long prefill. It is left there: see :meth:`rest`.
+        """A context manager that keeps the source engine busy with one long prefill. Call :meth:`rest` afterwards to
+        wait for the prefill to end.
 
         Raises:
-            ProcessFailed: the prefill did not begin, or ended before the body did: nothing was measured.
+            ProcessFailed: the prefill did not start, or finished before the ``with`` block exited.
         """
         self._seed += 1
         prompt = prompt_of(self._seed, LONG_TOKENS)
         pid = self._source.child.pid
         before = cpu_seconds(pid)
-        self._long = threading.Thread(target=_ask, args=(self._source.url, prompt), name="long prefill", daemon=True)
+        self._long = threading.Thread(
+            target=_send_long_prompt, args=(self._source.url, prompt), name="long prefill", daemon=True
+        )
         self._long.start()
-        deadline = time.monotonic() + INSIDE_WITHIN_S
-        while cpu_seconds(pid) - before < INSIDE_CPU_S:
+        deadline = time.monotonic() + PREFILL_START_TIMEOUT_S
+        while cpu_seconds(pid) - before < PREFILL_STARTED_CPU_S:
             if time.monotonic() > deadline:
-                raise ProcessFailed("the long prefill does not begin")
+                raise ProcessFailed("the source engine did not start the long prefill in time")
             time.sleep(0.02)
         yield
         if not self._long.is_alive():
-            raise ProcessFailed("the long prefill was over too early: nothing was measured while it lasted")
+            raise ProcessFailed("the long prefill finished before the measurement did, so the result is invalid")
 
     def rest(self) -> None:
-        """Wait until the source's engine has nothing to do any more."""
+        """Wait until the source engine has finished the long prefill."""
         if self._long is not None:
             with working(self._progress, "waiting for the long prefill"):
-                self._long.join(AFTER_S)
+                self._long.join(PREFILL_END_TIMEOUT_S)
 
     def stop(self) -> None:
-        """SIGSTOP the source's engine, all of its processes."""
+        """Send SIGSTOP to all processes of the source engine."""
         self._source.child.signal(signal.SIGSTOP)
 
     def kill(self) -> None:
-        """SIGKILL the source's engine, all of its processes."""
+        """Send SIGKILL to all processes of the source engine."""
         self._source.child.kill()
 
 
-def _ask(url: str, prompt: list[int]) -> None:
-    # It may well be killed under the question.
+def _send_long_prompt(url: str, prompt: list[int]) -> None:
+    # The engine may be killed while the request is in flight.
     with contextlib.suppress(OSError, http.client.HTTPException, ProcessFailed):
         complete(url, prompt, max_tokens=1)
 
 
 @contextlib.contextmanager
 def busy_source(*, transport: str, prompt_tokens: int, model_dir: Path, progress: Progress) -> Iterator[BusySource]:
-    """A new pair of agents and engines, pinned and warm.
+    """Context manager that starts two agents and two vLLM engines, pins them to CPU cores and warms up the engines. All
+    processes are stopped on exit.
 
     Raises:
-        ConfigError: this host has one core only, or no environment of vLLM.
-        ProcessFailed: something did not start.
+        ConfigError: the host has only one core, or vLLM is not installed.
+        ProcessFailed: an agent or engine did not start.
     """
     cores = pinning()
     if not cores.source:
-        raise ConfigError("two cores or more are needed: one for the source's engine, one for the rest")
+        raise ConfigError("this benchmark needs at least two cores: one for the source engine and one for the rest")
     python = find_vllm_python()
     model = make_model(python, model_dir, progress)
     with Cluster(

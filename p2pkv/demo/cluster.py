@@ -1,4 +1,6 @@
-"""Agents and vLLM replicas on this machine: replica i talks to agent i, and agent 0 is the others' seed."""
+"""Runs p2pkv agents and vLLM replicas on this machine. Replica i connects to agent i. Agent 0 is the seed through which
+the other agents join the cluster.
+"""
 
 from __future__ import annotations
 
@@ -16,34 +18,46 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
-from p2pkv.demo.measure import ask_agent
-from p2pkv.demo.processes import Child, ProcessFailed, answers, free_ports
+from p2pkv.demo.measure import query_agent
+from p2pkv.demo.processes import Child, ProcessFailed, free_ports, responds_ok
 from p2pkv.demo.progress import Progress, working
 from p2pkv.errors import ConfigError
 
 AGENT_S: Final = 60.0
 REPLICA_S: Final = 420.0
-"""The first start of vLLM on two cores compiles some things; later ones take 35 to 75 s."""
+"""Timeout in seconds for a vLLM server to start. The first start takes longest, because it includes compilation. On two
+cores, later starts take 35 to 75 s.
+"""
 MODEL_S: Final = 300.0
 CHUNK_TOKENS: Final = 256
 MODEL_TOKENS_MAX: Final = 16_384
 ENGINE_MODULES: Final = ("vllm", "p2pkv")
-"""What an engine's environment must have; vLLM brings what makes the model."""
-LOOK_S: Final = 60.0
+"""Python modules that must be installed in the vLLM engine's environment. The script that generates the demo model
+needs only packages that vLLM already depends on.
+"""
+PROBE_TIMEOUT_S: Final = 60.0
 SHM: Final = Path("/dev/shm")
 LOOPBACK: Final = "127.0.0.1"
 THREADS_MAX: Final = 16
-"""A model this small gains nothing from more."""
+"""Maximum number of CPU threads per replica. The demo's small model does not benefit from more threads."""
 ENGINE_TIMER_SLACK_S: Final = 0.010
-"""PyTorch's Gloo looks for news every 10 ms in each of vLLM's 13 process groups: an idle engine uses 1.7 to 2 % of a
-core for that, with or without p2pkv. Timers that may be late fire together: half of it. (systemd: TimerSlackNSec.)"""
+"""Linux timer slack for vLLM engine processes, in seconds. It lets the kernel coalesce timer wakeups, which halves an
+idle engine's CPU usage. The systemd equivalent is ``TimerSlackNSec``.
+
+The wakeups come from PyTorch's Gloo backend, which polls every 10 ms in each of vLLM's 13 process groups. This polling
+uses 1.7 to 2 % of a core, with or without p2pkv.
+"""
 KV_CACHE_BYTES_MIN: Final = 1 << 30
 GPU_FREE_SHARE_MIN: Final = 0.05
-"""With a KV cache of a fixed size, vLLM uses its memory utilization only to check at startup that so much is free."""
+"""Value for vLLM's ``--gpu-memory-utilization``. The demo sets a fixed KV cache size, so vLLM uses this value only to
+check that enough GPU memory is free.
+"""
 
 
 class Connector(enum.StrEnum):
-    """How the replicas use p2pkv: through ``P2PKVTier``, or through ``P2PKVConnector``."""
+    """Selects the vLLM integration that the demo's replicas use: the offloading tier ``P2PKVTier``, or the KV connector
+    ``P2PKVConnector``.
+    """
 
     TIER = "tier"
     PAGES = "pages"
@@ -51,7 +65,7 @@ class Connector(enum.StrEnum):
 
 @dataclass
 class AgentNode:
-    """One running agent, and how to start it again."""
+    """A running agent, with its addresses and the command that restarts it."""
 
     child: Child
     socket: str
@@ -62,7 +76,7 @@ class AgentNode:
 
 @dataclass
 class Replica:
-    """One running vLLM server; ``shared`` says whether it has p2pkv."""
+    """A running vLLM server. ``shared`` is True if the server shares its KV cache through p2pkv."""
 
     child: Child
     url: str
@@ -71,15 +85,18 @@ class Replica:
 
 @dataclass
 class Cluster:
-    """What is running, and where its files are. A context manager: on exit everything ends and is cleaned up.
+    """A context manager that runs p2pkv agents and vLLM replicas on this machine. On exit, it stops all processes and
+    removes their files.
 
     Args:
-        python: the interpreter of vLLM's environment.
-        threads: per replica, where the engines compute on the CPU; 0 = one per core. Requests come one at a time, so
-            each replica may have all cores.
-        engines_may_be_stopped: they are now and then; see :class:`Child`.
-        gpu: whether the engines compute on a GPU; None = look.
-        disk: size of a disk tier for each agent; empty = none.
+        python: path of the Python interpreter in which vLLM is installed.
+        threads: number of CPU threads per replica, or 0 for one thread per core. Requests are sent one at a time, so
+            replicas can share cores.
+        engines_may_be_stopped: whether the engines may be suspended with SIGSTOP. If True, a watchdog kills them when
+            this process exits. See :class:`Child`.
+        gpu: whether the engines run on GPUs. If None, GPUs are detected automatically.
+        disk: capacity of each agent's disk tier, as a size string. An empty string disables the disk tier.
+        cost_aware: whether CPU engines fetch blocks only if that is faster than recomputing them.
     """
 
     python: Path
@@ -92,6 +109,7 @@ class Cluster:
     engines_may_be_stopped: bool = False
     progress: Progress = lambda _: None
     connector: Connector = Connector.TIER
+    cost_aware: bool = True
     agents: list[AgentNode] = field(default_factory=list)
     replicas: list[Replica] = field(default_factory=list)
 
@@ -113,34 +131,34 @@ class Cluster:
         self.close()
 
     def close(self) -> None:
-        """End everything, newest first, and remove what it left behind: logs, sockets, /dev/shm files."""
+        """Stop all processes, newest first, and remove their logs, sockets and /dev/shm files."""
         if self._children:
-            self.progress("ending everything")
+            self.progress("stopping all processes")
         try:
             for replica in self.replicas:
-                replica.child.terminate()  # all at once: each takes seconds
+                replica.child.terminate()  # signal all replicas first, because each takes seconds to exit
             for child in reversed(self._children):
                 child.stop()
         finally:
             for child in self._children:
-                child.kill()  # those that an interrupt left; nothing where they have ended
+                child.kill()  # in case an interrupt skipped some; a no-op for those that have exited
             self._children.clear()
             for left in SHM.glob(f"vllm_offload_{self.directory.name}-*"):  # vLLM leaves them behind
                 left.unlink(missing_ok=True)
             shutil.rmtree(self.directory, ignore_errors=True)
 
     def logs(self) -> Iterator[tuple[str, str]]:
-        """Name and the end of the log of everything that was started."""
+        """Yield the name and log tail of each process in the cluster."""
         for child in self._children:
             yield child.name, child.tail()
 
     # --- agents ---
 
     def start_agents(self, count: int, *, cores: str = "") -> None:
-        """Start agents and wait until they are ready and all see each other.
+        """Start ``count`` agents, and wait until every agent is ready and lists all other agents as live peers.
 
         Args:
-            cores: CPU list for taskset, e.g. "1"; empty = all.
+            cores: CPU list in ``taskset`` format, such as "1". An empty string means all CPUs.
         """
         ports = free_ports(2 * count)
         for i in range(count):
@@ -149,25 +167,25 @@ class Cluster:
             self.wait_for_agent(agent)
 
     def restart_agent(self, agent: AgentNode) -> None:
-        """Start an agent that has ended again, at the same addresses, and wait until it is back in the cell."""
+        """Restart an exited agent on its previous addresses, and wait until the agent has rejoined the cluster."""
         self._children.remove(agent.child)
         agent.child = self._start(agent.child.name, agent.command, {})
         self.wait_for_agent(agent)
 
     def wait_for_agent(self, agent: AgentNode) -> None:
-        """Wait until an agent takes requests and sees all the others that run."""
+        """Wait until an agent is ready and lists all other running agents as live peers."""
         others = sum(other.child.alive for other in self.agents) - 1
 
         def ready() -> bool:
-            if not answers(f"{agent.http}/readyz"):
+            if not responds_ok(f"{agent.http}/readyz"):
                 return False
-            peers = ask_agent(agent.http, "/v1/nodes")["peers"]
+            peers = query_agent(agent.http, "/v1/nodes")["peers"]
             return len([peer for peer in peers if peer["state"] == "alive"]) >= others
 
         agent.child.wait_until(ready, AGENT_S)
 
     def stop_agent(self, agent: AgentNode) -> None:
-        """End one agent."""
+        """Stop an agent and remove it from the cluster."""
         agent.child.stop()
         self._children.remove(agent.child)
         self.agents.remove(agent)
@@ -189,11 +207,13 @@ class Cluster:
         return AgentNode(child, socket, f"http://127.0.0.1:{http_port}", peer_port, command)
 
     def _host(self, i: int) -> str:
-        """Where agent ``i`` listens for peers."""
+        """Return the address on which agent ``i`` listens for peers."""
         return LOOPBACK
 
     def _prefix(self, i: int) -> list[str]:
-        """In front of the command of agent ``i``."""
+        """Return the wrapper command to prepend to the command line of agent ``i``. Subclasses override this, for
+        example to run the agent in a network namespace.
+        """
         return []
 
     # --- replicas ---
@@ -201,11 +221,13 @@ class Cluster:
     def start_replica(
         self, agent: AgentNode | None, *, name: str, cores: str = "", flags: Sequence[str] = ()
     ) -> Replica:
-        """Start a vLLM server, with p2pkv's connector when an agent is given. Does not wait; see :meth:`wait_for`.
+        """Start a vLLM server. If ``agent`` is given, the server connects to that agent through p2pkv's connector.
+
+        This method returns without waiting for the server to become ready. Use :meth:`wait_for` to wait.
 
         Args:
-            cores: CPU list for taskset, e.g. "0"; empty = all.
-            flags: more of vLLM's; they win over those here.
+            cores: CPU list in ``taskset`` format, such as "0". An empty string means all CPUs.
+            flags: extra vLLM command-line flags, which override the defaults.
         """
         (port,) = free_ports(1)
         command = [
@@ -217,7 +239,9 @@ class Cluster:
         ]  # fmt: skip
         if agent is not None:
             engine_id = f"{self.directory.name}-{port}"
-            config = kv_transfer_config(agent.socket, engine_id, gpu=self.on_gpu, connector=self.connector)
+            config = kv_transfer_config(
+                agent.socket, engine_id, gpu=self.on_gpu, connector=self.connector, cost_aware=self.cost_aware
+            )
             command += ["--kv-transfer-config", json.dumps(config)]
         env = engine_environment() | {"TMPDIR": str(self.directory)}  # sockets and locks that vLLM forgets to remove
         if self._gpus:
@@ -235,13 +259,13 @@ class Cluster:
         return replica
 
     def wait_for(self, *replicas: Replica) -> None:
-        """Wait until replicas serve."""
+        """Wait until the replicas pass their health checks."""
         with working(self.progress, "vLLM is starting"):
             for replica in replicas:
-                replica.child.wait_until(lambda url=replica.url: answers(f"{url}/health"), REPLICA_S)  # type: ignore[misc]
+                replica.child.wait_until(lambda url=replica.url: responds_ok(f"{url}/health"), REPLICA_S)  # type: ignore[misc]
 
     def stop_replica(self, replica: Replica) -> None:
-        """End one replica."""
+        """Stop a replica and remove it from the cluster."""
         replica.child.stop()
         self._children.remove(replica.child)
         self.replicas.remove(replica)
@@ -261,21 +285,21 @@ class Cluster:
 
 
 def pinned(cores: str) -> list[str]:
-    """What stands before a command that may use these cores only."""
+    """Return the command prefix that pins a process to ``cores``, or an empty list if ``cores`` is empty."""
     return ["taskset", "-c", cores] if cores else []
 
 
 def kv_transfer_config(
-    socket: str, engine_id: str, *, gpu: bool, connector: Connector = Connector.TIER
+    socket: str, engine_id: str, *, gpu: bool, connector: Connector = Connector.TIER, cost_aware: bool = True
 ) -> dict[str, object]:
-    """Return vLLM's ``--kv-transfer-config`` for a replica beside the agent at ``socket``.
+    """Return vLLM's ``--kv-transfer-config`` for a replica that connects to the agent at ``socket``.
 
     Args:
-        engine_id: names the replica's file in /dev/shm.
-        gpu: the engine computes on a GPU.
+        engine_id: vLLM engine ID, which is part of the name of the replica's offloading file in /dev/shm.
+        gpu: whether the engine runs on a GPU. If True, cached blocks are fetched even if recomputing is faster.
     """
     # A GPU recomputes the demo's small model faster than any pull, so the cost model would rightly refuse to pull.
-    options = {"socket": socket, **({"cost_aware": False} if gpu else {})}
+    options = {"socket": socket, **({"cost_aware": False} if gpu or not cost_aware else {})}
     pages = {"kv_connector": "P2PKVConnector", "kv_load_failure_policy": "recompute"}
     return {
         **(pages if connector is Connector.PAGES else {"kv_connector": "P2PKVOffloadingConnector"}),
@@ -287,7 +311,7 @@ def kv_transfer_config(
 
 
 def engine_environment() -> dict[str, str]:
-    """What vLLM needs on a machine without a network."""
+    """Return the environment variables that run vLLM offline and deterministically."""
     return {
         "HF_HUB_OFFLINE": "1",
         "TRANSFORMERS_OFFLINE": "1",
@@ -295,12 +319,12 @@ def engine_environment() -> dict[str, str]:
         "DO_NOT_TRACK": "1",
         "VLLM_LOGGING_LEVEL": "WARNING",
         "PYTHONHASHSEED": "0",
-        "PYTHONDONTWRITEBYTECODE": "",  # without bytecode every start compiles a quarter of a gigabyte of sources
+        "PYTHONDONTWRITEBYTECODE": "",  # keep bytecode, or every start compiles 250 MB of sources
     }
 
 
 def cpu_environment(threads: int) -> dict[str, str]:
-    """What vLLM needs on a machine without a GPU."""
+    """Return the environment variables that vLLM needs on a machine without a GPU."""
     return {
         "VLLM_CPU_OMP_THREADS_BIND": "nobind",
         "OMP_NUM_THREADS": str(threads),
@@ -309,7 +333,9 @@ def cpu_environment(threads: int) -> dict[str, str]:
 
 
 def gpus() -> int:
-    """How many NVIDIA GPUs vLLM is to use: what ``scripts/setup-vllm.sh`` goes by; ``SETUP_VLLM=cpu`` says none."""
+    """Return the number of NVIDIA GPUs that ``nvidia-smi`` lists, as ``scripts/setup-vllm.sh`` does. Return 0 if the
+    environment variable ``SETUP_VLLM`` is ``cpu``.
+    """
     if os.environ.get("SETUP_VLLM") == "cpu" or not (tool := shutil.which("nvidia-smi")):
         return 0
     try:
@@ -320,10 +346,13 @@ def gpus() -> int:
 
 
 def find_vllm_python() -> Path:
-    """An interpreter that has vLLM and p2pkv: ``P2PKV_VLLM_PYTHON``, or one in ``.venv-vllm``, or our own.
+    """Return the path of a Python interpreter that has vLLM and p2pkv installed.
+
+    Uses ``P2PKV_VLLM_PYTHON`` if it is set. Otherwise tries the ``.venv-vllm`` environment and then the current
+    interpreter.
 
     Raises:
-        ConfigError: there is none, or it lacks something.
+        ConfigError: no interpreter was found, or the interpreter lacks a required module.
     """
     named = os.environ.get("P2PKV_VLLM_PYTHON")
     environments = [Path.cwd() / ".venv-vllm", Path(__file__).resolve().parents[2] / ".venv-vllm"]
@@ -334,42 +363,49 @@ def find_vllm_python() -> Path:
         if python.exists():
             if lacks := missing_modules(python):
                 raise ConfigError(
-                    f"this Python lacks {', '.join(lacks)}", python=python,
-                    hint=f"Install it there: {python} -m pip install {' '.join(lacks)}",
+                    f"the Python interpreter for vLLM lacks {', '.join(lacks)}", python=python,
+                    hint=f"Run: {python} -m pip install {' '.join(lacks)}",
                 )  # fmt: skip
             return python
     if named:
-        raise ConfigError("P2PKV_VLLM_PYTHON names no file", python=named)
+        raise ConfigError("P2PKV_VLLM_PYTHON points to a file that does not exist", python=named)
     raise ConfigError(
         "no vLLM was found",
-        hint="Install vLLM beside p2pkv (pip install vllm), or set P2PKV_VLLM_PYTHON to the Python of an environment "
-        "that has both. In a checkout `make vllm` makes one.",
+        hint="Install vLLM in p2pkv's environment (pip install vllm), or set P2PKV_VLLM_PYTHON to a Python interpreter "
+        "that has both installed. In a source checkout, `make vllm` creates such an environment.",
     )
 
 
 def missing_modules(python: Path) -> list[str]:
-    """What an interpreter lacks of :data:`ENGINE_MODULES`. Nothing of it is imported, which would take seconds.
+    """Return the names of the required modules (:data:`ENGINE_MODULES`) that are not installed for a Python
+    interpreter. The modules are not imported, because importing them takes seconds.
 
     Raises:
-        ConfigError: it does not run.
+        ConfigError: the interpreter cannot be run.
     """
-    look = "import importlib.util, sys; print(*[name for name in sys.argv[1:] if not importlib.util.find_spec(name)])"
+    probe = "import importlib.util, sys; print(*[name for name in sys.argv[1:] if not importlib.util.find_spec(name)])"
     try:
-        said = subprocess.run(
-            [str(python), "-c", look, *ENGINE_MODULES], capture_output=True, text=True, timeout=LOOK_S, check=True
+        result = subprocess.run(
+            [str(python), "-c", probe, *ENGINE_MODULES],
+            capture_output=True,
+            text=True,
+            timeout=PROBE_TIMEOUT_S,
+            check=True,
         )
     except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError("this Python does not run", python=python, hint=str(error)) from error
-    return said.stdout.split()
+        raise ConfigError("cannot run the Python interpreter for vLLM", python=python, hint=str(error)) from error
+    return result.stdout.split()
 
 
 def context_tokens(model: Path) -> int:
-    """Return the context length to serve: the model's own, up to the demo's limit."""
+    """Return the value for ``--max-model-len``: the model's context length, capped at the demo's maximum."""
     return min(MODEL_TOKENS_MAX, _text_config(model).get("max_position_embeddings") or MODEL_TOKENS_MAX)
 
 
 def kv_cache_bytes(model: Path) -> int:
-    """Return a KV cache size that holds two full contexts of the model in float32."""
+    """Return a KV cache size in bytes that holds two maximum-length sequences of the model in float32. The result is at
+    least 1 GiB.
+    """
     config = _text_config(model)
     heads = config.get("num_attention_heads") or 1
     head_size = config.get("head_dim") or config.get("hidden_size", 0) // heads
@@ -383,28 +419,32 @@ def _text_config(model: Path) -> dict[str, Any]:
 
 
 def make_model(python: Path, directory: Path, progress: Progress = lambda _: None) -> Path:
-    """The model that is at ``directory``; or a small random-weight one, made there, as a whole or not at all.
+    """Return ``directory``, after atomically creating a small random-weight model there if it does not exist.
 
     Raises:
-        ConfigError: there is something else at ``directory``.
-        ProcessFailed: the generator failed.
+        ConfigError: ``directory`` exists but does not contain a model.
+        ProcessFailed: the model generator failed.
     """
     if (directory / "config.json").exists():
         return directory
     if directory.exists():
-        raise ConfigError("this directory holds no model", hint="Remove it, or name another.", directory=directory)
+        raise ConfigError(
+            "the model directory has no config.json",
+            hint="Remove the directory, or choose another one.",
+            directory=directory,
+        )
     script = Path(__file__).with_name("tiny_model.py")
     directory.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".model-", dir=directory.parent) as scratch:
         made = Path(scratch) / "model"
         log = Path(scratch) / "log"
-        child = Child("the model's generator", [str(python), str(script), str(made)], log)
+        child = Child("the model generator", [str(python), str(script), str(made)], log)
         try:
-            with working(progress, "making a small random-weight model"):
+            with working(progress, "generating a small random-weight model"):
                 code = child.wait(MODEL_S)
         finally:
             child.stop()
         if code:
-            raise ProcessFailed(f"cannot make the model:\n{child.tail()}")
+            raise ProcessFailed(f"cannot generate the model:\n{child.tail()}")
         made.rename(directory)
     return directory

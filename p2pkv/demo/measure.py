@@ -1,4 +1,6 @@
-"""Questions to replicas and agents over HTTP: a completion and its time to first token, counters, what is visible."""
+"""HTTP client helpers that time completions on vLLM replicas, scrape Prometheus metrics and query an agent's block
+index.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ _SAMPLE: Final = re.compile(r"^([a-zA-Z_:][\w:]*)(\{[^}]*\})? ([0-9.eE+-]+|NaN)$
 
 @dataclass(frozen=True)
 class Completion:
-    """One answer: time to first token and in all (seconds), token ids, prompt tokens that came from a cache."""
+    """A completion's TTFT and total time in seconds, its output token IDs, and its prompt token counts."""
 
     ttft_s: float
     total_s: float
@@ -30,13 +32,13 @@ class Completion:
 
 
 def prompt_of(seed: int, tokens: int) -> list[int]:
-    """A random prompt of so many token ids."""
+    """Return a deterministic random prompt of ``tokens`` token IDs."""
     rng = random.Random(seed)
     return [rng.randrange(3, 1000) for _ in range(tokens)]
 
 
 def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | None = None) -> Completion:
-    """Ask a replica, streaming, at temperature 0."""
+    """Request a streamed completion from a replica at temperature 0, and measure its TTFT."""
     body: dict[str, Any] = {
         "model": "demo",
         "prompt": prompt,
@@ -56,7 +58,7 @@ def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | N
         connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
         response = connection.getresponse()
         if response.status != 200:
-            raise ProcessFailed(f"the replica answered {response.status}: {response.read(2000)!r}")
+            raise ProcessFailed(f"the replica returned HTTP {response.status}: {response.read(2000)!r}")
         first: float | None = None
         tokens: list[int] = []
         usage: dict[str, Any] = {}
@@ -70,12 +72,12 @@ def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | N
                     first = time.perf_counter()
                 tokens += new
                 if choice.get("finish_reason") == "error":
-                    raise ProcessFailed("the replica ended the answer with an error")
+                    raise ProcessFailed("the replica aborted the completion with an error")
             usage = event.get("usage") or usage
     finally:
         connection.close()
     if first is None:
-        raise ProcessFailed("the replica gave no token")
+        raise ProcessFailed("the replica returned no tokens")
     details = usage.get("prompt_tokens_details") or {}
     return Completion(
         first - started,
@@ -87,7 +89,9 @@ def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | N
 
 
 def scrape(url: str) -> dict[str, float]:
-    """Every sample of a Prometheus endpoint, by name and labels as they are printed."""
+    """Scrape a Prometheus endpoint and return all sample values. Each key is the metric name followed by its labels,
+    exactly as they appear in the text format.
+    """
     with urllib.request.urlopen(f"{url}/metrics", timeout=10.0) as response:
         text = response.read().decode()
     samples = {}
@@ -98,7 +102,7 @@ def scrape(url: str) -> dict[str, float]:
 
 
 def total(samples: dict[str, float], name: str, **labels: str) -> float:
-    """Sum of a metric's samples that have these labels."""
+    """Sum the samples of a metric that have the given labels."""
     wanted = [f'{key}="{value}"' for key, value in labels.items()]
     return sum(
         value
@@ -107,8 +111,8 @@ def total(samples: dict[str, float], name: str, **labels: str) -> float:
     )
 
 
-def ask_agent(url: str, path: str, body: dict[str, Any] | None = None) -> Any:
-    """GET, or POST a body, and decode the JSON that comes back."""
+def query_agent(url: str, path: str, body: dict[str, Any] | None = None) -> Any:
+    """Send a GET request to an agent, or a POST if ``body`` is given, and return the decoded JSON response."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(url + path, data, {"Content-Type": "application/json"})
     with urllib.request.urlopen(request, timeout=10.0) as response:
@@ -116,14 +120,15 @@ def ask_agent(url: str, path: str, body: dict[str, Any] | None = None) -> Any:
 
 
 def wait_visible(agent_url: str, model: str, prompt: list[int], tokens: int, timeout_s: float = 30.0) -> float:
-    """Wait until an agent's index says that somebody holds so many tokens of the prompt; returns how long it took.
+    """Wait until an agent reports that some node has cached the first ``tokens`` tokens of the prompt. Return the time
+    waited in seconds.
 
     Raises:
-        ProcessFailed: it did not happen in time.
+        ProcessFailed: the prefix was not reported as cached within ``timeout_s``.
     """
     started = time.monotonic()
     while True:
-        answer = ask_agent(agent_url, "/query", {"model": model, "token_ids": prompt, "block_size": None})
+        answer = query_agent(agent_url, "/query", {"model": model, "token_ids": prompt, "block_size": None})
         best = max((found["longest_matched"] for nodes in answer.values() for found in nodes.values()), default=0)
         if best >= tokens:
             return time.monotonic() - started

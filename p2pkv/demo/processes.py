@@ -1,4 +1,4 @@
-"""Child processes that are watched, logged to files, and always ended, by their ids."""
+"""Runs child processes that log to files. Every child is stopped when the parent exits, by signaling its process ID."""
 
 from __future__ import annotations
 
@@ -23,9 +23,13 @@ from p2pkv.errors import P2PKVError
 STOP_S: Final = 20.0
 LOG_LINES: Final = 30
 LOG_CAUSES: Final = 8
-"""Lines that name an error, from before the last :data:`LOG_LINES`: vLLM reports a cause long before it ends."""
+"""Maximum number of earlier error lines to show in addition to the tail of a child process's log. vLLM often logs the
+root cause of a failure long before it exits.
+"""
 PORTS: Final = range(10_000, 30_000)
-"""Above most services' own, and below Kubernetes' node ports."""
+"""The port range from which free ports are chosen. It lies above the ports of most well-known services and below the
+Kubernetes NodePort range.
+"""
 PORTS_TRIED: Final = 1_000
 PR_SET_PDEATHSIG: Final = 1
 PR_SET_TIMERSLACK: Final = 29
@@ -33,23 +37,29 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)  # loaded here: nothing may be 
 
 
 class ProcessFailed(P2PKVError):
-    """A child ended, or did not get ready in time; the message carries the end of its log."""
+    """Raised when a child process exits unexpectedly, fails a request or does not become ready in time. The message may
+    include the last lines of the process's log.
+    """
 
 
 def before_exec(timer_slack_ns: int, death_signal: int = signal.SIGTERM) -> None:
-    """Run in a child: it gets a signal when its parent is gone, however that ended; 0 keeps the kernel's slack."""
+    """Set the parent-death signal and the timer slack of a new child process. A timer slack of 0 keeps the default.
+    Runs in the child, between fork and exec.
+    """
     _libc.prctl(PR_SET_PDEATHSIG, death_signal)
     if timer_slack_ns:
         _libc.prctl(PR_SET_TIMERSLACK, timer_slack_ns)
 
 
 def clean_environment() -> dict[str, str]:
-    """This process's environment without p2pkv's settings: what runs here is not a user's own agent or engine."""
+    """Return the environment without ``P2PKV_*`` variables, so that user settings do not affect child processes."""
     return {name: value for name, value in os.environ.items() if not name.startswith("P2PKV_")}
 
 
 def guard(group: int) -> subprocess.Popen[bytes]:
-    """A shell that kills a process group when its standard input ends, which we alone hold, without writing to it."""
+    """Start a watchdog shell that kills a process group when the current process exits. The shell detects the exit when
+    its stdin pipe closes.
+    """
     return subprocess.Popen(
         ["sh", "-c", 'read -r _; kill -s KILL -- "-$0"', str(group)],
         stdin=subprocess.PIPE,
@@ -60,15 +70,16 @@ def guard(group: int) -> subprocess.Popen[bytes]:
 
 
 class Child:
-    """One child in a process group of its own, so that whatever it starts ends with it.
+    """A child process that runs in its own process group, so that the child and its descendants can be terminated
+    together.
 
     Args:
-        timer_slack_s: how late its timers may be, and those of all that it starts, so that the kernel can let them fire
-            together; 0: as late as ours.
-        may_be_stopped: it may stand still when this process dies. SIGTERM, which lets others clean up then, would never
-            arrive, and whatever it started would stand still for good. So it is killed, with its group, by a shell
-            that waits for the end of this process.
-        pass_fds: descriptors that the child inherits.
+        timer_slack_s: maximum delay in seconds that the kernel may add to the timers of the child and its descendants
+            in order to coalesce wakeups. With 0, the child inherits the parent's timer slack.
+        may_be_stopped: whether the child might be suspended (SIGSTOP) at the moment the parent dies. If True, a
+            watchdog shell kills the whole process group when the parent dies. The watchdog is needed because a
+            suspended child cannot handle SIGTERM, so the group would stay suspended forever.
+        pass_fds: file descriptors that the child inherits.
     """
 
     def __init__(
@@ -107,61 +118,63 @@ class Child:
 
     @property
     def alive(self) -> bool:
-        """Whether it still runs."""
+        """Whether the child is still running."""
         return self._process.poll() is None
 
     def signal(self, number: int) -> None:
-        """Send a signal to the child and whatever it started."""
+        """Send a signal to the child's process group."""
         if self.alive:
             os.killpg(self._process.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL the child and whatever it started, and reap it."""
+        """Send SIGKILL to the child's process group, and reap the child."""
         self._kill_group()
         self._process.wait(STOP_S)
 
     def terminate(self) -> None:
-        """Ask it to end (SIGTERM), also if it was stopped. Does not wait; :meth:`stop` does."""
+        """Send SIGTERM to the child process, resuming it first if it is suspended. Unlike :meth:`stop`, this method
+        does not wait for the child to exit.
+        """
         if self.alive:
-            # From here on it unmaps what it shares; Python's resource tracker, who unlinks that, may come too late.
+            # Record the shared memory before the child unmaps it. Python's resource tracker may not get to unlink it.
             self._shared |= self._shared_now()
             self.signal(signal.SIGCONT)
             self._process.terminate()
 
     def stop(self, timeout_s: float = STOP_S) -> int:
-        """Ask it to end, insist (SIGKILL) if it does not; returns its exit code."""
+        """Stop the child with SIGTERM, then SIGKILL after ``timeout_s``, and return its exit code."""
         self.terminate()
         try:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(timeout_s)
-        finally:  # an impatient Ctrl-C ends the waiting, not the killing
+        finally:  # a second Ctrl-C skips the wait but still kills the group
             self._kill_group()
         return self._process.wait(timeout_s)
 
     def wait(self, timeout_s: float) -> int:
-        """Wait for its end; returns its exit code.
+        """Wait for the child to exit, and return its exit code.
 
         Raises:
-            ProcessFailed: the time is over.
+            ProcessFailed: the child did not exit within ``timeout_s``.
         """
         try:
             return self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            raise ProcessFailed(f"{self.name} did not end within {timeout_s:.0f} s:\n{self.tail()}") from None
+            raise ProcessFailed(f"{self.name} did not exit within {timeout_s:.0f} s:\n{self.tail()}") from None
 
     def _kill_group(self) -> None:
-        # The group lives on, under the child's id, while anything that the child started does. Killed once only:
-        # afterwards the id may be somebody else's.
+        # The group keeps the child's ID while any descendant is alive. Kill it only once, because the ID may be reused
+        # afterwards.
         if self._group_killed:
             return
-        if self._guard is not None:  # before the group's id may be somebody else's
+        if self._guard is not None:  # stop the watchdog before the group's ID can be reused
             self._guard.kill()
             self._guard.communicate()
         self._group_killed = True
         shared = self._shared | self._shared_now()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
-        if shared:  # what they would have removed themselves, had they ended in their own time
+        if shared:  # remove the files that the processes would have removed on a clean exit
             deadline = time.monotonic() + STOP_S
             while any(group_of(pid) == self._process.pid for pid in running()) and time.monotonic() < deadline:
                 self._process.poll()
@@ -173,30 +186,32 @@ class Child:
         return shared_memory({pid for pid in running() if group_of(pid) == self._process.pid})
 
     def tail(self) -> str:
-        """The last lines of its log, after the last ones before them that name an error."""
+        """Return the last lines of the child process's log. The most recent error lines from earlier in the log are
+        prepended.
+        """
         lines = self.log.read_text(errors="replace").splitlines()
         before, last = lines[:-LOG_LINES], lines[-LOG_LINES:]
         causes = [line for line in before if "Error: " in line or line.rstrip().endswith("Error")][-LOG_CAUSES:]
         return "\n".join([*causes, *(["..."] if causes else []), *last])
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float, tick: Callable[[], None] = lambda: None) -> None:
-        """Wait for a condition while the child lives.
+        """Poll ``ready`` until it returns True, as long as the child is running.
 
         Raises:
-            ProcessFailed: it ended, or the time is over.
+            ProcessFailed: the child exited, or ``timeout_s`` passed.
         """
         deadline = time.monotonic() + timeout_s
         while not ready():
             if not self.alive:
-                raise ProcessFailed(f"{self.name} ended with code {self._process.returncode}:\n{self.tail()}")
+                raise ProcessFailed(f"{self.name} exited with code {self._process.returncode}:\n{self.tail()}")
             if time.monotonic() > deadline:
                 raise ProcessFailed(f"{self.name} was not ready within {timeout_s:.0f} s:\n{self.tail()}")
             tick()
             time.sleep(0.1)
 
 
-def answers(url: str) -> bool:
-    """Whether a GET gives a 200."""
+def responds_ok(url: str) -> bool:
+    """Return whether a GET request to ``url`` returns status 200."""
     try:
         with urllib.request.urlopen(url, timeout=2.0) as response:
             return bool(response.status == 200)
@@ -205,9 +220,10 @@ def answers(url: str) -> bool:
 
 
 def free_ports(count: int, proc: Path = Path("/proc")) -> list[int]:
-    """Ports that are free now, all different, and none that the kernel hands out by itself.
+    """Return ``count`` distinct free ports, outside the kernel's ephemeral port range if possible.
 
-    An engine binds its port a minute after its start. Until then it opens sockets of its own on "any port".
+    Ephemeral ports are avoided because a vLLM engine binds its port only about a minute after it starts. In the
+    meantime, the kernel could assign an ephemeral port to one of the engine's other sockets.
     """
     first, last = map(int, (proc / "sys/net/ipv4/ip_local_port_range").read_text().split())
     ports = [port for port in PORTS if not first <= port <= last]
@@ -226,12 +242,12 @@ def _is_free(port: int) -> bool:
 
 
 def running(proc: Path = Path("/proc")) -> set[int]:
-    """Ids of all processes that this one can see."""
+    """Return the IDs of all processes visible in ``/proc``."""
     return {int(entry.name) for entry in proc.iterdir() if entry.name.isdigit()}
 
 
 def group_of(pid: int, proc: Path = Path("/proc")) -> int | None:
-    """The process group of a process that lives; None if it is gone, or is dead and only waits to be reaped."""
+    """Return a process's group ID, or None if the process has exited or is a zombie."""
     try:
         state, _, group = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()[:3]
     except (OSError, ValueError):
@@ -240,9 +256,10 @@ def group_of(pid: int, proc: Path = Path("/proc")) -> int | None:
 
 
 def shared_memory(pids: Iterable[int], proc: Path = Path("/proc"), shm: Path = Path("/dev/shm")) -> set[Path]:
-    """Files of /dev/shm that these processes have mapped; of others' processes nothing is known.
+    """Return the files in /dev/shm that the given processes have mapped. Inaccessible processes are skipped.
 
-    Told by their inodes: glibc makes a semaphore under one name and keeps it under another.
+    Files are matched by inode rather than by name, because glibc maps a semaphore file under a temporary name and then
+    gives the file its final name.
     """
     inodes = set()
     for pid in pids:
@@ -259,9 +276,9 @@ def shared_memory(pids: Iterable[int], proc: Path = Path("/proc"), shm: Path = P
 
 
 def cpu_seconds(pid: int, proc: Path = Path("/proc")) -> float:
-    """CPU time used so far by a process and its living descendants, all threads, user and system."""
+    """Return the user and system CPU seconds used so far by a process and its running descendants."""
     used = 0.0
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it may end meanwhile
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process may exit meanwhile
         fields = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()
         used += (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         for task in (proc / str(pid) / "task").iterdir():

@@ -1,4 +1,4 @@
-"""Saying what goes on, and that it still goes on when it takes long."""
+"""Progress messages for the demo, repeated periodically during long steps."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 Progress = Callable[[str], None]
-"""Takes one line. May be called from another thread than the one that works."""
+"""Callback that prints one progress line. It may be called from a background thread."""
 
 EVERY_S: Final = 10.0
 
 
 @contextlib.contextmanager
 def working(progress: Progress, what: str) -> Iterator[None]:
-    """Name a step, and say every ten seconds how long it has been going on."""
+    """Print the name of a step, and then its elapsed time every ten seconds until the context exits."""
     started = time.monotonic()
     over = threading.Event()
 

@@ -1,4 +1,4 @@
-"""What the demo found, and whether it is what was promised."""
+"""Defines the demo's measurements, and checks them against pass/fail thresholds."""
 
 from __future__ import annotations
 
@@ -12,24 +12,26 @@ TTFT_RATIO_MAX: Final = 0.35
 PULLED_SHARE_MIN: Final = 0.95
 
 
-class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """One prompt on one replica."""
+class PromptRun(msgspec.Struct, frozen=True, kw_only=True):
+    """Measurements of one prompt on one replica."""
 
     prompt: int
     how: str  # "cold", "pulled", "recomputed" or "warmed"
     replica: str
     ttft_s: float
     cached_tokens: int
-    from_local_tokens: int  # out of the node's own agent
-    from_peer_tokens: int  # out of another node's agent
+    from_local_tokens: int  # loaded from the node's own agent
+    from_peer_tokens: int  # fetched from another node's agent
     bytes_moved: int  # between nodes
-    pull_s: float  # the duration of the loads: by the engine's metrics, else by the agent's
+    pull_s: float  # duration of the loads, from the engine's metrics if available, else the agent's
     tokens: list[int]
     via: str = ""  # the transports that carried the bytes; "direct" is page to page
 
 
-class Promise(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing the demo promises."""
+class DemoTarget(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one pass/fail check of the demo: the measured value, its threshold, and whether the
+    check passed.
+    """
 
     id: str
     value: float
@@ -38,35 +40,43 @@ class Promise(msgspec.Struct, frozen=True, kw_only=True):
     ok: bool
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that was measured."""
+class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The results of a demo run. ``runs`` holds the measurements, and ``promises`` holds the results of the pass/fail
+    checks.
+    """
 
     prompt_tokens: int
     full_blocks: int
     block_tokens: int
     transport: str
-    runs: list[Run]
-    promises: list[Promise]
+    runs: list[PromptRun]
+    promises: list[DemoTarget]
 
     @property
     def ok(self) -> bool:
-        """Whether every promise was kept."""
-        return all(promise.ok for promise in self.promises)
+        """Whether the demo passed all of its pass/fail checks."""
+        return all(target.ok for target in self.promises)
 
 
-def promises(
-    runs: Sequence[Run],
+def check_targets(
+    runs: Sequence[PromptRun],
     *,
     full_blocks: int,
     block_tokens: int,
     asked: str = "auto",
     used: str = "",
     judge_ttft: bool = True,
-) -> list[Promise]:
-    """Judge the runs: tokens of every run of a prompt, blocks of the worst pull, time of the worst pull.
+) -> list[DemoTarget]:
+    """Check the demo's measurements against its pass/fail thresholds, and return one result per check.
 
-    The time is over that of the same prompt recomputed. ``full_blocks``: of each prompt, ``block_tokens`` each.
-    ``asked`` and ``used`` are transports.
+    The main checks are:
+
+    * All runs of a prompt produce identical output tokens.
+    * The fraction of each prefix that is fetched from peers reaches a minimum.
+    * The ratio ``TTFT with fetched KV blocks / TTFT with recomputation`` does not exceed a maximum.
+
+    Each prompt has ``full_blocks`` KV blocks of ``block_tokens`` tokens. ``asked`` is the requested transport, and
+    ``used`` is the transport that was actually used.
     """
     first = first_tokens(runs)
     unequal = {run.prompt for run in runs if run.tokens != first[run.prompt]}
@@ -76,34 +86,36 @@ def promises(
     ratio = max((run.ttft_s / recomputed[run.prompt] for run in pulled if run.prompt in recomputed), default=math.inf)
     warmed = [run for run in runs if run.how == "warmed"]
     found = [
-        _promise("demo.tokens_differ", len(unequal), 0, "prompts", most=True),
-        _promise("demo.pulled_share_of_full_blocks", share, PULLED_SHARE_MIN, "ratio", most=False),
-        _promise("demo.other_transport_than_asked", asked not in ("auto", used), 0, "transports", most=True),
+        _check_target("demo.tokens_differ", len(unequal), 0, "prompts", most=True),
+        _check_target("demo.pulled_share_of_full_blocks", share, PULLED_SHARE_MIN, "ratio", most=False),
+        _check_target("demo.other_transport_than_asked", asked not in ("auto", used), 0, "transports", most=True),
     ]
     if judge_ttft:
-        found.insert(2, _promise("demo.ttft_pulled_over_recomputed", ratio, TTFT_RATIO_MAX, "ratio", most=True))
+        found.insert(2, _check_target("demo.ttft_pulled_over_recomputed", ratio, TTFT_RATIO_MAX, "ratio", most=True))
     if warmed:
         here = min(run.from_local_tokens / (full_blocks * block_tokens) for run in warmed)
-        found.append(_promise("demo.warmed_share_of_full_blocks", here, PULLED_SHARE_MIN, "ratio", most=False))
+        found.append(_check_target("demo.warmed_share_of_full_blocks", here, PULLED_SHARE_MIN, "ratio", most=False))
         found.append(
-            _promise("demo.warmed_asked_peers_for", sum(run.bytes_moved for run in warmed), 0, "bytes", most=True)
+            _check_target("demo.warmed_asked_peers_for", sum(run.bytes_moved for run in warmed), 0, "bytes", most=True)
         )
     return found
 
 
-def first_tokens(runs: Sequence[Run]) -> dict[int, list[int]]:
-    """What the first run of each prompt answered: what all others must."""
+def first_tokens(runs: Sequence[PromptRun]) -> dict[int, list[int]]:
+    """Return the output tokens of the first run of each prompt, keyed by prompt number. They are the reference that
+    later runs of the prompt must match.
+    """
     return {run.prompt: run.tokens for run in reversed(runs)}
 
 
-def _promise(name: str, value: float, limit: float, unit: str, *, most: bool) -> Promise:
+def _check_target(name: str, value: float, limit: float, unit: str, *, most: bool) -> DemoTarget:
     shown = round(float(value), 4)
-    return Promise(id=name, value=shown, limit=limit, unit=unit, ok=shown <= limit if most else shown >= limit)
+    return DemoTarget(id=name, value=shown, limit=limit, unit=unit, ok=shown <= limit if most else shown >= limit)
 
 
-def table(outcome: Outcome) -> str:
-    """The runs and the promises, for people."""
-    head = ("prompt", "run", "on", "TTFT", "cached", "own node", "peer", "moved", "GB/s", "via", "tokens")
+def table(outcome: DemoReport) -> str:
+    """Format the demo's measurements and pass/fail results as a human-readable table."""
+    head = ("prompt", "run", "on", "TTFT", "cached", "local", "peer", "fetched", "GB/s", "via", "tokens")
     first = first_tokens(outcome.runs)
     rows = [
         (
@@ -127,6 +139,6 @@ def table(outcome: Outcome) -> str:
     ]
     lines.insert(1, "  ".join("-" * width for width in widths))
     lines.append("")
-    for promise in outcome.promises:
-        lines.append(f"{'ok  ' if promise.ok else 'FAIL'}  {promise.id} = {promise.value:g} (limit {promise.limit:g})")
+    for target in outcome.promises:
+        lines.append(f"{'ok  ' if target.ok else 'FAIL'}  {target.id} = {target.value:g} (limit {target.limit:g})")
     return "\n".join(lines)

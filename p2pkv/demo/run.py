@@ -1,4 +1,6 @@
-"""The demo itself: the same prompts cold on A, recomputed on B without p2pkv, and pulled to B (and C, ...)."""
+"""Runs the demo. Replica A computes a set of prompts, replica B recomputes them without p2pkv as a baseline, and then B
+and any further replicas serve them with KV blocks fetched through p2pkv.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +22,17 @@ from p2pkv.demo.cluster import (
     find_vllm_python,
     make_model,
 )
-from p2pkv.demo.measure import ask_agent, complete, prompt_of, scrape, total, wait_visible
+from p2pkv.demo.measure import complete, prompt_of, query_agent, scrape, total, wait_visible
 from p2pkv.demo.progress import Progress, working
-from p2pkv.demo.report import Outcome, Run, promises
+from p2pkv.demo.report import DemoReport, PromptRun, check_targets
 from p2pkv.errors import ConfigError
 
-QUESTION_TOKENS: Final = 16
-"""Behind the shared prefix, so that its last block is reusable too: an engine always computes at least one token."""
+SUFFIX_TOKENS: Final = 16
+"""Number of tokens appended to the shared prefix of each demo prompt. An engine always computes at least one prompt
+token, so without a suffix the last block of the prefix could not be reused.
+"""
 ANSWER_TOKENS: Final = 16
-PROMPT_TOKENS_MAX: Final = MODEL_TOKENS_MAX - QUESTION_TOKENS - ANSWER_TOKENS
+PROMPT_TOKENS_MAX: Final = MODEL_TOKENS_MAX - SUFFIX_TOKENS - ANSWER_TOKENS
 WARM_TOKENS: Final = 512
 WARM_BYTES: Final = 1 << 30
 
@@ -43,36 +47,39 @@ def run_demo(
     progress: Progress,
     connector: Connector = Connector.TIER,
     scale_out: bool = False,
-    keep: Callable[[Cluster, Outcome], None] | None = None,
-) -> Outcome:
-    """Start everything, measure, end everything.
+    keep: Callable[[Cluster, DemoReport], None] | None = None,
+) -> DemoReport:
+    """Start a local cluster, measure TTFT with and without p2pkv, and stop the cluster.
 
-    B is first started without p2pkv, which gives the times to compare with, and then with it: at the end every replica
-    has p2pkv, and that is what ``keep`` is shown.
+    The second replica first runs without p2pkv to provide the baseline, and is then restarted with p2pkv. All replicas
+    therefore use p2pkv by the time ``keep`` is called.
 
     Args:
-        replicas: engines with p2pkv, each with an agent; the first one computes, the others pull.
-        prompts, prompt_tokens: how many prefixes, and how long each is.
-        scale_out: at the end a node joins; its agent warms up from the others while its engine still starts.
-        keep: called with the running cluster when all has been measured; everything ends when that returns.
+        replicas: number of vLLM engines, each with its own agent. The first engine computes the prompts, and the other
+            engines fetch the KV blocks.
+        prompts, prompt_tokens: number of prompts, and length in tokens of each prompt's shared prefix.
+        scale_out: whether to add one more node at the end. The new node's agent prefetches KV blocks from its peers
+            while its engine is starting.
+        keep: optional callback that receives the running cluster and the report after the measurements. The cluster is
+            stopped when the callback returns.
 
     Raises:
-        ConfigError: vLLM's environment is not there, or the arguments make no sense.
-        ProcessFailed: something did not start, or ended; with the end of its log.
+        ConfigError: vLLM is not installed, or an argument is out of range.
+        ProcessFailed: a process failed to start or exited. The error includes the last lines of the process's log.
     """
     if replicas < 2 or prompts < 1 or not CHUNK_TOKENS <= prompt_tokens <= PROMPT_TOKENS_MAX:
         raise ConfigError(
-            f"the demo needs two replicas or more, a prompt or more, and {CHUNK_TOKENS} to {PROMPT_TOKENS_MAX} tokens",
+            f"the demo needs at least 2 replicas, 1 prompt, and {CHUNK_TOKENS} to {PROMPT_TOKENS_MAX} prompt tokens",
             replicas=replicas, prompts=prompts, prompt_tokens=prompt_tokens,
         )  # fmt: skip
     if transport not in ("auto", "tcp", "nixl"):
-        raise ConfigError("the transport is auto, tcp or nixl", transport=transport)
+        raise ConfigError("the transport must be auto, tcp or nixl", transport=transport)
     python = find_vllm_python()
     model = make_model(python, model_dir, progress)
-    longest = context_tokens(model) - QUESTION_TOKENS - ANSWER_TOKENS
+    longest = context_tokens(model) - SUFFIX_TOKENS - ANSWER_TOKENS
     if prompt_tokens > longest:
-        raise ConfigError(f"this model takes prefixes of up to {longest} tokens", prompt_tokens=prompt_tokens)
-    texts = [prompt_of(1_000 + i, prompt_tokens + QUESTION_TOKENS) for i in range(prompts)]
+        raise ConfigError(f"this model supports prefixes of up to {longest} tokens", prompt_tokens=prompt_tokens)
+    texts = [prompt_of(1_000 + i, prompt_tokens + SUFFIX_TOKENS) for i in range(prompts)]
     full_tokens = prompt_tokens // CHUNK_TOKENS * CHUNK_TOKENS
     runs = []
     with Cluster(python=python, model=model, transport=transport, progress=progress, connector=connector) as cluster:
@@ -91,7 +98,7 @@ def run_demo(
                 runs.append(measure_run(number, "cold", "A", with_p2pkv[0], agents[0], text))
             with working(progress, f"prompt {number}: recomputed on B without p2pkv"):
                 runs.append(measure_run(number, "recomputed", "B", plain, None, text))
-        progress("starting B again, with p2pkv")
+        progress("restarting B with p2pkv")
         cluster.stop_replica(plain)
         with_p2pkv[1] = cluster.start_replica(agents[1], name="replica B")
         cluster.wait_for(with_p2pkv[1])
@@ -104,8 +111,8 @@ def run_demo(
         if scale_out:
             runs += join(cluster, texts, progress)
         if cluster.on_gpu:
-            progress("TTFT is reported but not judged: a GPU recomputes a small model faster than any pull")
-        outcome = judge(
+            progress("TTFT is reported but has no target: a GPU recomputes a small model faster than any pull")
+        outcome = make_report(
             runs,
             prompt_tokens,
             asked=transport,
@@ -113,16 +120,18 @@ def run_demo(
             block_tokens=block_tokens_of(agents[0]),
             judge_ttft=not cluster.on_gpu,
         )
-        if not outcome.ok:  # the logs go away with the cluster
+        if not outcome.ok:  # the logs are deleted with the cluster
             for name, tail in cluster.logs():
-                progress(f"the end of the log of {name}:\n{tail}")
+                progress(f"log tail of {name}:\n{tail}")
         if keep is not None:
             keep(cluster, outcome)
     return outcome
 
 
-def join(cluster: Cluster, texts: Sequence[list[int]], progress: Progress) -> list[Run]:
-    """A node joins: its agent pulls what the others used last, while its engine loads its weights. Then the prompts."""
+def join(cluster: Cluster, texts: Sequence[list[int]], progress: Progress) -> list[PromptRun]:
+    """Add an agent and a vLLM replica to the demo cluster, and measure each prompt on the new replica. While the
+    replica starts, the new agent prefetches its peers' recently used KV blocks.
+    """
     name = name_of(len(cluster.agents))
     progress(f"scaling out: starting agent and replica {name}")
     cluster.start_agents(1)
@@ -130,7 +139,7 @@ def join(cluster: Cluster, texts: Sequence[list[int]], progress: Progress) -> li
     engine = cluster.start_replica(agent, name=f"replica {name}")
     with AgentClient(agent.socket, name="demo") as client:
         client.warm(WARM_BYTES)
-        with working(progress, f"agent {name} warms up from its peers"):
+        with working(progress, f"agent {name} is warming up from its peers"):
             while (state := client.warm()).running:
                 time.sleep(0.05)
     progress(f"agent {name} has pulled {state.blocks_pulled} blocks in {state.took_ms} ms ({state.why})")
@@ -138,53 +147,57 @@ def join(cluster: Cluster, texts: Sequence[list[int]], progress: Progress) -> li
     warm(engine, progress=progress)
     runs = []
     for number, text in enumerate(texts):
-        with working(progress, f"prompt {number}: on {name}, which was warm before its first request"):
+        with working(progress, f"prompt {number}: on {name}, warmed up before its first request"):
             runs.append(measure_run(number, "warmed", name, engine, agent, text))
     return runs
 
 
-def judge(
-    runs: Sequence[Run],
+def make_report(
+    runs: Sequence[PromptRun],
     prompt_tokens: int,
     *,
     asked: str,
     used: str,
     block_tokens: int = CHUNK_TOKENS,
     judge_ttft: bool = True,
-) -> Outcome:
-    """Check the runs against the demo's promises. ``prompt_tokens`` is the length of each prefix."""
+) -> DemoReport:
+    """Build the demo's report by checking the measured runs against the pass/fail thresholds. ``prompt_tokens`` is the
+    length in tokens of each prompt's shared prefix.
+    """
     full_blocks = prompt_tokens // block_tokens
-    return Outcome(
-        prompt_tokens=prompt_tokens + QUESTION_TOKENS,
+    return DemoReport(
+        prompt_tokens=prompt_tokens + SUFFIX_TOKENS,
         full_blocks=full_blocks,
         block_tokens=block_tokens,
         transport=used,
         runs=sorted(runs, key=lambda run: run.prompt),
-        promises=promises(
+        promises=check_targets(
             runs, full_blocks=full_blocks, block_tokens=block_tokens, asked=asked, used=used, judge_ttft=judge_ttft
         ),
     )
 
 
 def name_of(replica: int) -> str:
-    """A, B, C, ..."""
+    """Return a replica's letter: A for 0, B for 1, and so on."""
     return chr(ord("A") + replica)
 
 
 def block_tokens_of(agent: AgentNode) -> int:
-    """Return the block size of an agent's engine. With ``P2PKVConnector``, vLLM chooses it by platform and model."""
-    namespaces = ask_agent(agent.http, "/v1/blocks?limit=0")["namespaces"]
+    """Return the KV block size, in tokens, of the engine that is connected to an agent. With ``P2PKVConnector``, the
+    size depends on the platform and the model.
+    """
+    namespaces = query_agent(agent.http, "/v1/blocks?limit=0")["namespaces"]
     return max((int(each["layout"]["block_tokens"]) for each in namespaces), default=CHUNK_TOKENS)
 
 
 def transport_used(agent: AgentNode) -> str:
-    """What an agent uses towards its first live peer."""
-    peers = ask_agent(agent.http, "/v1/nodes")["peers"]
+    """Return the transport that an agent uses for its first live peer, or "none" if it has no live peer."""
+    peers = query_agent(agent.http, "/v1/nodes")["peers"]
     return next((str(peer["transport"]) for peer in peers if peer["state"] == "alive"), "none")
 
 
 def warm(*engines: Replica, progress: Progress = lambda _: None) -> None:
-    """One short request each, which nothing measured shares a prefix with: an engine's first is not typical."""
+    """Send each engine a short, unrelated request, because an engine's first request is unusually slow."""
     with working(progress, "warming up"):
         for engine in engines:
             complete(engine.url, prompt_of(7, WARM_TOKENS))
@@ -199,11 +212,11 @@ def measure_run(
     prompt: list[int],
     *,
     salt: str | None = None,
-) -> Run:
-    """One completion, with what its agent and its engine counted meanwhile.
+) -> PromptRun:
+    """Run one completion, and record its TTFT and the change in the agent's and the engine's metrics.
 
     Args:
-        salt: makes the engine take the prompt for another one, so that it finds nothing of it and computes it all.
+        salt: a cache salt. A new salt makes the prompt miss every cache, so the engine recomputes it.
     """
     agent_before = scrape(agent.http) if agent else {}
     engine_before = scrape(engine.url) if agent else {}
@@ -217,7 +230,7 @@ def measure_run(
     block_tokens = block_tokens_of(agent) if agent else 0
     load, pull = "vllm:p2pkv_load_seconds_sum", "p2pkv_pull_seconds_sum"
     pull_s = total(engine_after, load) - total(engine_before, load)  # only the tier times its loads
-    return Run(
+    return PromptRun(
         prompt=number,
         how=how,
         replica=name,
@@ -233,12 +246,12 @@ def measure_run(
 
 
 def wait_for_interrupt(cluster: Cluster, say: Progress) -> None:
-    """Name what is running, and wait until Ctrl-C."""
+    """Print the cluster's addresses, and wait for Ctrl-C."""
     for i, agent in enumerate(cluster.agents):
         say(f"agent {i}:   {agent.http}/v1/nodes  {agent.http}/metrics  socket {agent.socket}")
     for replica in cluster.replicas:
         say(f"{replica.child.name}: {replica.url}/v1/models  {replica.url}/metrics")
-    say(f"logs: {cluster.directory}. Ctrl-C ends everything.")
+    say(f"logs: {cluster.directory}. Ctrl-C stops the cluster.")
     with contextlib.suppress(KeyboardInterrupt):
         while True:
             time.sleep(3600)

@@ -1,13 +1,15 @@
-"""Makes a small model with random weights, and a tokenizer for it: a real model directory, without any download.
+"""Generates a complete model directory with a small random-weight model and a tokenizer, so that no download is needed.
 
     python -m p2pkv.demo.tiny_model OUT [--arch llama|qwen2] [--layers 8] [--hidden 1024] ...
 
-The same arguments give the same model, bit for bit. It knows nothing, but its outputs depend on the whole prompt: the
-weights are scaled so that attention matters to the argmax, which makes it a test of KV caches: a wrong block gives
-wrong tokens. Serve it with ``--dtype float32`` where tokens are compared; in bfloat16 two near-tied logits can swap
-between a prefill and a cached prefix.
+Identical arguments produce a bit-identical model. The model's output is meaningless. However, the weights are scaled so
+that attention affects the predicted token, which makes the output depend on the whole prompt. A wrong KV block
+therefore produces wrong tokens.
 
-Needs torch, safetensors and tokenizers (vLLM's environment has them).
+Serve the model with ``--dtype float32`` when comparing output tokens. In bfloat16, rounding can change the order of two
+nearly equal logits, depending on whether the prefix was computed or loaded from the cache.
+
+Requires torch, safetensors and tokenizers, which vLLM's environment provides.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ ARCHITECTURES = {"llama": "LlamaForCausalLM", "qwen2": "Qwen2ForCausalLM"}
 
 @dataclass(frozen=True)
 class Shape:
-    """Sizes of the model. By default 92 million parameters, 185 MB; 4,096 tokens prefill in seconds on two cores."""
+    """Model dimensions. The default has 92M parameters (185 MB) and prefills 4,096 tokens in seconds on a CPU."""
 
     arch: str = "llama"
     layers: int = 8
@@ -54,7 +56,7 @@ class Shape:
 
 
 def config(shape: Shape) -> dict[str, Any]:
-    """The model's config.json."""
+    """Return the contents of the model's config.json."""
     return {
         "architectures": [ARCHITECTURES[shape.arch]],
         "model_type": shape.arch,
@@ -80,11 +82,13 @@ def config(shape: Shape) -> dict[str, Any]:
 
 
 def tensors(shape: Shape) -> Iterator[tuple[str, torch.Tensor]]:
-    """Name and value of every weight, in a fixed order, so that the seed decides all of them."""
+    """Yield the name and random value of every weight tensor. The order is fixed, so that the random seed fully
+    determines the weights.
+    """
     generator = torch.Generator().manual_seed(shape.seed)
 
     def normal(*size: int, gain: float = 1.0) -> torch.Tensor:
-        # Unit variance is kept from layer to layer; gains above 1 sharpen attention, so that the context counts.
+        # Preserve unit variance between layers. A gain above 1 sharpens attention, so that the context matters.
         values = torch.randn(*size, generator=generator) * gain / size[-1] ** 0.5
         return values.to(torch.bfloat16)
 
@@ -112,7 +116,7 @@ def tensors(shape: Shape) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def train_tokenizer(shape: Shape) -> Tokenizer:
-    """A byte-level BPE tokenizer, trained on made-up words: every string can be encoded, common ones in few tokens."""
+    """Train a byte-level BPE tokenizer, which can encode any string, on random words."""
     rng = random.Random(shape.seed)
     words = ["".join(rng.choices(string.ascii_lowercase, k=rng.randint(2, 6))) for _ in range(2000)]
     corpus = [" ".join(rng.choices(words, k=30)) for _ in range(400)]
@@ -130,9 +134,9 @@ def train_tokenizer(shape: Shape) -> Tokenizer:
 
 
 def write(folder: Path, shape: Shape) -> int:
-    """Write the model directory; returns the number of parameters.
+    """Write the model directory, and return the number of parameters.
 
-    Written beside its place and moved there last, so that an interrupted run leaves no half a model.
+    The files are written to a temporary directory that is then renamed, so an interrupted run leaves no partial model.
     """
     partial = folder.with_name(folder.name + ".partial")
     partial.mkdir(parents=True, exist_ok=True)
@@ -161,8 +165,8 @@ def write(folder: Path, shape: Shape) -> int:
 
 def main() -> None:
     """Parse the command line and write the model."""
-    parser = argparse.ArgumentParser(description="Make a small model with random weights and a tokenizer.")
-    parser.add_argument("folder", type=Path, help="where to write it; must not exist yet")
+    parser = argparse.ArgumentParser(description="Generate a small model with random weights and a tokenizer.")
+    parser.add_argument("folder", type=Path, help="output directory; must not exist yet")
     parser.add_argument("--arch", default=Shape.arch, choices=sorted(ARCHITECTURES))
     for name, text in (
         ("layers", "transformer layers"),
@@ -172,7 +176,7 @@ def main() -> None:
         ("kv-heads", "key/value heads"),
         ("vocab", "tokens in the vocabulary"),
         ("positions", "longest sequence in tokens"),
-        ("seed", "decides every weight"),
+        ("seed", "random seed for the weights"),
     ):
         default = getattr(Shape, name.replace("-", "_"))
         parser.add_argument(f"--{name}", type=int, default=default, help=f"{text} (default {default})")
@@ -180,9 +184,9 @@ def main() -> None:
     folder: Path = arguments.pop("folder")
     shape = Shape(**arguments)
     if folder.exists():
-        parser.error(f"{folder} exists already")
+        parser.error(f"{folder} already exists")
     if shape.hidden % shape.heads or shape.heads % shape.kv_heads:
-        parser.error("hidden must be a multiple of heads, and heads of kv-heads")
+        parser.error("--hidden must be a multiple of --heads, and --heads a multiple of --kv-heads")
     parameters = write(folder, shape)
     print(
         f"{folder}: {shape.arch}, {parameters / 1e6:.1f} million parameters, "

@@ -1,6 +1,8 @@
-"""The engines of ``p2pkv bench ttft``: a holder behind a throttled link, a reader that can pull from it, one without.
+"""Runs the three vLLM engines of ``p2pkv bench ttft``.
 
-The two agents are on hosts of their own (network namespaces); the engines talk to them by their Unix sockets.
+The first engine (the holder) computes prompts, and its node serves their KV blocks over a rate-limited link. The second
+engine (the reader) fetches those KV blocks. The third engine runs without p2pkv as a baseline. The agents of the holder
+and the reader run in separate network namespaces, and the engines connect to their agents over Unix sockets.
 """
 
 from __future__ import annotations
@@ -15,12 +17,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pkv.bench import netns as namespaces
-from p2pkv.bench.netns import Network
+from p2pkv.bench.harness import netns
+from p2pkv.bench.harness.netns import Network
 from p2pkv.demo.cluster import CHUNK_TOKENS, AgentNode, Cluster, Replica, find_vllm_python, make_model
 from p2pkv.demo.measure import complete, prompt_of, scrape, total, wait_visible
 from p2pkv.demo.progress import Progress
-from p2pkv.demo.run import QUESTION_TOKENS, warm
+from p2pkv.demo.run import SUFFIX_TOKENS, warm
 from p2pkv.errors import Unavailable
 
 HOLDER = 0
@@ -28,12 +30,16 @@ READER = 1
 ANSWER_TOKENS = 4
 SETTLE_S = 0.6
 THREADS = max(1, (os.cpu_count() or 2) // 2)
-"""Of an engine: its core waits for its workers actively, and on as many processors as there are workers it gets into
-their way, by a factor of five now and then."""
+"""Number of CPU threads per engine. Only half of the CPUs are used, because vLLM's engine core process busy-waits for
+its workers.
+
+With one worker thread per CPU, the engine core process competes with the worker threads and occasionally makes a
+request five times slower.
+"""
 
 
-class Pair(NamedTuple):
-    """One prompt asked of the engine with p2pkv and of the one without."""
+class MeasuredPair(NamedTuple):
+    """Measurements of one prompt on two engines, one with p2pkv and one without."""
 
     with_s: float
     without_s: float
@@ -43,7 +49,7 @@ class Pair(NamedTuple):
 
 @dataclass
 class HostedCluster(Cluster):
-    """Agents on hosts of a network."""
+    """A cluster whose agents each run in their own network namespace."""
 
     network: Network = field(kw_only=True)
 
@@ -54,13 +60,15 @@ class HostedCluster(Cluster):
         return self.network.prefix(i)
 
     def wait_for_agent(self, agent: AgentNode) -> None:
-        """Asked from the agent's own host."""
-        with namespaces.inside(self.network.names[self.agents.index(agent)]):
+        """Wait until an agent is ready, polling it from within its network namespace."""
+        with netns.inside(self.network.names[self.agents.index(agent)]):
             super().wait_for_agent(agent)
 
 
-class Throttled:
-    """See the module's docstring."""
+class ThrottledEngines:
+    """The three engines of the TTFT benchmark: a holder that caches prompts, a reader that fetches their KV blocks, and
+    a baseline without p2pkv. The holder's network link has an adjustable rate limit.
+    """
 
     def __init__(self, cluster: Cluster, network: Network, model: Path) -> None:
         self._cluster = cluster
@@ -73,9 +81,9 @@ class Throttled:
         self._seeds = iter(range(self._rng.randrange(1 << 40), 1 << 62))
 
     def start(self, progress: Progress) -> None:
-        """Everything up, and warm."""
+        """Start the agents and engines, and warm them up."""
         cluster = self._cluster
-        progress("starting two agents, each on a host of its own")
+        progress("starting two agents, each in its own network namespace")
         cluster.start_agents(2)
         progress("starting three vLLM engines (a minute or two on two cores)")
         self._holder = cluster.start_replica(cluster.agents[HOLDER], name="holder")
@@ -83,50 +91,56 @@ class Throttled:
         self._plain = cluster.start_replica(None, name="without p2pkv")
         cluster.wait_for(self._holder, self._reader, self._plain)
         warm(self._holder, self._reader, self._plain, progress=progress)
-        for tokens in (256, 2048, 512, 1024, 4096):  # the reader learns how fast it computes
+        for tokens in (256, 2048, 512, 1024, 4096):  # let the reader measure its prefill rate
             prompt = self._new(tokens)
             for replica in (self._reader, self._plain):
                 complete(replica.url, prompt, max_tokens=ANSWER_TOKENS)
 
     def _new(self, tokens: int) -> list[int]:
-        return prompt_of(next(self._seeds), tokens + QUESTION_TOKENS)
+        return prompt_of(next(self._seeds), tokens + SUFFIX_TOKENS)
 
     def _metrics(self, agent: int) -> dict[str, float]:
-        with namespaces.inside(self._network.names[agent]):
+        with netns.inside(self._network.names[agent]):
             return scrape(self._cluster.agents[agent].http)
 
     def set_rate(self, bits_per_s: float) -> None:
-        """What the holder's host can send."""
+        """Limit the egress bandwidth of the node that serves the KV blocks, in bits per second."""
         self._network.rate(HOLDER, bits_per_s)
 
-    def ask(self, tokens: int) -> Pair:
-        """A prompt that the holder has."""
+    def measure_hit(self, tokens: int) -> MeasuredPair:
+        """Cache a new prompt on the engine behind the rate-limited link, then measure the prompt's TTFT on the other
+        two engines, with and without p2pkv.
+        """
         prompt = self._new(tokens)
         complete(self._holder.url, prompt, max_tokens=1)
-        with namespaces.inside(self._network.names[READER]):
+        with netns.inside(self._network.names[READER]):
             http = self._cluster.agents[READER].http
             wait_visible(http, self._model, prompt, tokens // CHUNK_TOKENS * CHUNK_TOKENS)
         return self._both(prompt)
 
-    def ask_cold(self, tokens: int) -> Pair:
-        """A prompt that nobody has."""
+    def measure_miss(self, tokens: int) -> MeasuredPair:
+        """Measure the TTFT of a prompt that no node has cached, with and without p2pkv."""
         return self._both(self._new(tokens))
 
-    def _both(self, prompt: list[int]) -> Pair:
+    def _both(self, prompt: list[int]) -> MeasuredPair:
         before = self._metrics(READER)
         answers = {}
         for replica in self._rng.sample([self._reader, self._plain], 2):
             with self._alone(replica):
                 answers[replica.url] = complete(replica.url, prompt, max_tokens=ANSWER_TOKENS)
-        mine, plain = answers[self._reader.url], answers[self._plain.url]
+        with_p2pkv, plain = answers[self._reader.url], answers[self._plain.url]
         after = self._metrics(READER)
         name = "p2pkv_get_blocks_total"
         pulled = total(after, name, source="peer") - total(before, name, source="peer")
-        return Pair(mine.ttft_s, plain.ttft_s, round(pulled) * CHUNK_TOKENS, mine.tokens == plain.tokens)
+        return MeasuredPair(
+            with_p2pkv.ttft_s, plain.ttft_s, round(pulled) * CHUNK_TOKENS, with_p2pkv.tokens == plain.tokens
+        )
 
     @contextlib.contextmanager
     def _alone(self, replica: Replica) -> Iterator[None]:
-        """The other engines stand still meanwhile: three of them on two cores would be measured by their noise."""
+        """A context manager that suspends all engines except ``replica``, so that their CPU usage does not disturb the
+        measurement.
+        """
         others = [each for each in (self._holder, self._reader, self._plain) if each is not replica]
         for each in others:
             each.child.signal(signal.SIGSTOP)
@@ -137,22 +151,23 @@ class Throttled:
             for each in others:
                 each.child.signal(signal.SIGCONT)
 
-    def questions_to_peers(self) -> int:
-        """Requests for blocks that the holder's agent has had of the reader's."""
+    def peer_requests(self) -> int:
+        """Return the number of KV block requests that the serving agent has received from the fetching agent."""
         samples = self._metrics(HOLDER)
         return round(total(samples, "p2pkv_served_requests_total") + total(samples, "p2pkv_served_pins_total"))
 
 
 @contextlib.contextmanager
-def throttled(*, model_dir: Path, progress: Progress) -> Iterator[Throttled]:
-    """The scene, up and warm; all of it is gone afterwards.
+def throttled(*, model_dir: Path, progress: Progress) -> Iterator[ThrottledEngines]:
+    """Start and warm up the TTFT benchmark's engines, and stop them on exit.
 
     Raises:
-        ConfigError: vLLM's environment is not there. Unavailable: this host gives no network namespaces.
-        ProcessFailed: something did not start.
+        ConfigError: vLLM is not installed.
+        Unavailable: rate-limited network namespaces cannot be created on this host.
+        ProcessFailed: an agent or engine did not start.
     """
-    if why := namespaces.missing(rates=True):
-        raise Unavailable("hosts for this benchmark cannot be made", reason=why, hint="Run it as root, with iproute2.")
+    if why := netns.unavailable_reason(rates=True):
+        raise Unavailable("cannot create network namespaces", reason=why, hint="Run as root, with iproute2 installed.")
     python = find_vllm_python()
     model = make_model(python, model_dir, progress)
     with (
@@ -167,6 +182,6 @@ def throttled(*, model_dir: Path, progress: Progress) -> Iterator[Throttled]:
             engines_may_be_stopped=True,
         ) as cluster,
     ):
-        scene = Throttled(cluster, network, model)
-        scene.start(progress)
-        yield scene
+        engines = ThrottledEngines(cluster, network, model)
+        engines.start(progress)
+        yield engines

@@ -1,4 +1,4 @@
-"""The protocol core and its simulator. Use :mod:`p2pkv.gossip.driver` and ``p2pkv sim``, which give sense to this.
+"""The native gossip core and its simulator. Use them through :mod:`p2pkv.gossip.driver` and ``p2pkv sim``.
 
 Times are seconds of a monotonic clock, addresses are ``host:port``. Not thread-safe.
 """
@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from typing import Any, TypeAlias
 
 Incarnation: TypeAlias = tuple[int, int, int]
-"""node, epoch, instance."""
+"""One run of a node, as (node id, epoch, instance)."""
 
 MemberTuple: TypeAlias = tuple[int, int, int, int, int, float, str, bytes, int, int, float]
 """The fields of :class:`p2pkv.gossip.cell.Member`."""
 
 class ReplayWindow:
-    """Which frame counters of one incarnation have been used."""
+    """A sliding window over one sender's frame counters, for rejecting replayed frames."""
 
     FRAMES: int
     def __init__(self) -> None: ...
@@ -21,7 +21,7 @@ class ReplayWindow:
     def use(self, counter: int) -> None: ...
 
 class Gossip:
-    """The sans-IO core: see ``core/gossip.hpp`` for the rules. ``take`` gives frames, messages and events."""
+    """The sans-IO gossip state machine (``core/gossip.hpp``). ``take`` returns its pending output."""
 
     def __init__(
         self,
@@ -32,16 +32,16 @@ class Gossip:
         seed: int,
     ) -> None: ...
     def start(self, now: float, address: str) -> None:
-        """First of all; the host of this node's address may be a wildcard."""
+        """Start the protocol; call this before any other method. The host in ``address`` may be a wildcard."""
 
     def set_card(self, now: float, number: int, card: bytes, bare: bytes = b"") -> None:
-        """``bare`` introduces this node where ``card`` does not fit a frame."""
+        """Set this node's metadata. HELLO carries the minimal ``bare`` instead if ``card`` does not fit a frame."""
 
     def set_load(self, mib: int) -> None:
-        """What this node gives to others now; goes with what it says from now on."""
+        """Set how many MiB this node is currently serving to peers. Later deltas and heartbeats carry the value."""
 
     def load_of(self, node: int, now: float) -> int:
-        """What a member gives to others, in MiB; 0 too if that is not known, or old."""
+        """Return how many MiB a member reported it is serving to peers, or 0 if the value is unknown or stale."""
 
     def on_seeds(self, now: float, source: int, addresses: Sequence[str]) -> None: ...
     def on_frame(self, now: float, sender: Incarnation, source: str, payload: bytes) -> None: ...
@@ -66,7 +66,7 @@ class Gossip:
     @property
     def alive(self) -> int: ...
     def unmet(self, now: float) -> list[str]:
-        """Seeds where nobody is a member, and which are not this node's own address."""
+        """Return the seed addresses at which no member is known, excluding this node's own address."""
 
     @property
     def contacts(self) -> int: ...
@@ -76,7 +76,7 @@ class Gossip:
     def counts(self) -> dict[str, int]: ...
 
 class Simulation:
-    """A cell under virtual time: see ``simulator/simulation.hpp``. Releases the interpreter while it runs."""
+    """A simulated cell under virtual time (``simulator/simulation.hpp``). Releases the GIL while it runs."""
 
     def __init__(
         self,
@@ -119,4 +119,7 @@ class Simulation:
     def alive_by_node(self) -> list[int]: ...
 
 def chaos(seed: int) -> tuple[str, int, int]:
-    """A small cell under chaos: what rule was broken ("" when none), how often was looked, and the run's trace."""
+    """Simulate a small cell with random faults.
+
+    Returns the violated invariant ("" if none), the number of checks made, and a hash of the run's events.
+    """

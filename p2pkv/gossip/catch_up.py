@@ -1,4 +1,4 @@
-"""When a new member knows what the others hold: they tell it within seconds."""
+"""Waits for a newly started node to sync the block indexes of its peers, which normally takes a few seconds."""
 
 from __future__ import annotations
 
@@ -10,14 +10,18 @@ from p2pkv.config import Peer as PeerSettings
 from p2pkv.gossip.driver import PeerNetwork
 
 QUIET_S: Final = 0.25
-"""A new member that meets nobody else for so long has met its cell."""
+"""Time in seconds for which cluster membership must stay unchanged before a new node's initial sync of the block index
+counts as complete.
+"""
 
 
-async def caught_up(network: PeerNetwork, settings: PeerSettings, *, most_s: float) -> None:
-    """Wait for that, and no longer than ``most_s``: a cell that is not there must not keep anybody from working."""
+async def wait_for_initial_sync(network: PeerNetwork, settings: PeerSettings, *, timeout_s: float) -> None:
+    """Wait until this node has synced the block indexes of its peers, for at most ``timeout_s`` seconds. Returns
+    immediately if no peer discovery is configured.
+    """
     if not (settings.seeds or settings.dns or settings.zeroconf):
         return
-    until, changes = time.monotonic() + most_s, -1
-    while time.monotonic() < until and not (network.current and network.changes == changes):
+    deadline, changes = time.monotonic() + timeout_s, -1
+    while time.monotonic() < deadline and not (network.synced and network.changes == changes):
         changes = network.changes
         await asyncio.sleep(QUIET_S)

@@ -1,4 +1,6 @@
-"""The cell as this node sees it: its own card, and a view of every other member that the gossip core knows."""
+"""This node's view of its cell (the group of nodes that share KV blocks): the node's own metadata, and the other
+members that the gossip protocol knows.
+"""
 
 from __future__ import annotations
 
@@ -10,23 +12,23 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from p2pkv.errors import RemoteProtocolError
-from p2pkv.gossip.addresses import at, http_of, incarnation_of, parse
-from p2pkv.gossip.sealed import Incarnation
-from p2pkv.gossip.views import PeerView, State, layout_conflicts
+from p2pkv.gossip.addresses import format_address, http_of, incarnation_of, parse
+from p2pkv.gossip.auth.sealed import Incarnation
+from p2pkv.gossip.views import PeerState, PeerView, layout_conflicts
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.types import NodeId
-from p2pkv.wire.peer import Card, unpack_card
+from p2pkv.types import NodeId, clean_node_name, format_node
+from p2pkv.wire.peer import NodeMetadata, unpack_node_metadata
 
 if TYPE_CHECKING:
     from p2pkv.gossip._gossip import Gossip
 
-_STATES: Final = (State.UNREACHABLE, State.ALIVE, State.LEFT)
+_STATES: Final = (PeerState.UNREACHABLE, PeerState.ALIVE, PeerState.LEFT)
 
 log = logging.getLogger("p2pkv.gossip")
 
 
 class Member(NamedTuple):
-    """What the core knows of a member."""
+    """One node's entry in the gossip protocol's table of cluster members."""
 
     node: int
     epoch: int
@@ -35,27 +37,27 @@ class Member(NamedTuple):
     state: int
     heard_at: float
     address: str
-    card: bytes  # packed; empty: not here yet
+    card: bytes  # packed node metadata; empty until it is received
     card_number: int
     seq: int
-    rtt_s: float  # of introductions, the shortest; -1: unknown
+    rtt_s: float  # shortest HELLO round trip; -1 if unknown
 
     @property
     def incarnation(self) -> Incarnation:
-        """Which run of the node it is."""
+        """The node id, epoch and instance number that identify the current run of this cluster member's process."""
         return Incarnation(self.node, self.epoch, self.instance)
 
 
 class Cell:
-    """Members are known by their node id. On the event loop's thread only.
+    """The members of the cell, looked up by node id. Use only on the event loop's thread.
 
     Args:
-        name: nodes of other cells are refused.
-        card: how this node introduces itself.
+        name: the cell's name. Nodes of other cells are rejected.
+        card: this node's metadata.
     """
 
     def __init__(
-        self, name: str, card: Card, core: Gossip, index: PrefixIndex, members_max: int, counters: Counter[str]
+        self, name: str, card: NodeMetadata, core: Gossip, index: PrefixIndex, members_max: int, counters: Counter[str]
     ) -> None:
         self.name = name
         self.card = card
@@ -64,75 +66,100 @@ class Cell:
         self._index = index
         self._members_max = members_max
         self._counters = counters
-        self._cards: dict[int, tuple[tuple[int, int, str], Card]] = {}
-        """By node: instance, number and address of which a card was made, and the card."""
+        self._cards: dict[int, tuple[tuple[int, int, str], NodeMetadata]] = {}
+        """Cache of decoded node metadata, by node id. Each entry is valid only for the (instance, metadata version,
+        address) stored with it.
+        """
         self._conflicts: dict[int, tuple[str, ...]] = {}
 
     @property
     def incarnation(self) -> Incarnation:
-        """This run of this node."""
+        """The node id, epoch and instance number that identify the current run of this node's process."""
         return incarnation_of(self.card)
 
     @property
     def full(self) -> bool:
-        """Whether nobody else fits into the member table."""
+        """Whether the number of live members has reached ``peer.members_max``."""
         return self._core.alive >= self._members_max
 
+    def label(self, node: int) -> str:
+        """Return a node's name and ID for log lines, or only its ID if its name is unknown."""
+        card = self.card if node == self.card.node else self.card_of(node)
+        if card is None and node in self._cards:  # just removed from the member table
+            _, card = self._cards[node]
+        return format_node(node, card.name if card is not None else "")
+
     def member(self, node: int) -> Member | None:
-        """What is known of a node that is a member."""
+        """Return a node's row in the member table, or None if the node is not a member."""
         member = self._core.member(node)
         return Member(*member) if member is not None else None
 
     def incarnation_of(self, node: int) -> Incarnation | None:
-        """Which run of a node is a member."""
+        """Return the node id, epoch and instance number that identify the current run of a cluster member, or None if
+        the node is not a member.
+        """
         member = self.member(node)
         return member.incarnation if member is not None else None
 
     def is_taken(self, claimed: Incarnation) -> bool:
-        """Whether another living process runs as that node and keeps ``claimed`` out: this one, or a member."""
+        """Return whether the node id in ``claimed`` is already in use by a different live process.
+
+        That process is either this agent, or a live cluster member whose epoch is greater than or equal to
+        ``claimed.epoch``.
+        """
         if claimed.node == self.card.node:
             return claimed != self.incarnation
         member = self.member(claimed.node)
-        if member is None or _STATES[member.state] is not State.ALIVE:
+        if member is None or _STATES[member.state] is not PeerState.ALIVE:
             return False
         return member.incarnation != claimed and member.epoch >= claimed.epoch
 
     def knows(self, node: int) -> bool:
-        """Whether it is a member, or this node."""
+        """Return whether a node id belongs to a member or to this node."""
         return node == self.card.node or self._core.slot_of(node) != 0
 
     def member_at(self, address: str) -> Member | None:
-        """Which member is reached there: of several, which a restart without its identity makes, the one heard last."""
-        there = (member for member in map(Member._make, self._core.members()) if member.address == address)
-        return max(there, key=lambda member: member.heard_at, default=None)
+        """Return the cell member at a network address, or None if there is no such member.
+
+        If a node restarts with a new node id, two members have that address, and the most recently seen member is
+        returned.
+        """
+        matches = (member for member in map(Member._make, self._core.members()) if member.address == address)
+        return max(matches, key=lambda member: member.heard_at, default=None)
 
     @property
-    def current(self) -> bool:
-        """Whether this node knows what every peer that it has met holds. With seeds, it has to have met somebody."""
-        met_somebody = self._core.alive or not self._core.unmet(monotonic())
-        return bool(met_somebody) and all(peer.state is not State.UNREACHABLE for peer in self.peers())
+    def synced(self) -> bool:
+        """Whether this node has synced the block index of every known peer. If seed nodes are configured, at least one
+        peer must also be alive.
+        """
+        joined = self._core.alive or not self._core.unmet(monotonic())
+        return bool(joined) and all(peer.state is not PeerState.UNREACHABLE for peer in self.peers())
 
     def peers(self) -> list[PeerView]:
-        """Every other member, in no particular order."""
+        """Return a snapshot of the state of every peer in the member table, in no particular order."""
         return [self._view(Member(*member)) for member in self._core.members()]
 
     def peer(self, node: int) -> PeerView | None:
-        """One member."""
+        """Return a snapshot of one peer's state, or None if the node is not in the member table."""
         member = self.member(node)
         return self._view(member) if member is not None else None
 
-    def card_of(self, node: int) -> Card | None:
-        """How one member introduces itself."""
+    def card_of(self, node: int) -> NodeMetadata | None:
+        """Return a member's metadata, or None if the node is not a member."""
         member = self.member(node)
         return self._card_of(member) if member is not None else None
 
     def forget(self, node: int) -> None:
-        """It is no member any more."""
+        """Drop the cached metadata and the recorded KV cache layout conflicts of a node that is no longer a cluster
+        member.
+        """
         self._cards.pop(node, None)
         self._conflicts.pop(node, None)
 
     def find_conflicts(self, node: int) -> bool:
-        """Find the fields in which a peer's layouts conflict with ours; loud once per change. Whether they changed."""
+        """Compare a peer's KV cache layouts with this node's layouts. If the set of conflicts has changed, log the
+        conflicts and return True.
+        """
         view = self.peer(node)
         if view is None:
             return False
@@ -142,7 +169,7 @@ class Cell:
         self._conflicts[node] = conflicts
         for line in lines:
             self._counters["layout_conflicts"] += 1
-            log.error("layout conflict with %s at %s: %s", view.node, at(view.address), line)
+            log.error("layout conflict with peer %s at %s: %s", self.label(node), format_address(view.address), line)
         return True
 
     def _view(self, member: Member) -> PeerView:
@@ -154,23 +181,29 @@ class Cell:
             conflicts=self._conflicts.get(member.node, ()), slot=member.slot,
         )  # fmt: skip
 
-    def _card_of(self, member: Member) -> Card:
-        """A member's card with the address at which it is reached; a bare one until it is there."""
-        now = (member.instance, member.card_number, member.address)
-        made_of, card = self._cards.get(member.node, (None, None))
-        if card is not None and made_of == now:
+    def _card_of(self, member: Member) -> NodeMetadata:
+        """Return a member's node metadata, with the address replaced by the address that this node observes. Until the
+        member's metadata has been received, only the identity and address fields are set.
+        """
+        version = (member.instance, member.card_number, member.address)
+        cached_version, card = self._cards.get(member.node, (None, None))
+        if card is not None and cached_version == version:
             return card
-        where = parse(member.address)
-        card = Card(member.node, member.epoch, where, "", "", [], [], member.instance)
+        address = parse(member.address)
+        card = NodeMetadata(member.node, member.epoch, address, "", "", [], [], member.instance)
         if not member.card:
             return card
         try:
             card = msgspec.structs.replace(
-                unpack_card(member.card), node=member.node, epoch=member.epoch, address=where, instance=member.instance
+                unpack_node_metadata(member.card),
+                node=member.node,
+                epoch=member.epoch,
+                address=address,
+                instance=member.instance,
             )
-            card = msgspec.structs.replace(card, http=http_of(card))
+            card = msgspec.structs.replace(card, http=http_of(card), name=clean_node_name(card.name))
         except RemoteProtocolError as error:
             self._counters["malformed"] += 1
-            log.warning("the card of %s is malformed: %s", NodeId(member.node), error)
-        self._cards[member.node] = now, card
+            log.warning("peer %s sent malformed node metadata: %s", NodeId(member.node), error)
+        self._cards[member.node] = version, card
         return card

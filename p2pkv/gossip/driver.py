@@ -1,7 +1,8 @@
-"""The peer network on asyncio: sockets, timers and keys around the gossip core.
+"""Runs the gossip protocol on asyncio, and manages its sockets, timers and encryption keys.
 
-Thin: it decides nothing. Frames and messages go to the core (:mod:`p2pkv.gossip._gossip`, ``core/gossip.hpp``); what
-the core asks for is done. Everything runs on one event loop's thread, callbacks included; they must not block.
+This module makes no protocol decisions. It passes received datagrams and messages to the protocol state machine
+(``core/gossip.hpp``), and performs the I/O that the state machine requests. Everything runs on one event loop thread,
+including callbacks, which must not block.
 """
 
 from __future__ import annotations
@@ -21,44 +22,54 @@ import msgspec
 from p2pkv.config import Peer as PeerSettings
 from p2pkv.config import is_loopback
 from p2pkv.errors import P2PKVError
-from p2pkv.gossip import keyring, net
 from p2pkv.gossip._gossip import Gossip
-from p2pkv.gossip.addresses import WILDCARDS, at, bare, incarnation_of
+from p2pkv.gossip.addresses import WILDCARDS, bare, format_address, incarnation_of
+from p2pkv.gossip.auth import keyring
+from p2pkv.gossip.auth.keyfile import KeyFile
+from p2pkv.gossip.auth.sealed import Incarnation, Opener, Sealer
 from p2pkv.gossip.cell import Cell
-from p2pkv.gossip.control import Control
-from p2pkv.gossip.datagrams import Datagrams
 from p2pkv.gossip.discovery import Discovery, from_settings
-from p2pkv.gossip.joining import Joining, Unmet, Why, ask, unreachable
-from p2pkv.gossip.keyfile import KeyFile
+from p2pkv.gossip.joining import JoinFailure, SeedMonitor, UnmetSeed, probe_seed, unreachable
 from p2pkv.gossip.limited_log import LimitedLog
-from p2pkv.gossip.link import PeerLink
+from p2pkv.gossip.net import sockets
+from p2pkv.gossip.net.control import PeerConnections
+from p2pkv.gossip.net.datagrams import Datagrams
+from p2pkv.gossip.net.link import PeerLink
+from p2pkv.gossip.net.requests import Answer, Handler, Requests
 from p2pkv.gossip.own_address import advertised, own_host
-from p2pkv.gossip.requests import Answer, Handler, Requests
-from p2pkv.gossip.sealed import Incarnation, Opener, Sealer
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import NodeId
 from p2pkv.wire.codec import pack
-from p2pkv.wire.peer import Address, Card, Hello
+from p2pkv.wire.peer import Address, Hello, NodeMetadata
 
 SLOW_TICK_S: Final = 1.0
-"""How often idle connections, names and the key file are looked at."""
+"""Interval in seconds for closing idle connections, refreshing DNS names and checking the key file."""
 DELTAS_PER_FLUSH: Final = 64
-"""In a small cell: 100,000 changes a second, which cost this node's event loop a fifth of its time. The rest waits."""
-DELTAS_HEARD_PER_S: Final = 20_000
-"""What a node can hear when a whole cell is busy, for half a core: a log's share of it shrinks with the cell."""
+"""Maximum number of block index deltas (batches of index changes) that this node gossips per flush interval. Remaining
+deltas are sent in later intervals. The limit allows about 100,000 index changes per second, and sending that many takes
+a fifth of the event loop's time.
+"""
+DELTAS_RECEIVED_PER_S: Final = 20_000
+"""Maximum number of block index deltas per second that a node should receive from all peers combined. Processing this
+many takes half a CPU core. Each sender limits itself to an equal share.
+"""
 OWN_SLOT: Final = 0
-_NEWS: Final = {
-    "met": "met {name} epoch {number} at {address}",
-    "renewed": "{name} is back as epoch {number}",
-    "shown": "{name} is current: {entries} entries shown",
-    "hidden": "entries of {name} hidden: {text}",
-    "left": "{name} has left",
-    "purged": "{name} is forgotten: not current for {purge_s:g} s",
+_EVENT_LOG_LINES: Final = {
+    "met": "peer {name} joined from {address} (epoch {number})",
+    "renewed": "peer {name} restarted (epoch {number})",
+    "shown": "synced the index of peer {name}: {entries} entries",
+    "hidden": "stopped using the index of peer {name}: {text}",
+    "left": "peer {name} left the cell",
+    "purged": "removed peer {name} from the member table: not alive for {purge_s:g} s",
 }
-"""What the log says of events."""
+"""Log line templates for membership events, by event kind."""
+_ROUTINE_HIDE_REASONS: Final = {"left": "the peer is shutting down", "forgotten": "the peer restarted"}
+"""Log messages for the routine reasons why this node stops using a peer's block index, such as a shutdown or restart of
+the peer. Keyed by the gossip protocol's reason code.
+"""
 
 M = TypeVar("M", bound=msgspec.Struct)
 
@@ -66,20 +77,22 @@ log = logging.getLogger("p2pkv.gossip")
 
 
 class PeerNetwork:
-    """This node's place in the cell.
+    """Manages this node's membership in the cell and its connections to peers.
 
     Args:
-        settings: the configuration's ``peer`` section.
-        cell: name of the cell; nodes of others are refused.
-        card: how this node introduces itself. Address and instance are filled in.
-        log: the node's own ownership log. Record changes with the monotonic clock; they are sent within ``flush_ms`` of
-            becoming due.
-        index: where other nodes' entries go, under slots that :meth:`slot_node` translates.
-        renew: gives, and keeps, an epoch after the one it is given, when others know a later incarnation of this node;
-            None = the next number.
+        settings: the ``peer`` section of the configuration.
+        cell: the cell's name. Nodes of other cells are rejected.
+        card: this node's metadata. The address and instance fields are filled in automatically.
+        log: the log of changes to the set of KV blocks that this node holds. Changes must be timestamped with the
+            monotonic clock. Once the log releases a change for publication, the change is gossiped within ``flush_ms``.
+        index: the block index that receives the peers' entries. The index identifies peers by slot numbers, which
+            :meth:`slot_node` maps to node ids.
+        renew: callback for when peers have recorded a higher epoch (restart counter) for this node than its current
+            epoch. The callback receives the peers' epoch, and must persist and return a higher epoch. The default
+            increments the epoch without persisting it.
 
     Raises:
-        ConfigError: the key file or the certificates are not good.
+        ConfigError: the key file or the TLS certificates are invalid.
     """
 
     def __init__(
@@ -87,22 +100,29 @@ class PeerNetwork:
         *,
         settings: PeerSettings,
         cell: str,
-        card: Card,
+        card: NodeMetadata,
         log: OwnershipLog,
         index: PrefixIndex,
         renew: Callable[[int], int] | None = None,
     ) -> None:
         self.on_data_connection: Callable[[socket.socket, Hello], None] = lambda sock, _: sock.close()
-        """Gets every data connection: a non-blocking socket that is its own from then on, and the HELLO that came on
-        it. Nothing behind HELLO has been read."""
+        """Callback invoked with the non-blocking socket and the HELLO handshake message of each accepted data
+        connection. The callback takes ownership of the socket. No bytes after the HELLO message have been read.
+        """
         self.on_peer_change: Callable[[PeerView], None] = lambda _: None
-        """Called when a peer's state, card or conflicts change, not when its log does."""
+        """Callback invoked when a peer's liveness state, metadata or KV cache layout conflicts change. It is not
+        invoked for changes to the peer's entries in the block index.
+        """
         self.changes = 0
-        """Grows with whatever changes :meth:`peers` but for ages and counts: who is there, their states and cards."""
+        """A counter that is incremented whenever cluster membership changes, or when a peer's liveness state, metadata
+        or KV cache layout conflicts change.
+        """
         self.load_bytes: Callable[[], int] = lambda: 0
-        """What this node is giving to others now, for them to hear."""
+        """Callback that returns the number of bytes of KV blocks that this node is currently serving to other nodes.
+        The value is gossiped to peers.
+        """
         self.port = 0
-        """What is listened on, for TCP and UDP; 0 before the start."""
+        """The bound TCP and UDP port, or 0 before :meth:`start`."""
         self.counters: Counter[str] = Counter()
         self._settings = settings
         self._log = log
@@ -128,20 +148,20 @@ class PeerNetwork:
         self._opener = Opener(ring, cell, monotonic())
         self._tasks = Tasks()
         self._requests = Requests(self._tasks, self.counters)
-        self._control = Control(
-            settings, self.cell, self._sealer, self._opener, requests=self._requests, on_message=self._take_message,
+        self._control = PeerConnections(
+            settings, self.cell, self._sealer, self._opener, requests=self._requests, on_message=self._on_message,
             on_lost=self._connection_lost, on_data=lambda sock, hello: self.on_data_connection(sock, hello),
             counters=self.counters,
         )  # fmt: skip
-        self._limited = LimitedLog()
-        self._joining = Joining(self._ask_seed, self._tasks)
+        self._limited_log = LimitedLog()
+        self._joining = SeedMonitor(self._diagnose_seed, self._tasks)
         self._datagrams: Datagrams
         self._sources: list[Discovery] = []
-        self._listens_on = ""
+        self._bound_host = ""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._slow_at = 0.0
-        self._acting = False
+        self._processing = False
         self._stopping = False
         self.peers = self.cell.peers
         self.peer = self.cell.peer
@@ -150,34 +170,38 @@ class PeerNetwork:
         self.reach = self._control.reach
         self.open_data = self._control.open_data
 
-    # --- from start to stop
+    # --- lifecycle
 
     async def start(self) -> None:
-        """Bind, listen, and begin to look for others. Returns when peers can connect.
+        """Bind the peer port and start discovery. Peers can connect once this returns.
 
         Raises:
             ConfigError: the port is in use, the host is not an address of this machine, or a seed is malformed.
         """
         settings = self._settings
-        listener, udp = net.listen(settings.host, settings.port)
-        self._listens_on, self.port = listener.getsockname()[:2]
-        told = address = advertised(settings, self.port)
-        if address.host in WILDCARDS:  # whoever hears it takes the address that it sees
-            address = Address(own_host(self._listens_on), address.port)
+        listener, udp = sockets.listen(settings.host, settings.port)
+        self._bound_host, self.port = listener.getsockname()[:2]
+        advertised_address = address = advertised(settings, self.port)
+        if address.host in WILDCARDS:  # receivers substitute the source address that they observe
+            address = Address(own_host(self._bound_host), address.port)
             if is_loopback(address.host):
-                log.warning("this host has no address that others could dial; if it has, name it in peer.advertise")
+                log.warning("found no address at which other hosts can reach this node; set peer.advertise")
         self.cell.card = msgspec.structs.replace(self.card, address=address)
-        self._core.start(monotonic(), at(told))
+        self._core.start(monotonic(), format_address(advertised_address))
         self._datagrams = Datagrams(
-            udp, sealer=self._sealer, opener=self._opener, take=self._take_frame, taken=self._act,
+            udp, sealer=self._sealer, opener=self._opener, take=self._on_frame, taken=self._process_output,
             counters=self.counters,
         )  # fmt: skip
         self._control.listen(listener)
-        self._tell_card()
-        self._act()
+        self._publish_metadata()
+        self._process_output()
         try:
             self._sources = from_settings(
-                settings, cell=self.cell.name, node=self.card.node, address=told, alone=lambda: not self._core.alive
+                settings,
+                cell=self.cell.name,
+                node=self.card.node,
+                address=advertised_address,
+                alone=lambda: not self._core.alive,
             )
             for number, source in enumerate(self._sources):
                 await source.start(partial(self._on_seeds, number))
@@ -186,15 +210,19 @@ class PeerNetwork:
             raise
 
     def leave(self) -> None:
-        """Say goodbye to everybody: they drop this node's entries at once. Its connections stay until :meth:`stop`, so
-        that readers can finish and release what they read; new connections are refused. Idempotent."""
+        """Announce that this node is leaving the cluster, so that peers immediately drop the node's entries from their
+        block indexes. Idempotent.
+
+        New connections are rejected. Existing connections stay open until :meth:`stop`, so that peers can finish
+        reading KV blocks and release their leases on those blocks.
+        """
         if not self.cell.leaving:
             self.cell.leaving = True
             self._core.leave(monotonic())
-            self._act()
+            self._process_output()
 
     async def stop(self, deadline_s: float = 1.0) -> None:
-        """Say goodbye to everybody (if :meth:`leave` has not) and close everything. Idempotent.
+        """Leave the cell, if :meth:`leave` has not been called, and close all sockets. Idempotent.
 
         Takes at most about ``deadline_s``.
         """
@@ -206,68 +234,85 @@ class PeerNetwork:
             self._timer.cancel()
         for source in self._sources:
             await source.stop()
-        for _ in range(2):  # a goodbye may be lost; those that the timer has sent already do no harm
+        for _ in range(2):  # repeat LEAVE, which may be lost; duplicates are harmless
             self._core.on_timer(self._core.next_timer)
-            self._act()
+            self._process_output()
         await self._tasks.stop()
         await self._control.stop(deadline_s)
         await self._datagrams.stop()
 
-    # --- what others ask for
+    # --- public interface
 
     @property
-    def card(self) -> Card:
-        """How this node introduces itself, with the address as bound."""
+    def card(self) -> NodeMetadata:
+        """This node's metadata, including its bound address."""
         return self.cell.card
 
-    def set_card(self, card: Card) -> None:
-        """Replace layouts, transports or the HTTP address and tell everybody. Identity and address stay as they are."""
+    def set_card(self, card: NodeMetadata) -> None:
+        """Update this node's metadata and gossip it to all peers. The identity and peer address do not change."""
         own = self.card
         card = msgspec.structs.replace(card, node=own.node, epoch=own.epoch, address=own.address, instance=own.instance)
         if card == own:
             return
         self.cell.card = card
-        self._tell_card()
+        self._publish_metadata()
         for peer in self.peers():
             if self.cell.find_conflicts(peer.node):
-                self._changed(peer.node)
-        self._act()
+                self._notify_peer_change(peer.node)
+        self._process_output()
 
-    def _tell_card(self) -> None:
+    def _publish_metadata(self) -> None:
         self._card_number += 1
         self._core.set_card(monotonic(), self._card_number, pack(self.card), pack(bare(self.card)))
 
     @property
-    def current(self) -> bool:
-        """Whether this node knows what every peer that it has met holds. With seeds, it has to have met somebody."""
-        return self.cell.current
+    def synced(self) -> bool:
+        """Whether this node has synced the block index of every known peer. If seed nodes are configured, at least one
+        peer must also be alive.
+        """
+        return self.cell.synced
 
-    def unmet_seeds(self) -> list[Unmet]:
-        """Seeds that do not let this node in, and why; those of which it is not known yet are left out."""
+    def unmet_seeds(self) -> list[UnmetSeed]:
+        """Return the seed nodes through which this node failed to join the cell. Seeds whose failure has not been
+        diagnosed yet are omitted.
+        """
         return list(self._joining)
 
+    def label(self, node_id: int) -> str:
+        """Return a node's name and ID for log lines, or only its ID if its name is unknown."""
+        return self.cell.label(node_id)
+
     def load_of(self, node_id: int) -> int:
-        """Bytes that a node was giving to others when it was last heard, in whole MiB; 0 too if that is not known."""
+        """Return the number of bytes that a peer last reported it is serving, rounded down to a whole MiB. Return 0 if
+        the report is missing or stale.
+        """
         return self._core.load_of(node_id, monotonic()) << 20
 
     def slot_node(self, slot: int) -> NodeId | None:
-        """Which node an index slot stands for; the local node's is 0. A slot goes to another node only after the index
-        has forgotten the first."""
+        """Return the id of the node that a slot number in the block index refers to, or None if the slot is unused.
+        Slot 0 is the local node.
+
+        A slot number is reused only after the block index has dropped the previous node's entries.
+        """
         node = self.card.node if slot == OWN_SLOT else self._core.node_at(slot)
         return NodeId(node) if node else None
 
     def on(self, message_type: type[M], handler: Callable[[PeerLink, M], Awaitable[Answer] | Answer]) -> None:
-        """Answer readers' requests of a type (PIN, RELEASE, NIXL_CONNECT).
+        """Register the handler for one type of peer request, such as PIN, RELEASE or NIXL_CONNECT.
 
-        ``handler(link, message)`` gives the answer, or a coroutine of it, or None for no answer. A P2PKVError that it
-        raises is the reader's answer too. ``link`` lives as long as the reader's connection.
+        The handler is called as ``handler(link, message)``. ``link`` is the control connection on which the request
+        arrived, and the same object is passed until that connection closes. The handler returns the reply, an awaitable
+        that yields the reply, or None to send no reply. If the handler raises P2PKVError, the error is sent to the peer
+        as the reply.
         """
         self._requests.handlers[message_type] = cast(Handler, handler)
 
     def stats(self) -> dict[str, int]:
-        """Counters since the start, and a few sizes, by name."""
+        """Return gossip statistics by name: cumulative counters since startup, and the current numbers of peers,
+        connections and queued bytes.
+        """
         return {
-            **(Counter(self._core.counts) + self.counters),  # both count what is malformed
+            **(Counter(self._core.counts) + self.counters),  # both have a "malformed" counter
             "peers": len(self._core.members()),
             "peers_alive": self._core.alive,
             "connections": len(self._control.links),
@@ -276,36 +321,38 @@ class PeerNetwork:
 
     # --- events
 
-    def _take_frame(self, incarnation: Incarnation, source: str, payload: bytes) -> None:
+    def _on_frame(self, incarnation: Incarnation, source: str, payload: bytes) -> None:
         self._core.on_frame(monotonic(), incarnation, source, payload)
 
-    def _take_message(self, incarnation: Incarnation, payload: bytes) -> None:
+    def _on_message(self, incarnation: Incarnation, payload: bytes) -> None:
         self._core.on_message(monotonic(), incarnation, payload)
-        self._act()
+        self._process_output()
 
     def _connection_lost(self, node: int) -> None:
         self._core.on_lost(monotonic(), node)
-        self._act()
+        self._process_output()
 
     def _on_seeds(self, source: int, addresses: list[Address]) -> None:
-        self._core.on_seeds(monotonic(), source, [at(address) for address in addresses])
-        if self._listens_on in WILDCARDS and not self._settings.advertise and addresses:
-            # Seeds say which of this host's networks the cell is in.
-            host = own_host(self._listens_on, [address.host for address in addresses])
+        self._core.on_seeds(monotonic(), source, [format_address(address) for address in addresses])
+        if self._bound_host in WILDCARDS and not self._settings.advertise and addresses:
+            # The route to the seeds shows which of this host's networks the cell is on.
+            host = own_host(self._bound_host, [address.host for address in addresses])
             if host != self.card.address.host:
                 self.cell.card = msgspec.structs.replace(self.card, address=Address(host, self.port))
-                self._tell_card()
-        self._act()
+                self._publish_metadata()
+        self._process_output()
 
-    async def _ask_seed(self, address: str) -> Why | None:
-        return unreachable(self._listens_on, address) or await ask(self._control.handshake, address, self.cell.knows)
+    async def _diagnose_seed(self, address: str) -> JoinFailure | None:
+        return unreachable(self._bound_host, address) or await probe_seed(
+            self._control.handshake, address, self.cell.knows
+        )
 
     def _on_timer(self) -> None:
         self._timer_at = float("inf")
         now = monotonic()
         self._core.set_load(self.load_bytes() >> 20)
         if self._core.flush_due(now) and not self.cell.leaving:
-            share = int(DELTAS_HEARD_PER_S * self._core.flush_s / max(1, self._core.alive))
+            share = int(DELTAS_RECEIVED_PER_S * self._core.flush_s / max(1, self._core.alive))
             for delta in self._log.poll(now, deltas_max=max(1, min(DELTAS_PER_FLUSH, share))):
                 self._core.publish(delta.seq, delta.checksum, delta.keys_by_tier)
         self._core.on_timer(now)
@@ -316,15 +363,17 @@ class PeerNetwork:
             self._datagrams.refresh()
             if self._keys is not None and (ring := self._keys.changed()) is not None:
                 self._sealer.keyring = self._opener.keyring = ring
-        self._act()
+        self._process_output()
 
     # --- effects
 
-    def _act(self) -> None:
-        """Do what the core asks for, and come back when it wants to be called."""
-        if self._acting or not self.port:
+    def _process_output(self) -> None:
+        """Send the gossip protocol's pending datagrams and TCP messages, handle its pending events, and schedule its
+        next timer.
+        """
+        if self._processing or not self.port:
             return
-        self._acting = True
+        self._processing = True
         try:
             while self._core.pending:
                 frames, messages, events = self._core.take()
@@ -333,12 +382,12 @@ class PeerNetwork:
                 for payload, address in messages:
                     self._control.send(address, payload)
                 for event in events:
-                    self._event(*event)
+                    self._on_event(*event)
         finally:
-            self._acting = False
-            self._arm()
+            self._processing = False
+            self._schedule_timer()
 
-    def _arm(self) -> None:
+    def _schedule_timer(self) -> None:
         due = self._core.next_timer
         if due < self._timer_at and not self._stopping:
             if self._timer is not None:
@@ -346,32 +395,32 @@ class PeerNetwork:
             self._timer_at = due
             self._timer = asyncio.get_running_loop().call_later(max(0.0, due - monotonic()), self._on_timer)
 
-    def _event(self, kind: str, node: int, slot: int, number: int, text: str) -> None:
+    def _on_event(self, kind: str, node: int, slot: int, number: int, text: str) -> None:
         if kind in ("warning", "error"):
-            self._limited.say(text, "", text, getattr(logging, kind.upper()))
+            self._limited_log.emit(text, "", text, getattr(logging, kind.upper()))
             return
         if kind == "renew":
-            self._begin_again(number)
+            self._new_incarnation(number)
             return
         member = self.cell.member(node)
         address = member.address if member is not None else ""
         self._datagrams.moved(address)
-        if kind in _NEWS:
-            bad = kind == "hidden" and text not in ("left", "forgotten")
-            told = _NEWS[kind].format(
-                name=NodeId(node), number=number, address=address, text=text, entries=self._index.count(slot),
-                purge_s=self._settings.purge_s,
+        if kind in _EVENT_LOG_LINES:
+            failure = kind == "hidden" and text not in _ROUTINE_HIDE_REASONS
+            line = _EVENT_LOG_LINES[kind].format(
+                name=self.cell.label(node), number=number, address=address, text=_ROUTINE_HIDE_REASONS.get(text, text),
+                entries=self._index.count(slot), purge_s=self._settings.purge_s,
             )  # fmt: skip
-            log.log(logging.WARNING if bad else logging.INFO, "%s", told)
+            log.log(logging.WARNING if failure else logging.INFO, "%s", line)
         if kind == "card":
             self.cell.find_conflicts(node)
         elif kind == "renewed":
             self._control.forget(node)
         elif kind == "purged":
             self.cell.forget(node)
-        self._changed(node)
+        self._notify_peer_change(node)
 
-    def _changed(self, node: int) -> None:
+    def _notify_peer_change(self, node: int) -> None:
         self.changes += 1
         view = self.peer(node)
         if view is None:
@@ -379,17 +428,17 @@ class PeerNetwork:
         try:
             self.on_peer_change(view)
         except Exception:
-            log.exception("on_peer_change failed")
+            log.exception("the on_peer_change callback failed for peer %s", self.cell.label(node))
 
-    def _begin_again(self, beyond: int) -> None:
-        """Others know a later incarnation of this node: begin one after it, with all that is in the log."""
+    def _new_incarnation(self, beyond: int) -> None:
+        """Rejoin the cell with a new epoch greater than ``beyond``, and announce all of this node's blocks again."""
         try:
             epoch = self._renew(beyond)
         except P2PKVError as error:
-            log.error("this node stays out of the cell: others know a later incarnation of it, and %s", error)
+            log.error("cannot rejoin the cell: peers know a later epoch of this node, and advancing failed: %s", error)
             return
         self.cell.card = msgspec.structs.replace(self.card, epoch=epoch, instance=secrets.randbits(63) | 1)
         self._log.restart(epoch)
         self._sealer.begin(self.cell.incarnation)
         self._core.restart(monotonic(), self.cell.incarnation)
-        self._tell_card()
+        self._publish_metadata()

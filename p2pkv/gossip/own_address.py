@@ -1,4 +1,6 @@
-"""Which address of this host others can dial, when an agent listens on all of them. Nothing is sent to find out."""
+"""Selects the IP address to advertise to peers when the agent listens on all interfaces. This module sends
+no packets.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,15 @@ PROC: Final = Path("/proc/net")
 
 
 def own_host(bound: str, towards: Iterable[str] = (), proc: Path = PROC) -> str:
-    """The address that others can dial when this node listens on all of them (``bound``: "0.0.0.0", or "::" for both
-    families).
+    """Return the local IP address to advertise to peers when listening on the wildcard address ``bound`` ("0.0.0.0" or
+    "::").
 
-    That from which it reaches a seed (``towards``, IP addresses); otherwise that of the interface with the default
-    route, or of any that is up; otherwise loopback.
+    The first available address in this list is used:
+
+    * The source address of the route to one of the seed IP addresses in ``towards``.
+    * The address of the interface with the default route.
+    * The address of any other interface.
+    * The loopback address.
     """
     families = [socket.AF_INET, *([socket.AF_INET6] if bound == "::" else [])]
     for host in towards:
@@ -34,7 +40,7 @@ def own_host(bound: str, towards: Iterable[str] = (), proc: Path = PROC) -> str:
 
 
 def _source_for(family: int, host: str) -> str:
-    """What the kernel's routes say; connecting a datagram socket sends nothing."""
+    """Return the source address that the kernel would use to reach ``host``. Connecting a UDP socket sends nothing."""
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((host, 9))
         return str(probe.getsockname()[0])
@@ -46,7 +52,7 @@ def _of_interface(family: int, proc: Path) -> str:
         with contextlib.suppress(OSError):
             for line in (proc / "if_inet6").read_text().splitlines():
                 address, _, _, scope, _, _ = line.split()
-                if scope == "00":  # global, not of a link or of this host
+                if scope == "00":  # global scope, not link-local or loopback
                     return str(ipaddress.IPv6Address(bytes.fromhex(address)))
         return ""
     routed = []
@@ -60,7 +66,7 @@ def _of_interface(family: int, proc: Path) -> str:
 
 
 def interface_address(name: str) -> str:
-    """The IPv4 address of an interface; "" if it has none."""
+    """Return the IPv4 address of a network interface, or "" if it has none."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         answer = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
         return socket.inet_ntoa(answer[20:24])
@@ -68,7 +74,7 @@ def interface_address(name: str) -> str:
 
 
 def advertised(settings: Peer, port: int) -> Address:
-    """Where the settings say that others reach this node; the host may be a wildcard.
+    """Return the configured address at which peers reach this node. The host may be a wildcard.
 
     Raises:
         ConfigError: ``peer.advertise`` is malformed.

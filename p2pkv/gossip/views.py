@@ -1,4 +1,6 @@
-"""What is shown of a peer, and where its layouts conflict with ours."""
+"""Read-only snapshots of the state of gossip peers, and a function that compares a peer's KV cache layouts with this
+node's layouts.
+"""
 
 from __future__ import annotations
 
@@ -7,46 +9,54 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pkv.gossip.mismatches import mismatches
-from p2pkv.types import Layout, NodeId
-from p2pkv.wire.peer import Address, Card
+from p2pkv.types import Layout, NodeId, format_node
+from p2pkv.wire.peer import Address, NodeMetadata
 
 
-class State(enum.Enum):
-    """What this node makes of a peer."""
+class PeerState(enum.Enum):
+    """A peer's membership state, as observed by this node."""
 
-    ALIVE = "alive"  # its stream is current: heard within the silence limit, checksum right
-    UNREACHABLE = "unreachable"  # introduced, but its stream is not current: its entries are hidden
-    LEFT = "left"  # said goodbye: its entries are gone
+    ALIVE = "alive"  # responsive within the silence timeout, and its replicated index is verified
+    UNREACHABLE = "unreachable"  # joined, but unresponsive or not synced; lookups ignore its entries
+    LEFT = "left"  # announced its shutdown; its entries are removed
 
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """One peer at one moment."""
+    """A snapshot of one peer's state and metadata."""
 
     node: NodeId
     epoch: int
     address: Address
-    state: State
-    age_ms: float | None  # since something was last heard of its stream; None = never
-    seq: int  # of its log, as far as read here
-    entries: int  # of its in the index here
-    card: Card
+    state: PeerState
+    age_ms: float | None  # since its last delta or heartbeat; None if there was none
+    seq: int  # the last sequence number of its ownership log that was applied here
+    entries: int  # its entries in the local index
+    card: NodeMetadata
     rtt_ms: float | None
     conflicts: tuple[str, ...]  # layout fields that keep the two from sharing a model's cache
     slot: int  # in the index
 
     @property
+    def label(self) -> str:
+        """The peer's name and ID, formatted for diagnostic messages. Only the ID is included if the peer advertises no
+        name.
+        """
+        return format_node(self.node, self.card.name)
+
+    @property
     def alive(self) -> bool:
-        """Whether its entries are shown."""
-        return self.state is State.ALIVE
+        """Whether the peer is alive. Prefix lookups use only the index entries of live peers."""
+        return self.state is PeerState.ALIVE
 
 
 def layout_conflicts(ours: Sequence[Layout], theirs: Sequence[Layout]) -> tuple[tuple[str, ...], list[str]]:
-    """Where two nodes keep the same model's cache and share no block: fields in which their layouts differ, sorted, and
-    lines that say how."""
+    """Compare this node's KV cache layouts with a peer's layouts for the same models. Return the sorted names of the
+    layout fields that differ, and one log line for each mismatch.
+    """
     found = mismatches({"here": ours, "there": theirs}) if ours != theirs else []
     lines = []
     for model, fields, _, _ in found:
-        said = ", ".join(f"{name} is {other} there, {own} here" for name, own, other in fields)
-        lines.append(f"model {model}: {said}; neither will see the other's blocks")
+        details = ", ".join(f"{name} is {other} on the peer but {own} here" for name, own, other in fields)
+        lines.append(f"model {model}: {details}; the two nodes cannot share blocks")
     return tuple(sorted({name for each in found for name, _, _ in each.fields})), lines

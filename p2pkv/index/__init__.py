@@ -1,11 +1,14 @@
-"""Who holds which block: hashes, the prefix index (C++ core and Python oracle), and the owners' logs that feed it.
+"""Tracks which nodes hold which KV blocks. The package contains block hashing, the prefix index, and the change logs
+from which the index is updated.
 
-Pure: no sockets, clocks, threads of its own or randomness that could change an answer.
+This package performs no I/O. It uses no clocks or threads, and its results are deterministic.
 
-* :mod:`.hashing`: tokens -> an engine's block hashes; block hashes -> index keys; set checksums.
-* :mod:`.prefix`: :class:`~p2pkv.index.prefix.PrefixIndex`, the typed face of the C++ core.
-* :mod:`.reference`: the same interface, slow and obviously right.
-* :mod:`.ownership`: one owner's log of changes, and what a reader keeps of it.
+* :mod:`.vllm_hashes`: computes vLLM's block hashes from token ids.
+* :mod:`.engine_keys`: computes the block keys of other engines.
+* :mod:`.key_recipe`: the hashing settings that the connectors of those engines publish.
+* :mod:`.hashing`: converts block hashes to index keys.
+* :mod:`.prefix`: :class:`~p2pkv.index.prefix.PrefixIndex`, the typed wrapper of the C++ index in ``core/``.
+* :mod:`.ownership`: the log in which a node publishes changes to the set of blocks that it holds.
 
-Importing this package imports none of them.
+Importing the package does not import any of these modules.
 """

@@ -1,10 +1,10 @@
-"""The C++ core. :mod:`p2pkv.index.prefix` and :mod:`p2pkv.index.hashing` give types to its packed answers.
+"""The C++ core of the prefix index. :mod:`p2pkv.index.prefix` and :mod:`p2pkv.index.hashing` wrap its packed results.
 
-Keys are packed u64, little-endian, in anything contiguous with the buffer protocol (bytes, array("Q"), numpy
-uint64, ...), aligned or not, borrowed for the length of the call. The GIL is released while the index works.
+Keys are packed little-endian u64 in any contiguous buffer (bytes, array("Q"), numpy uint64, ...). The buffer need not
+be aligned, and is borrowed for the duration of the call. Index operations release the GIL.
 
-Errors: InvalidArgument for a slot, tier or limit out of range and for a buffer that is no packed keys, TypeError for
-what is no buffer.
+Functions raise InvalidArgument if a slot, tier or limit is out of range or a buffer does not contain packed keys, and
+TypeError if an argument is not a buffer.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,51 +14,48 @@ from typing_extensions import Buffer
 class PrefixIndex:
     def __init__(self, max_nodes: int, max_entries: int) -> None: ...
     def apply(self, node: int, keys: Buffer, tier: int) -> int:
-        """``node`` now has these keys in ``tier`` (GONE: no longer has them). Returns how many entries changed.
+        """Record that ``node`` holds these keys in ``tier`` (GONE removes them). Return the number of changed entries.
 
-        Later keys win over equal earlier ones. Raises OutOfSpace at the bound on entries: keys before the one that was
-        refused have been applied.
+        Raises OutOfSpace when the entry limit is reached. The keys before the rejected one remain applied.
         """
 
     def replace(self, node: int, groups: Iterable[tuple[int, Buffer]]) -> int:
-        """``node``'s whole set becomes these (tier, keys). Returns how many entries changed. Raises as :meth:`apply`.
+        """Replace all entries of ``node`` with these (tier, keys) groups. Return the number of changed entries.
 
-        New entries come first, then the others go: what the node has before and after never disappears in between.
+        New entries are added before old ones are removed, so a key in both sets is always visible. Raises OutOfSpace
+        like :meth:`apply`.
         """
 
     def remove_node(self, node: int) -> int:
-        """Forget all that ``node`` has, and that it was hidden: its slot is free for another node.
-
-        Returns how many entries it had.
-        """
+        """Remove all entries of ``node`` and return their number. Its slot becomes visible and free for reuse."""
 
     def hide(self, node: int, hidden: bool) -> None:
-        """Keep ``node``'s entries up to date, but out of every answer (or show them again)."""
+        """Exclude ``node`` from query results, or include it again. Its entries are updated either way."""
 
     def contains_any(self, keys: Buffer) -> bytes:
-        """One byte per key: 1 when a visible node has it, else 0."""
+        """Return one byte per key: 1 if a visible node holds the key, otherwise 0."""
 
     def tiers(self, node: int, keys: Buffer) -> bytes:
-        """In which tier a visible node has each key, one byte each; GONE: it does not."""
+        """Return one byte per key: the tier in which ``node`` holds it, or GONE if it does not or is hidden."""
 
     def reach(self, keys: Buffer) -> int:
-        """Length of the prefix that the visible nodes hold together: what a stitched pull can get at most."""
+        """Return the length of the longest prefix that the visible nodes hold together, which bounds a fetch."""
 
     def checksum(self, node: int) -> int:
-        """XOR over ``node``'s (key, tier) entries of ``mix64(key ^ mix64(tier))``. O(1)."""
+        """Return the XOR of ``mix64(key ^ mix64(tier))`` over the entries of ``node``, in constant time."""
 
     def count(self, node: int) -> int:
-        """How many entries ``node`` has. O(1)."""
+        """Return the number of entries of ``node``, in constant time."""
 
     @property
     def top(self) -> int:
-        """Slots from here on have never been used."""
+        """One more than the highest node slot that has ever been used."""
 
     @property
     def entries(self) -> object:
-        """For native code: a capsule through which it writes this index without Python (``core/entries.hpp``).
+        """A capsule through which native code updates this index without Python (see ``core/entries.hpp``).
 
-        Keep the index for as long as it is used.
+        The caller must keep the index alive while the capsule is in use.
         """
 
     def packed_match(self, keys: Buffer, beyond: bool) -> tuple[bytes, int]: ...
@@ -68,19 +65,19 @@ class PrefixIndex:
     def sizes(self) -> dict[str, int]: ...
 
 class Pending:
-    """What an ownership log has still to tell (``core/pending.hpp``)."""
+    """The changes that an ownership log has not published yet (see ``core/pending.hpp``)."""
 
     def record(self, keys: Buffer, told: bytes, tier: int, due: float) -> None:
-        """These keys are in ``tier`` from now on. ``told``: for each, the tier that readers believe it in."""
+        """Queue a move of these keys to ``tier``. ``told`` has one byte per key: the tier last published for it."""
 
     def take(self, now: float, room: int, most: int) -> list[list[bytes]]:
-        """Words to tell now, at most ``room``, in batches of ``most``: packed keys by tier."""
+        """Dequeue at most ``room`` due changes in batches of ``most``. Each batch is packed keys, indexed by tier."""
 
     def restart(self, before: Sequence[tuple[int, bytes]]) -> None:
-        """Nobody has been told anything of what was told (tier, keys), nor that anything is gone."""
+        """Queue the previously published (tier, keys) for immediate republication, and drop pending removals."""
 
 def index_keys(namespace: int, hashes: Sequence[bytes]) -> bytes:
-    """Packed index keys of a chain (``core/index_key.hpp``)."""
+    """Return the packed index keys of a chain of block hashes (see ``core/index_key.hpp``)."""
 
 def parse_hashes(hashes: Sequence[str | int]) -> tuple[bytes, bytes]: ...
 def salted(hashes: Buffer, namespace: int) -> bytes: ...
@@ -91,9 +88,13 @@ def vllm_chain(
     cbor: bool,
     xxhash: bool,
     root: bytes,
-    first_extra: bytes,  # of the first block, serialized
-    extra: bytes,  # of all others
+    first_extra: bytes,  # serialized extra keys of the first block
+    extra: bytes,  # serialized extra keys of the other blocks
     lookahead: int,
+    int_parent: bool = False,  # serialize a parent as the integer of its first 8 bytes
 ) -> bytes: ...
-def digest_keys(digests: bytes, stride: int, namespace: int) -> bytes: ...  # of the last digest in each stride
-def token_field(json: bytes, name: bytes) -> tuple[bytes, int, int] | None: ...  # packed u32, and where they stood
+def token_chain(tokens: bytes, block_tokens: int, algorithm: str, root: bytes) -> bytes: ...  # core/token_chain.hpp
+def hex_key_hashes(digests: bytes) -> bytes: ...  # core/token_chain.hpp
+def digest_keys(digests: bytes, stride: int, namespace: int) -> bytes: ...  # keys of the last digest in each stride
+def token_field(json: bytes, name: bytes) -> tuple[bytes, int, int] | None: ...  # packed u32, and the array's offsets
+def json_members(json: bytes, start: int, limit: int) -> list[tuple[int, int, int, int]] | None: ...

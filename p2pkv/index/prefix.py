@@ -1,14 +1,16 @@
-"""The prefix index: for a chain of blocks, which nodes hold how much of it, and in which tier.
+"""The prefix index, which records which nodes hold each KV block of a prompt, and in which storage tier.
 
-A thin typed face of the C++ core. Exact, holes included, and a *hint*: the owner's answer to a pin is the truth.
+This module is a thin typed wrapper of the C++ implementation. The index tracks every block individually, so it also
+knows when a node lacks a block in the middle of a prompt. The index can be stale: only a node's response to a block
+request is authoritative.
 
-Words: a **chain** is the index keys of a prompt's blocks, in order. A node's **depth** is the length of the contiguous
-run of the chain, from its beginning, that the node holds (in any tier): the first hole ends it. A **slot** is the small
-integer by which the index knows a node; who hands out slots maps them to node ids, and may give a slot to another node
-after :meth:`PrefixIndex.remove_node`.
+A **chain** is the sequence of index keys of a prompt's blocks. A node's **depth** is the number of leading blocks of
+the chain that the node holds in any tier, up to the first missing block. A **slot** is the small integer that
+identifies a node in the index. The caller maps slots to node ids, and may reuse a slot after
+:meth:`PrefixIndex.remove_node`.
 
-Threads: readers run beside each other and beside a writer (the GIL is released); writers wait for each other. A reader
-can see part of a batch that is being written.
+Readers run concurrently with each other and with one writer, without the GIL. Writers are serialized. A reader may see
+a partially applied batch of updates.
 """
 
 from __future__ import annotations
@@ -27,13 +29,19 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 NODES_MAX: Final = 65_536
-"""Slots of one index: 60 times a full cell. Bounds what a wrong slot number can make us allocate (1.5 MiB)."""
+"""Default maximum number of nodes in the prefix index, about 60 times the size of a full cluster. It limits the memory
+that an invalid node number can allocate to 1.5 MiB.
+"""
 
 ENTRIES_MAX: Final = 1 << 28
-"""(node, key) entries of one index: 10,000 nodes at 25,000 blocks each. A bound on memory, not a size to plan with."""
+"""Default maximum number of (node, key) entries in the prefix index: about 10,000 nodes with 25,000 blocks each. The
+limit only guards against unbounded memory use.
+"""
 
 HOLDERS_MAX: Final = 16
-"""Owners per key that :meth:`PrefixIndex.holders` gives by default: more than a pull is ever split over."""
+"""Default maximum number of nodes that :meth:`PrefixIndex.holders` returns per block key. It exceeds the number of
+source nodes that a fetch uses.
+"""
 
 _TIERS: Final = tuple(Tier)
 
@@ -45,13 +53,17 @@ _ROW_BYTES: Final = _WORD_BYTES * _ROW_WORDS
 
 
 class NodeMatch(NamedTuple):
-    """What one node holds of a chain. Counts are blocks; positions count from 0.
+    """The KV blocks of a queried prompt that one node holds. Counts are in blocks, and block positions start at 0.
 
-    ``by_tier`` splits the prefix by where each block lies (its cheapest tier there): index 0 = HBM, 1 = DRAM,
-    2 = SSD, 3 = SHARED; the four add up to ``depth``. ``held`` and ``resume`` say what lies behind the first hole, when
-    that was asked for (``beyond=True``): ``held`` is the number of all positions that the node holds, ``resume`` the
-    first one after the hole that it holds again, or the length of the chain. Otherwise they are ``depth`` and that
-    length.
+    ``held`` and ``resume`` are computed only if the query set ``beyond=True``, which continues the lookup past missing
+    blocks. Otherwise ``held`` equals ``depth``, and ``resume`` equals the number of queried blocks.
+
+    Attributes:
+        depth: the number of consecutive blocks that the node holds from the start of the prompt.
+        by_tier: the number of those blocks in HBM, DRAM, SSD and SHARED. Each block counts toward its fastest tier.
+        held: the number of blocks that the node holds anywhere in the prompt.
+        resume: the position of the first block that the node holds after its first missing block. If there is no such
+            block, the value is the number of queried blocks.
     """
 
     node: int
@@ -61,19 +73,24 @@ class NodeMatch(NamedTuple):
     resume: int
 
 
-class Match:
-    """The nodes that hold something of a chain, deepest first, then by slot. Rows are built when looked at.
+class IndexMatch:
+    """The result of a prefix index lookup, with one row for each node that holds KV blocks of the queried prompt.
 
-    Owns its bytes; immutable; equal when the rows are.
+    Rows are sorted by descending length of the matched prefix, and then by the node's number in the index. They are
+    decoded on access from a buffer that this immutable object owns. Two results are equal if they have the same rows
+    and the same number of queried blocks.
     """
 
     __slots__ = ("chain", "packed")
 
     def __init__(self, packed: bytes, chain: int) -> None:
         self.packed = packed
-        """Rows of eight little-endian u32: node, depth, blocks in HBM, DRAM, SSD, SHARED, held, resume."""
+        """The match results as packed rows, one per node. Each row has eight little-endian u32 values: the node slot,
+        the prefix length, the block counts in HBM, DRAM, SSD and SHARED, and the ``held`` and ``resume`` fields of
+        :class:`NodeMatch`.
+        """
         self.chain = chain
-        """Length of the chain that was asked for."""
+        """The number of KV blocks in the queried prompt."""
 
     @property
     def _words(self) -> memoryview[int]:
@@ -94,7 +111,7 @@ class Match:
         return (self[i] for i in range(len(self)))
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Match):
+        if not isinstance(other, IndexMatch):
             return NotImplemented
         return self.packed == other.packed and self.chain == other.chain
 
@@ -105,12 +122,12 @@ class Match:
 
     @property
     def depth(self) -> int:
-        """Depth of the deepest node; 0 when no node holds the first block."""
+        """The longest prefix that a single node holds, in blocks; 0 if no node holds the first block."""
         return self._words[1] if self.packed else 0
 
 
 class Holder(NamedTuple):
-    """A node that holds a block, and the tier it holds it in."""
+    """A node that holds a KV block, and the storage tier in which the node stores the block."""
 
     node: int
     tier: Tier
@@ -122,13 +139,17 @@ def _holders(entries: bytes) -> tuple[Holder, ...]:
 
 
 class Holders:
-    """For each key of a chain, in order, who holds it. A lazy view; owns its bytes; immutable."""
+    """An immutable sequence that lists, for each block key of a prompt, the nodes that hold the block. Items are
+    decoded on access from a buffer that the sequence owns.
+    """
 
     __slots__ = ("_entries", "_keys", "packed")
 
     def __init__(self, packed: bytes, keys: int) -> None:
         self.packed = packed
-        """``keys + 1`` little-endian u32 offsets into the entries that follow; an entry is ``node << 8 | tier``."""
+        """The packed lookup result: a table of ``keys + 1`` little-endian u32 offsets, followed by the entries that the
+        offsets point to. Each entry encodes a node that holds a block as ``node << 8 | tier``.
+        """
         self._keys = keys
         self._entries = packed[(keys + 1) * _WORD_BYTES :]
 
@@ -145,17 +166,19 @@ class Holders:
         return iter(self.map(lambda holders: holders))
 
     def map(self, make: Callable[[tuple[Holder, ...]], T]) -> list[T]:
-        """What ``make`` makes of each key's holders. Most of a chain has the same few: they share one."""
+        """Call ``make`` with the nodes that hold each block key, and return the results in key order. ``make`` is
+        called only once for each distinct tuple of nodes.
+        """
         entries, count = self._entries, self._keys
         if not count:
             return []
-        # No key has a holder twice: where all entries repeat those of the first key, each key has just these.
+        # A key lists no holder twice, so if the entries repeat those of the first key, all keys have the same holders.
         if entries == (first := entries[: _OFFSETS.unpack_from(self.packed)[1] * _WORD_BYTES]) * count:
             return [make(_holders(first))] * count
         offsets = memoryview(self.packed).cast("I")[: count + 1]
-        each = [entries[begin * _WORD_BYTES : end * _WORD_BYTES] for begin, end in pairwise(offsets)]
-        made = {some: make(_holders(some)) for some in set(each)}
-        return [made[some] for some in each]
+        per_key = [entries[begin * _WORD_BYTES : end * _WORD_BYTES] for begin, end in pairwise(offsets)]
+        results = {packed: make(_holders(packed)) for packed in set(per_key)}
+        return [results[packed] for packed in per_key]
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Holders):
@@ -169,7 +192,9 @@ class Holders:
 
 
 class IndexStats(NamedTuple):
-    """Size of an index. ``nodes`` hold at least one entry; ``pages`` have 64 keys at most each."""
+    """Size statistics of a prefix index. ``nodes`` counts the nodes with at least one entry. ``pages`` counts the
+    index's internal pages, each of which holds up to 64 keys.
+    """
 
     nodes: int
     hidden_nodes: int
@@ -181,43 +206,58 @@ class IndexStats(NamedTuple):
 
 
 class PrefixIndex(_core.PrefixIndex):
-    """The index. Keys are packed u64 (see :func:`p2pkv.index.hashing.pack_keys`); ``_core.pyi`` has the other methods.
+    """An index that maps KV block keys to the nodes that hold the blocks.
+
+    Methods take keys as one buffer of concatenated 8-byte integers (:func:`p2pkv.index.hashing.pack_keys`). The methods
+    that are inherited from the C++ base class are documented in ``_core.pyi``.
 
     Args:
-        max_nodes: slots are 0..max_nodes - 1.
-        max_entries: bound on (node, key) entries of all nodes together.
+        max_nodes: maximum number of nodes. Each node is identified by a slot number from 0 to ``max_nodes - 1``.
+        max_entries: maximum number of (node, key) entries across all nodes.
     """
 
     def __init__(self, max_nodes: int = NODES_MAX, max_entries: int = ENTRIES_MAX) -> None:
         super().__init__(max_nodes, max_entries)
-        self._turn = itertools.count()
+        self._next_start = itertools.count()
 
-    def match(self, keys: Buffer, *, beyond: bool = False) -> Match:
-        """Who holds how much of this chain. See :class:`NodeMatch`.
+    def match(self, keys: Buffer, *, beyond: bool = False) -> IndexMatch:
+        """Look up a prompt's KV block keys, and return how many of the blocks each node holds, as :class:`NodeMatch`
+        rows. Nodes that are hidden from lookups, such as unreachable peers, are omitted.
 
-        Without ``beyond`` the walk ends where the last node drops out, and only nodes that hold the first block have a
-        row. With it the whole chain is read, and every visible node that holds any of it has one.
+        By default, only nodes that hold the first block are listed, and the lookup stops at the end of the longest
+        matching prefix. If ``beyond`` is True, all keys are looked up, and every node that holds any of the blocks is
+        listed.
         """
-        return Match(*self.packed_match(keys, beyond))
+        return IndexMatch(*self.packed_match(keys, beyond))
 
     def holders(self, keys: Buffer, *, limit: int = HOLDERS_MAX, start: int | None = None) -> Holders:
-        """Who holds each key, at most ``limit`` (1..256) each, in ring order of slots from ``start`` upwards.
+        """Return up to ``limit`` (1 to 256) nodes that hold each KV block key. Nodes are ordered by their slot number
+        in the index, beginning at slot number ``start`` and wrapping around.
 
-        One start for the whole chain, so that adjacent keys name the same owners and runs stay long. Without
-        ``start`` each call begins at the next slot, so that no owner of a hot block is asked more than the others.
+        All keys use the same ``start``, so adjacent blocks list the same nodes and can be fetched in long ranges. By
+        default, ``start`` advances with each call, which spreads reads of a hot block across the nodes that hold it.
         """
         if start is None:
-            start = next(self._turn) % max(1, self.top)
+            start = next(self._next_start) % max(1, self.top)
         return Holders(*self.packed_holders(keys, limit, start))
 
     def presence(self, keys: Buffer) -> dict[int, int]:
-        """Which keys each visible node has: bit i is key number i. Nodes that have none are left out."""
+        """Return a bitmap for each node that shows which of the given KV block keys the node holds. Bit i is set if the
+        node holds the i-th key.
+
+        The result is keyed by the node's slot number in the index. Nodes that hold none of the keys, and nodes that are
+        hidden from lookups, are omitted.
+        """
         return {node: int.from_bytes(bits, "little") for node, bits in self.packed_presence(keys)}
 
     def snapshot(self, node: int) -> list[tuple[Tier, bytes]]:
-        """All that ``node`` has (hidden or not), grouped by tier, in no particular order of keys."""
+        """Return the keys of all KV blocks that the index lists for ``node``, even if the node is currently hidden from
+        lookups. The keys are grouped by storage tier and are unordered within a tier.
+        """
         return [(Tier(tier), keys) for tier, keys in self.packed_snapshot(node)]
 
     def stats(self) -> IndexStats:
-        """Sizes, for metrics. ``memory_bytes`` is what the core asked the allocator for."""
+        """Return size statistics of the prefix index, for metrics. ``memory_bytes`` is the memory allocated by the
+        index's C++ implementation.
+        """
         return IndexStats(**self.sizes())

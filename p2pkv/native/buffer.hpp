@@ -1,4 +1,4 @@
-// The memory of a Python object that has a contiguous buffer, held for as long as this lives. Needs the GIL.
+// An RAII handle on a Python object's contiguous buffer. Construction and destruction need the GIL.
 #pragma once
 #include <nanobind/nanobind.h>
 

@@ -3,10 +3,10 @@
 #include <cstdint>
 #include <cstring>
 
-// glibc's memcpy is `rep movsb` for sizes like ours, and on AMD's Zen 3 and 4 that takes 6 to 20 times as long where the
-// destination lies just behind the source modulo 4 KiB (glibc bug 30994): a slot of the arena begins on a page, a Python
-// bytearray 16 or 32 bytes after one. Plain vector moves are as fast as the best case of memcpy there. On other makers'
-// processors memcpy knows best (Sapphire Rapids: 16 x 1 MiB in 1.34 ms, by the moves below in 1.69).
+// glibc's memcpy uses `rep movsb` for block-sized copies. On AMD Zen 3 and 4, that is 6 to 20 times slower if the
+// destination is slightly after the source modulo 4 KiB (glibc bug 30994). This case is common: arena slots are
+// page-aligned, and a Python bytearray starts 16 or 32 bytes into a page. Plain vector moves match memcpy's best case on
+// those CPUs. On other vendors' CPUs memcpy is faster (Sapphire Rapids, 16 x 1 MiB: 1.34 ms against 1.69 ms).
 #if defined(__x86_64__)
 #include <immintrin.h>
 
@@ -15,7 +15,7 @@ namespace {
 
 constexpr size_t kSmall = 2048;  // below this memcpy does not use `rep movsb`
 
-template <bool kAway>
+template <bool kNonTemporal>
 __attribute__((target("avx"))) void copy_avx(char* dst, const char* src, size_t length) {
     const size_t head = -reinterpret_cast<uintptr_t>(dst) & 31;  // aligned stores: one cache line each
     std::memcpy(dst, src, head);
@@ -25,7 +25,7 @@ __attribute__((target("avx"))) void copy_avx(char* dst, const char* src, size_t 
         auto* to = reinterpret_cast<__m256i*>(dst);
         const __m256i a = _mm256_loadu_si256(from), b = _mm256_loadu_si256(from + 1), c = _mm256_loadu_si256(from + 2),
                       d = _mm256_loadu_si256(from + 3);
-        if constexpr (kAway) {
+        if constexpr (kNonTemporal) {
             _mm256_stream_si256(to, a), _mm256_stream_si256(to + 1, b), _mm256_stream_si256(to + 2, c),
                 _mm256_stream_si256(to + 3, d);
         } else {
@@ -34,7 +34,7 @@ __attribute__((target("avx"))) void copy_avx(char* dst, const char* src, size_t 
         }
     }
     std::memcpy(dst, src, length);
-    if constexpr (kAway) _mm_sfence();
+    if constexpr (kNonTemporal) _mm_sfence();
 }
 
 const bool has_avx = (__builtin_cpu_init(), __builtin_cpu_supports("avx") != 0);
@@ -50,7 +50,7 @@ void copy_bytes(void* dst, const void* src, size_t length) {
     }
 }
 
-void copy_away(void* dst, const void* src, size_t length) {
+void copy_non_temporal(void* dst, const void* src, size_t length) {
     if (length < kSmall || !has_avx) {
         std::memcpy(dst, src, length);
     } else {
@@ -66,7 +66,7 @@ namespace p2pkv {
 
 void copy_bytes(void* dst, const void* src, size_t length) { std::memcpy(dst, src, length); }
 
-void copy_away(void* dst, const void* src, size_t length) { std::memcpy(dst, src, length); }
+void copy_non_temporal(void* dst, const void* src, size_t length) { std::memcpy(dst, src, length); }
 
 }  // namespace p2pkv
 

@@ -1,4 +1,4 @@
-// memcpy for whole blocks, at the same speed wherever source and destination lie.
+// memcpy replacements for whole blocks, whose speed does not depend on the alignment of source and destination.
 #pragma once
 #include <cstddef>
 
@@ -7,9 +7,8 @@ namespace p2pkv {
 // The ranges must not overlap.
 void copy_bytes(void* dst, const void* src, size_t length);
 
-// For destinations that nobody on this processor reads soon, as an engine's staging memory, from where blocks go to a GPU:
-// written past the caches, without reading what was there. Twice as fast where the destination is cold, and what is in the
-// caches (the next block to be copied, above all) stays there.
-void copy_away(void* dst, const void* src, size_t length);
+// Copy with non-temporal stores, for destinations that this CPU will not read soon, such as an engine's GPU staging
+// memory. This is twice as fast for a cold destination, and does not evict the next source block from the CPU cache.
+void copy_non_temporal(void* dst, const void* src, size_t length);
 
 }  // namespace p2pkv

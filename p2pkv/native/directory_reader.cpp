@@ -17,15 +17,15 @@ constexpr uint64_t kEntriesMax = uint64_t{1} << 31;
 DirectoryReader::DirectoryReader(const void* table, size_t table_bytes, void* marks, size_t marks_bytes, const void* arena,
                                  size_t arena_bytes, bool unchecked)
     : arena_(static_cast<const unsigned char*>(arena)), unchecked_(unchecked) {
-    if (table_bytes < directory::kPageBytes) throw std::invalid_argument("the directory is too small");
-    std::memcpy(&header_, table, sizeof header_);  // once: nobody can change what was checked
+    if (table_bytes < directory::kPageBytes) throw std::invalid_argument("the block directory is too small");
+    std::memcpy(&header_, table, sizeof header_);  // a private copy, so that it cannot change after validation
     const bool known = header_.magic == directory::kMagic && header_.version == directory::kVersion &&
                        header_.entry_bytes == sizeof(directory::Entry);
-    if (!known) throw std::invalid_argument("not a directory of this version");
+    if (!known) throw std::invalid_argument("not a block directory of this version");
     const bool fits = std::has_single_bit(header_.buckets) && header_.buckets <= kEntriesMax && header_.entries <= kEntriesMax &&
                       table_bytes >= directory::table_bytes(header_.buckets, header_.entries) &&
                       marks_bytes >= directory::marks_bytes(header_.entries) && header_.arena_bytes <= arena_bytes;
-    if (!fits) throw std::invalid_argument("the directory's parts do not fit each other");
+    if (!fits) throw std::invalid_argument("the block directory's sizes are inconsistent");
     const char* at = static_cast<const char*>(table);
     buckets_ = reinterpret_cast<const directory::Bucket*>(at + directory::buckets_at());
     entries_ = reinterpret_cast<const directory::Entry*>(at + directory::entries_at(header_.buckets));
@@ -33,7 +33,7 @@ DirectoryReader::DirectoryReader(const void* table, size_t table_bytes, void* ma
     marks_ = reinterpret_cast<std::atomic<unsigned char>*>(static_cast<char*>(marks) + directory::marks_at());
 }
 
-bool DirectoryReader::is(const directory::Entry& entry, uint64_t space, std::string_view key) const {
+bool DirectoryReader::matches(const directory::Entry& entry, uint64_t space, std::string_view key) const {
     if (entry.space.load(kRelaxed) != space || entry.key_bytes.load(kRelaxed) != key.size()) return false;
     uint64_t words[directory::kKeyBytes / 8] = {};
     std::memcpy(words, key.data(), key.size());
@@ -52,7 +52,7 @@ bool DirectoryReader::find(uint64_t space, std::string_view key, uint64_t length
             if (found == 0 || static_cast<uint32_t>(found >> 32) != hash.tag || number >= header_.entries) continue;
             const directory::Entry& entry = entries_[number];
             const uint64_t version = entry.version.load(std::memory_order_acquire);
-            if (version % 2 != 0 || !is(entry, space, key)) continue;
+            if (version % 2 != 0 || !matches(entry, space, key)) continue;
             const uint64_t offset = entry.offset.load(kRelaxed);
             const bool inside = length <= header_.arena_bytes && offset <= header_.arena_bytes - length;
             if (entry.length.load(kRelaxed) != length || !inside) continue;
@@ -63,10 +63,10 @@ bool DirectoryReader::find(uint64_t space, std::string_view key, uint64_t length
     return false;
 }
 
-bool DirectoryReader::copy(uint64_t space, std::string_view key, unsigned char* out, uint64_t length, bool away) const {
+bool DirectoryReader::copy(uint64_t space, std::string_view key, unsigned char* out, uint64_t length, bool bypass_cache) const {
     Found found;
     if (!find(space, key, length, &found)) return false;
-    if (!guarded_copy(out, arena_ + found.offset, length, CopyDeadline::max(), away)) return false;
+    if (!guarded_copy(out, arena_ + found.offset, length, CopyDeadline::max(), bypass_cache)) return false;
     std::atomic_thread_fence(std::memory_order_acquire);
     if (found.entry->version.load(kRelaxed) != found.version && !unchecked_) return false;
     marks_[found.entry - entries_].store(1, kRelaxed);

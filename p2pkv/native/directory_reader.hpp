@@ -1,4 +1,4 @@
-// The directory as an engine reads it: a block that is in the arena is copied out without asking anybody.
+// The engine's side of the block directory: copies blocks out of the arena without a request to the agent.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -10,16 +10,16 @@ namespace p2pkv {
 
 class DirectoryReader {
   public:
-    // Mappings of the two files, and of the arena; they stay the caller's and have to outlive this. Whatever is in them,
-    // nothing outside of them is read. `unchecked`, for tests: without the look afterwards.
-    // Throws std::invalid_argument: it is none, or of another version.
+    // Takes the mappings of the two directory files and of the arena, which must outlive the reader. It never reads outside
+    // them, whatever they contain. `unchecked` skips the version check after a copy, for tests.
+    // Throws std::invalid_argument if the table is not a block directory of this version.
     DirectoryReader(const void* table, size_t table_bytes, void* marks, size_t marks_bytes, const void* arena,
                     size_t arena_bytes, bool unchecked = false);
 
-    // Copy the block to `out`, which has room for `length` bytes. False: it is not here, has another length, or its slot
-    // was given to another while it was copied; `out` may have been written to. Thread-safe.
-    // Counts as a use of the block, and as a local hit. `away`: past the caches (copy.hpp).
-    bool copy(uint64_t space, std::string_view key, unsigned char* out, uint64_t length, bool away) const;
+    // Copy a block of `length` bytes to `out`. Returns false if the block is missing, has another length, or was evicted
+    // during the copy; `out` may then be partly written. Success counts as a use and as a local hit. Thread-safe.
+    // `bypass_cache` selects non-temporal stores (copy.hpp).
+    bool copy(uint64_t space, std::string_view key, unsigned char* out, uint64_t length, bool bypass_cache) const;
 
   private:
     struct Found {
@@ -28,7 +28,7 @@ class DirectoryReader {
     };
     bool find(uint64_t space, std::string_view key, uint64_t length, Found* out) const;
     const directory::Bucket& bucket(uint64_t hash) const { return buckets_[hash & (header_.buckets - 1)]; }
-    bool is(const directory::Entry& entry, uint64_t space, std::string_view key) const;
+    bool matches(const directory::Entry& entry, uint64_t space, std::string_view key) const;
 
     directory::Header header_;
     const directory::Bucket* buckets_;

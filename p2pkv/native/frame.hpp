@@ -1,5 +1,5 @@
-// The frame of every stream socket: 12 bytes of header, then a msgpack (or, for answers with blocks, a binary) body.
-// p2pkv/wire/frame.py says what each byte means.
+// The frame format of all stream sockets: a 12-byte header, then a msgpack body (binary in responses that carry blocks).
+// p2pkv/wire/frame.py specifies the fields.
 #pragma once
 #include <cstdint>
 #include <cstring>
@@ -18,7 +18,7 @@ struct Header {
     uint32_t request_id;
 };
 
-// `at`: kHeaderBytes bytes.
+// Parse the kHeaderBytes bytes at `at`.
 inline Header parse(const void* at) {
     const auto* bytes = static_cast<const unsigned char*>(at);
     Header header;
@@ -29,7 +29,7 @@ inline Header parse(const void* at) {
     return header;
 }
 
-// A header alone: for who appends `body_bytes` bytes.
+// Build a frame header. The caller appends `body_bytes` bytes.
 inline std::string begin(unsigned char type, size_t body_bytes, uint32_t request_id = 0) {
     std::string out(kHeaderBytes, '\0');
     const auto length = static_cast<uint32_t>(body_bytes);

@@ -12,9 +12,9 @@
 namespace p2pkv {
 namespace {
 
-// Half of a typical L2: the piece is still there when the hash reads it back.
-constexpr size_t kPiece = 256 << 10;
-constexpr size_t kAwayBytes = 512 << 10;  // more than this does not stay in a core's own cache anyway
+// Half of a typical L2 cache, so that a chunk is still cached when it is hashed.
+constexpr size_t kChunkBytes = 256 << 10;
+constexpr size_t kBypassCacheBytes = 512 << 10;  // larger copies do not fit in a core's cache, so they bypass it
 
 // volatile: only the signal handler reads it, so the compiler would otherwise drop the stores.
 thread_local sigjmp_buf* volatile armed = nullptr;
@@ -23,7 +23,7 @@ std::mutex install_mutex;
 
 void on_sigbus(int signal_number, siginfo_t* info, void* context) {
     if (armed != nullptr) siglongjmp(*armed, 1);
-    // Pass it on once: who gets it may pass it back (Python's faulthandler restores the handler it found, perhaps ours).
+    // Chain to the previous handler only once: it may chain back (Python's faulthandler restores the handler it found).
     static volatile std::sig_atomic_t passed_on = 0;
     if (passed_on != 0) {
         std::signal(SIGBUS, SIG_DFL);
@@ -39,21 +39,21 @@ void on_sigbus(int signal_number, siginfo_t* info, void* context) {
     }
 }
 
-// Others (Python's faulthandler) may install their own handler after ours, so look each time: one cheap system call.
+// Python's faulthandler may replace this handler later, so check before every copy. That costs one cheap system call.
 void ensure_handler() {
     struct sigaction now {};
     sigaction(SIGBUS, nullptr, &now);
     if ((now.sa_flags & SA_SIGINFO) != 0 && now.sa_sigaction == on_sigbus) return;
     std::lock_guard lock(install_mutex);
-    struct sigaction ours {};
-    ours.sa_sigaction = on_sigbus;
-    ours.sa_flags = SA_SIGINFO | SA_NODEFER;  // NODEFER: leaving by siglongjmp must not leave SIGBUS blocked
-    sigemptyset(&ours.sa_mask);
-    sigaction(SIGBUS, &ours, &now);
+    struct sigaction handler {};
+    handler.sa_sigaction = on_sigbus;
+    handler.sa_flags = SA_SIGINFO | SA_NODEFER;  // NODEFER: leaving by siglongjmp must not leave SIGBUS blocked
+    sigemptyset(&handler.sa_mask);
+    sigaction(SIGBUS, &handler, &now);
     if (!((now.sa_flags & SA_SIGINFO) != 0 && now.sa_sigaction == on_sigbus)) previous = now;
 }
 
-// No object with a destructor may live in a frame that siglongjmp leaves: these bodies are plain.
+// `body` must not create objects with destructors, because siglongjmp skips them.
 bool run_guarded(void (*body)(void*), void* argument) {
     ensure_handler();
     sigjmp_buf here;
@@ -75,7 +75,7 @@ struct Job {
     CopyDeadline deadline;
     HashState* state;
     bool expired;
-    bool away = false;
+    bool bypass_cache = false;
 };
 
 bool expired(Job* job) {
@@ -85,16 +85,16 @@ bool expired(Job* job) {
 
 void copy_body(void* argument) {
     auto* job = static_cast<Job*>(argument);
-    const auto copy = job->away ? copy_away : copy_bytes;
-    for (size_t done = 0; done < job->length && !expired(job); done += kPiece)
-        copy(job->dst + done, job->src + done, std::min(kPiece, job->length - done));
+    const auto copy = job->bypass_cache ? copy_non_temporal : copy_bytes;
+    for (size_t done = 0; done < job->length && !expired(job); done += kChunkBytes)
+        copy(job->dst + done, job->src + done, std::min(kChunkBytes, job->length - done));
 }
 
 void copy_hash_body(void* argument) {
     auto* job = static_cast<Job*>(argument);
     const HashOps& ops = hash_ops();
-    for (size_t done = 0; done < job->length && !expired(job); done += kPiece) {
-        const size_t n = std::min(kPiece, job->length - done);
+    for (size_t done = 0; done < job->length && !expired(job); done += kChunkBytes) {
+        const size_t n = std::min(kChunkBytes, job->length - done);
         copy_bytes(job->dst + done, job->src + done, n);
         ops.update(job->state, job->dst + done, n);
     }
@@ -108,11 +108,11 @@ void hash_body(void* argument) {
 }  // namespace
 
 bool guarded_copy(void* dst, const void* src, size_t length, CopyDeadline deadline) {
-    return guarded_copy(dst, src, length, deadline, length >= kAwayBytes);
+    return guarded_copy(dst, src, length, deadline, length >= kBypassCacheBytes);
 }
 
-bool guarded_copy(void* dst, const void* src, size_t length, CopyDeadline deadline, bool away) {
-    Job job{static_cast<char*>(dst), static_cast<const char*>(src), length, deadline, nullptr, false, away};
+bool guarded_copy(void* dst, const void* src, size_t length, CopyDeadline deadline, bool bypass_cache) {
+    Job job{static_cast<char*>(dst), static_cast<const char*>(src), length, deadline, nullptr, false, bypass_cache};
     return run_guarded(copy_body, &job) && !job.expired;
 }
 

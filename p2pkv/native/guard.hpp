@@ -1,10 +1,10 @@
-// Copies that survive memory going away underneath them.
+// Memory copies that survive SIGBUS and stop at a deadline.
 //
-// An engine's region is a file that the engine can truncate at any time; touching a mapped page behind its end raises
+// An engine's region is a file that the engine can truncate at any time. Accessing a mapped page beyond its end raises
 // SIGBUS, which would kill the agent. guarded_copy() turns that into a return value.
 //
-// Every copy also has a deadline, looked at before each piece: an agent that was stopped (SIGSTOP) and wakes up must not
-// go on writing into slots that their engine has meanwhile given to somebody else.
+// The deadline is checked before each chunk. An agent that resumes after SIGSTOP must not keep writing into memory that
+// the engine has since reused.
 #pragma once
 #include <chrono>
 #include <cstddef>
@@ -15,14 +15,14 @@ namespace p2pkv {
 
 using CopyDeadline = std::chrono::steady_clock::time_point;
 
-// Copy `length` bytes; false when a page of either side is gone or the deadline passed (some bytes may have been copied).
+// Copy `length` bytes. Returns false, possibly after a partial copy, on SIGBUS or if the deadline passes.
 bool guarded_copy(void* dst, const void* src, size_t length, CopyDeadline deadline);
 
-// `away`: past the caches (copy.hpp); the former decides by the length.
-bool guarded_copy(void* dst, const void* src, size_t length, CopyDeadline deadline, bool away);
+// `bypass_cache` selects non-temporal stores (copy.hpp). The overload above decides that from the length.
+bool guarded_copy(void* dst, const void* src, size_t length, CopyDeadline deadline, bool bypass_cache);
 
-// Copy and checksum in one pass: each piece is hashed while it is hot in the cache. The digest is of the bytes that
-// were written to `dst`, so that a source which changes meanwhile cannot make digest and copy differ.
+// Copy and checksum in one pass, hashing each chunk while it is cached. The digest covers the bytes written to `dst`, so
+// it matches the copy even if the source changes concurrently.
 bool guarded_copy_hash(void* dst, const void* src, size_t length, CopyDeadline deadline, Digest* digest);
 
 bool guarded_hash(const void* src, size_t length, Digest* digest);

@@ -8,7 +8,7 @@ namespace p2pkv {
 
 using Digest = std::array<unsigned char, 16>;
 
-// Opaque room for one XXH3_state_t, whatever the width it was compiled for.
+// Opaque storage for one XXH3_state_t of any vector width.
 struct alignas(64) HashState {
     unsigned char bytes[640];
 };
@@ -24,7 +24,7 @@ extern const HashOps hash_ops_baseline;
 extern const HashOps hash_ops_avx2;
 extern const HashOps hash_ops_avx512;
 
-// Chosen once, at load time, from what the CPU says it has.
+// Return the implementation for this CPU, which is selected once.
 const HashOps& hash_ops();
 
 }  // namespace p2pkv

@@ -62,7 +62,7 @@ bool IoEngine::submit(std::unique_ptr<Receive> transfer) {
         std::lock_guard lock(mutex_);
         if (stopping_ || job >= kTimerJob || entries_.size() >= transfers_max_ || entries_.contains(job)) return false;
     }
-    const Transfer::Want want = transfer->begin();  // outside the lock: others have transfers to step
+    const Transfer::Want want = transfer->begin();  // outside the lock, so that other transfers keep running
     if (want == Transfer::Want::done) {
         report(*transfer);
         return true;
@@ -81,7 +81,7 @@ bool IoEngine::submit(std::unique_ptr<Receive> transfer) {
     event.data.u64 = job;
     if (epoll_ctl(epoll_, EPOLL_CTL_ADD, fd, &event) != 0) {
         entry.transfer->code = Code::closed;
-        entry.transfer->detail = "the socket cannot be watched";
+        entry.transfer->detail = "cannot add the socket to epoll";
         report(*entry.transfer);
         entries_.erase(job);
         return true;
@@ -108,14 +108,14 @@ void IoEngine::stop() {
 }
 
 void IoEngine::report(Receive& transfer) {
-    IoEvent event = transfer.take_news();
+    IoEvent event = transfer.take_progress();
     event.final = true;
     event.code = transfer.code;
     event.detail = std::move(transfer.detail);
     completions_.push(std::move(event));
 }
 
-// Takes the entry out of every table first, so that nobody can step it again, then tells.
+// Removes the entry from epoll and the table before reporting it, so that it cannot be stepped again.
 void IoEngine::finish(uint64_t job, Entry& entry) {
     epoll_ctl(epoll_, EPOLL_CTL_DEL, entry.transfer->fd, nullptr);
     const std::unique_ptr<Receive> transfer = std::move(entry.transfer);
@@ -136,7 +136,7 @@ void IoEngine::step(uint64_t job) {
     }
     const Transfer::Want want = entry->transfer->step();
     if (want == Transfer::Want::done) return finish(job, *entry);
-    if (entry->transfer->has_news()) completions_.push(entry->transfer->take_news());
+    if (entry->transfer->has_progress()) completions_.push(entry->transfer->take_progress());
     const uint32_t events = want == Transfer::Want::read ? EPOLLIN : EPOLLOUT;
     if (events != entry->armed) {
         epoll_event event{};
@@ -147,7 +147,7 @@ void IoEngine::step(uint64_t job) {
     }
 }
 
-// Ends what is past its deadline or cancelled, and sets the timer for the next.
+// Ends expired and cancelled transfers, and sets the timer for the next deadline.
 void IoEngine::sweep() {
     const auto now = Clock::now();
     std::vector<std::pair<uint64_t, Entry*>> ended;
@@ -176,7 +176,7 @@ void IoEngine::run() {
     epoll_event events[kEventsMax];
     while (true) {
         const int n = epoll_wait(epoll_, events, kEventsMax, -1);
-        bool look = false;
+        bool needs_sweep = false;
         for (int i = 0; i < n; ++i) {
             const uint64_t job = events[i].data.u64;
             if (job < kTimerJob) {
@@ -185,9 +185,9 @@ void IoEngine::run() {
             }
             uint64_t count;
             [[maybe_unused]] const ssize_t got = read(job == kWakeJob ? wake_fd_ : timer_fd_, &count, sizeof count);
-            look = true;
+            needs_sweep = true;
         }
-        if (!look) continue;
+        if (!needs_sweep) continue;
         sweep();
         std::lock_guard lock(mutex_);
         if (stopping_ && entries_.empty()) return;

@@ -1,4 +1,4 @@
-// One thread, one epoll set, many transfers: a stalled peer costs a table entry, not a thread.
+// Runs many receive transfers on one thread with epoll, so a stalled peer costs a table entry instead of a thread.
 #pragma once
 #include <atomic>
 #include <memory>
@@ -17,9 +17,9 @@ class IoEngine {
     ~IoEngine();
 
     int fd() const { return completions_.fd(); }
-    // False when the table is full or the engine is stopped; the transfer was not started then.
+    // Start a transfer. Returns false, without starting it, if the table is full or the engine is stopped.
     bool submit(std::unique_ptr<Receive> transfer);
-    // Its final event comes as for every transfer (`cancelled`, unless it had just ended by itself).
+    // Cancel a transfer. It still gets a final event: `cancelled`, unless it had already ended.
     void cancel(uint64_t job);
     std::vector<IoEvent> drain() { return completions_.drain(); }
     void stop();

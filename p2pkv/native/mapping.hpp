@@ -1,4 +1,4 @@
-// A file's memory, mapped where huge pages can be mapped as such, and its pages provided.
+// File mappings aligned for huge pages, and helpers that populate their pages.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -7,8 +7,8 @@ namespace p2pkv {
 
 constexpr size_t kHugePageBytes = 2 << 20;
 
-// The first `length` bytes of a file, shared, from an address that is a multiple of a huge page: elsewhere the kernel maps
-// every 4 KiB of a huge page one by one. Unmapped when this ends.
+// A shared mapping of a file's first `length` bytes, unmapped on destruction. It is aligned to a huge page, because the
+// kernel would otherwise map each 4 KiB of a huge page separately.
 class Mapping {
   public:
     // Throws std::system_error.
@@ -27,11 +27,11 @@ class Mapping {
     const bool writable_;
 };
 
-// Have the kernel provide pages now; what is in them stays. 0, or errno.
+// Fault in a range of pages without changing their contents. Returns 0 or an errno.
 int populate(uintptr_t address, size_t length);
 
-// Have the whole huge pages of this range be huge pages, whatever the system's settings for transparent huge pages say:
-// madvise's MADV_COLLAPSE (Linux 6.1) is for programs that know. What is in them stays. How many bytes are in huge pages now.
+// Collapse a range into huge pages with MADV_COLLAPSE (Linux 6.1), which ignores the system's transparent huge page
+// settings and preserves the contents. Returns the number of bytes now in huge pages.
 size_t collapse(uintptr_t address, size_t length);
 
 }  // namespace p2pkv

@@ -55,7 +55,7 @@ void PageTable::erase(size_t at) {
     --size_;
 }
 
-// The bucket stays until the end of `apply`: a block that only moves to another page has neither gone nor come.
+// The bucket stays until the end of `apply`, so that a block that only moves to another page is not reported as a change.
 void PageTable::empty(uint32_t pool, uint32_t number) {
     Pool& owner = pools_[pool];
     if (number >= owner.pages.size() || owner.pages[number].generation == 0) return;
@@ -100,7 +100,7 @@ std::vector<PageTable::Change> PageTable::apply(uint32_t pool, std::span<const u
         if (bucket.first == kFree) {
             bucket = {keys[i], kEnd};
             ++size_;
-            changes[each.group].came.push_back(keys[i]);
+            changes[each.group].added.push_back(keys[i]);
         }
         Page& page = owner.pages[each.page];
         page = {each.generation, keys[i], bucket.first, each.group, static_cast<uint32_t>(each.key.size()), {}};
@@ -112,8 +112,8 @@ std::vector<PageTable::Change> PageTable::apply(uint32_t pool, std::span<const u
         const size_t at = probe(old.index_key);
         if (buckets_[at].first != kEnd) continue;
         erase(at);
-        changes[old.group].gone.push_back(old.index_key);
-        changes[old.group].gone_hashes.push_back(old.hash());
+        changes[old.group].removed.push_back(old.index_key);
+        changes[old.group].removed_hashes.push_back(old.hash());
     }
     return changes;
 }

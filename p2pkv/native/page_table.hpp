@@ -1,4 +1,4 @@
-// Which block is in which KV page of this node's engines (p2pkv/agent/hbm/pools.py). Not thread-safe.
+// Maps blocks to the KV pages of this node's engines (p2pkv/agent/hbm/pools.py). Not thread-safe.
 //
 // Eight GPUs replace 25,000 of about 400,000 entries a second, so nearly every access misses the CPU's caches. The table
 // therefore has one probe for all pools, and works on batches whose buckets it prefetches.
@@ -21,11 +21,11 @@ class PageTable {
         uint64_t generation;
         std::string_view key;
     };
-    /// Index keys of one KV-cache group that are now in some page and were in none, and the reverse. `gone_hashes`: the
-    /// block hashes of `gone`, valid until the next call.
+    /// The index keys of one KV-cache group that gained their first page (`added`) or lost their last (`removed`).
+    /// `removed_hashes` holds the latter's block hashes, which are valid until the next call.
     struct Change {
-        std::vector<uint64_t> came, gone;
-        std::vector<std::string_view> gone_hashes;
+        std::vector<uint64_t> added, removed;
+        std::vector<std::string_view> removed_hashes;
     };
     /// The blocks of a query that one pool holds: their positions in the query, their pages, and those pages' generations.
     struct Found {
@@ -40,7 +40,7 @@ class PageTable {
     void remove_pool(uint32_t pool);
 
     /// Empties pages, then fills pages, and returns the changes by group. Throws std::invalid_argument, with nothing
-    /// changed, if a filled page has a number, group, generation or key that cannot be.
+    /// changed, if a filled page has an invalid number, group, generation or key.
     std::vector<Change> apply(uint32_t pool, std::span<const uint32_t> emptied, std::span<const Filled> filled);
 
     /// Finds each block in the first of `pools` that has it in a page whose generation is still current.
@@ -69,7 +69,7 @@ class PageTable {
         std::string_view hash() const { return {key.data(), key_bytes}; }
     };
     struct Pool {
-        std::vector<uint64_t> spaces;  // by group; none: this number is unused
+        std::vector<uint64_t> spaces;  // one per group; empty if this pool number is unused
         std::span<const uint64_t> generations;
         std::vector<Page> pages;  // up to the highest that was ever filled
         size_t filled = 0;

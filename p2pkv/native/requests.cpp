@@ -11,11 +11,11 @@ namespace {
 using frame::kHeaderBytes;
 constexpr size_t kKeyBytesMin = 8;
 constexpr size_t kKeyBytesMax = 64;
-constexpr size_t kRoomKept = 64 << 10;  // a connection that idles keeps at most so much
+constexpr size_t kIdleBufferBytes = 64 << 10;  // the most buffer capacity that an idle connection keeps
 
 const char* problem(const frame::Header& header) {
-    if (header.version != frame::kVersion) return "frame has a version this build does not speak";
-    if (header.type != kTypeGet && header.type != kTypeRelease) return "only GET and RELEASE belong on a data connection";
+    if (header.version != frame::kVersion) return "unsupported frame version";
+    if (header.type != kTypeGet && header.type != kTypeRelease) return "only GET and RELEASE are allowed on a data connection";
     if (header.length > (header.type == kTypeGet ? kRequestBytesMax : kReleaseBytesMax)) return "frame is too large";
     return nullptr;
 }
@@ -27,7 +27,7 @@ const char* Inbox::feed(std::string_view bytes) {
     bytes_.append(bytes);
     while (bytes_.size() - scanned_ >= kHeaderBytes) {
         const frame::Header header = frame::parse(bytes_.data() + scanned_);
-        if (const char* wrong = problem(header)) return wrong;
+        if (const char* error = problem(header)) return error;
         if (bytes_.size() - scanned_ - kHeaderBytes < header.length) break;
         scanned_ += kHeaderBytes + header.length;
         if (++queued_ > kRequestsQueuedMax) return "a data connection carries one request at a time";
@@ -51,7 +51,7 @@ void Inbox::tidy() {
     bytes_.erase(0, taken_);
     scanned_ -= taken_;
     taken_ = 0;
-    if (bytes_.capacity() > kRoomKept && bytes_.size() < kRoomKept) bytes_.shrink_to_fit();
+    if (bytes_.capacity() > kIdleBufferBytes && bytes_.size() < kIdleBufferBytes) bytes_.shrink_to_fit();
 }
 
 bool parse_get(std::string_view body, BlocksRequest* out) {

@@ -1,5 +1,5 @@
-// What a reader may say on a data connection, cut out of its bytes: GET and RELEASE, in the frames of p2pkv/wire/frame.py
-// with the bodies of p2pkv/wire/peer.py. Sans-IO, and holds no more than what has arrived.
+// Parses the requests on a data connection, GET and RELEASE. p2pkv/wire/frame.py defines their frames and
+// p2pkv/wire/peer.py their bodies. Sans-IO; it buffers only bytes that have actually arrived.
 #pragma once
 #include <cstdint>
 #include <string>
@@ -12,41 +12,40 @@ constexpr unsigned char kTypeRelease = 10;  // p2pkv/wire/peer.py
 constexpr unsigned char kTypeGet = 12;
 constexpr unsigned char kTypeGot = 13;
 constexpr unsigned char kTypeError = 31;
-constexpr size_t kGotRecordBytes = 32;     // per asked hash: docs/protocol.md
+constexpr size_t kGotRecordBytes = 32;     // per requested hash; see docs/protocol.md
 constexpr size_t kKeysMax = 16384;         // p2pkv/wire/fields.py
-constexpr size_t kRequestBytesMax = 2 << 20;  // the largest lawful GET has 1.1 MiB
+constexpr size_t kRequestBytesMax = 2 << 20;  // the largest valid GET is 1.1 MiB
 constexpr size_t kReleaseBytesMax = 64;    // an array of one integer
-constexpr size_t kRequestsQueuedMax = 16;  // a connection carries one at a time; what is sent ahead is bounded
+constexpr size_t kRequestsQueuedMax = 16;  // requests are served one at a time; this bounds pipelining
 
-// What GET asks for.
+// A parsed GET request.
 struct BlocksRequest {
     uint64_t space = 0;
     uint32_t ttl_ms = 0;
-    std::vector<std::string_view> keys;  // into the inbox
+    std::vector<std::string_view> keys;  // views into the inbox
 };
 
 class Inbox {
   public:
-    // Take bytes in. nullptr, or why the connection has to end; nothing may be fed or taken after that.
+    // Append received bytes. Returns nullptr, or a protocol error, after which the inbox must not be used.
     const char* feed(std::string_view bytes);
 
-    // The type of the next whole frame and its body, which stays valid until feed() or tidy(). False: there is none.
+    // Return the next complete frame's type and body, or false if there is none. The body is valid until feed() or tidy().
     bool next(unsigned char* type, std::string_view* body);
 
-    // Forget what was taken, and give room back that a large request needed.
+    // Discard consumed frames, and shrink the buffer after a large request.
     void tidy();
 
     size_t queued() const { return queued_; }
 
   private:
     std::string bytes_;
-    size_t taken_ = 0;    // up to here frames were given out
-    size_t scanned_ = 0;  // up to here whole frames are known
-    size_t queued_ = 0;   // whole frames between the two
+    size_t taken_ = 0;    // the end of the frames already returned
+    size_t scanned_ = 0;  // the end of the last complete frame
+    size_t queued_ = 0;   // the number of complete frames not returned yet
 };
 
-// False: the body is not that message, the whole of it and nothing more. Fields that a later version has added are not
-// looked at.
+// Both return false unless the body is exactly one valid message. Extra fields from later versions are ignored.
 bool parse_get(std::string_view body, BlocksRequest* out);
 bool parse_release(std::string_view body);
 

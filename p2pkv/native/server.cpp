@@ -18,9 +18,9 @@ namespace p2pkv {
 namespace {
 
 constexpr size_t kReceiveBytes = 64 << 10;
-constexpr uint64_t kTurnBytes = 4 << 20;  // then another connection gets its turn
-constexpr size_t kEventsUnreadMax = 256;  // a peer that reconnects to be wrong again must not fill memory
-constexpr size_t kBeyondMax = 64;  // connections over the bound that wait to take the place of idle ones
+constexpr uint64_t kTurnBytes = 4 << 20;  // sent to one connection before yielding to the others
+constexpr size_t kEventsUnreadMax = 256;  // bounds memory if a peer keeps reconnecting with protocol errors
+constexpr size_t kOverLimitMax = 64;  // connections over the limit that may wait to replace idle ones
 constexpr int kEventsMax = 64;
 constexpr uint64_t kWakeId = 0;
 constexpr double kNever = std::numeric_limits<double>::infinity();
@@ -30,7 +30,7 @@ double seconds_now() { return std::chrono::duration<double>(Clock::now().time_si
 void store32(char* at, uint32_t value) { std::memcpy(at, &value, sizeof value); }
 void store64(char* at, uint64_t value) { std::memcpy(at, &value, sizeof value); }
 
-// Tries it, on the first byte.
+// Returns whether sendfile works on this file, by trying it on the first byte.
 bool can_sendfile(int file) {
     int ends[2];
     if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends) != 0) return false;
@@ -47,13 +47,13 @@ uint64_t bytes_of(const store::Pinned& pinned) {
     return bytes;
 }
 
-// Why a connection is about to be closed.
-void say_last(int fd, const char* code, const char* why) {
-    const std::string words = error_frame(code, why);
-    [[maybe_unused]] const ssize_t n = send(fd, words.data(), words.size(), MSG_NOSIGNAL | MSG_DONTWAIT);
+// Send a best-effort ERROR frame before closing a connection.
+void send_final_error(int fd, const char* code, const char* why) {
+    const std::string message = error_frame(code, why);
+    [[maybe_unused]] const ssize_t n = send(fd, message.data(), message.size(), MSG_NOSIGNAL | MSG_DONTWAIT);
 }
 
-// For epoll_wait: rounded up, so that what is due is due when it returns.
+// Return an epoll_wait timeout, rounded up so that the deadline has passed when the wait ends.
 int milliseconds_until(double when, double now) {
     if (when == kNever) return -1;
     return static_cast<int>(std::clamp(std::ceil((when - now) * 1e3), 0.0, 60'000.0));
@@ -63,8 +63,8 @@ int milliseconds_until(double when, double now) {
 
 Server::Server(store::Store* store, int file, const unsigned char* mapping, double lease_ttl_s, size_t connections_max,
                double bytes_per_s, unsigned threads)
-    : serving_{store, file, mapping, can_sendfile(file), lease_ttl_s, connections_max, Allowance(bytes_per_s)} {
-    for (unsigned i = 0; i < std::max(1u, threads); ++i) threads_.push_back(std::make_unique<ServerThread>(serving_));
+    : shared_{store, file, mapping, can_sendfile(file), lease_ttl_s, connections_max, TokenBucket(bytes_per_s)} {
+    for (unsigned i = 0; i < std::max(1u, threads); ++i) threads_.push_back(std::make_unique<ServerThread>(shared_));
 }
 
 bool Server::add(int fd, uint64_t node) { return threads_[next_++ % threads_.size()]->add(fd, node); }
@@ -74,27 +74,27 @@ void Server::stop() {
 }
 
 std::vector<ServerEvent> Server::drain() {
-    serving_.unread = 0;
-    return serving_.events.drain();
+    shared_.unread = 0;
+    return shared_.events.drain();
 }
 
-void Serving::tell(uint64_t node, const char* text) noexcept {
+void ServerState::log_error(uint64_t node, const char* text) noexcept {
     if (unread++ >= kEventsUnreadMax) return;
     try {
         events.push({node, text});
     } catch (const std::exception&) {
-        return;  // no memory to say it in
+        return;  // out of memory: drop the log entry
     }
 }
 
-bool Serving::may_send(uint64_t bytes) {
-    if (allowance.take(bytes)) return true;
+bool ServerState::may_send(uint64_t bytes) {
+    if (rate_limit.take(bytes)) return true;
     ++counters.refused;
     return false;
 }
 
-ServerThread::ServerThread(Serving& serving)
-    : serving_(serving),
+ServerThread::ServerThread(ServerState& shared)
+    : shared_(shared),
       epoll_(epoll_create1(EPOLL_CLOEXEC)),
       wake_fd_(eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC)),
       received_(std::make_unique<char[]>(kReceiveBytes)) {
@@ -122,11 +122,11 @@ bool ServerThread::add(int fd, uint64_t node) {
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
     {
         std::lock_guard lock(mutex_);
-        if (const size_t active = serving_.active; !stopping_ && active < serving_.connections_max + kBeyondMax) {
-            ++serving_.active;
-            incoming_.push_back({fd, node, active >= serving_.connections_max});
+        if (const size_t active = shared_.active; !stopping_ && active < shared_.connections_max + kOverLimitMax) {
+            ++shared_.active;
+            incoming_.push_back({fd, node, active >= shared_.connections_max});
             wake();
-            return active < serving_.connections_max;
+            return active < shared_.connections_max;
         }
     }
     refuse(fd);
@@ -134,18 +134,18 @@ bool ServerThread::add(int fd, uint64_t node) {
 }
 
 void ServerThread::refuse(int fd) {
-    ++serving_.counters.connections_refused;
-    if (!stopping_) say_last(fd, "busy", "this peer has as many data connections as it may");
+    ++shared_.counters.connections_refused;
+    if (!stopping_) send_final_error(fd, "busy", "this peer has reached its limit of data connections");
     close(fd);
 }
 
-// Closes the connection that has been unused for longest; its reader dials again. One that has had no GET yet stays:
-// a reader does not try again when a connection that it has just dialled is closed.
-bool ServerThread::end_an_idle_one() {
+// Closes the connection that has been idle longest; its reader will reconnect. Connections without a GET so far are
+// exempt, because a reader does not retry when a newly opened connection is closed.
+bool ServerThread::close_idle_connection() {
     std::pair<double, uint64_t> oldest{kNever, 0};
     for (const auto& [id, connection] : connections_)
-        if (!connection.answer && connection.lease == 0 && connection.inbox.queued() == 0)
-            oldest = std::min(oldest, {connection.asked_at, id});
+        if (!connection.response && connection.lease == 0 && connection.inbox.queued() == 0)
+            oldest = std::min(oldest, {connection.last_get_at, id});
     if (oldest.first == kNever) return false;
     end(oldest.second, connections_.at(oldest.second), false);
     return true;
@@ -188,8 +188,8 @@ void ServerThread::take_incoming() {
         incoming.swap(incoming_);
     }
     for (Incoming& in : incoming) {
-        if (in.beyond && !end_an_idle_one()) {
-            --serving_.active;
+        if (in.over_limit && !close_idle_connection()) {
+            --shared_.active;
             refuse(in.fd);
             continue;
         }
@@ -198,22 +198,22 @@ void ServerThread::take_incoming() {
         event.events = EPOLLIN;
         event.data.u64 = id;
         if (epoll_ctl(epoll_, EPOLL_CTL_ADD, in.fd, &event) != 0) {
-            serving_.tell(in.node, "the socket cannot be watched");
+            shared_.log_error(in.node, "cannot add the socket to epoll");
             close(in.fd);
-            --serving_.active;
+            --shared_.active;
             continue;
         }
         connections_.try_emplace(id, in.fd, in.node);
     }
 }
 
-// One connection's share: at most one receive and about kTurnBytes of answers.
+// Serve one connection for one turn: at most one receive, and about kTurnBytes of responses.
 void ServerThread::turn(uint64_t id, Connection& connection) {
     Next next;
     try {
-        next = go_on(connection);
-    } catch (const std::exception& error) {  // no memory for this answer, say: that is this connection's end only
-        serving_.tell(connection.node, error.what());
+        next = advance(connection);
+    } catch (const std::exception& error) {  // e.g. out of memory for this response; close only this connection
+        shared_.log_error(connection.node, error.what());
         next = Next::end;
     }
     if (next == Next::read || next == Next::write) {
@@ -223,25 +223,25 @@ void ServerThread::turn(uint64_t id, Connection& connection) {
     end(id, connection, next == Next::cut);
 }
 
-ServerThread::Next ServerThread::go_on(Connection& connection) {
-    if (!connection.answer && connection.inbox.queued() == 0) {
+ServerThread::Next ServerThread::advance(Connection& connection) {
+    if (!connection.response && connection.inbox.queued() == 0) {
         const ssize_t n = recv(connection.fd, received_.get(), kReceiveBytes, MSG_DONTWAIT);
         if (n < 0 && (errno == EAGAIN || errno == EINTR)) return Next::read;
         if (n <= 0) return Next::end;
-        if (const char* wrong = connection.inbox.feed({received_.get(), static_cast<size_t>(n)})) return reject(connection, wrong);
+        if (const char* error = connection.inbox.feed({received_.get(), static_cast<size_t>(n)})) return reject(connection, error);
     }
     uint64_t sent = 0;
     while (true) {
-        if (connection.answer) {
+        if (connection.response) {
             if (seconds_now() >= connection.ends_at) return Next::cut;
-            const Transfer::Want want = connection.answer->step();
+            const Transfer::Want want = connection.response->step();
             if (want == Transfer::Want::write) return Next::write;
-            if (connection.answer->code != Code::ok) {
-                if (connection.answer->code != Code::closed) serving_.tell(connection.node, connection.answer->detail.c_str());
+            if (connection.response->code != Code::ok) {
+                if (connection.response->code != Code::closed) shared_.log_error(connection.node, connection.response->detail.c_str());
                 return Next::end;
             }
-            sent += connection.answer->bytes();
-            count_answer(connection);
+            sent += connection.response->bytes();
+            count_response(connection);
         }
         if (sent >= kTurnBytes && connection.inbox.queued() != 0) return Next::write;
         unsigned char type;
@@ -253,43 +253,43 @@ ServerThread::Next ServerThread::go_on(Connection& connection) {
     }
 }
 
-// Whatever comes means that the reader is done with the last answer.
+// Handle one request. Any request implies that the reader has finished with the previous response.
 ServerThread::Next ServerThread::serve(Connection& connection, unsigned char type, std::string_view body) {
     release(connection);
     if (type == kTypeRelease) return parse_release(body) ? Next::read : reject(connection, "malformed RELEASE");
-    if (!parse_get(body, &asked_)) return reject(connection, "malformed GET");
-    answer_get(connection);
+    if (!parse_get(body, &request_)) return reject(connection, "malformed GET");
+    respond_to_get(connection);
     return Next::read;
 }
 
-// Hold what was asked for. False: the reader may hold no more, and has been told so.
-bool ServerThread::hold(Connection& connection, store::Pinned* pinned) {
-    const double ttl_s = std::min(asked_.ttl_ms / 1e3, serving_.lease_ttl_s);
-    *pinned = serving_.store->pin(asked_.space, asked_.keys, ttl_s, seconds_now(), connection.node);
+// Pin the requested blocks. If the reader is at its lease limit, send "busy" and return false.
+bool ServerThread::pin_blocks(Connection& connection, store::Pinned* pinned) {
+    const double ttl_s = std::min(request_.ttl_ms / 1e3, shared_.lease_ttl_s);
+    *pinned = shared_.store->pin(request_.space, request_.keys, ttl_s, seconds_now(), connection.node);
     connection.lease = pinned->lease;
     connection.ends_at = pinned->expires_at;
-    serving_.counters.leases_given += pinned->lease != 0;
-    serving_.counters.leases_held += pinned->lease != 0;
-    if (pinned->lease != 0 || pinned->considered == asked_.keys.size()) return true;
-    ++serving_.counters.refused;
-    send_answer(connection, error_frame("busy", "this peer holds as much as it may"), {});
+    shared_.counters.leases_given += pinned->lease != 0;
+    shared_.counters.leases_held += pinned->lease != 0;
+    if (pinned->lease != 0 || pinned->considered == request_.keys.size()) return true;
+    ++shared_.counters.refused;
+    send_response(connection, error_frame("busy", "the reader has reached its lease limit on this peer"), {});
     return false;
 }
 
-// False: as much is being sent as may be. The reader has been told, and nothing is held for it.
-bool ServerThread::afford(Connection& connection, const store::Pinned& pinned) {
+// Charge the response to the bandwidth limit. If the limit is reached, release the lease, send "busy" and return false.
+bool ServerThread::charge_bandwidth(Connection& connection, const store::Pinned& pinned) {
     const uint64_t bytes = bytes_of(pinned);
-    if (bytes == 0 || serving_.may_send(bytes)) return true;
+    if (bytes == 0 || shared_.may_send(bytes)) return true;
     release(connection);
-    send_answer(connection, error_frame("busy", "this node sends as much as it may (transport.serve_max)"), {});
+    send_response(connection, error_frame("busy", "this node has reached its bandwidth limit (transport.serve_max)"), {});
     return false;
 }
 
-void ServerThread::answer_get(Connection& connection) {
-    ++serving_.counters.gets;
-    connection.asked_at = seconds_now();
+void ServerThread::respond_to_get(Connection& connection) {
+    ++shared_.counters.gets;
+    connection.last_get_at = seconds_now();
     store::Pinned pinned;
-    if (!hold(connection, &pinned) || !afford(connection, pinned)) return;
+    if (!pin_blocks(connection, &pinned) || !charge_bandwidth(connection, pinned)) return;
     std::string header = frame::begin(kTypeGot, pinned.places.size() * kGotRecordBytes);
     size_t at = header.size();
     header.resize(at + pinned.places.size() * kGotRecordBytes);
@@ -311,39 +311,39 @@ void ServerThread::answer_get(Connection& connection) {
             runs.push_back({place.offset, place.length});
         }
     }
-    send_answer(connection, std::move(header), std::move(runs), block_bytes);
+    send_response(connection, std::move(header), std::move(runs), block_bytes);
 }
 
-void ServerThread::send_answer(Connection& connection, std::string header, std::vector<FileRun> runs, uint64_t block_bytes) {
-    // Without a lease nothing can go stale, but who does not read must not keep the answer for ever either.
-    if (connection.lease == 0) connection.ends_at = seconds_now() + serving_.lease_ttl_s;
+void ServerThread::send_response(Connection& connection, std::string header, std::vector<FileRun> runs, uint64_t block_bytes) {
+    // A response without a lease cannot go stale, but it still needs a deadline in case the reader never reads it.
+    if (connection.lease == 0) connection.ends_at = seconds_now() + shared_.lease_ttl_s;
     check_at_ = std::min(check_at_, connection.ends_at);
     connection.block_bytes = block_bytes;
-    const int file = serving_.by_reference ? serving_.file : -1;
-    connection.answer.emplace(connection.fd, std::move(header), file, serving_.mapping, std::move(runs));
+    const int file = shared_.use_sendfile ? shared_.file : -1;
+    connection.response.emplace(connection.fd, std::move(header), file, shared_.mapping, std::move(runs));
 }
 
-// A reader that breaks an answer off keeps the blocks that it has received, so they count too.
-void ServerThread::count_answer(Connection& connection) {
-    serving_.counters.bytes_served += connection.answer->bytes();
-    if (connection.block_bytes != 0) serving_.counters.blocks_served += connection.answer->bytes() / connection.block_bytes;
-    connection.answer.reset();
+// Count the bytes and whole blocks sent, even of an interrupted response: the reader keeps the blocks that it received.
+void ServerThread::count_response(Connection& connection) {
+    shared_.counters.bytes_served += connection.response->bytes();
+    if (connection.block_bytes != 0) shared_.counters.blocks_served += connection.response->bytes() / connection.block_bytes;
+    connection.response.reset();
 }
 
-// Never in the middle of an answer: nothing is received or taken from the inbox while one is on its way.
+// Report a protocol error to the reader. This never interrupts a response, since no request is read while one is sent.
 ServerThread::Next ServerThread::reject(Connection& connection, const char* why) {
-    ++serving_.counters.protocol_errors;
-    serving_.tell(connection.node, why);
-    say_last(connection.fd, "protocol", why);
+    ++shared_.counters.protocol_errors;
+    shared_.log_error(connection.node, why);
+    send_final_error(connection.fd, "protocol", why);
     return Next::end;
 }
 
 void ServerThread::release(Connection& connection) {
     if (connection.lease == 0) return;
-    serving_.store->release(connection.lease, seconds_now(), connection.node);
+    shared_.store->release(connection.lease, seconds_now(), connection.node);
     connection.lease = 0;
     connection.ends_at = kNever;
-    --serving_.counters.leases_held;
+    --shared_.counters.leases_held;
 }
 
 bool ServerThread::arm(uint64_t id, Connection& connection, uint32_t events) {
@@ -354,21 +354,21 @@ bool ServerThread::arm(uint64_t id, Connection& connection, uint32_t events) {
     return epoll_ctl(epoll_, EPOLL_CTL_MOD, connection.fd, &event) == 0;
 }
 
-// `abruptly`: what lies in the socket queue is by reference, and under a lease no longer: it is not sent either.
+// Close a connection. `abruptly` resets it to discard the socket queue, which references arena pages no longer leased.
 void ServerThread::end(uint64_t id, Connection& connection, bool abruptly) {
-    if (connection.answer) count_answer(connection);
+    if (connection.response) count_response(connection);
     if (abruptly) {
-        ++serving_.counters.cut_off;
+        ++shared_.counters.cut_off;
         const linger at_once{1, 0};
         setsockopt(connection.fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
     }
-    close(connection.fd);  // and with that it leaves the epoll set
+    close(connection.fd);  // this also removes it from the epoll set
     release(connection);
     connections_.erase(id);
-    --serving_.active;
+    --shared_.active;
 }
 
-// Ends what is over its time, and finds the next.
+// Ends expired leases and responses, and computes the next deadline.
 void ServerThread::sweep() {
     const double now = seconds_now();
     check_at_ = kNever;
@@ -378,7 +378,7 @@ void ServerThread::sweep() {
         ++it;  // end() erases the entry
         if (connection.ends_at > now) {
             check_at_ = std::min(check_at_, connection.ends_at);
-        } else if (connection.answer) {
+        } else if (connection.response) {
             end(id, connection, true);
         } else {
             release(connection);
@@ -392,7 +392,7 @@ void ServerThread::end_all() {
         end(it->first, it->second, false);
     }
     std::lock_guard lock(mutex_);
-    for (const Incoming& in : incoming_) close(in.fd), --serving_.active;
+    for (const Incoming& in : incoming_) close(in.fd), --shared_.active;
     incoming_.clear();
 }
 

@@ -15,12 +15,12 @@ namespace p2pkv {
 namespace {
 
 constexpr size_t kRefusalBytesMax = 8192;
-constexpr size_t kPiece = 256 << 10;       // hashed while still in L2
-constexpr uint64_t kTurnBytes = 4 << 20;   // then another transfer of this thread gets its turn
-constexpr size_t kPartsMax = 64;           // blocks that one receive fills
+constexpr size_t kChunkBytes = 256 << 10;       // hashed while still in L2
+constexpr uint64_t kTurnBytes = 4 << 20;   // moved by one transfer before yielding to the thread's others
+constexpr size_t kPartsMax = 64;           // the most blocks that one recvmsg call fills
 constexpr size_t kSendfileBytes = 1 << 20;
-constexpr size_t kWithHeaderBytes = 64 << 10;  // one segment, as the kernel hands them to a NIC
-constexpr auto kNewsEvery = std::chrono::milliseconds(100);  // however little has come: else a slow peer looks like a silent one
+constexpr size_t kWithHeaderBytes = 64 << 10;  // payload sent along with the header: one TSO segment
+constexpr auto kProgressInterval = std::chrono::milliseconds(100);  // report any progress, so a slow peer does not seem stalled
 
 uint32_t load32(const unsigned char* p) {
     uint32_t v;
@@ -35,14 +35,14 @@ Transfer::Want Transfer::on_errno(Want when_it_would_block) {
     return fail(Code::closed, std::strerror(errno));
 }
 
-Receive::Receive(uint64_t job, int fd, Clock::time_point deadline, std::string request, store::Store& store, std::vector<Landing> blocks,
-                 uint64_t news_bytes)
+Receive::Receive(uint64_t job, int fd, Clock::time_point deadline, std::string request, store::Store& store, std::vector<Destination> blocks,
+                 uint64_t progress_bytes)
     : Transfer(fd),
       job(job),
       deadline(deadline),
       store_(store),
       blocks_(std::move(blocks)),
-      news_bytes_(news_bytes),
+      progress_bytes_(progress_bytes),
       request_(std::move(request)),
       frame_(frame::kHeaderBytes + blocks_.size() * kGotRecordBytes),
       frame_wanted_(frame::kHeaderBytes),
@@ -73,7 +73,7 @@ Transfer::Want Receive::send_request() {
     return Want::read;
 }
 
-// Reads what is wanted of the frame; when it is here, moves on to the next state.
+// Reads the frame's header or body, and advances the state once that part is complete.
 Transfer::Want Receive::read_frame() {
     while (frame_got_ < frame_wanted_) {
         const ssize_t n = recv(fd, frame_.data() + frame_got_, frame_.size() - frame_got_, MSG_DONTWAIT);
@@ -91,16 +91,16 @@ Transfer::Want Receive::read_frame() {
 
 Transfer::Want Receive::on_header() {
     const frame::Header header = frame::parse(frame_.data());
-    if (header.version != frame::kVersion) return fail(Code::protocol, "frame of another version");
+    if (header.version != frame::kVersion) return fail(Code::protocol, "unsupported frame version");
     if (header.type == kTypeError && header.length <= kRefusalBytesMax) {
         state_ = State::refusal;
     } else if (header.type == kTypeGot && header.length == blocks_.size() * kGotRecordBytes) {
         state_ = State::records;
     } else {
-        return fail(Code::protocol, "not an answer to what was asked");
+        return fail(Code::protocol, "the response does not match the GET request");
     }
     frame_wanted_ = frame::kHeaderBytes + header.length;
-    if (frame_got_ > frame_wanted_) return fail(Code::protocol, "more than an answer to what was asked");
+    if (frame_got_ > frame_wanted_) return fail(Code::protocol, "unexpected bytes after the response");
     frame_.resize(frame_wanted_);
     return Want::read;
 }
@@ -111,13 +111,13 @@ Transfer::Want Receive::on_records(std::span<const unsigned char> records) {
         statuses_[i] = record[0];
         std::memcpy(expected_[i].data(), record + 16, expected_[i].size());
         if (load32(record + 4) != (record[0] == kOk ? blocks_[i].block->length : 0))
-            return fail(Code::protocol, "a block is not as long as its layout says");
+            return fail(Code::protocol, "a block's length does not match its layout");
     }
     state_ = State::payload;
     return Want::read;
 }
 
-// Gives up blocks that the owner does not have; true while there is one to receive.
+// Aborts the reservations of blocks that the holder does not send. Returns whether a block remains to be received.
 bool Receive::next_block() {
     for (; block_ < blocks_.size() && statuses_[block_] != kOk; ++block_) store_.abort(*blocks_[block_].block);
     return block_ < blocks_.size();
@@ -126,30 +126,30 @@ bool Receive::next_block() {
 Transfer::Want Receive::read_payload() {
     uint64_t turn = 0;
     while (next_block()) {
-        if (turn >= kTurnBytes || untold_ >= news_bytes_) return Want::read;
+        if (turn >= kTurnBytes || unreported_bytes_ >= progress_bytes_) return Want::read;
         iovec parts[kPartsMax];
         msghdr message{};
         message.msg_iov = parts;
         message.msg_iovlen = next_slots(parts);
         const ssize_t n = recvmsg(fd, &message, MSG_DONTWAIT);
         if (n < 0 && errno == EINTR) continue;
-        if (n == 0) return fail(Code::closed, "the peer closed the connection in the middle of an answer");
+        if (n == 0) return fail(Code::closed, "the peer closed the connection in the middle of a response");
         if (n < 0) return on_errno(Want::read);
         const auto got = static_cast<size_t>(n);
         take(got);
         bytes_ += got;
         turn += got;
-        untold_ += got;
+        unreported_bytes_ += got;
     }
     return Want::done;
 }
 
-// Where the next bytes go: a piece of one block, or several small blocks.
+// Fill `parts` with the destinations of the next bytes: a chunk of one block, or several small blocks.
 size_t Receive::next_slots(iovec* parts) {
-    size_t count = 0, wanted = 0, at = proof_.got();
-    for (size_t i = block_; i < blocks_.size() && count < kPartsMax && wanted < kPiece; ++i) {
+    size_t count = 0, wanted = 0, at = verifier_.got();
+    for (size_t i = block_; i < blocks_.size() && count < kPartsMax && wanted < kChunkBytes; ++i) {
         if (statuses_[i] != kOk) continue;
-        const size_t length = std::min(kPiece - wanted, blocks_[i].block->length - at);
+        const size_t length = std::min(kChunkBytes - wanted, blocks_[i].block->length - at);
         parts[count++] = {blocks_[i].slot + at, length};
         wanted += length;
         at = 0;
@@ -157,25 +157,25 @@ size_t Receive::next_slots(iovec* parts) {
     return count;
 }
 
-// So many bytes are in the slots that next_slots() named.
+// Verify `bytes` newly received bytes in the destinations from next_slots(), and commit each completed block.
 void Receive::take(size_t bytes) {
     while (bytes > 0 && next_block()) {
-        Landing& landing = blocks_[block_];
-        const size_t length = std::min<size_t>(bytes, landing.block->length - proof_.got());
-        proof_.take(landing, length);
+        Destination& destination = blocks_[block_];
+        const size_t length = std::min<size_t>(bytes, destination.block->length - verifier_.got());
+        verifier_.take(destination, length);
         bytes -= length;
-        if (proof_.got() < landing.block->length) continue;
-        statuses_[block_] = proof_.finish(store_, landing, expected_[block_]);
+        if (verifier_.got() < destination.block->length) continue;
+        statuses_[block_] = verifier_.finish(store_, destination, expected_[block_]);
         ++block_;
     }
 }
 
-bool Receive::has_news() const {
-    if (untold_ == 0 || block_ >= blocks_.size()) return false;
-    return untold_ >= news_bytes_ || Clock::now() - told_at_ >= kNewsEvery;
+bool Receive::has_progress() const {
+    if (unreported_bytes_ == 0 || block_ >= blocks_.size()) return false;
+    return unreported_bytes_ >= progress_bytes_ || Clock::now() - reported_at_ >= kProgressInterval;
 }
 
-IoEvent Receive::take_news() {
+IoEvent Receive::take_progress() {
     IoEvent event;
     event.job = job;
     event.first = static_cast<uint32_t>(reported_);
@@ -185,8 +185,8 @@ IoEvent Receive::take_news() {
     event.bytes = bytes_;
     event.waited_s = frame_got_ == 0 ? 0 : std::chrono::duration<double>(first_byte_at_ - started_).count();
     reported_ = block_;
-    untold_ = 0;
-    told_at_ = Clock::now();
+    unreported_bytes_ = 0;
+    reported_at_ = Clock::now();
     return event;
 }
 
@@ -221,13 +221,13 @@ Transfer::Want Send::step() {
             continue;
         }
         if (turn >= kTurnBytes) return Want::write;
-        const size_t piece = std::min<uint64_t>(kSendfileBytes, run.length - run_sent_);
+        const size_t chunk = std::min<uint64_t>(kSendfileBytes, run.length - run_sent_);
         off_t offset = static_cast<off_t>(run.offset + run_sent_);
         const ssize_t n =
-            file_ < 0 ? send(fd, mapping_ + offset, piece, MSG_NOSIGNAL | MSG_DONTWAIT) : sendfile(fd, file_, &offset, piece);
+            file_ < 0 ? send(fd, mapping_ + offset, chunk, MSG_NOSIGNAL | MSG_DONTWAIT) : sendfile(fd, file_, &offset, chunk);
         if (n < 0 && errno == EINTR) continue;
         if (n < 0) return on_errno(Want::write);
-        if (n == 0) return fail(Code::protocol, "a run lies behind the end of the arena");
+        if (n == 0) return fail(Code::protocol, "a byte range extends past the end of the arena");
         run_sent_ += static_cast<uint64_t>(n);
         bytes_ += static_cast<uint64_t>(n);
         turn += static_cast<uint64_t>(n);

@@ -1,4 +1,4 @@
-// One exchange on one non-blocking socket, as a state machine that a single I/O thread steps.
+// State machines for one request and response on a non-blocking socket. A single I/O thread drives each.
 #pragma once
 #include <sys/uio.h>
 
@@ -10,20 +10,20 @@
 #include <string>
 #include <vector>
 
-#include "landing.hpp"
+#include "destination.hpp"
 
 namespace p2pkv {
 
 using Clock = std::chrono::steady_clock;
 
-// How a transfer ended; p2pkv/transport/io.py mirrors these numbers.
+// How a transfer ended; p2pkv/transport/io_workers.py mirrors these numbers.
 enum class Code : int {
     ok = 0,
     timeout = 1,    // the deadline passed
     closed = 2,     // the other side closed or reset the connection
-    protocol = 3,   // what came is not what the protocol allows
+    protocol = 3,   // the peer violated the protocol
     cancelled = 4,  // cancel() or stop()
-    refused = 5,    // the owner answered ERROR; `detail` is its msgpack body
+    refused = 5,    // the holder replied with ERROR; `detail` is its msgpack body
 };
 
 struct IoEvent {
@@ -32,16 +32,16 @@ struct IoEvent {
     Code code = Code::ok;
     uint32_t first = 0;  // index of the block that statuses[0] is about
     std::vector<unsigned char> statuses;
-    std::vector<unsigned char> placed;  // per block: 1 where its bytes are in their place, too
+    std::vector<unsigned char> placed;  // per block: 1 if it was also copied to the engine
     uint64_t bytes = 0;  // payload bytes moved by the whole job so far
-    double waited_s = 0;  // from the start until the first byte of the answer; 0 if none came
+    double waited_s = 0;  // time to the first response byte; 0 if none has arrived
     std::string detail;
 };
 
-// What both sides of an exchange have in common.
+// The base class of the sending and receiving sides of a transfer.
 class Transfer {
   public:
-    // What it waits for on its socket.
+    // The socket event that a transfer waits for.
     enum class Want { read, write, done };
 
     explicit Transfer(int fd) : fd(fd) {}
@@ -56,25 +56,25 @@ class Transfer {
         detail = std::move(text);
         return Want::done;
     }
-    // After a system call returned -1: what that means for the transfer.
+    // Translate errno into the transfer's next state after a failed system call.
     Want on_errno(Want when_it_would_block);
 };
 
-// GET: sends the request, reads the frame that answers it, then receives payloads straight into their slots, and proves each
-// block as it comes.
+// The reader's side of a GET: sends the request, reads the response frame, then receives the blocks directly into their
+// slots and verifies each as it arrives.
 class Receive : public Transfer {
   public:
-    // Tells of what has come each time that it is `news_bytes` more, and ten times a second.
-    Receive(uint64_t job, int fd, Clock::time_point deadline, std::string request, store::Store& store, std::vector<Landing> blocks,
-            uint64_t news_bytes);
-    // Sends the request, in the submitting thread: it goes out at once. Never blocks.
+    // Reports progress after every `progress_bytes`, and up to ten times a second while less arrives.
+    Receive(uint64_t job, int fd, Clock::time_point deadline, std::string request, store::Store& store, std::vector<Destination> blocks,
+            uint64_t progress_bytes);
+    // Send the request immediately, from the submitting thread. Never blocks.
     Want begin() { return send_request(); }
     // Moves bytes until the socket would block, the turn's budget is used, or the transfer ends. Never blocks.
     Want step();
-    // Whether what has come since the last time is worth telling.
-    bool has_news() const;
-    // What has come since the last time. In the end, blocks that are not in it did not arrive whole, and are still reserved.
-    IoEvent take_news();
+    // Whether a progress report is due.
+    bool has_progress() const;
+    // Return the progress since the last report. Blocks never reported when the transfer ends are still reserved.
+    IoEvent take_progress();
 
     const uint64_t job;
     const Clock::time_point deadline;
@@ -91,23 +91,23 @@ class Receive : public Transfer {
     bool next_block();
 
     store::Store& store_;
-    std::vector<Landing> blocks_;
-    const uint64_t news_bytes_;
+    std::vector<Destination> blocks_;
+    const uint64_t progress_bytes_;
     State state_ = State::request;
     std::string request_;
     size_t sent_ = 0;
-    std::vector<unsigned char> frame_;  // being read; as long as it can be without taking what follows it
+    std::vector<unsigned char> frame_;  // sized so that reading the frame never consumes payload bytes
     size_t frame_got_ = 0;
-    size_t frame_wanted_;  // the header, then all of it
+    size_t frame_wanted_;  // first the header's length, then the whole frame's
     const Clock::time_point started_ = Clock::now();
     Clock::time_point first_byte_at_{};
     std::vector<unsigned char> statuses_;
     std::vector<Digest> expected_;
     size_t block_ = 0;     // block being received
-    Proof proof_;          // of it
-    size_t reported_ = 0;  // blocks already sent on
-    uint64_t untold_ = 0;  // payload bytes not told of yet
-    Clock::time_point told_at_ = started_;
+    BlockVerifier verifier_;          // for that block
+    size_t reported_ = 0;  // blocks already reported
+    uint64_t unreported_bytes_ = 0;  // payload bytes not reported yet
+    Clock::time_point reported_at_ = started_;
     uint64_t bytes_ = 0;
 };
 
@@ -116,12 +116,12 @@ struct FileRun {
     uint64_t length;
 };
 
-// Send a ready-made header, then runs of the arena: by reference out of its memfd (sendfile), or by copying out of its
-// mapping (`file` is -1). The first bytes are always copied, with the header: a small answer is one system call.
+// The holder's side of a GET: sends a prepared header, then ranges of the arena. It uses sendfile, or copies from the
+// mapping if `file` is -1. The first bytes are copied along with the header, so a small response takes one system call.
 class Send : public Transfer {
   public:
     Send(int fd, std::string header, int file, const unsigned char* mapping, std::vector<FileRun> runs);
-    // As Receive's.
+    // Send until the socket would block, the turn's budget is used, or the response is complete. Never blocks.
     Want step();
     // Payload bytes that went into the socket.
     uint64_t bytes() const { return bytes_; }

@@ -6,14 +6,14 @@
 
 namespace p2pkv {
 namespace {
-constexpr size_t kPiece = 256 << 10;  // hashed and copied while still in L2
+constexpr size_t kChunkBytes = 256 << 10;  // hashed and copied while still in L2
 
 bool run_item(Work work, const WorkItem& item, CopyDeadline deadline, Digest* digest) {
     switch (work) {
         case Work::copy: return guarded_copy(item.dst, item.src, item.length, deadline);
         case Work::copy_hash: return guarded_copy_hash(item.dst, item.src, item.length, deadline, digest);
         case Work::hash: return guarded_hash(item.src, item.length, digest);
-        case Work::prove: break;
+        case Work::verify: break;
     }
     return false;
 }
@@ -47,10 +47,10 @@ void Workers::submit(uint64_t id, Work work, std::vector<WorkItem> items, CopyDe
     enqueue(std::move(job));
 }
 
-void Workers::prove(uint64_t id, store::Store& store, std::vector<Landing> blocks, std::vector<Digest> expected) {
+void Workers::verify(uint64_t id, store::Store& store, std::vector<Destination> blocks, std::vector<Digest> expected) {
     auto job = std::make_shared<Job>();
     job->result.job = id;
-    job->work = Work::prove;
+    job->work = Work::verify;
     job->store = &store;
     job->count = blocks.size();
     job->result.statuses.assign(blocks.size(), kMiss);
@@ -77,18 +77,18 @@ void Workers::enqueue(std::shared_ptr<Job> job) {
     }
 }
 
-// Each item has bytes of its own in the results: threads do not meet there.
+// Needs no lock, because each item writes to its own elements of the result.
 void Workers::run_one(Job& job, size_t index) {
-    if (job.work != Work::prove) {
+    if (job.work != Work::verify) {
         job.result.ok[index] = run_item(job.work, job.items[index], job.deadline, &job.result.digests[index]) ? 1 : 0;
         return;
     }
-    Landing& landing = job.blocks[index];
-    Proof proof;
-    while (proof.got() < landing.block->length) proof.take(landing, std::min(kPiece, landing.block->length - proof.got()));
-    const unsigned char status = proof.finish(*job.store, landing, job.expected[index]);
+    Destination& destination = job.blocks[index];
+    BlockVerifier verifier;
+    while (verifier.got() < destination.block->length) verifier.take(destination, std::min(kChunkBytes, destination.block->length - verifier.got()));
+    const unsigned char status = verifier.finish(*job.store, destination, job.expected[index]);
     job.result.statuses[index] = status;
-    job.result.ok[index] = status == kOk && landing.place != nullptr && landing.placed;
+    job.result.ok[index] = status == kOk && destination.place != nullptr && destination.placed;
 }
 
 void Workers::run() {
@@ -96,7 +96,7 @@ void Workers::run() {
     while (true) {
         wake_.wait(lock, [this] { return stopping_ || !jobs_.empty(); });
         if (stopping_) return;
-        // Jobs take turns, an item each, so that none waits for all of a larger one; threads share them.
+        // Serve jobs round-robin, one item at a time, so that a small job does not wait for a large one.
         const std::shared_ptr<Job> job = jobs_.front();
         const size_t index = job->next++;
         if (job->next == job->count) {

@@ -1,4 +1,4 @@
-// A few threads that copy and checksum memory without the GIL.
+// A thread pool that copies and checksums memory without the GIL.
 #pragma once
 #include <condition_variable>
 #include <list>
@@ -8,12 +8,12 @@
 #include <vector>
 
 #include "completions.hpp"
-#include "landing.hpp"
+#include "destination.hpp"
 
 namespace p2pkv {
 
-// prove: the bytes of blocks are in their slots.
-enum class Work : int { copy = 0, copy_hash = 1, hash = 2, prove = 3 };
+// The kind of a job. `verify` checks and commits blocks whose bytes are already in their slots.
+enum class Work : int { copy = 0, copy_hash = 1, hash = 2, verify = 3 };
 
 struct WorkItem {
     void* dst;
@@ -23,9 +23,9 @@ struct WorkItem {
 
 struct WorkDone {
     uint64_t job;
-    std::vector<unsigned char> ok;  // one byte per item: 1 = done, 0 = memory was gone or the deadline passed
+    std::vector<unsigned char> ok;  // one byte per item: 1 = done, 0 = SIGBUS or the deadline passed
     std::vector<Digest> digests;    // one per item; zero where nothing was hashed
-    std::vector<unsigned char> statuses;  // of `prove`, instead: the block's; `ok`: it is in its place, too
+    std::vector<unsigned char> statuses;  // per block, for `verify` jobs; `ok` then means also copied to the engine
 };
 
 class Workers {
@@ -35,8 +35,8 @@ class Workers {
 
     int fd() const { return completions_.fd(); }
     void submit(uint64_t job, Work work, std::vector<WorkItem> items, CopyDeadline deadline);
-    // `expected`: the owner's digest per block.
-    void prove(uint64_t job, store::Store& store, std::vector<Landing> blocks, std::vector<Digest> expected);
+    // Queue a verification job. `expected` holds the holder's checksum of each block.
+    void verify(uint64_t job, store::Store& store, std::vector<Destination> blocks, std::vector<Digest> expected);
     std::vector<WorkDone> drain() { return completions_.drain(); }
     void stop();
 
@@ -45,8 +45,8 @@ class Workers {
         Work work = Work::copy;
         std::vector<WorkItem> items;
         CopyDeadline deadline{};
-        store::Store* store = nullptr;  // of `prove`, as the next two
-        std::vector<Landing> blocks;
+        store::Store* store = nullptr;  // this and the next two fields are for `verify` jobs
+        std::vector<Destination> blocks;
         std::vector<Digest> expected;
         size_t count = 0;  // of items or blocks
         size_t next = 0;
@@ -59,7 +59,7 @@ class Workers {
 
     std::mutex mutex_;
     std::condition_variable wake_;
-    std::list<std::shared_ptr<Job>> jobs_;  // whose turn it is first
+    std::list<std::shared_ptr<Job>> jobs_;  // in round-robin order
     bool stopping_ = false;
     Completions<WorkDone> completions_;
     std::vector<std::thread> threads_;

@@ -1,5 +1,9 @@
-"""Which replica answers a request: the one that will have its first token soonest, by all that is known of both.
+"""The router: sends each request to the replica with the lowest predicted TTFT.
 
-``observer`` knows who holds what, as an agent does. ``endpoints`` watches the engines. ``plugins`` score and pick, as
-``policy`` says. ``router`` is an OpenAI-compatible proxy that does as it was told.
+* :mod:`.server`: the HTTP proxy and the Envoy endpoint picker, which receive the requests.
+* :mod:`.requests`: parses a request's route and body, and obtains its tokens.
+* :mod:`.engines`: discovers the engines and tracks their health, load and speed.
+* :mod:`.routing`: looks the prompt up in the prefix index and predicts each engine's TTFT.
+* :mod:`.policy`: loads a policy file and runs its plugins.
+* :mod:`.plugins`: the plugin interface, and the built-in filters, scorers and pickers. Add a new scorer here.
 """

@@ -1,33 +1,78 @@
-"""What decides where a request goes: filters, scorers from 0 (worst) to 1 (best), and pickers. Pure."""
+"""The router's plugin interface, and its built-in filters, scorers and pickers. This module performs no I/O.
+
+A plugin implements one of the protocols :class:`Filter`, :class:`Preference`, :class:`Scorer` or :class:`Picker`. To
+add a built-in plugin, define its class here and register it in :data:`PLUGINS`. The names in ``__all__`` are public.
+"""
 
 from __future__ import annotations
 
 import random
 import zlib
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
-from p2pkv.agent.query import WEIGHTS
-from p2pkv.scheduler.endpoint import Endpoint
+from p2pkv.query.scoring import WEIGHTS
+from p2pkv.scheduler.engines.endpoint import Endpoint
+
+__all__ = [
+    "PLUGINS",
+    "WEIGHTS",
+    "Candidate",
+    "DrainFilter",
+    "Endpoint",
+    "Filter",
+    "KvUtilisation",
+    "LoraAffinity",
+    "MaxScore",
+    "NoHitLru",
+    "Picker",
+    "PowerOfTwo",
+    "PredictedTtft",
+    "Preference",
+    "PrefixCache",
+    "QueueDepth",
+    "Request",
+    "RunningRequests",
+    "Scorer",
+    "SessionAffinity",
+    "WeightedRandom",
+]
 
 SESSIONS_MAX: Final = 100_000
 BEHIND: Final = 2.0
-"""Requests that wait for a prefill, for each one that waits at an engine now: it, and one that comes meanwhile."""
+"""Multiplier that converts an engine's queue length into the estimated number of requests that a new prefill delays.
+For each queued request, one additional request is expected to arrive during the prefill.
+"""
 DISPLACED: Final = 0.1
-"""A pull makes a second copy, which pushes other blocks out; this share of them has to be computed again."""
+"""Eviction cost of fetching KV blocks from a peer, in recomputed tokens per fetched token. Storing the fetched blocks
+evicts other blocks, some of which must be recomputed later.
+"""
 RUNNING_SLACK: Final = 4
-"""An engine may generate for so many requests more than the idlest before its cache stops deciding alone."""
+"""Number of running requests by which an engine may exceed the least loaded engine before its routing score is
+penalized.
+"""
 RUNNING_TOKENS: Final = 32
-"""Each one beyond slows every step of an answer, and weighs as the prefill of so many tokens."""
+"""Routing cost of each excess running request on an engine, expressed as an equivalent number of prefill tokens. The
+cost reflects that every running request slows each decode step.
+
+The number of excess requests is ``running - least_running - RUNNING_SLACK``, where ``least_running`` is the lowest
+count among the candidate engines.
+"""
 TIE_S: Final = 1e-6
 
 
 class Request(NamedTuple):
-    """What is known of a request.
+    """The properties of an inference request that plugins can use.
 
-    ``blocks``: of its prompt; 0: nothing is known of what is cached. ``session``: a hash of its id.
+    Attributes:
+        tokens: the prompt's length, counted or estimated.
+        blocks: the prompt's length in blocks, or 0 if nothing is known about its cached prefix.
+        session: a hash of the session id, or "".
+        now: the monotonic time of the routing decision, in seconds.
+        headers: the request's HTTP headers, with lower-case names.
     """
 
     model: str
@@ -35,13 +80,20 @@ class Request(NamedTuple):
     blocks: int = 0
     session: str = ""
     now: float = 0.0
+    headers: Mapping[str, str] = MappingProxyType({})
 
 
 class Candidate(NamedTuple):
-    """An engine that could take it.
+    """An engine that could serve a request, with the router's predictions for that engine. Times are in seconds.
 
-    ``local``: tokens of its prompt that are at its agent, and in which tiers the blocks lie. ``pulled``: tokens that
-    its agent would get from others, and ``read_s``: the time for these and for its own disk. ``token_s``: of prefill.
+    Attributes:
+        local: the number of prompt tokens that are cached on the engine's node.
+        by_tier: the number of cached prefix blocks in each of the node's tiers: HBM, DRAM, SSD, SHARED.
+        pulled: the number of prompt tokens that the engine's agent would fetch from peers or shared storage.
+        read_s: the time to fetch the ``pulled`` tokens and to read cached blocks from the node's own disk.
+        queue_s: the time that the request would wait in the engine's queue.
+        prefill_s: the time to prefill the remaining tokens.
+        token_s: the engine's prefill time per token.
     """
 
     endpoint: Endpoint
@@ -55,51 +107,68 @@ class Candidate(NamedTuple):
 
     @property
     def ttft_s(self) -> float:
-        """Until its first token."""
+        """The predicted time to first token (TTFT), in seconds."""
         return self.queue_s + self.read_s + self.prefill_s
 
 
 class Filter(Protocol):
-    """Leaves engines out. One that leaves none has no effect on that request."""
+    """A plugin that excludes engines from serving a request. If the plugin excludes every engine, its result is ignored
+    for that request.
+    """
 
     def keep(self, request: Request, engines: Sequence[Endpoint]) -> Sequence[Endpoint]: ...
 
 
+class Preference(Protocol):
+    """A plugin that selects the candidate engines to try first. The other candidates remain as fallbacks. An empty
+    selection has no effect.
+    """
+
+    def prefer(self, request: Request, candidates: Sequence[Candidate]) -> Sequence[Candidate]: ...
+
+
 class Scorer(Protocol):
-    """Gives each candidate 0 to 1. If it has a method ``picked(request, candidate)``, it hears where requests go."""
+    """A plugin that scores each candidate engine from 0 (worst) to 1 (best).
+
+    If the plugin defines a method ``picked(request, candidate)``, the router calls that method whenever a request is
+    sent to an engine.
+    """
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]: ...
 
 
 class Picker(Protocol):
-    """Puts candidates into the order in which they are tried."""
+    """A plugin that turns the candidates' scores into the order in which they are tried."""
 
     def order(self, candidates: Sequence[Candidate], scores: Sequence[float]) -> list[Candidate]: ...
 
 
 class DrainFilter:
-    """Leaves out engines whose agent is being drained: their node is about to go."""
+    """Excludes engines whose agent is draining, because their node is about to shut down."""
 
     def keep(self, request: Request, engines: Sequence[Endpoint]) -> Sequence[Endpoint]:
         return [each for each in engines if not each.draining]
 
 
 class PredictedTtft:
-    """The sooner its first token, the better; and the less has to be computed, because others wait for that, too.
+    """Scores engines by predicted TTFT, plus the delay that the request's prefill causes for other requests.
 
-    So it is quick where engines are idle, and saves their time where they are not.
+    This minimizes latency while the engines are idle, and saves prefill work while they are busy.
     """
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
-        behind = 1.0 + BEHIND * sum(each.endpoint.waiting for each in candidates) / len(candidates)
+        # Averaged over only two engines, one engine's queue would raise the value of its cache as fast as its cost.
+        delay_factor = 1.0 + BEHIND * sum(each.endpoint.waiting for each in candidates) / max(
+            len(candidates), BEHIND + 1
+        )
         running = [each.endpoint.running for each in candidates]
-        free = min(running) + RUNNING_SLACK
+        unpenalized = min(running) + RUNNING_SLACK
         costs = [
             each.queue_s
-            + each.read_s  # holds up nobody else
-            + each.prefill_s * behind
-            + each.pulled * each.token_s * DISPLACED * (behind - 1.0)
-            + max(0.0, batch - free) * RUNNING_TOKENS * each.token_s
+            + each.read_s  # does not delay other requests
+            + each.prefill_s * delay_factor
+            + each.pulled * each.token_s * DISPLACED * (delay_factor - 1.0)
+            + max(0.0, batch - unpenalized) * RUNNING_TOKENS * each.token_s
             + batch * TIE_S
             for each, batch in zip(candidates, running, strict=True)
         ]
@@ -108,7 +177,7 @@ class PredictedTtft:
 
 
 class PrefixCache:
-    """The share of the prompt that is there, by tier."""
+    """Scores engines by the fraction of the prompt that their node has cached, weighted by tier."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
         blocks = max(1, request.blocks)
@@ -116,34 +185,38 @@ class PrefixCache:
 
 
 class QueueDepth:
-    """The fewer wait, the better."""
+    """Prefers the engines with the fewest waiting requests."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
-        return _fewest_first([each.endpoint.waiting for each in candidates])
+        return fewest_first([each.endpoint.waiting for each in candidates])
 
 
 class RunningRequests:
-    """The fewer it has, running or waiting, the better."""
+    """Prefers the engines with the fewest running and waiting requests."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
-        return _fewest_first([each.endpoint.running + each.endpoint.waiting for each in candidates])
+        return fewest_first([each.endpoint.running + each.endpoint.waiting for each in candidates])
 
 
-def _fewest_first(counts: Sequence[float]) -> list[float]:
-    """1 for the least and 0 for the most, as llm-d scales them: its weights mean the same here."""
+def fewest_first(counts: Sequence[float]) -> list[float]:
+    """Normalize counts to scores, from 1 for the smallest count to 0 for the largest. This matches llm-d's
+    normalization, so scorer weights from llm-d configurations keep their meaning.
+    """
     least, most = min(counts), max(counts)
     return [1.0 - (each - least) / ((most - least) or 1.0) for each in counts]
 
 
 class KvUtilisation:
-    """The emptier its KV cache, the better."""
+    """Prefers the engines with the lowest KV cache utilization."""
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
         return [max(0.0, 1.0 - each.endpoint.load.kv_usage) for each in candidates]
 
 
 class NoHitLru:
-    """A prompt that nobody has goes to whom such a one was sent least lately, so that new prefixes spread."""
+    """For a prompt without a cache hit, prefers the engine that least recently received such a prompt. This spreads new
+    prefixes across the engines.
+    """
 
     def __init__(self) -> None:
         self._used: WeakKeyDictionary[Endpoint, float] = WeakKeyDictionary()
@@ -161,7 +234,7 @@ class NoHitLru:
 
 
 class SessionAffinity:
-    """A session stays where it was."""
+    """Prefers the engine that received the previous request of the same session."""
 
     def __init__(self) -> None:
         self._at: OrderedDict[str, str] = OrderedDict()
@@ -179,7 +252,9 @@ class SessionAffinity:
 
 
 class LoraAffinity:
-    """Adapters are spread, each over the same few engines."""
+    """Scores each engine by a hash of the LoRA adapter name and the engine URL, so that requests for an adapter go to
+    the same few engines.
+    """
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
         served = [each.endpoint.models.get(request.model) for each in candidates]
@@ -189,7 +264,7 @@ class LoraAffinity:
 
 
 class MaxScore:
-    """The best first."""
+    """Orders candidates by descending score, and breaks ties at random."""
 
     def order(self, candidates: Sequence[Candidate], scores: Sequence[float]) -> list[Candidate]:
         keyed = sorted(((-score, random.random(), i) for i, score in enumerate(scores)))
@@ -197,15 +272,19 @@ class MaxScore:
 
 
 class WeightedRandom:
-    """By lot, the better the likelier."""
+    """Orders candidate engines by weighted random sampling, with probabilities proportional to their scores. If all
+    scores are 0, the order is uniformly random.
+    """
 
     def order(self, candidates: Sequence[Candidate], scores: Sequence[float]) -> list[Candidate]:
-        keyed = sorted(((-(random.random() ** (1.0 / max(score, 1e-9))), i) for i, score in enumerate(scores)))
+        keyed = sorted(((random.expovariate(max(score, 1e-9)), i) for i, score in enumerate(scores)))
         return [candidates[i] for _, i in keyed]
 
 
 class PowerOfTwo:
-    """The better one of two that are drawn; then the others."""
+    """Orders candidates by the power-of-two-choices rule: the higher-scoring of two random candidates comes first, and
+    all others follow by descending score.
+    """
 
     def order(self, candidates: Sequence[Candidate], scores: Sequence[float]) -> list[Candidate]:
         two = random.sample(range(len(candidates)), min(2, len(candidates)))
@@ -221,6 +300,7 @@ PLUGINS: Final[dict[str, Callable[[], Any]]] = {
     "queue-depth": QueueDepth,
     "running-requests": RunningRequests,
     "kv-utilisation": KvUtilisation,
+    "kv-utilization": KvUtilisation,
     "no-hit-lru": NoHitLru,
     "session-affinity": SessionAffinity,
     "lora-affinity": LoraAffinity,

@@ -1,6 +1,13 @@
-"""The hardware self-test behind ``p2pkv doctor --gpu`` (``docs/gpu.md``).
+"""The hardware self-test that ``p2pkv doctor --gpu`` runs (see ``docs/gpu.md``). The test simulates a tensor-parallel
+engine.
 
-It imitates a tensor-parallel engine. ``run`` plays the scheduler and imports neither PyTorch nor NumPy. ``ranks``
-starts one ``rank`` process for each GPU, which plays a worker on the ``memory`` of its device. ``messages`` defines
-what they exchange, and ``agents`` starts temporary agents. This package measures; ``p2pkv.cli.checks.gpu`` judges.
+* ``run``: acts as the engine's scheduler. It imports neither PyTorch nor NumPy.
+* ``ranks``: starts one worker process for each GPU.
+* ``rank``: the worker process.
+* ``memory``: a worker's KV cache pages in device memory.
+* ``messages``: the protocol between the scheduler and the workers.
+* ``agents``: starts temporary agents.
+* ``traffic``: reads the network counters.
+
+This package only takes measurements. ``p2pkv.cli.checks.gpu`` interprets the results.
 """

@@ -1,4 +1,6 @@
-"""Temporary agents for the self-test. They listen on loopback only and never join the node's cell."""
+"""Temporary agents for the self-test. They listen on loopback only and never join the cluster that this node belongs
+to.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,13 @@ from p2pkv.config import Config, Engine, Http, Peer, Store, Transport
 from p2pkv.demo.processes import Child
 
 START_S: Final = 600.0
-"""NIXL registers the whole arena with every RDMA port before the agent is ready."""
+"""Startup timeout in seconds for a temporary agent. Startup can be slow, because NIXL first registers the agent's whole
+shared-memory arena with every RDMA port.
+"""
 
 
 class TemporaryAgent(NamedTuple):
-    """A running temporary agent. ``address`` is where another one reaches it."""
+    """A running temporary agent. Other agents connect to it at ``address``."""
 
     socket: str
     node: str
@@ -31,10 +35,11 @@ class TemporaryAgent(NamedTuple):
 def temporary_agent(
     directory: Path, name: str, store: Store, transport: Transport, seeds: tuple[str, ...] = ()
 ) -> Iterator[TemporaryAgent]:
-    """Run an agent without disk, shared storage, HTTP or saved state. Those of one ``directory`` can form a cell.
+    """Run a temporary agent that has no disk tier, shared storage, HTTP server or persistent state. Agents that are
+    started with the same ``directory`` belong to the same cluster.
 
     Raises:
-        ProcessFailed: it did not start.
+        ProcessFailed: the agent did not start.
     """
     socket, file, ready = (directory / f"{name}.{suffix}" for suffix in ("sock", "json", "ready"))
     config = Config(
@@ -51,7 +56,7 @@ def temporary_agent(
         child = Child("the temporary agent", command, directory / f"{name}.log", pass_fds=[pipe.fileno()])
     try:
         child.wait_until(lambda: ready.read_bytes().endswith(b"\n"), START_S)
-        told = json.loads(ready.read_bytes())
-        yield TemporaryAgent(str(socket), told["node"], f"127.0.0.1:{told['peer_port']}", told["transports"])
+        info = json.loads(ready.read_bytes())
+        yield TemporaryAgent(str(socket), info["node"], f"127.0.0.1:{info['peer_port']}", info["transports"])
     finally:
         child.stop()

@@ -1,6 +1,6 @@
-"""The memory of one rank's pages: on a GPU, or on the host.
+"""GPU and host memory backends for the KV cache pages of a self-test rank.
 
-Test data is generated and compared on the host, so the only work on a GPU is copying.
+Test data is generated and compared on the host, so a GPU only performs copies.
 """
 
 from __future__ import annotations
@@ -16,48 +16,54 @@ from typing import Final, Protocol, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from p2pkv.connectors.pages.device import Device, Host
+from p2pkv.connectors.pages.device import Device, HostDevice
 from p2pkv.selftest.messages import Environment, SelfTestFailed
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 
 HEADROOM_BYTES: Final = 2 << 30
-"""Must be free beside the pages: about 0.8 GiB for this process's CUDA context, the rest for a running engine."""
+"""Free GPU memory that the self-test requires in addition to its test pages. About 0.8 GiB is for the test's CUDA
+context, and the rest is left for an engine that may be running on the GPU.
+"""
 COPY_ROUNDS: Final = 5
 NVIDIA_SMI_S: Final = 30.0
 ENVIRONMENT_HINT: Final = "Run this in the engine's Python environment, or set P2PKV_VLLM_PYTHON to its interpreter."
 
 
 class Memory(Protocol):
-    """One buffer for each KV cache group."""
+    """The device memory of one self-test rank, with one buffer per KV cache group."""
 
     name: str
     device: Device
     addresses: list[int]
 
     def write(self, group: int, content: Bytes) -> None:
-        """Overwrite a whole buffer."""
+        """Overwrite the entire device buffer of a KV cache group with ``content``."""
 
     def read(self, group: int) -> Bytes:
-        """Return the content of a whole buffer."""
+        """Return the entire content of a KV cache group's device buffer."""
 
     def plain_copy_s(self, length: int, *, to_device: bool) -> float:
-        """Return the best time of one contiguous copy between pinned host memory and the largest buffer."""
+        """Time a contiguous copy between pinned host memory and the largest device buffer, and return the fastest of
+        several runs in seconds.
+        """
 
     def touch(self) -> None:
-        """Give the device a tiny piece of work and wait for it, as an engine does many times in each step."""
+        """Run a tiny operation on the device and wait for it to complete. This simulates the synchronizations that an
+        engine performs in every step.
+        """
 
     def foreign_contexts(self) -> list[int]:
-        """Return the other GPUs on which this process has a CUDA context."""
+        """Return the indexes of the GPUs, other than this rank's own GPU, on which this process has a CUDA context."""
 
 
 class HostMemory:
-    """Pages in host memory, as engines on CPUs have them."""
+    """KV cache pages for the self-test that are allocated in host memory, like those of a CPU engine."""
 
     name = "host memory"
 
     def __init__(self, sizes: Sequence[int]) -> None:
-        self.device: Device = Host()
+        self.device: Device = HostDevice()
         self._buffers = [np.empty(size, np.uint8) for size in sizes]
         self.addresses: list[int] = [each.ctypes.data for each in self._buffers]
 
@@ -68,11 +74,11 @@ class HostMemory:
         return self._buffers[group]
 
     def plain_copy_s(self, length: int, *, to_device: bool) -> float:
-        ours, other = max(self._buffers, key=len)[:length], np.ones(length, np.uint8)
+        pages, other = max(self._buffers, key=len)[:length], np.ones(length, np.uint8)
         times = []
         for _ in range(COPY_ROUNDS):
             began = time.perf_counter()
-            np.copyto(*((ours, other) if to_device else (other, ours)))
+            np.copyto(*((pages, other) if to_device else (other, pages)))
             times.append(time.perf_counter() - began)
         return min(times)
 
@@ -84,7 +90,7 @@ class HostMemory:
 
 
 class GpuMemory:
-    """Pages on one GPU.
+    """Self-test pages in the memory of one GPU.
 
     Raises:
         SelfTestFailed: the GPU has too little free memory.
@@ -93,12 +99,12 @@ class GpuMemory:
     def __init__(self, index: int, sizes: Sequence[int]) -> None:
         import torch
 
-        from p2pkv.connectors.vllm_pages.cuda import Cuda
+        from p2pkv.connectors.vllm.paged.cuda import Cuda
 
         self._torch = torch
         self.device: Device = Cuda(index)
         self.name: str = torch.cuda.get_device_name(index)
-        # Asking CUDA creates a context, which alone can take the last free memory of a running engine.
+        # Querying CUDA creates a context, which could use up the last free memory of a running engine.
         free = _free_bytes(self.device.pci_address)
         if free is None:
             torch.cuda.set_device(index)
@@ -122,8 +128,8 @@ class GpuMemory:
 
     def plain_copy_s(self, length: int, *, to_device: bool) -> float:
         torch = self._torch
-        ours, pinned = max(self._buffers, key=len)[:length], torch.empty(length, dtype=torch.uint8, pin_memory=True)
-        target, source = (ours, pinned) if to_device else (pinned, ours)
+        pages, pinned = max(self._buffers, key=len)[:length], torch.empty(length, dtype=torch.uint8, pin_memory=True)
+        target, source = (pages, pinned) if to_device else (pinned, pages)
         times = []
         for _ in range(COPY_ROUNDS):
             began = time.perf_counter()
@@ -143,7 +149,7 @@ def gpu_environment() -> Environment:
     """Return the versions of PyTorch and vLLM, and the number of GPUs.
 
     Raises:
-        SelfTestFailed: one of them is missing.
+        SelfTestFailed: PyTorch, vLLM or a GPU is missing.
     """
     try:
         import torch
@@ -169,7 +175,7 @@ def version_of(distribution: str) -> str:
 
 
 def _free_bytes(pci_address: str) -> int | None:
-    """Return a GPU's free memory according to nvidia-smi, or None if it cannot tell."""
+    """Return a GPU's free memory according to nvidia-smi, or None if nvidia-smi fails."""
     command = ["nvidia-smi", f"--id={pci_address}", "--query-gpu=memory.free", "--format=csv,noheader,nounits"]
     try:
         return int(subprocess.run(command, capture_output=True, check=True, timeout=NVIDIA_SMI_S).stdout) << 20

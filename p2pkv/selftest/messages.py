@@ -22,18 +22,20 @@ class Shape(msgspec.Struct, frozen=True):
 
     @property
     def rank_bytes(self) -> int:
-        """One rank's part of a block."""
+        """The size in bytes of one tensor-parallel rank's shard of a KV block."""
         return self.layers * self.page_bytes
 
 
 SHAPES: Final = (Shape(32, 64 << 10), Shape(80, 8 << 10))
-"""Llama-8B at TP1 and Llama-70B at TP8, in bf16 with blocks of 16 tokens."""
+"""The KV cache shapes to test: Llama-8B at TP1 and Llama-70B at TP8, in bf16 with 16-token blocks."""
 
 
 class Group(msgspec.Struct, frozen=True):
-    """The test blocks of one shape. As in a hybrid model, each shape is a KV cache group with pages of its own.
+    """A KV cache group of the self-test: the test blocks of one KV cache shape. As in a hybrid model, each group has
+    its own pages.
 
-    Each block has a source page, which is seeded with its bytes, and a target page, which loads write to.
+    Each block has a source page, which is filled with the block's test data, and a target page, into which the block is
+    loaded.
     """
 
     shape: Shape
@@ -43,27 +45,31 @@ class Group(msgspec.Struct, frozen=True):
 
     @property
     def pages(self) -> int:
-        """The number of pages that the group's tensors need."""
+        """The number of KV cache pages to allocate for this group's test blocks."""
         return max(self.source_pages + self.target_pages) + 1
 
     @property
     def tensor_bytes(self) -> int:
-        """The size of the group's tensors on one rank."""
+        """The total size in bytes of this KV cache group's tensors on one rank."""
         return self.pages * self.shape.rank_bytes
 
 
 class Message(msgspec.Struct, frozen=True, tag=True):
-    """Base of all commands and replies."""
+    """Base class of the commands and replies exchanged with the self-test's rank processes."""
 
 
 class Inspect(Message, frozen=True):
-    """Check the Python environment, without creating a CUDA context. Reply: Environment."""
+    """Command to check a rank process's Python environment without creating a CUDA context. The reply is
+    :class:`Environment`.
+    """
 
     gpu: bool
 
 
 class Environment(Message, frozen=True):
-    """Package versions, each empty where the package is not used, and the number of visible GPUs."""
+    """The PyTorch, CUDA and vLLM versions of a rank process, and the number of GPUs that it sees. A version is empty if
+    the package is not used.
+    """
 
     torch: str = ""
     cuda: str = ""
@@ -72,14 +78,18 @@ class Environment(Message, frozen=True):
 
 
 class Allocate(Message, frozen=True):
-    """Allocate the pages on a GPU, or in host memory if ``gpu`` is None. Reply: Allocated."""
+    """Command to allocate the test's KV cache pages on a GPU, or in host memory if ``gpu`` is None. The reply is
+    :class:`Allocated`.
+    """
 
     gpu: int | None
     groups: list[Group]
 
 
 class Allocated(Message, frozen=True):
-    """The device's name, and the NIXL build that loads beside PyTorch or the reason why none does."""
+    """The reply to :class:`Allocate`. It gives the device name and the NIXL build that the rank process loaded. If NIXL
+    could not be imported, ``nixl_error`` gives the reason.
+    """
 
     device: str
     nixl: str
@@ -87,7 +97,9 @@ class Allocated(Message, frozen=True):
 
 
 class Attach(Message, frozen=True):
-    """Attach a new worker to an agent as this rank of an engine. Reply: Done."""
+    """Command to create a connector worker with the given tensor-parallel rank and attach it to an agent. The reply is
+    :class:`Done`.
+    """
 
     worker: str
     socket: str
@@ -95,13 +107,17 @@ class Attach(Message, frozen=True):
 
 
 class AwaitRegistration(Message, frozen=True):
-    """Wait for the last attached worker to register its arena. Reply: Registration."""
+    """Command to wait until the most recently attached worker has registered the agent's shared-memory arena with its
+    device. The reply is :class:`Registration`.
+    """
 
     timeout_s: float
 
 
 class Registration(Message, frozen=True):
-    """The state of the arena's registration. ``longest_stall_s``: of another thread's CUDA calls meanwhile."""
+    """The progress of registering the agent's shared-memory arena with a device. ``longest_stall_s`` is the longest
+    time for which the registration blocked other CUDA calls.
+    """
 
     finished: bool
     registered_bytes: int
@@ -110,7 +126,7 @@ class Registration(Message, frozen=True):
 
 
 class Blocks(Message, frozen=True):
-    """Base of the commands about blocks. A block's bytes follow from its key."""
+    """Base class of the self-test commands that operate on KV blocks. A block's test data is derived from its key."""
 
     worker: str
     group: int
@@ -118,36 +134,50 @@ class Blocks(Message, frozen=True):
 
 
 class Seed(Blocks, frozen=True):
-    """Write the worker's parts of the blocks into the source pages. Reply: Done."""
+    """Command to write this rank's shard of each test block into the KV cache page from which the block will be saved
+    or sent. The reply is :class:`Done`.
+    """
 
 
 class ClearTargets(Message, frozen=True):
-    """Overwrite the target pages. Reply: Done."""
+    """Command to overwrite the destination KV cache pages of a group with a filler byte, before test blocks are loaded
+    into them. The reply is :class:`Done`.
+    """
 
     group: int
 
 
 class VerifyArena(Blocks, frozen=True):
-    """Compare the worker's parts of the blocks in the arena. Reply: Done."""
+    """Command to verify this rank's shard of each test block in the agent's shared-memory arena. The reply is
+    :class:`Done`.
+    """
 
 
 class Load(Blocks, frozen=True):
-    """Load the blocks from ``start`` to ``stop`` into their target pages. Reply: Timed."""
+    """Command to load the test blocks ``keys[start:stop]`` into their destination KV cache pages on the device. The
+    reply is :class:`Timed`.
+    """
 
     start: int
     stop: int
 
 
 class VerifyPages(Blocks, frozen=True):
-    """Check that the target pages hold the blocks, and that no other page has changed. Reply: Done."""
+    """Command to verify that the destination KV cache pages contain the test blocks and that no other page has changed.
+    The reply is :class:`Done`.
+    """
 
 
 class Scatter(Blocks, frozen=True):
-    """Load the blocks from a registered buffer into the target pages, without an agent. Reply: Timed."""
+    """Command to copy the test blocks from a pinned host buffer into their destination KV cache pages, without
+    involving an agent. The reply is :class:`Timed`.
+    """
 
 
 class PlainCopy(Message, frozen=True):
-    """Time one large copy between pinned host memory and the device. It overwrites the pages. Reply: Timed."""
+    """Command to time one large copy between pinned host memory and the device. The copy overwrites the test pages. The
+    reply is :class:`Timed`.
+    """
 
     length: int
     to_device: bool
@@ -160,22 +190,27 @@ class Timed(Message, frozen=True):
 
 
 class Summarize(Message, frozen=True):
-    """Reply: Summary."""
+    """Command that asks a self-test rank process to report the warnings that it has logged, and any CUDA contexts that
+    it has on other ranks' GPUs. The reply is :class:`Summary`.
+    """
 
 
 class Summary(Message, frozen=True):
-    """The other GPUs on which the process has a CUDA context, and the warnings that the connector has logged."""
+    """The final report of a self-test rank process. It lists the warnings that the KV connector has logged, and the
+    GPUs other than the rank's own on which the process has a CUDA context.
+    """
 
     foreign_contexts: list[int]
     warnings: list[str]
 
 
 class Done(Message, frozen=True):
-    """The command succeeded."""
+    """The reply of a rank process to a command that succeeded and has no result."""
 
 
 class Failure(Message, frozen=True):
-    """The command failed."""
+    """The reply of a rank process to a command that failed, with a description of the problem and a hint for fixing
+    it."""
 
     problem: str
     hint: str

@@ -1,8 +1,8 @@
-"""One rank of the self-test: a process that uses one device as an engine's worker does.
+"""The worker process of the self-test. It simulates one tensor-parallel rank of an engine on one device.
 
     python -m p2pkv.selftest.rank SOCKET_FD
 
-It executes commands from the socket until the socket closes.
+The process executes commands from the socket until the socket closes.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from p2pkv.errors import P2PKVError
 from p2pkv.selftest import messages
 from p2pkv.selftest.memory import COPY_ROUNDS, Bytes, GpuMemory, HostMemory, Memory, gpu_environment, version_of
 from p2pkv.selftest.messages import Blocks, Done, Message, SelfTestFailed, Timed
-from p2pkv.transport.nixl_child import load_nixl
-from p2pkv.wire.pages import Part, WorkerPages
+from p2pkv.transport.nixl.worker import load_nixl
+from p2pkv.wire.pages import PagePart, WorkerPages
 
 LOAD_S: Final = 30.0
 LOAD_THREADS: Final = 4
@@ -49,7 +49,7 @@ class _Worker(NamedTuple):
 
 
 class _Warnings(logging.Handler):
-    """Keeps the connector's first warnings, which tell why it fell back to a slower path."""
+    """A log handler that keeps the connector's first warnings, which explain fallbacks to slower paths."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -62,7 +62,9 @@ class _Warnings(logging.Handler):
 
 
 class _StallProbe:
-    """A thread that keeps calling the device, and records the longest time that it was held up."""
+    """A background thread that repeatedly runs a tiny operation on the device and records the longest time that the
+    operation was blocked.
+    """
 
     def __init__(self, memory: Memory) -> None:
         self.began = time.monotonic()
@@ -89,7 +91,9 @@ class _StallProbe:
 
 
 class Rank:
-    """The pages of one device, and the workers that share them with agents."""
+    """The state of one self-test rank: the KV cache pages on its device, and the connector workers that expose those
+    pages to agents.
+    """
 
     def __init__(self, command: messages.Allocate) -> None:
         self._groups = command.groups
@@ -102,13 +106,15 @@ class Rank:
         ]
         self._workers: dict[str, _Worker] = {}
         self._threads = ThreadPoolExecutor(LOAD_THREADS, "p2pkv-load", self._memory.device.enter)
-        self._probe: _StallProbe | None = None  # while a registration is under way
+        self._probe: _StallProbe | None = None  # set while a registration is in progress
         self._registration = messages.Registration(False, 0, 0.0, 0.0)
         self._warnings = _Warnings()
         log.addHandler(self._warnings)
 
     def describe(self) -> messages.Allocated:
-        """Load NIXL as a worker does, and report which build that is."""
+        """Import NIXL in the same way as an engine's worker process, and return the device name and the NIXL build that
+        was loaded.
+        """
         try:
             build = load_nixl().__name__.replace("_", "-")
         except ImportError as error:
@@ -147,13 +153,15 @@ class Rank:
         for worker in self._workers.values():
             worker.pages.close()
 
-    def _parts(self, group: int, rank: int, ranks: int) -> list[Part]:
-        """Return a rank's parts of a block, laid out as the connector does: layer by layer, then rank by rank."""
-        its, base = self._groups[group], self._memory.addresses[group]
-        size = its.shape.page_bytes
+    def _parts(self, group: int, rank: int, ranks: int) -> list[PagePart]:
+        """Return the byte ranges of a KV block that belong to one rank, one range per layer. As in the vLLM connector,
+        a block is ordered by layer, and by rank within each layer.
+        """
+        spec, base = self._groups[group], self._memory.addresses[group]
+        size = spec.shape.page_bytes
         return [
-            Part((layer * ranks + rank) * size, size, base + layer * its.pages * size, size)
-            for layer in range(its.shape.layers)
+            PagePart((layer * ranks + rank) * size, size, base + layer * spec.pages * size, size)
+            for layer in range(spec.shape.layers)
         ]
 
     def _attach(self, command: messages.Attach) -> None:
@@ -179,7 +187,7 @@ class Rank:
         return self._registration
 
     def _content(self, command: Blocks, key: bytes) -> Bytes:
-        """Return the worker's part of a block, with the axes (layer, byte)."""
+        """Generate the test data for a worker's shard of a KV block, as an array of shape (layers, bytes per page)."""
         shape = self._groups[command.group].shape
         generator = np.random.PCG64([self._workers[command.worker].rank, *key])
         return generator.random_raw(shape.rank_bytes // 8).view(np.uint8).reshape(shape.layers, -1)
@@ -189,9 +197,9 @@ class Rank:
             self._expected[command.group][:, page] = self._content(command, key)
 
     def _load(self, command: messages.Load) -> Timed:
-        group, some = self._groups[command.group], slice(command.start, command.stop)
+        group, span = self._groups[command.group], slice(command.start, command.stop)
         worker, began = self._workers[command.worker].pages, time.monotonic()
-        if not worker.load(group.layout, command.keys[some], group.target_pages[some], began + LOAD_S):
+        if not worker.load(group.layout, command.keys[span], group.target_pages[span], began + LOAD_S):
             cause = "".join(f": {line}" for line in self._warnings.lines[-1:])
             raise SelfTestFailed(f"the load failed{cause}", hint="See the agents' logs, and `p2pkv status`.")
         return Timed(time.monotonic() - began)

@@ -1,4 +1,4 @@
-"""The self-test's rank processes, as their parent sees them."""
+"""Start the self-test's rank processes and send commands to them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from p2pkv.demo.processes import Child, ProcessFailed
 from p2pkv.selftest.messages import Failure, Message, SelfTestFailed
 
 REPLY_S: Final = 300.0
-"""Importing PyTorch and vLLM from a cold network file system, in eight processes at once, can take minutes."""
+"""Timeout in seconds for a reply from a self-test rank process. The timeout is long because eight processes can take
+minutes to import PyTorch and vLLM from a cold network mount.
+"""
 EXIT_S: Final = 10.0
 
 Reply = TypeVar("Reply", bound=Message)
@@ -28,7 +30,7 @@ class _Process(NamedTuple):
 
 
 class Ranks:
-    """Processes of the interpreter ``python``, which log to files in ``directory``."""
+    """The self-test's rank processes, which run under the interpreter ``python`` and log to ``directory``."""
 
     def __init__(self, python: str, directory: Path) -> None:
         self._python = python
@@ -39,23 +41,24 @@ class Ranks:
         return len(self._processes)
 
     def start(self, name: str) -> None:
-        """Start one more process. Error messages call it ``name``."""
-        ours, theirs = Pipe()
-        with theirs:
-            command = [self._python, "-m", "p2pkv.selftest.rank", str(theirs.fileno())]
+        """Start another rank process. ``name`` identifies it in error messages."""
+        parent_end, child_end = Pipe()
+        with child_end:
+            command = [self._python, "-m", "p2pkv.selftest.rank", str(child_end.fileno())]
             try:
-                child = Child(name, command, self._directory / f"rank{len(self)}.log", pass_fds=[theirs.fileno()])
+                child = Child(name, command, self._directory / f"rank{len(self)}.log", pass_fds=[child_end.fileno()])
             except OSError as error:
-                ours.close()
+                parent_end.close()
                 hint = "Check P2PKV_VLLM_PYTHON."
                 raise SelfTestFailed(f"cannot run {self._python}: {error.strerror}", hint=hint) from error
-        self._processes.append(_Process(child, ours))
+        self._processes.append(_Process(child, parent_end))
 
     def ask(self, command: Message | Callable[[int], Message], kind: type[Reply]) -> list[Reply]:
-        """Have all processes execute a command concurrently, and return their replies.
+        """Send a command to all rank processes, which execute it concurrently, and return their replies.
 
         Args:
-            command: the same for all, or a function of the process's number.
+            command: either a message to send to every process, or a function that takes a process index and returns the
+                message for that process.
 
         Raises:
             SelfTestFailed: the command failed, or a process died or did not reply in time.
@@ -68,7 +71,9 @@ class Ranks:
         return [_reply(process, kind, deadline) for process in self._processes]
 
     def close(self) -> None:
-        """Let the processes detach from their agents and exit; kill those that do not."""
+        """Shut down the rank processes. Each process is given time to detach from its agents and exit, and is killed if
+        it does not.
+        """
         try:
             for process in self._processes:
                 process.connection.close()

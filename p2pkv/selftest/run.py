@@ -1,4 +1,6 @@
-"""The steps of the self-test, in the role of an engine's scheduler. Every transfer is verified byte for byte."""
+"""Runs the steps of the hardware self-test, acting as the scheduler of a simulated engine. Every transfer is verified
+byte for byte.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from p2pkv.client import AgentClient, Layout
 from p2pkv.client.cache import Cache
 from p2pkv.client.connection import Connection
 from p2pkv.config import Config, Store
-from p2pkv.connectors.pages.attached import soon
+from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.demo.processes import ProcessFailed
 from p2pkv.demo.progress import EVERY_S, Progress, working
@@ -35,20 +37,27 @@ from p2pkv.wire.pages import AskFabric, Fabric
 ROUNDS: Final = 3
 BLOCKS_MIN: Final = 2
 ARENA_SHARE: Final = 8
-"""The test's blocks take at most an eighth of the arena, which bounds what a serving node evicts for them."""
+"""The self-test's blocks may occupy at most 1/``ARENA_SHARE`` of the agent's arena. This limits the evictions that the
+test causes on a node that is serving traffic.
+"""
 SAVE_MS: Final = 30_000
 VISIBLE_S: Final = 15.0
 POLL_S: Final = 0.02
 REGISTER_S: Final = 120.0
 REGISTER_S_PER_GB: Final = 0.5
-"""For each rank: five times what the driver needs on an H200. The ranks take turns."""
+"""Additional timeout for registering the agent's shared-memory arena with the GPUs, in seconds per GB of arena and per
+rank. The value is five times the time that the driver takes on an H200. The timeout scales with the rank count because
+ranks register sequentially.
+"""
 PAIR_EXTRA_BYTES: Final = 128 << 20
 
 Route = Literal["scatter", "save", "load", "page to page", "peer"]
 
 
 class Peer(NamedTuple):
-    """The node to read from, and the transport that this node's agent uses for it."""
+    """The peer node from which the self-test reads KV blocks, and the transport that the local agent uses to reach that
+    peer.
+    """
 
     node: str
     transport: str
@@ -56,15 +65,17 @@ class Peer(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """What to test.
+    """The parameters of a self-test run.
 
     Args:
-        python: the interpreter of the rank processes.
-        socket: of the node's running agent. Empty: start a temporary agent with ``config``'s store and transport.
-        gpus: the CUDA device indexes. Empty: all.
-        host_ranks: if not 0, use so many processes with pages in host memory instead of GPUs.
-        size_bytes: the size of one transfer for each rank, unless the arena is too small for that.
-        hold_s: if not 0, only hold blocks for a peer's self-test, for so long.
+        python: the Python interpreter that runs the rank processes.
+        socket: the socket path of a running agent. If empty, a temporary agent is started with the store and transport
+            settings of ``config``.
+        gpus: the indexes of the CUDA devices to test. If empty, all devices are tested.
+        host_ranks: the number of rank processes to run with KV cache pages in host memory. If 0, GPUs are used.
+        size_bytes: the number of bytes per rank in one transfer. The size is reduced if the agent's arena is too small.
+        hold_s: if nonzero, measure no transfers, and instead offer test blocks to another node's self-test for this
+            many seconds.
     """
 
     config: Config
@@ -78,7 +89,7 @@ class Options:
 
 
 class Transfer(msgspec.Struct, kw_only=True):
-    """One verified transfer. Sizes and rates are for each rank, and go by the slowest one."""
+    """The measurements of one verified transfer. Sizes are per rank, and throughput is that of the slowest rank."""
 
     route: Route
     layers: int
@@ -91,7 +102,7 @@ class Transfer(msgspec.Struct, kw_only=True):
 
 
 class AgentInfo(msgspec.Struct):
-    """The agent that was tested."""
+    """Information about the agent that the self-test ran against."""
 
     socket: str
     temporary: bool
@@ -101,7 +112,7 @@ class AgentInfo(msgspec.Struct):
 
 
 class Failed(msgspec.Struct):
-    """The step at which the self-test stopped."""
+    """The step at which the self-test failed, with a description of the problem and a hint for fixing it."""
 
     step: str
     problem: str
@@ -109,7 +120,7 @@ class Failed(msgspec.Struct):
 
 
 class Results(msgspec.Struct):
-    """Everything that was measured before the end or the failure. Lists other than ``transfers`` are by rank."""
+    """All measurements of a self-test run, up to any failure. The device-related lists have one entry per rank."""
 
     environment: messages.Environment | None = None
     gpus: list[int] = []
@@ -123,7 +134,9 @@ class Results(msgspec.Struct):
 
 
 class _Engine(NamedTuple):
-    """A worker in each rank process, and their pool, attached to one agent. Lists are by process, or by group."""
+    """A simulated engine that is attached to one agent. ``workers`` has one worker id per rank process. ``caches`` has
+    one client cache handle per KV cache group. ``pool`` makes the workers' KV cache pages available to the agent.
+    """
 
     node: str
     workers: list[str]
@@ -132,7 +145,7 @@ class _Engine(NamedTuple):
 
 
 def run_self_test(options: Options, progress: Progress) -> Results:
-    """Run the self-test. However it ends, it deletes its blocks and stops its processes."""
+    """Run the self-test and return its results. Test blocks and processes are cleaned up even after a failure."""
     with tempfile.TemporaryDirectory(prefix="p2pkv-doctor-") as directory, contextlib.ExitStack() as cleanup:
         test = _SelfTest(options, Path(directory), cleanup, progress)
         try:
@@ -146,10 +159,11 @@ def run_self_test(options: Options, progress: Progress) -> Results:
 
 
 def plan_groups(ranks: int, size_bytes: int, arena_bytes: int) -> list[Group]:
-    """Choose the test blocks. Their pages are shuffled and never adjacent, as in an engine that has served a while.
+    """Choose the number of test blocks and their KV cache pages for each KV cache shape. The pages are shuffled and
+    never adjacent, to simulate the fragmentation of a long-running engine.
 
     Raises:
-        SelfTestFailed: the arena is too small.
+        SelfTestFailed: the agent's arena is too small for the test blocks.
     """
     groups: list[Group] = []
     for number, shape in enumerate(SHAPES):
@@ -180,7 +194,9 @@ def _name(gpu: int) -> str:
 
 
 def _keys(name: str, group: Group) -> list[bytes]:
-    """Return block keys that follow from ``name``. A holder uses its node ID, so its peer needs to know no more."""
+    """Derive the keys of a KV cache group's test blocks from ``name``. When a node offers test blocks to a peer's
+    self-test, ``name`` is the offering node's ID, so that the peer can derive the same keys.
+    """
     return [hashlib.sha256(f"{name}/{n}".encode()).digest() for n in range(len(group.source_pages))]
 
 
@@ -264,19 +280,21 @@ class _SelfTest:
         if not socket:
             agent = temporary_agent(self._directory, "agent", config.store, config.transport)
             socket = self._cleanup.enter_context(agent).socket
-        with contextlib.closing(Connection(socket, name="p2pkv doctor", deadline=soon())) as connection:
-            ready, fabric = connection.ready, connection.request(AskFabric(), Fabric, deadline=soon())
+        with contextlib.closing(Connection(socket, name="p2pkv doctor", deadline=request_deadline())) as connection:
+            ready, fabric = connection.ready, connection.request(AskFabric(), Fabric, deadline=request_deadline())
         return AgentInfo(socket, not options.socket, f"{ready.node:016x}", ready.arena_bytes, fabric.nixl)
 
     def _find_holder(self, socket: str, node: str) -> None:
         group = self._groups[-1]
         with AgentClient(socket, name="p2pkv doctor") as client:
             if not _wait_visible(client.open(group.layout), _keys(node, group), node, BLOCKS_MIN):
-                hint = f"Run `p2pkv doctor --gpu --hold 600` there first, with {len(self.ranks)} ranks as here."
+                hint = f"Run `p2pkv doctor --gpu --hold 600` on that node first, also with {len(self.ranks)} ranks."
                 raise SelfTestFailed(f"node {node} holds no test blocks", hint=hint)
 
     def _attach(self, agent: AgentInfo | TemporaryAgent, shift: int = 0) -> _Engine:
-        """Attach an engine whose rank 0 is in process ``shift``."""
+        """Attach a simulated engine to an agent, with one worker per rank process. The engine's rank 0 runs in process
+        number ``shift``.
+        """
         socket, count, layouts = agent.socket, len(self.ranks), [group.layout for group in self._groups]
         workers = [uuid.uuid4().hex for _ in range(count)]
         client = self._cleanup.enter_context(AgentClient(socket, name="p2pkv doctor"))
@@ -316,7 +334,9 @@ class _SelfTest:
             self._copy_gb_per_s[to_device] = length / self._slowest(messages.PlainCopy(length, to_device)) / 1e9
 
     def _through_arena(self, engine: _Engine, group: int) -> None:
-        """Save blocks from the source pages to the arena, and load them into the target pages."""
+        """Test transfers through the local agent: save KV blocks from device pages to the agent's shared-memory arena,
+        and load them back into different device pages.
+        """
         cache, workers, keys = engine.caches[group], engine.workers, _keys(uuid.uuid4().hex, self._groups[group])
         self._cleanup.callback(_delete, cache, keys, self._progress)
         with self._transfer_step("scatter", group):
@@ -346,7 +366,11 @@ class _SelfTest:
         cache.delete(keys)
 
     def _page_to_page(self) -> None:
-        """Read pages of another process through two temporary agents: replicas of one agent share via its arena."""
+        """Test direct transfers between the KV cache pages of two simulated engines.
+
+        Each engine gets its own temporary agent, because engines on the same agent would exchange blocks through the
+        agent's arena instead.
+        """
         capacity = PAIR_EXTRA_BYTES + 2 * max(len(g.source_pages) * g.layout.block_bytes for g in self._groups)
         with self._step("page to page", "starting two temporary agents"):
             nixl = self.results.devices[0].nixl and self._options.config.transport.kind != "tcp"
@@ -360,22 +384,24 @@ class _SelfTest:
             reader = self._attach(pair[1])
             self._await_registration(capacity)
         name, transport = uuid.uuid4().hex, "nixl" if "nixl" in pair[1].transports else "tcp"
-        for group, its in enumerate(self._groups):
-            self._publish(holder, group, _keys(name, its))
+        for group, spec in enumerate(self._groups):
+            self._publish(holder, group, _keys(name, spec))
             self._read(reader, group, "page to page", Peer(pair[0].node, transport), name)
 
     def _hold(self, engine: _Engine) -> None:
         node = engine.node
         with self._step("hold", "seeding the pages"):
-            for group, its in enumerate(self._groups):
-                self._cleanup.callback(_delete, engine.caches[group], keys := _keys(node, its), self._progress)
+            for group, spec in enumerate(self._groups):
+                self._cleanup.callback(_delete, engine.caches[group], keys := _keys(node, spec), self._progress)
                 self._publish(engine, group, keys)
         seconds = self._options.hold_s
         self._progress(f"holding pages for {seconds:g} s. On the other node, run: p2pkv doctor --gpu --peer {node}")
         time.sleep(seconds)
 
     def _read(self, engine: _Engine, group: int, route: Route, holder: Peer, name: str) -> None:
-        """Load blocks from the pages of an engine on another agent."""
+        """Load test blocks from the KV cache pages of an engine that is attached to a different agent, and record the
+        throughput.
+        """
         cache, keys = engine.caches[group], _keys(name, self._groups[group])
         with self._transfer_step(route, group):
             enough = BLOCKS_MIN if route == "peer" else len(keys)  # a peer may hold fewer, with its own --size
@@ -395,14 +421,18 @@ class _SelfTest:
             cache.delete(keys)
 
     def _publish(self, engine: _Engine, group: int, keys: list[bytes]) -> None:
-        """Seed the source pages, and wait until the agent knows their blocks."""
+        """Write the test blocks into the simulated engine's KV cache pages, announce the blocks to the agent, and wait
+        until the agent's prefix index lists them.
+        """
         self.ranks.ask(lambda n: messages.Seed(engine.workers[n], group, keys), Done)
         engine.pool.fill((page, group, key) for page, key in zip(self._groups[group].source_pages, keys, strict=True))
         if _wait_visible(engine.caches[group], keys, engine.node, len(keys)) < len(keys):
             raise SelfTestFailed("the agent does not list the blocks in the pages", hint="See the agent's log.")
 
     def _load(self, engine: _Engine, group: int, keys: list[bytes], untimed: int = 0) -> tuple[float, dict[str, int]]:
-        """Load and verify blocks. Return the slowest rank's time, and the bytes that network ports received."""
+        """Load test blocks into their destination KV cache pages and verify them. Return the load time of the slowest
+        rank, and the number of bytes received by each network port that carried the transfer.
+        """
         workers = engine.workers
         self.ranks.ask(messages.ClearTargets(group), Done)
         if untimed:
@@ -445,7 +475,9 @@ class _SelfTest:
 
 
 def _wait_visible(cache: Cache, keys: list[bytes], node: str, enough: int) -> int:
-    """Wait a while for the index to list the first ``enough`` blocks at ``node``. Return how many it lists."""
+    """Wait up to 15 s until the index shows that ``node`` holds the first ``enough`` blocks of ``keys``. Return the
+    number of leading blocks that the index shows for the node.
+    """
     deadline = time.monotonic() + VISIBLE_S
     while True:
         depth = cache.match(keys).nodes.get(node, {}).get(Tier.GONE, 0)

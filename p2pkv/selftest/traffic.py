@@ -1,4 +1,4 @@
-"""The kernel's receive counters, which show the network ports that a transfer really used."""
+"""Reads the kernel's received-byte counters, to determine which network ports carried a transfer."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from typing import Final
 
 SYS: Final = Path("/sys")
 RDMA_WORD_BYTES: Final = 4
-"""The unit of ``port_rcv_data``."""
+"""Bytes per unit of the RDMA counter ``port_rcv_data``."""
 SHARE_MIN: Final = 1 / 32
-"""A port that received less of a transfer's size than this saw only other traffic."""
+"""Minimum fraction of a transfer's bytes that a network port must receive to count as carrying the transfer. Smaller
+amounts are treated as background traffic.
+"""
 
 
 def received_bytes(sys_root: Path = SYS) -> dict[str, int]:

@@ -1,11 +1,16 @@
-"""Where an agent keeps blocks: the arena, its slots, and who may have what. ``dram`` decides, ``arena`` is the memory.
+"""Block storage of an agent: the DRAM tier, the disk tier, shared storage, and eviction policies.
 
-* :mod:`p2pkv.store.base`: a block's states, and the other words of the store.
-* :mod:`p2pkv.store.dram`: the DRAM tier, for the agent's loop: a thin layer over the C++ books in ``core/``, which I/O
-  threads use directly.
-* :mod:`p2pkv.store.arena`, :mod:`p2pkv.store.prefault`, :mod:`p2pkv.store.memory`: the shared memory itself, the
-  process that has its pages made, and how much this host can give; the only modules here that make system calls. (The
-  core draws lease ids from the kernel, never under its mutex.)
+* :mod:`.base`: block states, lease limits and other value types.
+* :mod:`.dram`: the DRAM tier's interface for the event loop. It wraps the C++ metadata store in ``core/``, which I/O
+  threads call directly.
+* :mod:`.arena`: the shared memory that holds the blocks.
+* :mod:`.prefault`: the process that faults in the arena's pages.
+* :mod:`.memory`: the host's memory and CPU limits.
+* :mod:`.directory`: the shared-memory index through which engines read local blocks without a request to the agent.
+* :mod:`.tier`, :mod:`.backoff`, :mod:`.mounts`: the interface, error tracking and mount checks of the tiers below DRAM.
+* :mod:`.disks`, :mod:`.disk`, :mod:`.disk_files`, :mod:`.journal`: the disk tier.
+* :mod:`.shared`: the shared-storage tier and its backends.
+* :mod:`.eviction`: eviction policies.
 """
 
 from __future__ import annotations

@@ -1,10 +1,14 @@
-"""The arena: one memfd, mapped once, that holds every block of the DRAM tier. The I/O rim of the store.
+"""The arena: a single memfd mapping that holds every KV block of the DRAM tier.
 
-Why a memfd: engines and the NIXL process map the same memory by descriptor, and sendfile serves peers from it. Its
-size is sealed, so that nobody who maps it can be killed (SIGBUS) by its shrinking. It is mapped for the life of the
-process and **never unmapped while anybody may read**: a peer's one-sided read of unmapped memory kills the owner.
+With a memfd, engines and the NIXL worker process can map the same memory by file descriptor, and the agent can send
+blocks to peers with sendfile. The memfd's size is sealed, because shrinking it would kill the processes that map it
+(SIGBUS).
 
-Which bytes may be touched is the :class:`~p2pkv.store.dram.DramStore`'s business, not this module's.
+The arena stays mapped for the life of the agent process, and **must not be unmapped while a reader may exist**. A
+peer's one-sided read of unmapped memory kills the agent.
+
+This module does not control access to the bytes. :class:`~p2pkv.store.dram.DramStore` decides which ranges may be read
+or written.
 """
 
 from __future__ import annotations
@@ -27,16 +31,16 @@ HugeMode = Literal["auto", "huge", "thp", "none"]
 HUGE_MODES: Final = ("auto", "huge", "thp", "none")
 
 MEMFD_NAME: Final = "p2pkv-arena"
-"""Shown as /memfd:p2pkv-arena in /proc/*/maps, so that an operator sees whose memory it is."""
+"""The memfd's name. It appears as /memfd:p2pkv-arena in /proc/*/maps, so operators can identify the memory."""
 
-# Absent where there is no memfd, which create() says in better words than an import error would.
+# These flags are missing on systems without memfd. create() reports that more clearly than an import error would.
 MEMFD_FLAGS: Final = getattr(os, "MFD_CLOEXEC", 0) | getattr(os, "MFD_ALLOW_SEALING", 0)
 
 
 class ArenaPages(enum.Enum):
-    """What kind of pages back an arena.
+    """The kind of memory pages that back an arena.
 
-    The kernel copies and pins memory page by page: a one-sided read of cold memory takes half as long from huge pages.
+    The kernel copies and pins memory page by page, so huge pages halve the time of a one-sided read of cold memory.
     """
 
     HUGETLB = "hugetlb"
@@ -45,7 +49,10 @@ class ArenaPages(enum.Enum):
 
 
 class ArenaBacking(msgspec.Struct, frozen=True):
-    """What the arena got, for doctor and metrics. ``note``: why not better pages, and what to do; empty if the best."""
+    """The type of memory pages that back an arena, as reported by ``p2pkv doctor`` and in metrics.
+
+    ``note`` explains why huge pages were unavailable and how to enable them. It is empty if there is nothing to fix.
+    """
 
     pages: ArenaPages
     page_bytes: int
@@ -53,9 +60,9 @@ class ArenaBacking(msgspec.Struct, frozen=True):
 
 
 class Arena:
-    """One region of shared memory of fixed size. Made by :meth:`create`.
+    """A fixed-size region of shared memory that holds blocks. Use :meth:`create` to make one.
 
-    Thread-safe: it changes nothing after creation but by ``close``.
+    Thread-safe: only ``close`` modifies it after creation.
     """
 
     def __init__(self, fd: int, memory: _native.Mapping, backing: ArenaBacking) -> None:
@@ -68,21 +75,22 @@ class Arena:
 
     @classmethod
     def create(cls, capacity_bytes: int, *, huge: HugeMode = "auto", root: Path = Path("/")) -> Arena:
-        """Make and map an arena of ``capacity_bytes``, rounded down to pages, which come when touched.
+        """Create and map an arena. Pages are allocated on first access.
 
         Args:
-            capacity_bytes: as configured.
-            huge: "huge" = 2 MiB pages from the hugetlb pool, "thp" = transparent huge pages, "none" = 4 KiB pages,
-                "auto" = the best of these that this host has, with the reason in :attr:`backing`.
-            root: where /proc and /sys are looked for. For tests.
+            capacity_bytes: the configured size, which is rounded down to whole pages.
+            huge: the page type. "huge" selects 2 MiB pages from the hugetlb pool, "thp" selects transparent huge pages,
+                and "none" selects 4 KiB pages. "auto" selects the best type that the host offers; :attr:`backing` then
+                explains any fallback.
+            root: the directory that contains /proc and /sys. Tests override it.
 
         Raises:
-            ConfigError: the host has not so much memory, not the pages asked for, or no memfd.
+            ConfigError: the host lacks the memory, the requested page type, or memfd support.
         """
         if huge not in HUGE_MODES:
             raise ConfigError("unknown arena page mode", huge=huge, hint=f"Use one of {', '.join(HUGE_MODES)}")
         if not hasattr(os, "memfd_create"):
-            raise ConfigError("this system has no memfd", hint="The agent needs Linux")
+            raise ConfigError("cannot create the arena: this system has no memfd", hint="The agent needs Linux")
         reasons: list[str] = []
         if huge in ("auto", "huge"):
             arena = cls._on_hugetlb(capacity_bytes, root, reasons)
@@ -102,7 +110,7 @@ class Arena:
         fd = -1
         try:
             fd = os.memfd_create(MEMFD_NAME, MEMFD_FLAGS | os.MFD_HUGETLB | os.MFD_HUGE_2MB)
-            # Mapping reserves the pages: if they are gone by now it fails here, not with SIGBUS at the first touch.
+            # Mapping reserves the pages, so a shortage fails here instead of raising SIGBUS on first access.
             memory = _map(fd, pages * HUGE_PAGE_BYTES)
         except OSError as error:
             if fd >= 0:
@@ -116,7 +124,7 @@ class Arena:
         length = capacity_bytes // mmap.PAGESIZE * mmap.PAGESIZE
         if length < 1:
             raise ConfigError("the arena is smaller than one page", capacity_bytes=capacity_bytes)
-        # Shared memory is not reserved by mapping it: beyond what there is, the OOM killer would answer, much later.
+        # Mapping does not reserve shared memory. Without this check, an oversized arena ends in an OOM kill much later.
         available = available_memory(root)
         if length > available.bytes:
             raise ConfigError(
@@ -134,59 +142,59 @@ class Arena:
             if fd >= 0:
                 os.close(fd)
             hint = "Check the limits on address space and locked memory" if fd >= 0 else "The agent needs Linux's memfd"
-            raise ConfigError(f"the arena cannot be made: {error.strerror}", hint=hint, arena_bytes=length) from error
+            raise ConfigError(f"cannot create the arena: {error.strerror}", hint=hint, arena_bytes=length) from error
         if huge == "none":
             _advise(memory, mmap.MADV_NOHUGEPAGE)
         elif _advise(memory, mmap.MADV_HUGEPAGE) and (shared_thp_allowed(root) or _collapse(memory.address, length)):
-            # Whether the system gives shared memory huge pages by itself or not: p2pkv.store.prefault asks for them.
+            # p2pkv.store.prefault requests huge pages explicitly, even if the system does not enable them by default.
             return cls(fd, memory, ArenaBacking(ArenaPages.THP, HUGE_PAGE_BYTES, "; ".join(reasons)))
         else:
             hint = "As root: echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled"
             if huge == "thp":
                 os.close(fd)
-                raise ConfigError("this host gives shared memory no transparent huge pages", hint=hint)
+                raise ConfigError("transparent huge pages are disabled for shared memory on this host", hint=hint)
             reasons.append(f"transparent huge pages are off for shared memory ({hint})")
         return cls(fd, memory, ArenaBacking(ArenaPages.SMALL, mmap.PAGESIZE, "; ".join(reasons)))
 
     @property
     def fd(self) -> int:
-        """The writable descriptor: for sendfile, and for the NIXL process to inherit. Stays the arena's."""
+        """The arena's writable descriptor, used by sendfile and inherited by the NIXL process. Do not close it."""
         return self._fd
 
     @property
     def capacity_bytes(self) -> int:
-        """Size of the mapping."""
+        """The size of the arena in bytes."""
         return self._capacity_bytes
 
     @property
     def base_address(self) -> int:
-        """Where the arena is mapped in this process: for native code and for registration."""
+        """The arena's address in this process, for native code and memory registration."""
         return self._base_address
 
     @property
     def backing(self) -> ArenaBacking:
-        """What kind of pages it got."""
+        """The kind of pages that back the arena."""
         return self._backing
 
     def readonly_fd(self) -> int:
-        """A new descriptor of the same memory that can only be mapped for reading: for engines. The caller closes it.
+        """Open a read-only file descriptor of the arena for an engine. The caller must close the descriptor.
 
-        This keeps an engine from overwriting blocks by mistake; a process of the same user that means harm can
-        attach to the agent itself.
+        Read-only access only prevents accidental writes. It is not a security boundary, because a malicious process of
+        the same user can attach to the agent process.
         """
         return os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_CLOEXEC)
 
     def view(self, offset: int, length: int) -> memoryview:
-        """These bytes, writable, not copied. Drop it before ``close``.
+        """Return a writable, zero-copy view of a range of the arena. Release the view before closing the arena.
 
         Raises:
-            InvalidArgument: outside the arena.
+            InvalidArgument: the range is outside the arena.
         """
         self._check(offset, length)
         return self._view[offset : offset + length]
 
     def lock(self) -> None:
-        """Keep the arena in memory (mlock): faults all of it in, at some GB/s.
+        """Lock the arena in memory (mlock). This faults in every page, at a few GB/s.
 
         Raises:
             ConfigError: RLIMIT_MEMLOCK is lower than the arena.
@@ -200,26 +208,31 @@ class Arena:
             )
 
     def close(self) -> None:
-        """Give the memory up, at exit only: no peer, engine or NIXL process may be reading. Idempotent.
+        """Release the shared-memory arena. This method is idempotent. Call it only at process exit, when no peer,
+        engine or NIXL worker process is reading the arena.
 
-        A part that is still viewed somewhere keeps the mapping until it is not.
+        The memory stays mapped until the last view of it is released.
         """
         if self._fd < 0:
             return
         os.close(self._fd)
         self._fd = -1
         self._view.release()
-        self._memory = None  # unmapped, unless somebody views it
+        self._memory = None  # unmaps the arena, unless a view still refers to it
 
     def _check(self, offset: int, length: int) -> None:
         if self._fd < 0:
             raise LocalProtocolError("the arena is closed")
         if offset < 0 or length < 0 or offset + length > self._capacity_bytes:
-            raise InvalidArgument("outside the arena", offset=offset, length=length, arena_bytes=self._capacity_bytes)
+            raise InvalidArgument(
+                "the byte range is outside the arena", offset=offset, length=length, arena_bytes=self._capacity_bytes
+            )
 
 
 def _map(fd: int, length: int) -> _native.Mapping:
-    """Size, seal and map a new memfd, left out of core dumps (it is other people's prompts, and terabytes)."""
+    """Set the size of a new memfd, seal the size, and map the memfd. The mapping is excluded from core dumps, because
+    it holds user data and may be terabytes in size.
+    """
     os.ftruncate(fd, length)
     os.fchmod(fd, 0o400)  # a read-only descriptor cannot be reopened for writing by accident
     fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
@@ -229,13 +242,13 @@ def _map(fd: int, length: int) -> _native.Mapping:
 
 
 def _advise(memory: _native.Mapping, advice: int) -> bool:
-    """madvise on a whole mapping; False where the kernel does not know that (no transparent huge pages)."""
+    """Call madvise on a whole mapping. Return False if the kernel rejects the advice, e.g. if it lacks THP."""
     libc = ctypes.CDLL(None, use_errno=True)
     return bool(libc.madvise(ctypes.c_void_p(memory.address), ctypes.c_size_t(len(memory)), advice) == 0)
 
 
 def shared_memory_collapses() -> bool:
-    """Whether this kernel makes shared memory huge when it is told to: tries it on 2 MiB."""
+    """Return whether the kernel can collapse shared memory into huge pages, by trying it on a 2 MiB memfd."""
     fd = os.memfd_create("p2pkv-try", os.MFD_CLOEXEC)
     try:
         os.ftruncate(fd, HUGE_PAGE_BYTES)
@@ -246,7 +259,7 @@ def shared_memory_collapses() -> bool:
 
 
 def _collapse(address: int, length: int) -> bool:
-    """Whether this kernel makes shared memory huge when it is told to (MADV_COLLAPSE): tries it on the first 2 MiB."""
+    """Try to collapse the first 2 MiB of a mapping into a huge page (MADV_COLLAPSE). Return whether that worked."""
     return length >= HUGE_PAGE_BYTES and _native.collapse(address, HUGE_PAGE_BYTES) == HUGE_PAGE_BYTES
 
 

@@ -1,21 +1,21 @@
-"""The store's words: what a block is, which states it goes through, what a pin answers, what limits leases.
+"""Value types of the store: block states, pin results, statistics and lease limits.
 
-A block's place in the arena goes through these states, one :class:`Block` object per occupancy:
+A :class:`Block` object represents one occupancy of an arena slot, and goes through these states:
 
-==========  =========================================  ============================================================
-state       meaning                                    leaves it by
-==========  =========================================  ============================================================
-WRITING     reserved; its writer may touch the bytes   commit -> LIVE, abort -> FREE, quarantine -> PARKED
-LIVE        written once, listed, can be pinned        evict or delete unpinned -> FREE, delete pinned -> UNLISTED
-UNLISTED    deleted while leases still hold it         end of the last lease -> FREE
-PARKED      given up, but bytes may still land in it   clear_quarantine -> FREE
-FREE        over: the slot may belong to another block never
-==========  =========================================  ============================================================
+========  =========================================  ===========================================================
+state     meaning                                    transitions
+========  =========================================  ===========================================================
+WRITING   reserved; only its writer may access it    commit -> LIVE, abort -> FREE, quarantine -> PARKED
+LIVE      committed, visible, can be pinned          evict or delete unpinned -> FREE, delete pinned -> UNLISTED
+UNLISTED  deleted, but still leased                  end of the last lease -> FREE
+PARKED    abandoned, but a transfer may write to it  clear_quarantine -> FREE
+FREE      the slot may belong to another block       none
+========  =========================================  ===========================================================
 
-:class:`Block` is the C++ core's: owned by the store, read-only, compared and hashed by identity. What is read through
-its ``offset`` counts only under a lease. See ``p2pkv/_native.pyi`` for its attributes.
+:class:`Block` is defined by the C++ core (see ``p2pkv/_native.pyi``). It is owned by the store, read-only, and compared
+and hashed by identity. The bytes at its ``offset`` are valid only under a lease.
 
-Values only: no I/O, no clock, no randomness.
+This module uses no I/O, clock or randomness.
 """
 
 from __future__ import annotations
@@ -31,16 +31,20 @@ from p2pkv.errors import InvalidArgument
 __all__ = ["Block", "BlockState", "LeaseLimits", "Pinned", "Reservation", "StoreStats"]
 
 PAGE_BYTES: Final = 4096
-"""Slots begin and end on pages: sendfile, O_DIRECT and registration for RDMA all want that."""
+"""The alignment in bytes of the arena slots that hold KV blocks. sendfile, O_DIRECT and RDMA registration all need
+page-aligned memory.
+"""
 
 EXTENT_BYTES_MIN: Final = 2 << 20
 EXTENT_BYTES_MAX: Final = 64 << 20
 EXTENTS_WANTED: Final = 256
-"""Enough extents for several layouts to share an arena in fair parts; few enough that one holds many slots."""
+"""Target number of extents (fixed-size allocation regions) per arena. It is large enough to divide the arena fairly
+among KV cache layouts, and small enough that each extent holds many blocks.
+"""
 
 
 class BlockState(enum.IntEnum):
-    """Where in its life a block is; see the table above."""
+    """The lifecycle state of a block. The module docstring lists the transitions."""
 
     FREE = 0
     WRITING = 1
@@ -50,9 +54,11 @@ class BlockState(enum.IntEnum):
 
 
 Reservation: TypeAlias = Block
-"""A block in state WRITING, in the hands of the one caller that may write its bytes.
+"""A KV block whose arena slot is reserved but not yet committed (state WRITING). Only the caller that reserved the slot
+may write the block's bytes.
 
-That caller must commit, abort or quarantine it, once. ``commit`` returns the same object: one per occupancy.
+That caller must commit, abort or quarantine the reservation exactly once. ``commit`` returns this same object as the
+stored block.
 """
 
 
@@ -60,15 +66,16 @@ B = TypeVar("B")
 
 
 class Pinned(msgspec.Struct, Generic[B], frozen=True):
-    """Answer to a pin.
+    """The result of pinning KV blocks, which protects them from eviction under a lease.
 
     Attributes:
-        lease_id: to be given to ``release``; 0 when nothing was pinned.
-        ttl_s: how long the lease holds, in seconds: what was asked, clamped to the store's limits.
-        expires_at: end of the lease on the owner's clock.
-        blocks: one entry per asked key, ``None`` for a miss.
-        considered: keys from this position on were not looked at, because the holder's (or the store's) budget of
-            pinned bytes or leases was spent: they are BUSY, not missing. Equal to ``len(blocks)`` normally.
+        lease_id: the id to pass to ``release``, or 0 if nothing was pinned.
+        ttl_s: the granted lease duration in seconds. This is the requested duration, clamped to the store's limits.
+        expires_at: the time at which the lease expires, on the monotonic clock of the process that owns the store.
+        blocks: one entry per requested key, with ``None`` for a miss.
+        considered: the number of leading keys that were processed, normally ``len(blocks)``. Processing stops early if
+            the reader or the store reaches its limit on pinned bytes or leases. The remaining keys must be treated as
+            BUSY rather than missing.
     """
 
     lease_id: int
@@ -79,10 +86,10 @@ class Pinned(msgspec.Struct, Generic[B], frozen=True):
 
 
 class StoreStats(msgspec.Struct, frozen=True, kw_only=True):
-    """The store in figures; counters grow from the start of the process. Sizes in bytes."""
+    """Statistics of a block store. Counters are cumulative since process start; sizes are in bytes."""
 
     capacity_bytes: int
-    free_bytes: int  # extents that belong to no layout, and free slots of those that do
+    free_bytes: int  # unassigned extents, plus the free slots of assigned ones
     live_bytes: int
     pinned_bytes: int  # each block once, however many leases hold it
     quarantined_bytes: int
@@ -102,14 +109,16 @@ class StoreStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LeaseLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds on what readers may hold.
+    """Limits on the leases with which readers pin blocks.
 
     Attributes:
-        ttl_min_s: shorter asks are lengthened to this: a lease that ends before its answer arrives helps nobody.
-        ttl_max_s: longer asks are shortened to this. A reader that died holds its slots for so long at worst.
-        leases_max: leases of all holders together.
-        leases_per_holder_max: leases of one holder.
-        bytes_per_holder_max: bytes under lease by one holder; a block counts once per lease and mention.
+        ttl_min_s: the minimum lease duration. Shorter requests are extended, so that a lease does not expire before the
+            reply that grants it arrives.
+        ttl_max_s: the maximum lease duration, which bounds how long a crashed reader keeps blocks pinned.
+        leases_max: the maximum number of leases across all readers.
+        leases_per_holder_max: the maximum number of leases per reader.
+        bytes_per_holder_max: the maximum number of bytes leased per reader. A block counts once for every time it is
+            pinned.
     """
 
     ttl_min_s: float = 0.05
@@ -119,7 +128,7 @@ class LeaseLimits(msgspec.Struct, frozen=True, kw_only=True):
     bytes_per_holder_max: int = 1 << 62
 
     def check(self) -> None:
-        """Raise InvalidArgument when the limits contradict themselves."""
+        """Raise InvalidArgument if the limits are inconsistent."""
         if not 0 < self.ttl_min_s <= self.ttl_max_s:
             raise InvalidArgument("lease ttl limits must satisfy 0 < min <= max", limits=self)
         if min(self.leases_max, self.leases_per_holder_max, self.bytes_per_holder_max) < 1:
@@ -127,12 +136,14 @@ class LeaseLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def slot_bytes_for(block_bytes: int) -> int:
-    """Bytes that a block of ``block_bytes`` occupies: rounded up to whole pages."""
+    """Return the size of the storage slot for a KV block, which is ``block_bytes`` rounded up to whole memory pages."""
     return -(-block_bytes // PAGE_BYTES) * PAGE_BYTES
 
 
 def extent_bytes_for(capacity_bytes: int) -> int:
-    """A good unit for an arena of this size: a multiple of 2 MiB (one huge page), at most 64 MiB, if it fits at all."""
+    """Choose the size of the extents (fixed-size allocation regions) into which an arena is divided. The size is a
+    multiple of 2 MiB, and at most 64 MiB. An arena smaller than 2 MiB is a single extent.
+    """
     wanted = capacity_bytes // EXTENTS_WANTED // EXTENT_BYTES_MIN * EXTENT_BYTES_MIN
     best = min(max(wanted, EXTENT_BYTES_MIN), EXTENT_BYTES_MAX)
     return best if best <= capacity_bytes else capacity_bytes // PAGE_BYTES * PAGE_BYTES

@@ -1,7 +1,7 @@
-"""The two files by which engines find blocks in the arena without asking: made, sealed, handed out.
+"""Manage the block directory: two memfds that let engines look up blocks in the arena without a request to the agent.
 
-``store/core/directory_layout.hpp`` says what is in them. Sizes are sealed, so that no engine can kill the agent
-(SIGBUS) by cutting one off; the table goes out read-only.
+``store/core/directory_layout.hpp`` defines the file contents. The file sizes are sealed, so that an engine cannot crash
+the agent with SIGBUS by truncating a file. Engines get read-only access to the lookup table.
 """
 
 from __future__ import annotations
@@ -14,20 +14,26 @@ from p2pkv.errors import ConfigError
 from p2pkv.store.dram import DramStore
 
 BYTES_PER_ENTRY: Final = 16 << 10
-"""Of the arena: smaller blocks than this, all over it, do not all have an entry, and are asked for. An entry is 112
-bytes and 16 to 32 of hash table, and only what is used takes memory."""
+"""Number of arena bytes per entry of the block directory, the shared-memory table in which engines look up KV blocks.
+This ratio determines the directory's size.
+
+If the arena is filled with blocks smaller than this, some blocks get no entry, and engines must request those blocks
+from the agent.
+
+An entry takes 112 bytes, plus 16 to 32 bytes in the hash table. Unused entries take no memory.
+"""
 ENTRIES_MIN: Final = 1 << 10
 ENTRIES_MAX: Final = 1 << 24
 
 
 class DirectoryFiles:
-    """The directory of one store."""
+    """The two memfds of the block directory: a lookup table, and a file in which engines mark the blocks they read."""
 
     def __init__(self, store: DramStore, arena_bytes: int) -> None:
-        """Make it; the store keeps it from now on.
+        """Create the block directory's memfds. ``store`` updates them as blocks are added and removed.
 
         Raises:
-            ConfigError: this system has no memfd, or no memory.
+            ConfigError: the system does not support memfds or is out of memory.
         """
         entries = min(max(arena_bytes // BYTES_PER_ENTRY, ENTRIES_MIN), ENTRIES_MAX)
         flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
@@ -42,10 +48,14 @@ class DirectoryFiles:
                 fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
         except OSError as error:
             self.close()
-            raise ConfigError("no memory for the directory of the arena", reason=error.strerror) from error
+            raise ConfigError("cannot allocate the arena's block directory", reason=error.strerror) from error
 
     def descriptors(self) -> tuple[int, int]:
-        """New descriptors of table (read-only) and marks, for one engine. The caller closes them."""
+        """Open new file descriptors for the block lookup table (read-only) and the usage marks file, to pass to an
+        engine.
+
+        The caller must close both descriptors.
+        """
         table = os.open(f"/proc/self/fd/{self._table}", os.O_RDONLY | os.O_CLOEXEC)
         try:
             return table, os.dup(self._marks)
@@ -54,6 +64,6 @@ class DirectoryFiles:
             raise
 
     def close(self) -> None:
-        """Close our descriptors; mappings stay."""
+        """Close the agent's descriptors of the directory files. Existing mappings stay valid."""
         for descriptor in self._files:
             os.close(descriptor)

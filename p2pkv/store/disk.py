@@ -1,10 +1,11 @@
-"""The SSD tier's blocks: one file of slots, their metadata, and a journal from which that is made again.
+"""The disk tier on one device: a file of block slots, in-memory metadata, and a journal for rebuilding the metadata.
 
-The metadata is that of the DRAM tier (``store/core``): extents, eviction, leases, one writer per block. Only the bytes
-lie elsewhere. A block is written down once its bytes are, and every read is checksummed by whoever asked for it. So
-after a crash, a torn write or a flipped bit a block is whole, or it is a miss. docs/disk-format.md describes the files.
+The metadata uses the same C++ store as the DRAM tier (``store/core``), so allocation, eviction, leases and the
+single-writer rule work the same way. A block is journaled only after its bytes are written, and the caller verifies the
+checksum of every read. After a crash, a torn write or a bit flip, a read therefore returns either the intact block or a
+miss. See docs/disk-format.md.
 
-Methods that read and write block: they are for threads.
+Methods that do I/O are blocking and must be called from worker threads.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import errno
 import fcntl
 import logging
 import os
+import struct
 import tempfile
 import threading
 import time
@@ -29,27 +31,41 @@ from p2pkv import _native
 from p2pkv.errors import ConfigError
 from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import PAGE_BYTES, LeaseLimits, Pinned, StoreStats, extent_bytes_for, slot_bytes_for
-from p2pkv.store.disk_files import check_room, open_blocks, refusals
-from p2pkv.store.dram import BYTES_MAX, NAMESPACES_MAX, Changes
+from p2pkv.store.disk_files import (
+    BLOCKS,
+    LOCK,
+    MANIFEST,
+    as_config_errors,
+    check_free_space,
+    is_at,
+    lock_directory,
+    open_blocks,
+)
+from p2pkv.store.dram import BYTES_MAX, NAMESPACES_MAX, HotBlocksPage, StoreChanges
 from p2pkv.store.journal import RECORD_BYTES, Journal
+from p2pkv.store.mounts import MountGuard
 from p2pkv.types import Layout
 
 log = logging.getLogger(__name__)
 
 FORMAT: Final = 1
-MANIFEST: Final = "manifest.json"
-BLOCKS: Final = "blocks"
-LOCK: Final = "lock"
 SLOT_BYTES_MIN: Final = 64 << 10
-"""Smaller blocks take as much: the journal then needs at most one byte for each 170 of blocks."""
+"""Minimum size in bytes of the disk slot that holds one KV block. The journal has a record for each block, so this
+minimum keeps the journal smaller than 1/170 of the block storage.
+"""
 JOURNAL_SHARE: Final = 128
-"""Of the capacity so much is kept for the journal, which is written anew when it has twice the records it needs."""
+"""Divisor for the journal's share of the disk tier: 1/JOURNAL_SHARE of the capacity is reserved for the journal.
+
+The journal is compacted when it holds twice as many records as there are stored blocks.
+"""
 JOURNAL_BYTES_MIN: Final = 64 << 10
 LEASE_S_MAX: Final = 600.0
+_RECORD_LOCATION: Final = struct.Struct("<16xQQI9xB64s18x")
+"""The fields of a journal record that locate a block: namespace, offset, length, hash length and hash."""
 
 
-class Manifest(msgspec.Struct, kw_only=True):
-    """``manifest.json``."""
+class DiskManifest(msgspec.Struct, kw_only=True):
+    """The contents of a disk tier's ``manifest.json``."""
 
     format: int
     extent_bytes: int
@@ -57,7 +73,7 @@ class Manifest(msgspec.Struct, kw_only=True):
 
 
 class DiskStats(msgspec.Struct):
-    """Counters since the start, in blocks and bytes."""
+    """The disk tier's block and byte counters since startup."""
 
     written_blocks: int = 0
     written_bytes: int = 0
@@ -67,16 +83,22 @@ class DiskStats(msgspec.Struct):
 
 
 class DiskStore:
-    """A :class:`~p2pkv.store.tier.LowerTier`. Made by :meth:`open`. Thread-safe."""
+    """The disk tier for a single local directory. Implements :class:`~p2pkv.store.tier.LowerTier`. Use :meth:`open` to
+    create an instance. Thread-safe.
+    """
 
-    def __init__(self, directory: Path, capacity_bytes: int, manifest: Manifest, lock_fd: int) -> None:
+    def __init__(
+        self, directory: Path, capacity_bytes: int, manifest: DiskManifest, lock_fd: int, mount: MountGuard
+    ) -> None:
+        self._mount = mount
+        self._damaged = self._repair_pending = self._repair_failed = False
         self.directory = directory
         self.capacity_bytes = capacity_bytes
         self.counters = DiskStats()
         self.restored_blocks = 0
         self._lock_fd = lock_fd
         self._manifest = manifest
-        self._layouts: OrderedDict[int, Layout] = OrderedDict()  # the one written last at the end
+        self._layouts: OrderedDict[int, Layout] = OrderedDict()  # most recently written last
         limits = LeaseLimits(ttl_max_s=LEASE_S_MAX)
         blocks_bytes = capacity_bytes - max(capacity_bytes // JOURNAL_SHARE, 2 * JOURNAL_BYTES_MIN)
         blocks_bytes = blocks_bytes // PAGE_BYTES * PAGE_BYTES
@@ -92,102 +114,183 @@ class DiskStore:
             pinned_bytes_max=blocks_bytes // 2,
             lease_seed=None,
         )
-        self._fd = open_blocks(directory / BLOCKS, blocks_bytes)
+        self._blocks_bytes = blocks_bytes
         self._journal = Journal(directory)
-        self._writing_anew = threading.Lock()
-        self._counting = threading.Lock()
-        self._registering = threading.Lock()
+        self._fd = open_blocks(directory / BLOCKS, blocks_bytes)
+        self._compaction_lock = threading.Lock()
+        self._counters_lock = threading.Lock()
+        self._layouts_lock = threading.Lock()
         self.backoff = Backoff(f"the disk tier in {directory}")
 
-    @property
-    def deleted(self) -> bool:
-        return os.fstat(self._fd).st_nlink == 0
-
     @classmethod
-    def open(cls, path: str | Path, capacity_bytes: int) -> DiskStore:
-        """Open a directory, with the blocks that are in it, or make it. Takes a second or so for a million blocks.
+    def open(cls, path: str | Path, capacity_bytes: int, state_dir: Path | None = None) -> DiskStore:
+        """Open or create a disk tier directory, and restore its blocks. This takes about a second per million blocks.
+
+        ``state_dir`` is the agent's state directory. The mount that contains the disk tier is recorded there, so that a
+        missing mount can be detected after a restart.
 
         Raises:
-            ConfigError: it cannot be used, and why.
+            ConfigError: the directory is unusable.
         """
         directory = Path(path)
-        with contextlib.ExitStack() as undo, refusals(directory):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            lock_fd = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        with contextlib.ExitStack() as undo, as_config_errors(directory):
+            mount = MountGuard(directory, state_dir)
+            if not (directory / LOCK).exists():
+                mount.check()
+            lock_fd = lock_directory(directory)
             undo.callback(os.close, lock_fd)
-            fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            check_room(directory, directory, capacity_bytes)
-            store = cls(directory, capacity_bytes, _read_manifest(directory, capacity_bytes), lock_fd)
+            check_free_space(directory, directory, capacity_bytes)
+            found_bytes = (directory / BLOCKS).stat().st_size if (directory / BLOCKS).exists() else 0
+            store = cls(directory, capacity_bytes, _read_manifest(directory, capacity_bytes), lock_fd, mount)
             undo.callback(os.close, store._fd)
-            store._restore()
+            store._restore(found_bytes)
+            mount.remember()
             undo.pop_all()
         return store
 
     @staticmethod
     def check(path: str | Path, capacity_bytes: int, *, running: bool = False) -> None:
-        """See whether :meth:`open` would work, and change nothing. ``running``: an agent may have the directory.
+        """Check that a disk tier directory could be opened, without modifying it.
+
+        If ``running`` is True, a directory that is locked by an agent passes the check.
 
         Raises:
-            ConfigError: as open does.
+            ConfigError: the directory is unusable.
         """
         directory = nearest = Path(path)
-        with refusals(directory):
+        with as_config_errors(directory):
+            if not (directory / LOCK).exists():
+                MountGuard(directory).check()
             while not nearest.exists():
                 nearest = nearest.parent
-            with tempfile.TemporaryFile(dir=nearest):  # a right says little on a disk for reading only
+            with tempfile.TemporaryFile(dir=nearest):  # permission bits do not reveal a read-only mount
                 pass
-            check_room(directory, nearest, capacity_bytes)
+            check_free_space(directory, nearest, capacity_bytes)
             _read_manifest(directory, capacity_bytes)
             if not running and (directory / LOCK).exists():
                 with open(directory / LOCK, "rb") as lock:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
-    def _restore(self) -> None:
+    def _restore(self, found_bytes: int) -> None:
         for layout in self._manifest.layouts:
             self._open_layout(layout)
         records = self._journal.read()
         self.restored_blocks, damaged = self._core.restore(records, time.monotonic())
         if damaged:
-            log.warning("%d damaged records of the disk tier's journal were left out", damaged)
+            log.warning("skipped %d damaged records in the disk tier's journal", damaged)
+        if lost := self._drop_beyond(found_bytes):
+            self.restored_blocks -= lost
+            log.warning("%s was deleted or truncated: %d blocks are lost", self.directory / BLOCKS, lost)
         for namespace in [each for each in self._layouts if not self._core.count(each)]:
             self._core.drop(namespace)
             del self._layouts[namespace]
         self._save_layouts()
         self._journal.begin(self._core.records)
 
+    # ---- files that change under a running agent
+
+    def check_files(self) -> None:
+        """Recreate disk tier files that were deleted or truncated, and drop the lost blocks from the metadata.
+
+        Call this periodically from a worker thread. The repair starts only after two consecutive checks find damage, so
+        that a running ``rm -r`` can finish. If the repair fails, for example because the disk was unmounted, reads from
+        the open files continue but writes stop.
+        """
+        try:
+            seen_before, self._damaged = self._damaged, not self._files_intact()
+            if self._damaged and (seen_before or self._repair_failed):
+                self._repair()
+                self._damaged = False
+        except OSError as error:
+            self._repair_failed = True
+            self.backoff.record_failure("recreate the files of", error, write=True)
+            return
+        if self._repair_failed:
+            self._repair_failed = False
+            self.backoff.record_success(write=True)
+
+    def _files_intact(self) -> bool:
+        return (
+            not self._repair_pending
+            and is_at(self._lock_fd, self.directory / LOCK)
+            and is_at(self._fd, self.directory / BLOCKS)
+            and os.fstat(self._fd).st_size >= self._blocks_bytes
+            and (self.directory / MANIFEST).exists()
+            and self._journal.intact
+        )
+
+    def _repair(self) -> None:
+        if not is_at(self._lock_fd, self.directory / LOCK):
+            self._mount.check()
+            _replace_fd(self._lock_fd, lock_directory(self.directory))
+        self._repair_pending = True
+        lost = self._drop_beyond(os.fstat(self._fd).st_size if is_at(self._fd, self.directory / BLOCKS) else 0)
+        if not is_at(self._fd, self.directory / BLOCKS) and not os.fstat(self._fd).st_nlink:
+            os.ftruncate(self._fd, 0)  # the new file needs this space
+        # A write that is in flight may land in the old file. Its block fails the checksum when it is read.
+        _replace_fd(self._fd, open_blocks(self.directory / BLOCKS, self._blocks_bytes))
+        with self._layouts_lock:
+            self._save_layouts()
+        with self._compaction_lock:
+            self._journal.begin(self._core.records)
+        self._repair_pending = False
+        log.warning(
+            "the disk tier's files in %s were deleted or truncated, and have been recreated; %d blocks are lost",
+            self.directory,
+            lost,
+        )
+
+    def _drop_beyond(self, size: int) -> int:
+        """Drop the blocks that extend beyond the first ``size`` bytes of the block file. Return the number dropped."""
+        if size >= self._blocks_bytes:
+            return 0
+        lost = sum(
+            self._core.delete(namespace, key[:key_bytes])
+            for namespace, offset, length, key_bytes, key in _RECORD_LOCATION.iter_unpack(self._core.records())
+            if offset + slot_bytes_for(length) > size
+        )
+        with self._counters_lock:
+            self.counters.bad_blocks += lost
+        return lost
+
     # ---- layouts
 
     def register(self, layout: Layout) -> bool:
-        """Take blocks of this layout from now on; called before each write. False: they do not fit.
+        """Register a KV layout with this disk. Return False if blocks of the layout cannot be stored.
 
-        Where there are too many layouts, another one goes."""
+        Call this before each write. If the limit on layouts is exceeded, an older layout and its blocks are evicted.
+        """
         with contextlib.suppress(KeyError):
             self._layouts.move_to_end(layout.namespace)
             return True
-        with self._registering:
+        with self._layouts_lock:
             if layout.namespace not in self._layouts:
                 if not self._open_layout(layout):
                     return False
                 if len(self._layouts) > NAMESPACES_MAX:
-                    self._drop_a_layout()
+                    self._evict_layout()
                 try:
                     self._save_layouts()
                 except OSError as error:
                     self._core.drop(self._layouts.pop(layout.namespace).namespace)
-                    self.backoff.failed("write to", error, write=True)
+                    self.backoff.record_failure("write to", error, write=True)
                     return False
         return True
 
-    def _drop_a_layout(self) -> None:
-        """One without blocks, else the least recently written. The newer half may be waiting for their first write."""
+    def _evict_layout(self) -> None:
+        """Evict one KV layout: a layout without blocks if possible, otherwise the least recently written layout.
+
+        Only the older half of the layouts is considered, because newer layouts may still be waiting for their first
+        write.
+        """
         older = list(self._layouts)[: NAMESPACES_MAX // 2]
         namespace = next((each for each in older if not self._core.count(each)), older[0])
         del self._layouts[namespace]
-        self.delete(namespace, self.keys(namespace))  # in the journal, too: the layout may come again
+        self.delete(namespace, self.keys(namespace))  # journals the deletions: the layout may be registered again
         self._core.drop(namespace)
 
     def layouts(self) -> list[Layout]:
-        """Of all that is here, the least recently written first."""
+        """Return the KV cache layouts that are registered with this disk, least recently written first."""
         return list(self._layouts.values())
 
     def _open_layout(self, layout: Layout) -> bool:
@@ -206,71 +309,83 @@ class DiskStore:
             os.fsync(file.fileno())
         os.replace(new, self.directory / MANIFEST)
 
-    # ---- what is here
+    # ---- lookup
 
     @property
     def paused(self) -> bool:
-        """See :class:`~p2pkv.store.tier.LowerTier`."""
+        """Whether the disk is temporarily out of use after consecutive read errors."""
         return bool(self.backoff)
 
     @property
     def full(self) -> bool:
-        """Only while it refuses writes: what was not used for longest makes room."""
-        return self.backoff.writes_paused
+        """Whether the disk currently rejects writes because of I/O errors. Reaching the configured capacity does not
+        make this True, because old blocks are then evicted.
+        """
+        return self.backoff.writes_paused or self._repair_failed
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """One byte per key: 1 = here."""
+        """Return one byte per key: 1 if the block is on this disk, else 0."""
         return self._core.present(namespace, keys)
 
     def keys(self, namespace: int, limit: int | None = None) -> list[bytes]:
-        """Hashes of a namespace's blocks: of all, or of so many."""
+        """Return the hashes of a namespace's blocks, at most ``limit`` if one is given."""
         return self._core.keys(namespace, self._core.count(namespace) if limit is None else limit)
 
     def count(self, namespace: int) -> int:
-        """Blocks of a namespace."""
+        """Return the number of blocks of a namespace on this disk."""
         return self._core.count(namespace)
 
+    def hot_page(self, namespace: int, limit: int, place: bytes = b"") -> HotBlocksPage | None:
+        """Return a page of block hashes, most recently used first. See :meth:`p2pkv.store.dram.DramStore.hot_page`."""
+        found = self._core.hot(namespace, limit, place)
+        return HotBlocksPage(found[:-1], found[-1]) if found else None
+
     def coldest(self, namespace: int, most: int) -> Sequence[bytes]:
-        """Namespace and hash of blocks as large as this namespace's that go next, in that order."""
+        """Return up to ``most`` blocks that are next in line for eviction from this disk, in eviction order.
+
+        Namespaces with the same slot size share one eviction order, so the result may include blocks of other
+        namespaces. Each block is identified by its 8-byte namespace ID followed by its hash.
+        """
         return self._core.next(namespace, most)[1]
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[_native.Block]:
-        """Hold those of these blocks that are here in their slots until :meth:`release`."""
+        """Protect the requested blocks that are on this disk from eviction until :meth:`release`."""
         return Pinned(*self._core.pin(namespace, keys, ttl_s, time.monotonic(), 0))
 
     def release(self, lease_id: int) -> None:
-        """What was pinned has been read."""
+        """Release a lease once its blocks have been read."""
         self._core.release(lease_id, time.monotonic())
 
-    def take_changes(self) -> Changes | None:
-        """Index keys of the blocks that have gone, and of those that came, since the last call."""
+    def take_changes(self) -> StoreChanges | None:
+        """Return the index keys of the blocks removed and added since the last call, or None if nothing changed."""
         changes = self._core.take_changes()
-        return None if changes is None else Changes(*(array("Q", each) for each in changes))
+        return None if changes is None else StoreChanges(*(array("Q", each) for each in changes))
 
     def stats(self) -> StoreStats:
-        """The store in figures."""
+        """Return this disk's usage statistics."""
         return StoreStats(**self._core.stats())
 
-    # ---- reading and writing, in threads
+    # ---- blocking I/O, for worker threads
 
-    def late(self) -> None:
-        """See :class:`~p2pkv.store.tier.LowerTier`."""
-        self.backoff.failed("read", "no answer in time")
+    def record_timeout(self) -> None:
+        """Record a read timeout as an error of this disk."""
+        self.backoff.record_failure("read", "timed out")
 
     def read(self, block: _native.Block, into: memoryview) -> bytes:
-        """Read a pinned block into memory that begins at a page. Its checksum; nothing: the device could not."""
+        """Read a pinned block into a page-aligned buffer. Return its stored checksum, or ``b""`` on an I/O error."""
         length, done = slot_bytes_for(block.length), 0
         try:
             while done < length:
-                got = os.preadv(self._fd, [into[done:length]], block.offset + done)
-                if got <= 0:
-                    raise OSError(errno.EIO, "the file ends early")
-                done += got
+                count = os.preadv(self._fd, [into[done:length]], block.offset + done)
+                if count <= 0:
+                    raise OSError(errno.EIO, "unexpected end of file")
+                done += count
         except OSError as error:
-            self.backoff.failed("read", error)
+            self.backoff.record_failure("read", error)
+            self.delete(block.namespace, [block.key])  # otherwise it would stay announced and never be rewritten
             return b""
-        self.backoff.good()
-        with self._counting:
+        self.backoff.record_success()
+        with self._counters_lock:
             self.counters.read_blocks += 1
             self.counters.read_bytes += block.length
         return block.checksum
@@ -278,9 +393,12 @@ class DiskStore:
     def write(
         self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
     ) -> bool:
-        """Write a block, out of whole pages, and then write down that it is here.
+        """Write a block to disk and record it in the journal. Return True if the block was stored.
 
-        ``still_good``: asked once its bytes have been read; if it says no, nothing was written. False: nothing was."""
+        The length of ``data`` must be a multiple of the page size. ``still_good`` is a callback that is called after
+        ``data`` has been written, and returns whether the source buffer is still valid. If the callback returns False,
+        the write is discarded.
+        """
         if namespace not in self._layouts:
             return False
         now = time.monotonic()
@@ -289,71 +407,88 @@ class DiskStore:
             return False
         try:
             done = 0
-            while done < len(data):
-                done += os.pwritev(self._fd, [data[done:]], slot.offset + done)
+            with self.backoff.watch("write to", write=True):
+                while done < len(data):
+                    done += os.pwritev(self._fd, [data[done:]], slot.offset + done)
         except OSError as error:
             self._core.abort(slot)
-            self.backoff.failed("write to", error, write=True)
+            self.backoff.record_failure("write to", error, write=True)
             return False
         if not still_good():
             self._core.abort(slot)
             return False
         self._core.commit(slot, checksum, now)
-        self.backoff.good(write=True)
-        with self._counting:
+        self.backoff.record_success(write=True)
+        with self._counters_lock:
             self.counters.written_blocks += 1
             self.counters.written_bytes += len(data)
-        self._write_down(self._core.record(slot))
+        self._append_to_journal(self._core.record(slot))
         return True
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
-        """Forget blocks for good, also after a restart. Returns those that were here."""
-        gone = [key for key in keys if self._core.delete(namespace, key)]
-        self._write_down(b"".join(self._core.record_gone(namespace, key) for key in gone))
-        return gone
+        """Delete blocks permanently, including from the journal. Return the hashes of those that existed."""
+        deleted = [key for key in keys if self._core.delete(namespace, key)]
+        self._append_to_journal(b"".join(self._core.record_gone(namespace, key) for key in deleted))
+        return deleted
 
-    def bad(self, namespace: int, key: bytes) -> None:
-        """Its bytes are not those that were written."""
+    def discard_corrupt(self, namespace: int, key: bytes) -> None:
+        """Delete a block that failed checksum verification, and increment the corrupt block counter."""
         self.counters.bad_blocks += 1
-        log.warning("a block of the disk tier has gone bad, and was deleted")
+        log.warning("deleted a corrupt block from the disk tier: checksum mismatch")
         self.delete(namespace, [key])
 
-    def _write_down(self, record: bytes) -> None:
-        """A block that is not written down is there until the next start."""
+    def _append_to_journal(self, record: bytes) -> None:
+        """Append records to the journal, and compact the journal if it has grown too large.
+
+        Errors are recorded, not raised. A new block whose record could not be written stays readable but is lost on
+        restart.
+        """
         try:
             if record:
                 self._journal.add(record)
             needed = RECORD_BYTES * self._core.stats()["blocks_live"]
-            if self._journal.bytes > 2 * needed + JOURNAL_BYTES_MIN and self._writing_anew.acquire(blocking=False):
+            too_long = self._journal.bytes > 2 * needed + JOURNAL_BYTES_MIN
+            if too_long and not self._damaged and self._compaction_lock.acquire(blocking=False):
                 try:
                     self._journal.begin(self._core.records)
                 finally:
-                    self._writing_anew.release()
+                    self._compaction_lock.release()
         except OSError as error:
-            self.backoff.failed("write the journal of", error, write=True)
+            self.backoff.record_failure("write the journal of", error, write=True)
 
     def close(self) -> None:
-        """Have the journal on the device, and let others have the directory. No thread may be reading or writing."""
+        """Sync the journal and unlock the directory. No thread may be reading or writing."""
         with contextlib.suppress(OSError):
             self._journal.close()
         os.close(self._fd)
         os.close(self._lock_fd)
 
 
-def _read_manifest(directory: Path, capacity_bytes: int) -> Manifest:
-    """What a directory says of itself, or a new one's."""
-    new = Manifest(format=FORMAT, extent_bytes=extent_bytes_for(capacity_bytes), layouts=[])
+def _replace_fd(fd: int, new_fd: int) -> None:
+    """Atomically make ``fd`` refer to the same file as ``new_fd``, and close ``new_fd``. Other threads never observe
+    ``fd`` as closed.
+    """
+    os.dup2(new_fd, fd, inheritable=False)
+    os.close(new_fd)
+
+
+def _read_manifest(directory: Path, capacity_bytes: int) -> DiskManifest:
+    """Read the disk tier's manifest.
+
+    Return a new, empty manifest if the file is missing or damaged, or if its extent size does not suit the capacity.
+    """
+    new = DiskManifest(format=FORMAT, extent_bytes=extent_bytes_for(capacity_bytes), layouts=[])
     try:
         data = (directory / MANIFEST).read_bytes()
         found = msgspec.json.decode(data, type=dict[str, object]).get("format")
         if isinstance(found, int) and found > FORMAT:
             hint = "Start the version that wrote it, or empty the directory."
             raise ConfigError("the disk tier was written by a later version", path=directory, format=found, hint=hint)
-        manifest = msgspec.json.decode(data, type=Manifest)
+        manifest = msgspec.json.decode(data, type=DiskManifest)
     except FileNotFoundError:
         return new
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        log.warning("the disk tier in %s has a damaged manifest, and begins anew: %s", directory, error)
+        log.warning("the disk tier in %s has a damaged manifest and starts empty: %s", directory, error)
         return new
     fits = PAGE_BYTES <= manifest.extent_bytes <= capacity_bytes // 2 and manifest.extent_bytes % PAGE_BYTES == 0
     return manifest if fits else new

@@ -1,60 +1,99 @@
-"""What a disk tier needs of the file system before it starts: room, and its file of slots."""
+"""File system helpers of the disk tier: the free-space check, the directory lock, and the block file."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
 import errno
+import fcntl
 import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from p2pkv.errors import ConfigError
+from p2pkv.store import journal
+from p2pkv.store.mounts import NotMounted
 
+MANIFEST: Final = "manifest.json"
+BLOCKS: Final = "blocks"
+LOCK: Final = "lock"
 CAPACITY_MIN: Final = 4 << 20
 
 
 @contextlib.contextmanager
-def refusals(directory: Path) -> Iterator[None]:
-    """What the system refuses, in words."""
+def as_config_errors(directory: Path) -> Iterator[None]:
+    """Convert OS errors from opening the disk tier in ``directory`` into ConfigErrors with hints."""
     try:
         yield
     except BlockingIOError as error:
         hint = "Give each agent on this host a disk.path of its own."
-        raise ConfigError("another agent uses this directory", path=directory, hint=hint) from error
+        raise ConfigError("another agent uses this disk tier directory", path=directory, hint=hint) from error
+    except NotMounted as error:
+        hint = f"Mount it. To use the directory as it is, create the file {directory / LOCK}."
+        raise ConfigError("the disk tier is not mounted", path=directory, reason=error.strerror, hint=hint) from error
     except OSError as error:
         hint = "Set disk.path to a directory that the agent's user may write, on a local disk."
         raise ConfigError("the disk tier cannot be opened", path=directory, reason=error.strerror, hint=hint) from error
 
 
-def check_room(directory: Path, there: Path, capacity_bytes: int) -> None:
-    """Raise ConfigError where the disk has less room than that, with what is in the directory already.
+def check_free_space(directory: Path, nearest_existing: Path, capacity_bytes: int) -> None:
+    """Raise ConfigError if the file system cannot hold ``capacity_bytes`` for the disk tier. The space used by the
+    tier's existing files counts as available.
 
-    ``there``: the directory, or where it will be."""
+    ``nearest_existing`` is ``directory`` itself, or its nearest existing parent if ``directory`` has not been created
+    yet.
+    """
     if capacity_bytes < CAPACITY_MIN:
-        raise ConfigError("the disk tier is smaller than it can be", capacity=capacity_bytes, least=CAPACITY_MIN)
-    files = os.scandir(directory) if directory == there else ()
-    used = sum(entry.stat(follow_symlinks=False).st_blocks * 512 for entry in files)
-    system = os.statvfs(there)
-    room = used + system.f_bavail * system.f_frsize
-    if capacity_bytes > room:
-        hint = "Set a smaller disk.capacity, or make room."
-        raise ConfigError("the disk has less room than disk.capacity", path=directory, room=room, hint=hint)
+        raise ConfigError("disk.capacity is below the minimum", capacity=capacity_bytes, least=CAPACITY_MIN)
+    names = os.listdir(directory) if directory == nearest_existing else ()
+    own_files = [name for name in names if name in (BLOCKS, MANIFEST) or journal.NAME.fullmatch(name)]
+    used = sum(os.lstat(directory / name).st_blocks * 512 for name in own_files)
+    system = os.statvfs(nearest_existing)
+    available = used + system.f_bavail * system.f_frsize
+    if capacity_bytes > available:
+        hint = "Set a smaller disk.capacity, or free up disk space."
+        raise ConfigError("disk.capacity exceeds the free disk space", path=directory, room=available, hint=hint)
+
+
+def lock_directory(directory: Path) -> int:
+    """Create the directory if necessary, and return the descriptor that holds its lock.
+
+    Raises:
+        BlockingIOError: another agent holds the lock.
+    """
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    fd = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+def is_at(fd: int, path: Path) -> bool:
+    """Return whether ``path`` still refers to the same file as an open file descriptor. The result is False if the file
+    was deleted or replaced.
+    """
+    try:
+        return os.path.samestat(os.fstat(fd), path.stat())
+    except FileNotFoundError:
+        return False
 
 
 def open_blocks(path: Path, size: int) -> int:
-    """The file of slots, all of it there from the start where the file system can do that."""
+    """Open the block file, with direct I/O and all ``size`` bytes preallocated if the file system supports that."""
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
     try:
         fd = os.open(path, flags | os.O_DIRECT, 0o600)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # a file system that has only its cache
+        if error.errno != errno.EINVAL:  # EINVAL: the file system does not support O_DIRECT
             raise
         fd = os.open(path, flags, 0o600)
     try:
         os.ftruncate(fd, size)
-        # Not posix_fallocate, which writes to every block where the file system cannot do it.
+        # Avoid posix_fallocate: on file systems without fallocate, it falls back to writing to every block.
         libc = ctypes.CDLL(None, use_errno=True)
         number = 0 if libc.fallocate(fd, 0, ctypes.c_long(0), ctypes.c_long(size)) == 0 else ctypes.get_errno()
         if number not in (0, errno.EOPNOTSUPP, errno.ENOSYS):

@@ -1,17 +1,17 @@
-"""The SSD tier over one device or several: a store of its own on each, and blocks spread by their hash.
+"""The disk tier across one or more devices. Each device has its own store, and blocks are distributed by hash.
 
-A block is looked for on all of them, so devices can be added, removed and reordered: only a removed one's blocks go.
-A device that fails is left alone while the others go on.
+Lookups check every device, so devices can be added, removed and reordered. Only the blocks on a removed device are
+lost. A failing device is paused while the other devices keep working.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import zlib
 from array import array
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -19,16 +19,14 @@ import msgspec
 from p2pkv._native import Block
 from p2pkv.store.base import Pinned, StoreStats
 from p2pkv.store.disk import DiskStats, DiskStore
-from p2pkv.store.dram import Changes
+from p2pkv.store.dram import StoreChanges
 from p2pkv.types import Layout
 
-log = logging.getLogger(__name__)
-
-_Figures = TypeVar("_Figures", DiskStats, StoreStats)
+_Stats = TypeVar("_Stats", DiskStats, StoreStats)
 
 
 class OnDisk(NamedTuple):
-    """A pinned block."""
+    """A pinned block and the disk that holds it."""
 
     disk: DiskStore
     block: Block
@@ -36,25 +34,28 @@ class OnDisk(NamedTuple):
 
 
 class Disks:
-    """A :class:`~p2pkv.store.tier.LowerTier`; :class:`DiskStore` describes the other methods. Thread-safe.
+    """A :class:`~p2pkv.store.tier.LowerTier` that combines one :class:`DiskStore` per directory. Thread-safe.
+
+    See :class:`DiskStore` for documentation of the methods.
 
     Args:
-        capacity_bytes: of each directory.
+        capacity_bytes: the capacity of each directory.
+        state_dir: the agent's state directory. The mount of each disk directory is recorded there, so that a missing
+            mount can be detected after a restart.
 
     Raises:
-        ConfigError: a directory cannot be used, and why.
+        ConfigError: a directory is unusable.
     """
 
-    def __init__(self, paths: Sequence[str], capacity_bytes: int) -> None:
+    def __init__(self, paths: Sequence[str], capacity_bytes: int, state_dir: Path | None = None) -> None:
         with contextlib.ExitStack() as opened:
             self.all = [
-                opened.enter_context(contextlib.closing(DiskStore.open(path, capacity_bytes)))
+                opened.enter_context(contextlib.closing(DiskStore.open(path, capacity_bytes, state_dir)))
                 for path in dict.fromkeys(paths)
             ]
             self.close = opened.pop_all().close
         self.capacity_bytes = capacity_bytes * len(self.all)
         self._leases: dict[int, list[tuple[DiskStore, int]]] = {}
-        self._linked = list(self.all)
         self._lease_ids = itertools.count(1)
         self._reading: dict[object, DiskStore] = {}  # the oldest read first
 
@@ -65,16 +66,6 @@ class Disks:
     @property
     def full(self) -> bool:
         return not self._writable()
-
-    def say_if_deleted(self) -> None:
-        """Who empties a directory to free its space should hear that it does not."""
-        for disk in [disk for disk in self._linked if disk.deleted]:
-            self._linked.remove(disk)
-            log.warning(
-                "the disk tier's files in %s were deleted: they take their space until this agent is restarted, and "
-                "their blocks are lost then. `p2pkv evict` deletes the blocks of a running agent",
-                disk.directory,
-            )
 
     def _writable(self) -> list[DiskStore]:
         return [disk for disk in self.all if not disk.paused and not disk.full]
@@ -95,7 +86,8 @@ class Disks:
         lease_id = next(self._lease_ids)
         self._leases[lease_id] = [(disk, pinned.lease_id) for disk, pinned in pins.items()]
         expires_at = min((pinned.expires_at for pinned in pins.values() if pinned.lease_id), default=0.0)
-        return Pinned(lease_id, ttl_s, expires_at, blocks, len(keys))
+        considered = min((pinned.considered for pinned in pins.values()), default=len(keys))
+        return Pinned(lease_id, ttl_s, expires_at, blocks, considered)
 
     def release(self, lease_id: int) -> None:
         for disk, own_id in self._leases.pop(lease_id, ()):
@@ -108,15 +100,15 @@ class Disks:
         finally:
             del self._reading[read]
 
-    def late(self) -> None:
-        """The device with the oldest read is the one that hangs."""
+    def record_timeout(self) -> None:
+        """Record a read timeout against the disk with the oldest read in flight."""
         for disk in list(self._reading.values())[:1]:
-            disk.late()
+            disk.record_timeout()
 
-    def bad(self, namespace: int, key: bytes) -> None:
+    def discard_corrupt(self, namespace: int, key: bytes) -> None:
         for disk in self.all:
             if any(disk.present(namespace, [key])):
-                disk.bad(namespace, key)
+                disk.discard_corrupt(namespace, key)
 
     def write(
         self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
@@ -139,11 +131,11 @@ class Disks:
         return sum(disk.count(namespace) for disk in self.all)
 
     def coldest(self, namespace: int, most: int) -> Sequence[bytes]:
-        in_turn = itertools.zip_longest(*(disk.coldest(namespace, most) for disk in self.all))
-        return [place for places in in_turn for place in places if place][:most]
+        interleaved = itertools.zip_longest(*(disk.coldest(namespace, most) for disk in self.all))
+        return [place for places in interleaved for place in places if place][:most]
 
-    def take_changes(self) -> Changes:
-        total = Changes(array("Q"), array("Q"), array("Q"))
+    def take_changes(self) -> StoreChanges:
+        total = StoreChanges(array("Q"), array("Q"), array("Q"))
         for disk in self.all:
             for keys, more in zip(total, disk.take_changes() or (), strict=False):
                 keys.extend(more)
@@ -158,10 +150,10 @@ class Disks:
 
     @property
     def errors(self) -> int:
-        """Reads and writes that a device refused."""
+        """The number of failed reads and writes across all disks."""
         return sum(disk.backoff.errors for disk in self.all)
 
 
-def _total(figures: Sequence[_Figures]) -> _Figures:
-    sums = {name: sum(getattr(each, name) for each in figures) for name in figures[0].__struct_fields__}
-    return msgspec.structs.replace(figures[0], **sums)
+def _total(stats: Sequence[_Stats]) -> _Stats:
+    sums = {name: sum(getattr(each, name) for each in stats) for name in stats[0].__struct_fields__}
+    return msgspec.structs.replace(stats[0], **sums)

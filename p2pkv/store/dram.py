@@ -1,21 +1,24 @@
-"""The DRAM tier: which block lies in which slot of the arena, who holds it, and what has to go for a new one.
+"""The DRAM tier: maps KV blocks to slots in the shared-memory arena, tracks leases, and evicts blocks to make space.
 
-Sans-IO: decides about offsets and never touches the bytes. The caller writes into a reserved slot and reads from a
-pinned one. Nothing blocks; ``now`` is the caller's monotonic clock in seconds.
+This module performs no I/O. It manages arena offsets and never accesses the block bytes. The caller writes into a
+reserved slot and reads from a pinned slot. No call blocks. Every ``now`` argument is the caller's monotonic time in
+seconds.
 
-The books are kept in C++ (``p2pkv/store/core``), thread-safe, so that I/O threads can pin, reserve and commit without
-Python; :attr:`DramStore.core` is what they get. What is here is for the agent's loop: layouts, tokens, typed answers
-and errors. ``tests/unit/store/reference`` says in Python what the core does, and the tests demand equal answers.
+The metadata lives in a thread-safe C++ store (``p2pkv/store/core``, :attr:`DramStore.core`), so that I/O threads can
+pin, reserve and commit without Python. This module adds what the event loop needs: KV cache layout registration, typed
+results and errors, and the tracking of quarantined slots. A slot is quarantined when its write was cancelled but a
+transfer may still write to it. Tests compare the C++ store with the Python model in ``tests/unit/store/reference``.
 
-Rules, each with a test that fails without its guard:
+The store maintains these invariants, each of which is covered by a test:
 
-1. A slot that is being written, leased or quarantined is never handed out.
-2. Every reuse of a slot has a new generation.
-3. A block is written once: no second writer beside the first, no overwriting of a committed block.
-4. Evicted is the least recently used block that no lease holds.
-5. A lease that expired says so when released, whether or not its blocks are still there.
-6. What was not committed was never visible, and an aborted reservation's slot is free.
-7. GONE is queued for the ownership log before the slot can be handed out again, DRAM only at commit.
+1. A slot that is being written, leased or quarantined is never reallocated.
+2. A slot gets a new generation number every time it is reused.
+3. A block is written once: it has a single writer, and is never overwritten after commit.
+4. Eviction removes the least recently used block that no lease holds.
+5. Releasing an expired lease reports the expiry, even if its blocks are still stored.
+6. An uncommitted block is never visible, and aborting a reservation frees its slot.
+7. A block's removal is queued for announcement to peers before its slot can be reused.
+8. A new block is queued for announcement to peers only when it is committed.
 """
 
 from __future__ import annotations
@@ -40,18 +43,24 @@ from p2pkv.store.base import (
 from p2pkv.types import CHECKSUM_BYTES, Layout, Status, Tier
 
 NAMESPACES_MAX: Final = 1024
-"""As many as one agent may advertise (wire.peer.LAYOUTS_MAX)."""
+"""Maximum number of namespaces in a block store. Each namespace corresponds to one KV cache layout, so this equals the
+maximum number of layouts that an agent may advertise (``wire.peer.LAYOUTS_MAX``).
+"""
 
 TOKENS_FROM: Final = 1 << 63
-"""The core's quarantine tokens from here on stand for ours; native threads that park slots use smaller ones."""
+"""First ID that :class:`DramStore` may assign to a group of quarantined arena slots. A slot is quarantined when its
+write was cancelled but a transfer may still write to it.
+
+Lower IDs are reserved for slots that C++ threads quarantine.
+"""
 
 BYTES_MAX: Final = 1 << 62
-"""The core counts in 64 bits; no limit needs to be above this."""
+"""Upper bound for byte limits passed to the C++ store, which uses 64-bit counters. Effectively means unlimited."""
 
-_REFUSED: Final = (Status.OK, Status.EXISTS, Status.BUSY, Status.NO_SPACE, Status.INVALID)
-"""Statuses by what ``_native.Store.reserve`` answers."""
+_RESERVE_STATUS: Final = (Status.OK, Status.EXISTS, Status.BUSY, Status.NO_SPACE, Status.INVALID)
+"""The status for each result code of ``_native.Store.reserve``."""
 
-_REFUSED_BYTES: Final = bytes(_REFUSED).ljust(256, bytes([Status.INVALID]))
+_RESERVE_STATUS_TABLE: Final = bytes(_RESERVE_STATUS).ljust(256, bytes([Status.INVALID]))
 
 _TIERS: Final = tuple(Tier)
 
@@ -59,46 +68,57 @@ _DONE: Final = 0
 _DROPPED: Final = 1
 
 ALWAYS_ACCEPTED_BYTES: Final = 128 << 20
-"""Blocks up to this size need only fit into the arena, as in p2pkv 1.0.0. Larger ones must also fit into a lease."""
+"""Block size in bytes up to which a KV cache layout can be registered regardless of the per-reader limit on pinned
+bytes. This exemption keeps compatibility with p2pkv 1.0.0.
+
+A layout with larger blocks is rejected if one block exceeds the number of bytes that a single reader may pin.
+"""
 
 
-class Changes(NamedTuple):
-    """The last word on each index key that changed: packed 64-bit keys (``array('Q')``), each key in one of them."""
+class StoreChanges(NamedTuple):
+    """The index keys of the KV blocks that were removed from or added to a block store.
+
+    ``gone`` holds the keys of removed blocks, and ``dram`` holds the keys of added blocks. Both are ``array('Q')``.
+    Each key appears in only one of the two fields, according to the block's latest state.
+    """
 
     gone: array[int]
     dram: array[int]
     namespaces: array[int]
-    """Of those in ``dram``."""
+    """The namespace of each added block, in the same order as the index keys in ``dram``."""
 
 
-class HotLook(NamedTuple):
-    """What one look at what was used last has found, and the place to go on from (empty: that was all)."""
+class HotBlocksPage(NamedTuple):
+    """One page of block hashes, most recently used first. ``place`` is the next page's cursor, empty at the end."""
 
     keys: list[bytes]
     place: bytes
 
 
 class DramStore:
-    """Blocks of all layouts in one arena. Its methods are for one thread (the agent's loop); ``core`` is for all.
+    """Manages the DRAM tier's metadata for all KV cache layouts in one shared-memory arena.
 
-    A *holder* is whoever has leases, as an integer of 64 bits: a peer is its node id, an engine a small number that its
-    connection gave it. Limits apply per holder, and nobody can release a lease in another's name.
+    This class must be used only from the event loop thread. Its ``core`` attribute is thread-safe.
+
+    A *holder* is a 64-bit ID for the owner of a lease: a peer's node ID, or a small number assigned to an engine's
+    connection. Lease limits apply per holder, and a holder can release only its own leases.
 
     Args:
         capacity_bytes: size of the arena.
-        extent_bytes: unit in which memory moves between layouts; by default chosen for the capacity.
-        evict: whether the least recently used block makes room; False: a full store answers NO_SPACE.
-        leases: limits on leases. The default lets one holder pin half of the arena.
-        pinned_bytes_max: what all leases together may hold, each block once; by default 3/4 of the arena, so that
-            readers cannot stop all writing.
-        lease_seed: makes lease ids predictable, for tests. By default they come from the kernel, so that a peer cannot
-            guess one.
+        extent_bytes: size of the chunks in which arena memory is assigned to KV cache layouts. Derived from the
+            capacity by default.
+        evict: whether a full store evicts the least recently used block. If False, reservations fail with NO_SPACE.
+        leases: limits on the duration, number and size of leases. The default lets one holder pin half of the arena.
+        pinned_bytes_max: maximum total size of all pinned blocks, counting each block once. The default is 3/4 of the
+            arena, so that readers cannot block all writes.
+        lease_seed: random seed that makes lease IDs predictable, for tests. By default the IDs come from the kernel's
+            random number generator, so that peers cannot guess them.
 
     Attributes:
-        core: the books themselves, for native threads. They may outlive this object.
+        core: the C++ metadata store, for use by native threads. It may outlive this object.
 
     Raises:
-        InvalidArgument: the sizes do not fit each other, or the limits contradict themselves.
+        InvalidArgument: the sizes or the lease limits are inconsistent.
     """
 
     def __init__(
@@ -113,6 +133,7 @@ class DramStore:
     ) -> None:
         limits = LeaseLimits(bytes_per_holder_max=max(1, capacity_bytes // 2)) if leases is None else leases
         limits.check()
+        self.evicts = evict
         try:
             self.core: Final = _native.Store(
                 capacity_bytes=capacity_bytes,
@@ -123,7 +144,7 @@ class DramStore:
                 leases_max=limits.leases_max,
                 leases_per_holder_max=limits.leases_per_holder_max,
                 bytes_per_holder_max=min(limits.bytes_per_holder_max, BYTES_MAX),
-                pinned_bytes_max=_bytes(pinned_bytes_max, capacity_bytes * 3 // 4),
+                pinned_bytes_max=_byte_limit(pinned_bytes_max, capacity_bytes * 3 // 4),
                 lease_seed=lease_seed,
             )
         except ValueError as error:
@@ -137,11 +158,12 @@ class DramStore:
     # ---- layouts
 
     def register(self, layout: Layout) -> int:
-        """Make room in the books for a layout's blocks and return its namespace. Registering it again changes nothing.
+        """Register a KV layout so that its blocks can be stored, and return its namespace ID. Idempotent.
 
         Raises:
             InvalidArgument: the layout is malformed.
-            LayoutMismatch: another layout of the same cache is registered; names the fields that differ.
+            LayoutMismatch: a different layout is registered for the same cache (model, revision, rank, etc.). The error
+                lists the fields that differ.
             OutOfSpace: a block is too large for the arena, or there are too many namespaces.
         """
         namespace = layout.namespace
@@ -155,7 +177,7 @@ class DramStore:
             if other is not None:
                 fields = layout.conflicts(other)
                 raise LayoutMismatch(
-                    "a layout that describes the same cache differently is open",
+                    "the layout conflicts with an open layout of the same cache",
                     fields=fields,
                     hint=f"Make all engines of this model agree on {', '.join(fields)}" if fields else "",
                 )
@@ -179,26 +201,31 @@ class DramStore:
         return namespace
 
     def block_bytes(self, namespace: int) -> int:
-        """Of each of a namespace's blocks; 0: it is not registered."""
+        """Return the block size of a namespace in bytes, or 0 if the namespace is not registered."""
         layout = self._layouts.get(namespace)
         return 0 if layout is None else layout.block_bytes
 
     def layout(self, namespace: int) -> Layout | None:
-        """What a namespace was registered with."""
+        """Return the KV cache layout of a namespace, or None if the namespace is not registered."""
         return self._layouts.get(namespace)
 
     def same_cache(self, layout: Layout) -> Layout | None:
-        """What is registered for the cache that this layout describes, perhaps differently."""
+        """Return the registered KV cache layout that has the same identity (model, revision, rank, etc.) as ``layout``,
+        or None if there is none.
+
+        The returned layout may differ from ``layout`` in the fields that describe the byte format of a block.
+        """
         return self._identities.get(layout.identity)
 
     def layouts(self) -> list[Layout]:
-        """The registered layouts, oldest first."""
+        """Return the KV cache layouts that are registered with the DRAM tier, oldest first."""
         return list(self._layouts.values())
 
     def drop_namespace(self, namespace: int) -> int:
-        """Forget a layout and its blocks; how many were dropped. Leases and writers keep their slots until they end.
+        """Unregister a KV cache layout and remove its blocks. Return the number of blocks removed.
 
-        Native threads that ask the core wait meanwhile: 0.5 s for 300,000 blocks were measured.
+        Leased and reserved arena slots stay allocated until their lease or write ends. The store is locked for the
+        whole call, which stalls native I/O threads for about 0.5 s per 300,000 blocks.
         """
         if (layout := self._layouts.pop(namespace, None)) is not None:
             del self._identities[layout.identity]
@@ -207,200 +234,243 @@ class DramStore:
     # ---- writing
 
     def reserve(self, namespace: int, key: bytes, now: float) -> Reservation | Status:
-        """Take a slot for a block that is not there yet, evicting others if need be.
+        """Reserve an arena slot for a new block, evicting other blocks if necessary.
 
-        Returns a reservation, which the caller must commit, abort or quarantine; it does not expire, since bytes may
-        be landing in it. Or: EXISTS (counts as a use), BUSY (somebody is writing this very block), NO_SPACE (all
-        that could go is held), INVALID (no such namespace, or a key that is not 8 to 64 bytes long).
+        The caller must commit, abort or quarantine the reservation. A reservation never expires, because a transfer may
+        be writing to the slot.
+
+        On failure, return a status instead of a reservation:
+
+        * EXISTS: the block is already stored. It is marked as recently used.
+        * BUSY: another writer has reserved a slot for this block.
+        * NO_SPACE: no block can be evicted.
+        * INVALID: the namespace is unknown, or the key is not 8 to 64 bytes long.
         """
-        got = self.core.reserve(namespace, key, now)
-        if isinstance(got, int):
-            return _REFUSED[got]
-        return got
+        result = self.core.reserve(namespace, key, now)
+        if isinstance(result, int):
+            return _RESERVE_STATUS[result]
+        return result
 
     def reserve_all(self, namespace: int, keys: Sequence[bytes], now: float) -> tuple[list[Reservation], bytes]:
-        """:meth:`reserve` for each of these: the reservations, and a status per key, OK where there is one."""
-        slots, got = self.core.reserve_all(namespace, keys, now)
-        return slots, got.translate(_REFUSED_BYTES)
+        """Reserve an arena slot for each block key, as :meth:`reserve` does. Return the successful reservations, and
+        one status byte per key that is OK if a slot was reserved.
+        """
+        slots, result = self.core.reserve_all(namespace, keys, now)
+        return slots, result.translate(_RESERVE_STATUS_TABLE)
 
     def commit(self, reservation: Reservation, checksum: bytes, now: float) -> Block | None:
-        """List a block whose bytes are all there, with the xxh3_128 of those bytes. From here on they never change.
+        """Make a fully written block visible and immutable. ``checksum`` is the xxh3_128 of its bytes.
 
-        Returns the block, or None if its namespace was dropped meanwhile: then its slot is free and nothing was listed.
+        Return the block, or None if its namespace has been dropped since the reservation; the slot is then freed.
 
         Raises:
-            InvalidArgument: the checksum is not 16 bytes long; the reservation stands.
-            LocalProtocolError: the reservation is over already.
+            InvalidArgument: the checksum is not 16 bytes long; the reservation remains valid.
+            LocalProtocolError: the reservation has already ended.
         """
         if len(checksum) != CHECKSUM_BYTES:
-            raise InvalidArgument("a checksum has 16 bytes", length=len(checksum))
-        ended = self.core.commit(reservation, checksum, now)
-        if ended == _DONE:
+            raise InvalidArgument("a block checksum must be 16 bytes long", length=len(checksum))
+        outcome = self.core.commit(reservation, checksum, now)
+        if outcome == _DONE:
             return reservation
-        if ended == _DROPPED:
+        if outcome == _DROPPED:
             return None
-        raise _over(reservation)
+        raise _already_ended_error(reservation)
 
     def commit_all(self, reservations: Sequence[Reservation], checksums: bytes, now: float) -> None:
-        """:meth:`commit` each reservation. ``checksums`` holds their checksums back to back.
+        """Commit several reservations in order. ``checksums`` holds their checksums back to back.
 
         Raises:
             InvalidArgument: the checksums do not match the reservations in number; nothing is committed.
-            LocalProtocolError: a reservation is over already; those before it are committed.
+            LocalProtocolError: a reservation has already ended; those before it are committed.
         """
         if len(checksums) != len(reservations) * CHECKSUM_BYTES:
             raise InvalidArgument("each reservation needs a checksum of 16 bytes", length=len(checksums))
         if (done := self.core.commit_all(reservations, checksums, now)) < len(reservations):
-            raise _over(reservations[done])
+            raise _already_ended_error(reservations[done])
 
     def abort(self, reservation: Reservation) -> None:
-        """Give a slot back whose bytes will not come, and into which nothing can land any more.
+        """Cancel a reservation and free its slot. No transfer may still be writing to the slot.
 
         Raises:
-            LocalProtocolError: the reservation is over already.
+            LocalProtocolError: the reservation has already ended.
         """
         if self.core.abort(reservation) > _DROPPED:
-            raise _over(reservation)
+            raise _already_ended_error(reservation)
 
     def quarantine(self, reservation: Reservation, token: Hashable) -> None:
-        """Give a reservation up although bytes may still land in its slot; parked until ``clear_quarantine(token)``.
+        """Cancel a reservation, but keep its slot allocated because a transfer may still write to the slot.
 
-        The token names what must be over first: a transfer's handle, a connection, an incarnation of the NIXL
-        process. The key can be reserved again at once, in another slot.
+        ``clear_quarantine(token)`` frees the slot later. ``token`` identifies the possible writer: a transfer handle, a
+        connection, or an instance of the NIXL worker process. The block's key can be reserved again immediately, in a
+        different slot.
 
         Raises:
-            LocalProtocolError: the reservation is over already.
+            LocalProtocolError: the reservation has already been committed or cancelled.
         """
         number = self._tokens.get(token)
         if number is None:
             number = next(self._next_token)
         if self.core.park(reservation, number) > _DROPPED:
-            raise _over(reservation)
+            raise _already_ended_error(reservation)
         self._tokens[token] = number
 
     def clear_quarantine(self, token: Hashable) -> int:
-        """Nothing can land any more in the slots parked under this token: free them; how many there were."""
+        """Free the arena slots of cancelled writes that were quarantined under ``token``, and return the number of
+        slots freed.
+
+        Call this only when no transfer can write to the slots any more.
+        """
         number = self._tokens.pop(token, None)
         return 0 if number is None else self.core.clear(number)
 
     # ---- reading
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int) -> Pinned[Block]:
-        """Hold those of these blocks that are here, in one lease, until ``release`` or for ``ttl_s`` (clamped) seconds.
+        """Take a lease that protects the requested blocks from eviction. Blocks that are not stored are skipped.
 
-        Counts as a use; the last key as the earliest, so that of a chain of blocks the tail goes first and what is
-        left is still a prefix. ``holder`` names whom the lease belongs to: limits apply per holder.
+        The lease lasts until ``release`` is called or for ``ttl_s`` seconds, clamped to the configured range.
+        ``holder`` is the lease's owner, and lease limits apply per holder.
+
+        The blocks are marked as recently used in reverse key order. A prompt's blocks are therefore evicted from the
+        end, which leaves a usable prefix.
         """
         return Pinned(*self.core.pin(namespace, keys, ttl_s, now, holder))
 
     def release(self, lease_id: int, now: float, holder: int | None = None) -> bool:
-        """End a lease. True: the blocks were held from ``pin`` until now, so what was read between was theirs.
+        """End a lease. Return True if it was still valid, which means that the bytes read under it are correct.
 
-        False for a lease that expired, is unknown, or (with ``holder`` given) belongs to somebody else.
+        Return False if the lease has expired, is unknown, or does not belong to ``holder`` (if one is given).
         """
         return self.core.release(lease_id, now, holder)
 
     def expire(self, now: float) -> int:
-        """End the leases that are over; how many. Cheap when there is none: call it every second or so.
+        """Release all expired leases, and return the number released.
 
-        Otherwise they end when their room is needed, by a pin or a reserve.
+        Call this about once a second. The call is cheap if no lease has expired. Expired leases are also released when
+        pinning or reserving runs out of space.
         """
         return self.core.expire(now)
 
     def lookup(self, namespace: int, key: bytes) -> Block | None:
-        """The block if it is here. No use is counted and nothing is held: its slot may be another's at any time."""
+        """Return the metadata of a stored block, or None if the block is not stored.
+
+        This does not update the LRU order or pin the block, so the block's slot may be reused at any time.
+        """
         return self.core.lookup(namespace, key)
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """One byte per key: 1 = here."""
+        """Return one byte per key: 1 if the block is in the DRAM tier, else 0."""
         return self.core.present(namespace, keys)
 
     def touch(self, namespace: int, keys: Sequence[bytes], now: float) -> int:
-        """Count a use of these blocks, the last key as the earliest (see ``pin``); how many are here."""
+        """Mark blocks as recently used, and return how many of them are stored. Keys are processed in reverse order, so
+        that a prompt's last blocks are evicted first.
+        """
         return self.core.touch(namespace, keys, now)
 
     def delete(self, namespace: int, key: bytes) -> bool:
-        """Unlist a block; leases on it stay in force, and its slot is free once they end. False if it is not here."""
+        """Delete a block, and return whether it existed. Its slot is freed only when its leases have ended."""
         return self.core.delete(namespace, key)
 
     # ---- the ownership log
 
     def take_events(self) -> list[tuple[int, Tier]]:
-        """What changed since the last call, in order: (index key, DRAM) at commit, (index key, GONE) before reuse.
+        """Drain the queue of block events, and return the events in order.
 
-        If nobody takes them for long, blocks that came and went (or went and came) between two calls are left out.
+        An event is (index key, DRAM) for a committed block, or (index key, GONE) for a removed block. If the queue
+        grows long between two calls, events that cancel each other out are dropped.
         """
         keys, tiers = self.core.take_events()
-        return [(key, _TIERS[tier]) for key, tier in zip(_words(keys), tiers, strict=True)]
+        return [(key, _TIERS[tier]) for key, tier in zip(_unpack_u64(keys), tiers, strict=True)]
 
-    def take_changes(self) -> Changes | None:
-        """As ``take_events``, but only the last word on each key; None when nothing changed."""
+    def take_changes(self) -> StoreChanges | None:
+        """Drain the queue of block additions and removals, and return only the latest state of each block. Return None
+        if the queue is empty.
+        """
         changes = self.core.take_changes()
-        return None if changes is None else Changes(*map(_words, changes))
+        return None if changes is None else StoreChanges(*map(_unpack_u64, changes))
 
     def count(self, namespace: int) -> int:
-        """How many blocks of a namespace are here."""
+        """Return the number of stored blocks of a namespace."""
         return self.core.count(namespace)
 
     def keys(self, namespace: int, limit: int) -> list[bytes]:
-        """Hashes of at most ``limit`` blocks of a namespace, oldest put first."""
+        """Return the hashes of at most ``limit`` blocks of a namespace, in insertion order."""
         return self.core.keys(namespace, limit)
 
     def coldest(self, namespace: int, most: int) -> Sequence[bytes]:
-        """Places (:meth:`place_of`) of blocks as large as this namespace's that go next, in that order."""
+        """Return up to ``most`` blocks that are next in line for eviction from the DRAM tier, in eviction order.
+
+        Namespaces with the same arena slot size share one eviction order, so the result may include blocks of other
+        namespaces. Each block is identified by its 8-byte namespace ID followed by its hash (see :meth:`place_of`).
+        """
         return self.core.next(namespace, most)[1]
 
     def hot(self, namespace: int, limit: int, after: bytes = b"") -> list[bytes]:
-        """At most ``limit`` of a namespace's hashes, the one used last first, a prefix before what follows it; after
-        ``after``, if it is given. Empty: that was all (or ``after`` has gone, or only other namespaces come next:
-        :meth:`look_hot` tells these apart)."""
-        look = self.look_hot(namespace, limit, self.place_of(namespace, after) if after else b"")
-        return [] if look is None else look.keys
+        """Return at most ``limit`` block hashes of a namespace, most recently used first, starting after the hash
+        ``after``.
 
-    def look_hot(self, namespace: int, limit: int, place: bytes = b"") -> HotLook | None:
-        """The next part of what was used last, from a place on (empty: from the beginning); None: the block at that
-        place has gone.
+        Earlier blocks of a prompt come before later ones. The result is empty if the end of the LRU list was reached,
+        if the block ``after`` was evicted, or if the scan saw only blocks of other namespaces. Use :meth:`hot_page` to
+        distinguish these cases.
+        """
+        page = self.hot_page(namespace, limit, self.place_of(namespace, after) if after else b"")
+        return [] if page is None else page.keys
 
-        Namespaces whose blocks are of one size are listed together, and the store is locked for a few blocks per key
-        only, so a look may find nothing and have a place to go on from.
+    def hot_page(self, namespace: int, limit: int, place: bytes = b"") -> HotBlocksPage | None:
+        """Return a page of block hashes, most recently used first, starting at the cursor ``place`` (empty for the
+        first page).
+
+        Return None if the block that the cursor points to has been evicted.
+
+        A page may be empty even though more pages follow. Namespaces with the same slot size share one LRU list, and
+        each call scans a limited number of blocks so that the store's lock is held only briefly.
         """
         found = self.core.hot(namespace, limit, place)
-        return HotLook(found[:-1], found[-1]) if found else None
+        return HotBlocksPage(found[:-1], found[-1]) if found else None
 
     @staticmethod
     def place_of(namespace: int, key: bytes) -> bytes:
-        """Where :meth:`look_hot` goes on behind a block that it has told of."""
+        """Return a block's store-wide id (namespace plus hash), which is also a cursor for :meth:`hot_page`."""
         return namespace.to_bytes(8, "little") + key
 
-    def count_marks(self, namespace: int, from_key: bytes, most: int, now: float) -> bytes:
-        """Count what engines have read by themselves as used, for ``most`` blocks, from ``from_key`` on (empty: from
-        the beginning). Returns where to go on; empty: that was all."""
+    def apply_direct_reads(self, namespace: int, from_key: bytes, most: int, now: float) -> bytes:
+        """Update the LRU order for blocks that engines have read directly from shared memory, without a request to the
+        agent.
+
+        Each call scans up to ``most`` blocks, starting at ``from_key``. Pass an empty key to start a scan. Return the
+        key to resume from, which is empty when the scan is complete.
+        """
         return self.core.count_marks(namespace, from_key, most, now)
 
     def index_keys(self) -> Iterator[int]:
-        """Index keys of all listed blocks, in no order: what an ownership log that starts now begins with."""
-        return iter(_words(self.core.index_keys()))
+        """Return the index keys of all stored blocks, in any order. Used to initialize the log of blocks announced to
+        peers.
+        """
+        return iter(_unpack_u64(self.core.index_keys()))
 
-    # ---- figures and checks
+    # ---- statistics and checks
 
     def stats(self) -> StoreStats:
-        """The store in figures. O(number of namespaces)."""
+        """Return the DRAM tier's statistics. The cost is linear in the number of namespaces."""
         return StoreStats(**self.core.stats())
 
     def check_integrity(self) -> None:
-        """Raise AssertionError unless slots, blocks, leases and LRU agree. O(everything). For tests."""
+        """Raise AssertionError if the arena slots, blocks, leases and LRU list are inconsistent. This scans the whole
+        store, and is intended for tests.
+        """
         self.core.check_integrity()
 
 
-def _bytes(limit: int | None, default: int) -> int:
+def _byte_limit(limit: int | None, default: int) -> int:
     return default if limit is None else min(limit, BYTES_MAX)
 
 
-def _words(packed: bytes) -> array[int]:
+def _unpack_u64(packed: bytes) -> array[int]:
     words = array("Q")
     words.frombytes(packed)
     return words
 
 
-def _over(reservation: Reservation) -> LocalProtocolError:
-    return LocalProtocolError("the reservation is over already", state=BlockState(reservation.state).name)
+def _already_ended_error(reservation: Reservation) -> LocalProtocolError:
+    return LocalProtocolError("the slot reservation has already ended", state=BlockState(reservation.state).name)

@@ -1,12 +1,13 @@
-"""The journal of a disk tier: records of 128 bytes, only ever added to, and written anew when most of them are old.
+"""The disk tier's append-only journal of 128-byte records, which is compacted when most records are obsolete.
 
-What a record says is the C++ core's (``store/core/records.hpp``); their order in the files means nothing. So a file
-that is cut off, or damaged in the middle, loses the records that are hit, and no others.
+``store/core/records.hpp`` defines the record format. Recovery does not depend on the order of the records, so a
+truncated or corrupt file loses only the affected records.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -14,23 +15,37 @@ from typing import Final
 
 RECORD_BYTES: Final = 128
 PREFIX: Final = "journal-"
+NAME: Final = re.compile(rf"{PREFIX}([0-9]{{8,}})")
+"""The pattern of journal file names. Other files, such as an editor's backup, are neither read nor deleted."""
 CHUNK_BYTES: Final = 1 << 20
 
 
 class Journal:
-    """Thread-safe. Its files are the directory's ``journal-*``; the last one is added to."""
+    """The append-only journal of one disk tier directory, stored in files named ``journal-NNNNNNNN``. Records are
+    appended to the newest file. Thread-safe.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._old = sorted(directory.glob(f"{PREFIX}*"))
-        self._number = max((int(path.name.removeprefix(PREFIX)) for path in self._old), default=0)
+        self._old = self._files()
+        self._number = 0
         self._lock = threading.Lock()
         self._fd = -1
         self.bytes = 0
-        """Of the file that is added to."""
+        """The size of the current journal file in bytes."""
+
+    def _files(self) -> list[Path]:
+        return sorted(path for path in self._directory.iterdir() if NAME.fullmatch(path.name) and path.is_file())
+
+    @property
+    def intact(self) -> bool:
+        """Whether the current journal file still exists and has not been truncated."""
+        with self._lock:
+            status = os.fstat(self._fd)
+            return status.st_nlink > 0 and status.st_size >= self.bytes
 
     def read(self) -> bytes:
-        """All records of the files that were there."""
+        """Return all complete records of the journal files that existed at startup."""
         parts = []
         for path in self._old:
             data = path.read_bytes()
@@ -38,22 +53,26 @@ class Journal:
         return b"".join(parts)
 
     def add(self, record: bytes) -> None:
-        """Write a record down.
+        """Append a record to the journal.
 
         Raises:
-            OSError: it could not be; the file is good up to here, and needs to be begun anew.
+            OSError: the write failed. The journal stays valid, but lacks the record until :meth:`begin` rewrites the
+                journal.
         """
         with self._lock:
             self._write(record)
 
     def begin(self, records: Callable[[], bytes]) -> None:
-        """Begin a new file, write down ``records()`` in it, and delete the others. Meanwhile others may add to it.
+        """Compact the journal: write the result of ``records()`` to a new journal file, then delete the older files.
+
+        Other threads may append records concurrently.
 
         Raises:
-            OSError: it cannot be written; the old files stay.
+            OSError: the new file cannot be written. The old files are kept.
         """
         with self._lock:
-            self._number += 1
+            taken = (int(match[1]) for name in os.listdir(self._directory) if (match := NAME.fullmatch(name)))
+            self._number = max([self._number, *taken]) + 1
             path = self._directory / f"{PREFIX}{self._number:08}"
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
             before, self._fd, self.bytes = self._fd, fd, 0
@@ -64,19 +83,19 @@ class Journal:
             with self._lock:
                 self._write(data[start : start + CHUNK_BYTES])
         os.fsync(fd)
-        for old in self._directory.glob(f"{PREFIX}*"):
+        for old in self._files():
             if old != path:
                 old.unlink(missing_ok=True)
 
     def _write(self, data: bytes | memoryview) -> None:
         written = os.write(self._fd, data)
-        if written != len(data):  # what follows would not begin where a record does
+        if written != len(data):  # a partial record would misalign all later ones
             os.ftruncate(self._fd, self.bytes)
             raise OSError(28, "No space left on device")
         self.bytes += written
 
     def close(self) -> None:
-        """Have it on the device, and end."""
+        """Sync and close the journal file."""
         with self._lock:
             if self._fd >= 0:
                 os.fsync(self._fd)

@@ -1,6 +1,6 @@
-"""What this host gives an agent: the kernel's memory and processors, or what the cgroup leaves of them.
+"""Detect the memory, huge pages and CPUs available to the agent, including cgroup limits.
 
-Reads /proc and /sys and changes nothing. ``root`` is a parameter so that tests can show it another machine.
+This module only reads /proc and /sys. Tests pass ``root`` to simulate another machine.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ HUGETLB_POOL: Final = "sys/kernel/mm/hugepages/hugepages-2048kB"
 THP: Final = "sys/kernel/mm/transparent_hugepage"
 
 CGROUP_UNLIMITED_BYTES: Final = 1 << 60
-"""cgroup v1 says "no limit" as a number just below 2**63."""
+"""Memory limits at or above this value are treated as unlimited. cgroup v1 reports "unlimited" as just below 2**63."""
 
 _CACHE: Final = ("active_file", "inactive_file")
 
 
 class AvailableMemory(msgspec.Struct, frozen=True):
-    """Bytes that this process can still allocate, and what sets that limit ("MemAvailable" or a cgroup's file).
+    """The number of bytes that this process can still allocate, and the source of the memory limit ("MemAvailable" or a
+    cgroup file).
 
-    ``total_bytes``: what this would be if nobody used any. 0: not known.
+    ``total_bytes`` is the limit before subtracting current usage, or 0 if unknown.
     """
 
     bytes: int
@@ -34,10 +35,10 @@ class AvailableMemory(msgspec.Struct, frozen=True):
 
 
 def available_memory(root: Path = Path("/")) -> AvailableMemory:
-    """The least of the kernel's MemAvailable and what is left in this process's cgroup and those above it (v1 and v2).
+    """Return the minimum of the kernel's MemAvailable and the unused memory of this process's cgroup and its ancestors.
 
-    A cgroup's page cache counts as left, because the kernel takes it back before it refuses memory. Files that are
-    not there limit nothing; a host without /proc/meminfo has 2**60 bytes.
+    Both cgroup v1 and v2 are supported. A cgroup's page cache counts as available, because the kernel reclaims it under
+    pressure. Missing files impose no limit; without /proc/meminfo the host counts as having 2**60 bytes.
     """
     host = _fields(root / "proc/meminfo")
     least = AvailableMemory(host.get("MemAvailable:", CGROUP_UNLIMITED_BYTES), "MemAvailable", host.get("MemTotal:", 0))
@@ -55,8 +56,8 @@ def available_memory(root: Path = Path("/")) -> AvailableMemory:
     return least
 
 
-def usable_processors(root: Path = Path("/")) -> float:
-    """Those that this process may run on, or less where the quota of its cgroup, or of one above it, is less."""
+def usable_cpus(root: Path = Path("/")) -> float:
+    """Return the number of CPUs available to this process: its affinity mask, capped by any cgroup CPU quota."""
     least = float(len(os.sched_getaffinity(0)))
     for group, version in _cgroups(root, "cpu"):
         if version == 2:
@@ -69,10 +70,10 @@ def usable_processors(root: Path = Path("/")) -> float:
 
 
 def free_huge_pages(root: Path = Path("/")) -> int:
-    """2 MiB pages of the hugetlb pool that are neither used nor promised to anybody, and that this process may have.
+    """Return the number of free, unreserved 2 MiB hugetlb pages that this process may use under its cgroup limits.
 
-    A container that has not asked for huge pages may have none. Mapping them works all the same where only their use is
-    limited, and the first touch is a SIGBUS.
+    A container that did not request huge pages may have a limit of zero. If the cgroup limits only page usage and not
+    reservations, mapping huge pages still succeeds, but the first access raises SIGBUS.
     """
     free = _number(root / HUGETLB_POOL / "free_hugepages") or 0
     free -= _number(root / HUGETLB_POOL / "resv_hugepages") or 0
@@ -85,7 +86,7 @@ def free_huge_pages(root: Path = Path("/")) -> int:
 
 
 def shared_thp_allowed(root: Path = Path("/")) -> bool:
-    """Whether madvise(MADV_HUGEPAGE) gives shared memory transparent huge pages of 2 MiB."""
+    """Return whether madvise(MADV_HUGEPAGE) enables 2 MiB transparent huge pages for shared memory."""
     overall = _choice(root / THP / "shmem_enabled")
     of_size = _choice(root / THP / "hugepages-2048kB/shmem_enabled")  # since Linux 6.10
     if overall in ("deny", "force"):
@@ -94,14 +95,16 @@ def shared_thp_allowed(root: Path = Path("/")) -> bool:
 
 
 def _cgroups(root: Path, controller: str) -> Iterator[tuple[Path, int]]:
-    """This process's cgroup and those above it, for one controller, each with the version of cgroups that it is of."""
+    """Yield (directory, cgroup version) for this process's cgroup and each of its ancestors, in the hierarchy of the
+    given cgroup controller.
+    """
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
         top = root / "sys/fs/cgroup" / (controller if controllers else "")
         group = top / path.lstrip("/")
-        # Within a container the path may be the host's, where only the container's own group is mounted, at the top.
+        # In a container, the path may be relative to the host, while only the container's group is mounted at the top.
         for each in [group, *group.parents] if group.is_dir() else [top]:
             yield each, 1 if controllers else 2
             if each == top:
@@ -109,7 +112,7 @@ def _cgroups(root: Path, controller: str) -> Iterator[tuple[Path, int]]:
 
 
 def _prefixes(stat: dict[str, int]) -> tuple[str, ...]:
-    """v1 counts the group itself as "x" and with its children as "total_x"; v2 has only "x", children included."""
+    """Return the prefix of the memory.stat keys that include child groups: "total_" in cgroup v1, none in v2."""
     return ("total_",) if "total_inactive_file" in stat else ("",)
 
 
@@ -126,12 +129,12 @@ def _number(path: Path) -> int | None:
 
 
 def _choice(path: Path) -> str:
-    """The word in brackets of a file like "always [madvise] never"."""
+    """Return the selected (bracketed) option of a sysfs file such as "always [madvise] never"."""
     return _read(path).partition("[")[2].partition("]")[0]
 
 
 def _fields(path: Path) -> dict[str, int]:
-    """Lines of "name number [kB]" as bytes."""
+    """Parse a file of "name number [kB]" lines into a dict, converting kB to bytes."""
     found: dict[str, int] = {}
     for line in _read(path).splitlines():
         words = line.split()

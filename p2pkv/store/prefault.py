@@ -1,8 +1,10 @@
-"""The process that makes an arena's pages, started by :mod:`p2pkv.agent.populate`.
+"""The helper process that prefaults the memory pages of the KV arena, started by :mod:`p2pkv.agent.tiers.prefault`.
 
-A process of its own, because the kernel locks an address space while it makes pages in it, and a thread of low priority
-may hold that lock for a second on a busy host: the agent would wait for it at its next allocation. Here nobody does.
-It can be killed at any time. It ends with its work, or when its standard input does: the agent has gone.
+Prefaulting runs in a separate process because the kernel locks a process's address space while populating pages. On a
+busy host, a low-priority thread in the agent could hold that lock for a second and stall the agent's next allocation.
+
+The helper process can be killed at any time. It exits when all pages are populated, or when the agent exits and thereby
+closes the helper's standard input.
 """
 
 from __future__ import annotations
@@ -17,22 +19,29 @@ from p2pkv import _native
 
 STEP_BYTES = 16 << 20
 NICE = 10
-"""A writer that meets the very page that is being made waits for it: not for so long as at 19."""
+"""Nice value of the process that prefaults the arena.
+
+A thread that writes to a page must wait while that page is being populated. The lowest priority (19) is therefore
+avoided, because it would prolong these waits.
+"""
 
 
 def make_pages(fd: int, arena_bytes: int, wanted_bytes: int, threads: int, *, huge: bool, rest: bool) -> int:
-    """Have the first ``wanted_bytes`` backed by memory; what is in them stays. 0, or the errno of the first failure.
+    """Prefault the first ``wanted_bytes`` of the arena without changing their contents.
+
+    Return 0 on success, or the errno of the first failure.
 
     Args:
-        huge: make transparent huge pages of them, where the kernel does that.
-        rest: sleep as long as work takes, where the processors are rationed.
+        huge: whether to collapse the pages into transparent huge pages, if the kernel supports that.
+        rest: whether to throttle prefaulting to stay within a CPU quota. If True, each thread sleeps after a chunk for
+            as long as the chunk took to populate.
     """
     memory = _native.Mapping(fd, arena_bytes, True)
     steps = iter(range(0, wanted_bytes, STEP_BYTES))
     failures: list[int] = []
 
     def work() -> None:
-        for offset in steps:  # shared: each step is somebody's
+        for offset in steps:  # the iterator is shared, so each step goes to one thread
             if failures:
                 return
             began = time.monotonic()
@@ -60,7 +69,7 @@ def make_pages(fd: int, arena_bytes: int, wanted_bytes: int, threads: int, *, hu
 
 
 def main() -> None:
-    """Arguments: the arena's descriptor and size, the bytes wanted, threads, and ``huge`` or ``small``[``,rest``]."""
+    """Run the prefault process. Arguments: arena fd, arena bytes, bytes to populate, threads, ``huge|small[,rest]``."""
     fd, arena_bytes, wanted_bytes, threads = map(int, sys.argv[1:5])
     options = sys.argv[5].split(",")
     os.nice(NICE)

@@ -1,6 +1,7 @@
-"""The contract of a tier below memory: how its blocks are found, read into memory, and written.
+"""The interface of a storage tier below DRAM: local disk or shared storage.
 
-Methods that read and write block: they are for threads. All others return at once, on any thread.
+Methods documented as blocking perform I/O and must be called from worker threads. All other methods return immediately
+and may be called from any thread.
 """
 
 from __future__ import annotations
@@ -12,62 +13,69 @@ from p2pkv.store.base import Pinned
 from p2pkv.types import Layout
 
 
-class Stored(Protocol):
-    """A block of the tier, as far as a reader looks at it."""
+class StoredBlock(Protocol):
+    """A block in the disk or shared-storage tier. The interface exposes only the block's length in bytes."""
 
     @property
     def length(self) -> int: ...
 
 
-B = TypeVar("B", bound=Stored)
+B = TypeVar("B", bound=StoredBlock)
 
 
 class LowerTier(Protocol[B]):
-    """What demotion writes to, and what reads come from."""
+    """A storage tier below DRAM. Blocks are demoted to it, and read back from it on a DRAM miss."""
 
     @property
     def paused(self) -> bool:
-        """It has failed several times in a row, and is left alone for a while."""
+        """Whether the tier is temporarily out of use after consecutive errors."""
         ...
 
     @property
     def full(self) -> bool:
-        """It takes no blocks at the moment."""
+        """Whether the tier currently rejects writes."""
         ...
 
     def register(self, layout: Layout) -> bool:
-        """Take blocks of this layout from now on. Blocks. False: it cannot."""
+        """Prepare the storage tier to store blocks with the given KV cache layout. Return False if the tier cannot
+        store such blocks. Performs blocking I/O.
+        """
         ...
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """One byte per key: 1 = here."""
+        """Return one byte per key: 1 if the tier has the block, else 0."""
         ...
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[B]:
-        """Hold those of these blocks that are here until :meth:`release`, where the tier can."""
+        """Look up blocks for reading and, if the tier supports it, protect them from eviction until :meth:`release`."""
         ...
 
     def release(self, lease_id: int) -> None:
-        """What was pinned has been read."""
+        """Release a lease once its blocks have been read."""
         ...
 
     def read(self, block: B, into: memoryview) -> bytes:
-        """Read a block into whole pages. Blocks. Returns the checksum of its first put, for whoever proves the bytes;
-        nothing: it could not be read."""
+        """Read a KV block into a buffer whose length is a multiple of the memory page size. Performs blocking I/O.
+
+        Return the checksum that was computed when the block was first stored, or ``b""`` if the read failed. The caller
+        must verify the data against this checksum.
+        """
         ...
 
-    def late(self) -> None:
-        """A read did not end by its deadline, nor within a second."""
+    def record_timeout(self) -> None:
+        """Record a read timeout: a read missed its deadline and took more than a second."""
         ...
 
-    def bad(self, namespace: int, key: bytes) -> None:
-        """Its bytes are not those that were written. Blocks."""
+    def discard_corrupt(self, namespace: int, key: bytes) -> None:
+        """Delete a block that failed checksum verification, and increment the corrupt block counter. Blocking."""
         ...
 
     def write(
         self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
     ) -> bool:
-        """Write a block, out of whole pages. Blocks.
+        """Write a block to the tier, and return whether it was written. Blocking.
 
-        ``still_good``: asked once its bytes have been read; if it says no, nothing was written. False: nothing was."""
+        The length of ``data`` must be a multiple of the page size. ``still_good`` is called after ``data`` has been
+        read, to check that the source is still valid. If it returns False, the write is discarded.
+        """
         ...

@@ -1,4 +1,8 @@
-"""The conformance kit: what every engine connector must do, tried against real agents (``docs/conformance.md``)."""
+"""A conformance test suite that runs an engine's KV connector against real agents (``docs/conformance.md``).
+
+``contract`` defines the interface that a connector's author implements, ``cell`` runs the agents, and ``cases``
+contains the test cases.
+"""
 
 from p2pkv.testing.cases import CASES, check
 from p2pkv.testing.cell import Cell

@@ -1,4 +1,6 @@
-"""The cases. In all of them every block that a replica loads is compared with what its own model would compute."""
+"""The conformance test cases for KV connectors. Each case checks that the blocks loaded through the connector match the
+expected KV data of the prompt.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,10 @@ from p2pkv.testing.contract import BLOCK_BYTES, BLOCK_TOKENS, NotConformant, Pro
 BLOCKS: Final = 6
 DEADLINE_MS: Final = 200
 HANGS_S: Final = 8.0
-"""A prefill may make several calls that each take their deadline, on a busy machine."""
+"""Timeout in seconds after which a prefill is considered hung.
+
+It is long enough for several connector calls to time out in sequence on a busy machine.
+"""
 
 
 def _expect(holds: object, failure: str) -> None:
@@ -32,7 +37,7 @@ class _Engine:
         self._open = True
 
     def loads(self, tokens: list[int]) -> int:
-        """Blocks of a prompt."""
+        """Prefill a prompt, verify the loaded blocks, and return how many were loaded."""
         ends = range(BLOCK_TOKENS, len(tokens), BLOCK_TOKENS)
         blocks = [hashlib.shake_128(self._salt + bytes(tokens[:end])).digest(BLOCK_BYTES) for end in ends]
         try:
@@ -49,7 +54,9 @@ class _Engine:
 
 
 class _Trial(contextlib.ExitStack):
-    """One case, with a model of its own."""
+    """The context of one conformance test case. Each case uses a unique model name, so that cases do not share KV
+    blocks.
+    """
 
     def __init__(self, start: Start, cell: Cell) -> None:
         super().__init__()
@@ -67,7 +74,10 @@ class _Trial(contextlib.ExitStack):
         return self._random.choices(range(2, 128), k=blocks * BLOCK_TOKENS + 1)
 
     def stored(self, engine: _Engine | None = None) -> list[int]:
-        """A new prompt, computed beside agent ``a`` and known to ``b``."""
+        """Prefill a new random prompt through agent ``a``, and return the prompt's tokens.
+
+        Blocks until the prompt's KV blocks are stored and appear in the block index of agent ``b``.
+        """
         tokens, before = self.tokens(), metric(self.cell.a, "p2pkv_blocks")
         _expect((engine or self.engine(self.cell.a)).loads(tokens) == 0, "blocks of a new prompt were loaded")
         wait_until(lambda: metric(self.cell.a, "p2pkv_blocks") >= before + BLOCKS, "a prompt's blocks are not stored")
@@ -87,7 +97,7 @@ def _prefix_match(trial: _Trial) -> None:
     for block in (3, 0):
         other = list(tokens)
         other[block * BLOCK_TOKENS + 5] ^= 1
-        _expect(reader.loads(other) == block, f"a prompt that differs in block {block} does not get those before it")
+        _expect(reader.loads(other) == block, f"a prompt that differs in block {block} does not get the earlier blocks")
     _expect(reader.loads(tokens[:-1] + trial.tokens(2)) == BLOCKS, "a longer prompt does not get its prefix")
     _expect(reader.loads(tokens[BLOCK_TOKENS:]) == 0, "blocks are found at other positions")
 
@@ -109,7 +119,9 @@ def _restart(trial: _Trial) -> None:
     _expect(second.loads(tokens) == BLOCKS, "an engine that has restarted does not get its blocks")
     with trial.cell.killed(trial.cell.b):
         pass
-    wait_until(lambda: reader.loads(trial.stored(second)) == BLOCKS, "an engine does not find its restarted agent")
+    wait_until(
+        lambda: reader.loads(trial.stored(second)) == BLOCKS, "an engine does not reconnect to its restarted agent"
+    )
 
 
 def _layout_mismatch(trial: _Trial) -> None:
@@ -120,11 +132,11 @@ def _layout_mismatch(trial: _Trial) -> None:
 
 def _deadline(trial: _Trial) -> None:
     holder = trial.engine(trial.cell.a)
-    for agent, whose in ((trial.cell.a, "a peer"), (trial.cell.b, "its agent")):
+    for agent, which in ((trial.cell.a, "a peer"), (trial.cell.b, "its agent")):
         tokens, reader = trial.stored(holder), trial.engine(trial.cell.b, deadline_ms=DEADLINE_MS)
         with ThreadPoolExecutor(1) as thread, trial.cell.stopped(agent):
             prefill = thread.submit(reader.loads, tokens)
-            _expect(wait([prefill], HANGS_S).done, f"an engine hangs while {whose} does")
+            _expect(wait([prefill], HANGS_S).done, f"an engine hangs while {which} is unresponsive")
         prefill.result()
 
 
@@ -143,7 +155,7 @@ def _metrics(trial: _Trial) -> None:
     size = reader.loads(tokens) * BLOCK_BYTES
     counted = metric(trial.cell.b, "p2pkv_get_bytes_total") - before
     _expect(size <= counted < 1.5 * size, f"the agent counts {counted:.0f} bytes for {size} that were loaded")
-    wait_until(lambda: not metric(trial.cell.b, "p2pkv_leases"), "leases are not given back")
+    wait_until(lambda: not metric(trial.cell.b, "p2pkv_leases"), "leases are not released")
 
 
 CASES: Final[dict[str, Callable[[_Trial], None]]] = {
@@ -156,10 +168,11 @@ CASES: Final[dict[str, Callable[[_Trial], None]]] = {
 
 
 def check(case: str, start: Start, cell: Cell) -> None:
-    """Try one of :data:`CASES` on the replicas that ``start`` makes.
+    """Run one conformance test case from :data:`CASES`. ``start`` is a factory that creates the simulated engines under
+    test.
 
     Raises:
-        NotConformant: says what went wrong.
+        NotConformant: the connector failed the test case. The message describes the failure.
     """
     with _Trial(start, cell) as trial:
         CASES[case](trial)

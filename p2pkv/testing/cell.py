@@ -1,4 +1,4 @@
-"""Two real agents on this host, which cases may stop and kill."""
+"""A cluster of two real agents on this host, which conformance test cases can suspend and kill."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import Final, Self
 
 from p2pkv.demo.cluster import AgentNode, Cluster
-from p2pkv.demo.measure import ask_agent, scrape, total
+from p2pkv.demo.measure import query_agent, scrape, total
 from p2pkv.testing.contract import NotConformant
 
-PATIENCE_S: Final = 30.0
+TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.02
 
 
 def wait_until(holds: Callable[[], object], failure: str) -> None:
-    """Raises NotConformant with that text."""
-    deadline = time.monotonic() + PATIENCE_S
+    """Poll until a condition is true. After 30 s, raise NotConformant with the ``failure`` message."""
+    deadline = time.monotonic() + TIMEOUT_S
     while not holds():
         if time.monotonic() > deadline:
             raise NotConformant(failure)
@@ -28,12 +28,14 @@ def wait_until(holds: Callable[[], object], failure: str) -> None:
 
 
 def metric(agent: AgentNode, name: str, **labels: str) -> float:
-    """One of an agent's, now."""
+    """Return the current value of an agent's metric, summed over the series that match the labels."""
     return total(scrape(agent.http), name, **labels)
 
 
 class Cell:
-    """A context manager. Any number of cases may use it, one after another."""
+    """A context manager that runs two agents, ``a`` and ``b``. Test cases may share one instance if they run
+    sequentially.
+    """
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as started:
@@ -47,18 +49,18 @@ class Cell:
         self._cluster.close()
 
     def wait_for_gossip(self) -> None:
-        """Until each knows of all blocks in the other's arena."""
+        """Wait until each agent's index lists all blocks in the other agent's arena."""
 
         def knows(one: AgentNode, other: AgentNode) -> bool:
-            own = ask_agent(other.http, "/v1/nodes")["self"]
-            peers = ask_agent(one.http, "/v1/nodes")["peers"]
+            own = query_agent(other.http, "/v1/nodes")["self"]
+            peers = query_agent(one.http, "/v1/nodes")["peers"]
             return any((p["node"], p["state"], p["entries"]) == (own["node"], "alive", own["blocks"]) for p in peers)
 
         wait_until(lambda: knows(self.b, self.a) and knows(self.a, self.b), "the agents disagree on what is stored")
 
     @contextlib.contextmanager
     def killed(self, agent: AgentNode) -> Iterator[None]:
-        """Afterwards it runs again, empty."""
+        """Kill an agent for the duration of the ``with`` block, then restart it with an empty cache."""
         agent.child.kill()
         try:
             yield
@@ -67,7 +69,7 @@ class Cell:
 
     @contextlib.contextmanager
     def stopped(self, agent: AgentNode) -> Iterator[None]:
-        """It takes connections and answers nothing."""
+        """Suspend an agent for the duration of the ``with`` block. Connections to it succeed but get no response."""
         agent.child.signal(signal.SIGSTOP)
         try:
             yield

@@ -1,4 +1,6 @@
-"""What the kit wants of a connector's author: something that does with a prompt what the engine would."""
+"""The interface that a KV connector's author implements to run the conformance tests: a simulated engine (replica) that
+prefills prompts.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +9,19 @@ from typing import Final, NamedTuple, Protocol
 
 BLOCK_TOKENS: Final = 16
 BLOCK_BYTES: Final = 8192
-"""Two layers of keys and values, each with two heads of 32 numbers of 16 bits."""
+"""Size in bytes of a KV block in the conformance tests: 2 layers x 2 (key and value) x 2 heads x 32 dimensions x 16
+tokens x 2 bytes.
+"""
 
 
 class NotConformant(AssertionError):
-    """A connector has failed a case."""
+    """Raised when a KV connector fails a conformance test case."""
 
 
 class Setup(NamedTuple):
-    """How a replica is started. Replicas that differ in ``model``, ``revision`` or ``dtype`` have other KV."""
+    """The parameters of a simulated engine in a conformance test. Engines that differ in ``model``, ``revision`` or
+    ``dtype`` compute different KV data for the same prompt.
+    """
 
     socket: str
     model: str
@@ -25,20 +31,24 @@ class Setup(NamedTuple):
 
 
 class Prompt(NamedTuple):
-    """``tokens``: whole blocks and one more, each below 128. ``blocks``: the KV that the model computes for them."""
+    """A test prompt and its KV data.
+
+    ``tokens`` holds token IDs below 128, and its length is a whole number of blocks plus one token. ``blocks`` holds
+    the KV bytes of each full block.
+    """
 
     tokens: list[int]
     blocks: list[bytes]
 
 
 class Replica(Protocol):
-    """An engine with the connector, and without a cache of its own. One thread at a time uses it."""
+    """A simulated engine that uses the connector and has no cache of its own. Called by one thread at a time."""
 
     def prefill(self, prompt: Prompt) -> Sequence[bytes]:
-        """Load the longest prefix that can be had, and store the rest of ``prompt.blocks``. Returns what was loaded."""
+        """Load the longest cached prefix, store the rest of ``prompt.blocks``, and return the loaded blocks."""
 
     def close(self) -> None:
-        """The engine ends."""
+        """Shut down the replica and its connector."""
 
 
 Start = Callable[[Setup], Replica]

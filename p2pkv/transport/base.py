@@ -1,19 +1,20 @@
-"""The contract every transport keeps, and what a transport may ask of its host process.
+"""The transport interface, and the store operations that a transport may use.
 
-A *pull* moves blocks that a peer holds into slots of the local arena. Contract for implementors:
+A *pull* transfers KV blocks from a peer (the owner) into reserved slots of the local arena. A block is *settled* once
+the transport has committed or aborted its slot and reported the outcome. Every implementation must follow these rules:
 
-1. Destination pulls. Nothing is ever written into a peer's memory, and nobody writes into ours uninvited.
-2. A block is settled as ``Status.OK`` only when its xxh3_128 equals the one that the owner took at put time; it is
-   committed to the local store then. What is settled otherwise has been given up there. What is not settled when the
-   pull ends is the caller's to give up.
-3. :meth:`Transport.pull` returns by its deadline, whatever the peer does, and never raises for a peer's failure:
-   failures are statuses. A peer that is silent is waited for until then: the caller knows whether that pays.
-4. Slots of a pull that ended badly may still be written to if, and only if, the result names them in ``unsafe``; the
-   caller parks these until ``cleared(token)`` is called.
-5. The owner's blocks stay under a lease while they are read, and the lease is given back afterwards (or expires).
-6. A pull's task is never cancelled. It ends by its deadline, when the transport is stopped, or soon after it was called
-   off: when that is known to be the end of what it may write, or with the rest named in ``unsafe``.
-7. All methods run on the event loop's thread and never block it for longer than a system call.
+1. The reading node initiates each transfer. A node never writes into a peer's memory.
+2. A block is committed with ``Status.OK`` only if its xxh3_128 matches the checksum that the owner computed when
+   storing
+   the block. All other settled blocks are aborted. The caller aborts the slots that are unsettled when the pull ends.
+3. :meth:`Transport.pull` returns by its deadline, whatever the peer does, and reports peer failures as statuses, never
+   as exceptions. It waits for an unresponsive peer until the deadline, unless the caller cancels the pull.
+4. After a failed pull, only the slots that the result lists in ``unsafe`` may still be written to. The caller must not
+   reuse these slots until the transport calls ``on_clear`` with the result's token.
+5. A lease keeps the owner's blocks pinned while they are read. The lease is released afterwards, or expires.
+6. A pull's asyncio task is never cancelled. The pull ends at its deadline, when the transport stops, or soon after its
+   cancel token is triggered. By then its writes have stopped, except to the slots in ``unsafe``.
+7. All methods run on the event loop thread and never block it for longer than a system call.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from p2pkv.errors import DeadlineExceeded
 from p2pkv.types import Status
 
 STATUSES: Final = {int(status): status for status in Status}
-"""By the byte that a peer sends."""
+"""Maps the status byte in a peer's response to its :class:`Status`."""
 
 
-class HeldBlock(NamedTuple):
-    """One pinned block of the local store: its place in the arena, its slot's generation, its checksum (16 bytes)."""
+class PinnedBlock(NamedTuple):
+    """A pinned block in the local arena: its offset, length, slot generation (a reuse counter) and 16-byte checksum."""
 
     offset: int
     length: int
@@ -37,37 +38,39 @@ class HeldBlock(NamedTuple):
     checksum: bytes
 
 
-class Held(NamedTuple):
-    """Answer to a pin: a lease (0 = nothing was pinned), its seconds to live, and per asked hash a block or None.
+class PinnedBlocks(NamedTuple):
+    """The result of pinning KV blocks for a peer: the lease ID, its TTL, and a block or None for each requested hash.
 
-    ``considered``: only so many were looked for; the holder may not hold more now.
+    ``lease`` is 0 if nothing was pinned. ``considered`` is the number of hashes that were looked up, counted from the
+    start of the request. The lookup stops early if the peer reaches its quota of pinned blocks.
     """
 
     lease: int
     ttl_s: float
-    blocks: Sequence[HeldBlock | None]
+    blocks: Sequence[PinnedBlock | None]
     considered: int
 
 
 class BlockSource(Protocol):
-    """What the serving half of a transport needs from the store."""
+    """The store operations that a transport needs to serve blocks to peers."""
 
-    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> Held:
-        """Hold the blocks that are here for at most ``ttl_s``. ``holder``: the asking node, for its quota.
+    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
+        """Pin locally stored KV blocks for at most ``ttl_s`` seconds. The blocks count against the lease quota of
+        ``holder``, the ID of the requesting node.
 
         Raises:
-            Busy: the holder or the table is at its bound.
-            LayoutMismatch, InvalidArgument: the namespace cannot be served, and why.
+            Busy: the requesting node's lease quota is used up, or the lease table is full.
+            LayoutMismatch, InvalidArgument: this node cannot serve blocks of the namespace.
         """
         ...
 
     def release(self, lease: int, holder: int) -> bool:
-        """End a holder's lease; True when it was in force all along."""
+        """Release a node's lease. Return True if the lease had not expired."""
         ...
 
 
 class Slot(Protocol):
-    """A reserved slot of the arena, as far as a transport looks at it."""
+    """The offset and length of a reserved arena slot into which a transport receives a block."""
 
     @property
     def offset(self) -> int: ...
@@ -75,39 +78,51 @@ class Slot(Protocol):
     def length(self) -> int: ...
 
 
-OnNews = Callable[[Sequence[int], bytes, bytes, int], None]
-"""(indices into the request that are settled, a Status for each, 1 for each that is in its place, too; payload bytes so
-far). Called on the loop's thread; each block is settled once, in any order."""
+OnProgress = Callable[[Sequence[int], bytes, bytes, int], None]
+"""Progress callback of a block transfer from a peer, called on the event loop thread.
+
+The arguments are:
+
+* the indices of the blocks that were just committed or aborted;
+* one status byte per block;
+* one flag byte per block, 1 if the block was also copied into the engine's shared memory;
+* the number of payload bytes received so far.
+
+Each block is reported once, in any order.
+"""
 
 
-class CallOff:
-    """How whoever asked for a pull ends it early: it is not needed any more, or somebody else would be quicker."""
+class CancelToken:
+    """A token that cancels a pull early, for example because its blocks are not needed or another source is faster."""
 
-    __slots__ = ("_ends", "called")
+    __slots__ = ("_ends", "cancelled")
 
     def __init__(self) -> None:
-        self.called = False
+        self.cancelled = False
         self._ends: list[Callable[[], object]] = []
 
-    def on_call(self, end: Callable[[], object]) -> None:
-        """Have ``end`` called when the pull is called off: now, if it has been. It must do no harm after the pull."""
-        if self.called:
-            end()
+    def on_cancel(self, callback: Callable[[], object]) -> None:
+        """Register a callback to run on cancellation. If the token is already cancelled, run the callback immediately.
+
+        The callback may be called after the transfer has already finished.
+        """
+        if self.cancelled:
+            callback()
         else:
-            self._ends.append(end)
+            self._ends.append(callback)
 
     def __call__(self) -> None:
-        """Call the pull off. Once is enough."""
-        ends, self._ends, self.called = self._ends, [], True
-        for end in ends:
-            end()
+        """Cancel the pull by running the registered callbacks. Repeated calls have no effect."""
+        callbacks, self._ends, self.cancelled = self._ends, [], True
+        for callback in callbacks:
+            callback()
 
 
 class PullRequest(NamedTuple):
-    """Blocks wanted from one node: ``hashes[i]`` goes into ``slots[i]``.
+    """A request to read blocks from one peer. Block ``hashes[i]`` is received into the arena slot ``slots[i]``.
 
-    ``places[i]``: an address in an engine's region where its bytes are wanted, too; 0, or no places at all: nowhere.
-    Nothing is written there after the deadline.
+    If ``places[i]`` is present and not 0, the block is also copied to that address in an engine's shared memory.
+    Nothing is written to the address after the deadline.
     """
 
     node: int
@@ -115,21 +130,24 @@ class PullRequest(NamedTuple):
     hashes: Sequence[bytes]
     slots: Sequence[Slot]
     deadline_s: float  # from now
-    on_news: OnNews
-    call_off: CallOff
+    on_progress: OnProgress
+    cancel: CancelToken
     places: Sequence[int] = ()
 
-    def some(self, indices: Sequence[int]) -> tuple[list[Slot], list[int]]:
-        """Slots and places of these blocks."""
+    def select(self, indices: Sequence[int]) -> tuple[list[Slot], list[int]]:
+        """Return the arena slots and the engine-side destination addresses of the blocks at the given indices."""
         return [self.slots[i] for i in indices], [self.places[i] for i in indices] if self.places else []
 
 
 class PullResult(NamedTuple):
-    """How a pull ended. ``statuses`` has one entry per asked block; ``reason`` is for people and logs.
+    """The result of reading KV blocks from a peer, with one status per requested block.
 
-    ``unsafe``: indices whose destination may still be written to, until ``cleared`` is called with ``token``.
-    ``waited_s``: from asking until the first byte came, or the answer without one; 0: none did. ``setup_s``: before
-    that, until the node could be asked.
+    Attributes:
+        reason: human-readable cause of a failure.
+        unsafe: indices of the destination arena slots that an unfinished transfer may still write to. The slots can be
+            reused after the transport calls its ``on_clear`` callback with ``token``.
+        waited_s: seconds from sending the request to the first byte of any response; 0 if there was no response.
+        setup_s: seconds spent connecting before the request was sent.
     """
 
     statuses: list[Status]
@@ -141,39 +159,45 @@ class PullResult(NamedTuple):
     setup_s: float = 0.0
 
 
-def is_silence(error: BaseException) -> bool:
-    """Whether an attempt failed because nothing came back at all: not a refusal, nor a connection that broke off."""
+def is_timeout(error: BaseException) -> bool:
+    """Return whether the error means that the peer did not respond, as opposed to a refused or broken connection."""
     return isinstance(error, DeadlineExceeded | TimeoutError) or isinstance(error.__cause__, TimeoutError)
 
 
 class Transport(Protocol):
-    """One way to pull blocks; see the contract at the top of this file."""
+    """Interface for transferring blocks from a peer, for example over TCP or NIXL.
+
+    Implementations must follow the rules in :mod:`p2pkv.transport.base`.
+    """
 
     @property
     def name(self) -> str: ...
 
     async def start(self) -> None:
-        """Make ready to pull and to serve.
+        """Start the transport, so that it can read KV blocks from peers and serve blocks to peers.
 
         Raises:
-            TransportUnavailable: this host cannot run it; the hint says what is missing.
+            TransportUnavailable: the transport cannot run on this host. The exception's hint names the missing
+                requirement.
         """
         ...
 
     async def stop(self) -> None:
-        """End every transfer and give back every resource; bounded in time."""
+        """End all transfers and release all resources, in bounded time."""
         ...
 
     async def pull(self, request: PullRequest) -> PullResult: ...
 
     def setup_s(self, node: int) -> float:
-        """How long it will take until the node can be asked; 0: we are connected."""
+        """Return the expected seconds needed to connect to the node, or 0 if already connected."""
         ...
 
     async def prepare(self, node: int) -> None:
-        """Connect, if that can be had; bounded in time. That it could not is no error: the next pull tries itself."""
+        """Connect to a peer ahead of a block transfer. The attempt has a timeout. Failures are ignored, because the
+        next transfer retries the connection.
+        """
         ...
 
     def peer_gone(self, node: int) -> None:
-        """The node is unreachable or has left: drop what is kept for it."""
+        """Drop the connections and cached state of a node that is unreachable or has left."""
         ...

@@ -1,7 +1,8 @@
-"""Which RDMA ports a process should use, from sysfs.
+"""Select the RDMA ports that a process should use, based on sysfs.
 
-GPU hosts have two networks: one port beside each GPU (its *rail*), and others for storage, which may be as fast. UCX
-would stripe over both. So an agent uses all rails, and a worker those nearest to its GPU.
+GPU hosts have two kinds of RDMA ports: one port next to each GPU (the GPU's *rail*), and storage network ports, which
+may be equally fast. By default, UCX stripes transfers across both kinds. This module excludes the storage network
+ports. An agent uses all rails, and an engine worker uses the rails nearest to the worker's GPU.
 """
 
 from __future__ import annotations
@@ -17,16 +18,20 @@ from typing import Final, NamedTuple
 
 ROOT: Final = Path("/")
 RAILS_MAX: Final = 4
-"""That one transfer is striped over. Each costs a queue pair for every peer."""
+"""Maximum number of RDMA ports across which one transfer is striped. Each port costs one queue pair per peer."""
 GPU_VENDORS: Final = ("0x10de", "0x1002")
 GPU_CLASSES: Final = ("0x03", "0x12")
-"""PCI identifiers: NVIDIA and AMD; display controllers and processing accelerators."""
+"""PCI class prefixes that identify a GPU: display controllers and processing accelerators."""
 
 
 class Port(NamedTuple):
-    """``name`` as UCX writes it (``mlx5_0:1``); ``device``: its place in the PCI tree; ``subnet``: its GID prefix.
+    """An active RDMA port.
 
-    ``beside_gpu``: no port is closer to some GPU, and the two share a PCI bridge.
+    Attributes:
+        name: the port's name in UCX's notation, such as ``mlx5_0:1``.
+        device: the sysfs path of the port's PCI device.
+        subnet: the port's GID prefix.
+        beside_gpu: True if the port shares a PCI bridge with a GPU and no other port is closer to that GPU.
     """
 
     name: str
@@ -38,7 +43,7 @@ class Port(NamedTuple):
 
 
 def usable_ports(root: Path = ROOT) -> list[Port]:
-    """The active ports that this process can open. A container sees the others in sysfs, too."""
+    """Return the active RDMA ports that this process can open. In a container, sysfs also lists inaccessible ones."""
     ports = []
     for verbs in sorted(root.glob("sys/class/infiniband_verbs/uverbs*")):
         with contextlib.suppress(OSError, ValueError, IndexError):
@@ -70,7 +75,9 @@ def _gpus(root: Path) -> list[Path]:
 
 
 def _behind_same_bridge(ports: Sequence[Port], gpu: Path) -> list[Port]:
-    """Return the ports below the lowest PCI bridge that has both the GPU and a port below it."""
+    """Return the RDMA ports that share the closest PCI bridge with the GPU, or an empty list if no port shares a
+    bridge.
+    """
     for bridge in gpu.parents:
         if bridge.name.startswith("pci"):  # the root complex
             break
@@ -80,10 +87,12 @@ def _behind_same_bridge(ports: Sequence[Port], gpu: Path) -> list[Port]:
 
 
 def rails(ports: Sequence[Port]) -> list[Port]:
-    """Return the ports of the GPU fabric.
+    """Return the RDMA ports that belong to the GPU network.
 
-    These are the ports of the speed and link layer with the most total bandwidth. Of those, a minority is left out if
-    it is not beside a GPU, or is on another subnet. Only a minority, because each rail may have a subnet of its own.
+    Ports are grouped by speed and link layer, and the group with the highest total bandwidth is chosen. If at least
+    half of its ports are next to a GPU, the other ports are dropped. If a majority of the remaining ports share a
+    subnet, ports on other subnets are dropped too. A majority is required because some fabrics give every port its own
+    subnet.
     """
     kinds = Counter((port.gbps, port.link_layer) for port in ports)
     best = max(kinds, key=lambda kind: (kind[0] * kinds[kind], kind), default=None)
@@ -97,7 +106,10 @@ def rails(ports: Sequence[Port]) -> list[Port]:
 
 
 def nearest(ports: Sequence[Port], pci_address: str, root: Path = ROOT) -> list[Port]:
-    """Those behind the same PCI bridge as a device (``0000:1b:00.0``); else those on the nearest NUMA node."""
+    """Return the RDMA ports closest to a PCI device such as ``0000:1b:00.0``.
+
+    Ports are ranked by the number of PCI bridges that they share with the device. Ties are broken by NUMA distance.
+    """
     device = (root / "sys/bus/pci/devices" / pci_address).resolve()
 
     def distance(port: Port) -> tuple[int, int]:
@@ -113,7 +125,12 @@ def nearest(ports: Sequence[Port], pci_address: str, root: Path = ROOT) -> list[
 
 
 def ucx_settings(pci_address: str = "", root: Path = ROOT) -> dict[str, str]:
-    """UCX's variables for host memory, or for the memory of that device; none without RDMA."""
+    """Return the UCX environment variables that select RDMA ports, or an empty dict if the host has no usable RDMA
+    port.
+
+    If ``pci_address`` names a GPU, the ports nearest to that GPU are selected. Otherwise, all ports of the GPU network
+    are selected.
+    """
     ports = rails(usable_ports(root))
     if pci_address:
         ports = nearest(ports, pci_address, root)
@@ -124,8 +141,11 @@ def ucx_settings(pci_address: str = "", root: Path = ROOT) -> dict[str, str]:
 
 
 def load_verbs() -> None:
-    """Before NIXL is imported. Its wheel has a libibverbs of its own that drives mlx5 alone, and cannot load the
-    system's providers. For other devices the system's library is loaded first, so that UCX calls that."""
+    """Preload the system's RDMA libraries. Call this before importing NIXL.
+
+    NIXL's wheel bundles a libibverbs that supports only mlx5 devices and cannot load the system's providers. On hosts
+    with other RDMA devices, the system's libibverbs is loaded first, so that UCX uses it instead.
+    """
     # Where rdma-core is installed, UCX loads the wheel's libnl and the system's. Each must be bound to itself first, or
     # the process crashes at its exit.
     wheels = sorted(str(each) for folder in sys.path for each in Path(folder).glob("nixl*.libs/libnl-*"))
@@ -139,13 +159,15 @@ def load_verbs() -> None:
 
 
 def with_ports(devices: str, root: Path = ROOT) -> str:
-    """A list of devices as UCX wants it. People leave the port of an RDMA device out, as NCCL allows."""
+    """Convert a list of network devices to UCX's ``device:port`` syntax. If an RDMA device has no port number, which
+    NCCL's syntax allows, ``:1`` is appended.
+    """
     names = devices.replace(",", " ").split()
     return ",".join(f"{name}:1" if (root / "sys/class/infiniband" / name).is_dir() else name for name in names)
 
 
 def with_cuda_copy(transports: str) -> str:
-    """Return a ``UCX_TLS`` list that allows ``cuda_copy``, without which UCX takes GPU memory for host memory."""
+    """Return a ``UCX_TLS`` list that allows ``cuda_copy``, without which UCX mistakes GPU memory for host memory."""
     names, providing = transports.removeprefix("^").split(","), ("cuda", "cuda_copy")
     if transports.startswith("^"):
         excluded = ["cuda_ipc" if name == "cuda" else name for name in names if name != "cuda_copy"]

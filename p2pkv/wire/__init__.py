@@ -1,4 +1,8 @@
-"""Words on the wire: framing (:mod:`.frame`), between agents (:mod:`.peer`), between engine and agent (:mod:`.engine`).
+"""Wire formats of p2pkv's protocols. This package performs no I/O. ``docs/protocol.md`` describes the byte layout.
 
-Sans-IO. The byte layout is described in ``docs/protocol.md``.
+* :mod:`.frame` and :mod:`.codec`: framing, and typed message bodies.
+* :mod:`.peer`: messages between agents.
+* :mod:`.engine` and :mod:`.engine_types`: messages between an engine and its agent.
+* :mod:`.pages`: messages about engines' GPU pages, used both between agents and between an engine and its agent.
+* :mod:`.fields` and :mod:`.limits`: shared field types and size limits.
 """

@@ -1,4 +1,4 @@
-"""Typed bodies of frames: msgspec encodes them, and decodes nothing that is not exactly what it should be."""
+"""Encode message bodies with msgspec, and decode them with strict type and size validation."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from p2pkv.errors import RemoteProtocolError
 from p2pkv.wire.frame import Frame, encode
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_making: Final = threading.Lock()
-"""Held while a decoder is made: msgspec learns a struct's fields then, and a second thread that makes one of the same
-struct meanwhile uses what is not there yet. The process ends with a segmentation fault."""
+_decoder_lock: Final = threading.Lock()
+"""Lock that serializes the creation of msgspec decoders. Two threads that create decoders for the same struct at the
+same time can see partly initialized field information, which crashes the process with a segmentation fault."""
 _MALFORMED: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
 T = TypeVar("T", bound=msgspec.Struct)
 
 
 def pack(value: msgspec.Struct) -> bytes:
-    """One struct by itself, unframed."""
+    """Encode a struct as msgpack, without a frame header."""
     return _encoder.encode(value)
 
 
 def unpack(data: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
-    """One struct.
+    """Decode one msgpack struct that has no frame header.
 
     Raises:
-        RemoteProtocolError: it is not one. ``what``: in words.
+        RemoteProtocolError: the data is malformed. ``what`` names the struct in the error message.
     """
     try:
         return decoder.decode(data)
@@ -37,29 +37,29 @@ def unpack(data: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
 
 
 class Codec:
-    """Typed bodies for one message set: an enum of types, and the struct of each."""
+    """Encodes and decodes the messages of one protocol, given the struct class of each frame type number."""
 
     def __init__(self, structs: dict[int, type[msgspec.Struct]]) -> None:
         self._structs = structs
-        self._decoders: dict[int, msgspec.msgpack.Decoder[msgspec.Struct]] = {}  # made when first needed
+        self._decoders: dict[int, msgspec.msgpack.Decoder[msgspec.Struct]] = {}  # created on first use
         self._types = {s: t for t, s in structs.items()}
 
     def encode(self, message: msgspec.Struct, request_id: int = 0) -> bytes:
-        """Frame a message by its struct's type."""
+        """Encode a message as a complete frame, with the type number of its struct class."""
         return encode(self._types[type(message)], _encoder.encode(message), request_id)
 
     def decode(self, frame: Frame) -> msgspec.Struct:
         """Decode a frame's body.
 
         Raises:
-            RemoteProtocolError: the type is unknown, or the body is not what the type says.
+            RemoteProtocolError: the frame type is unknown, or the body does not match the type's schema.
         """
         decoder = self._decoders.get(frame.type)
         if decoder is None:
             struct_type = self._structs.get(frame.type)
             if struct_type is None:
                 raise RemoteProtocolError("unknown message type", type=frame.type)
-            with _making:
+            with _decoder_lock:
                 decoder = self._decoders[frame.type] = msgspec.msgpack.Decoder(struct_type, strict=True)
         try:
             return decoder.decode(frame.body)

@@ -1,8 +1,11 @@
-"""What an engine's client and its local agent say over the Unix socket. Payload bytes never travel through it.
+"""Messages that an engine's client and its local agent exchange over a Unix socket. KV block data is never sent over
+the socket.
 
-Descriptors ride beside frames as SCM_RIGHTS ancillary data: the agent's arena (read-only) beside READY, and a region's
-files beside MAP_REGION. Every request has a non-zero request id and gets exactly one answer: the message named in its
-docstring, or ERROR.
+File descriptors are passed as SCM_RIGHTS ancillary data. READY carries a read-only descriptor of the agent's arena.
+MAP_REGION carries the descriptors of an engine's shared memory region.
+
+Each request has a non-zero request ID. The agent answers with ERROR or with the response type named in the request's
+docstring.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ PerKey = Annotated[bytes, Meta(max_length=KEYS_MAX)]
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True):
-    """First request of a connection -> READY."""
+    """The first request on an engine's connection, which negotiates the protocol version. The response is READY."""
 
     protocol_min: U32
     protocol_max: U32
@@ -33,32 +36,38 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True):
-    """Who the agent is; its arena's descriptor comes along, read-only."""
+    """Response to ATTACH, with the agent's identity and settings. It carries the arena's read-only descriptor."""
 
     protocol: U32
     node: U64
     epoch: U32
     arena_bytes: U64
     lease_ttl_ms: U32
-    deadline_ms: U32 = 2_000  # of gets and loads whose caller names none
+    deadline_ms: U32 = 2_000  # default for gets and loads
 
 
 class Open(msgspec.Struct, frozen=True, array_like=True):
-    """Use this layout's namespace on this connection -> OPENED, or ERROR "layout" naming the fields."""
+    """An engine's request to use a KV cache layout on this connection.
+
+    The response is OPENED. If the layout conflicts with a layout that is already in use, the response is an ERROR with
+    code "layout" that lists the conflicting fields.
+    """
 
     layout: Layout
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True):
-    """The namespace to name in later requests."""
+    """Response to OPEN, with the namespace ID that identifies the KV cache layout in later requests."""
 
     namespace: U64
 
 
 class MapRegion(msgspec.Struct, frozen=True, array_like=True):
-    """Shared memory of the engine, by descriptor: ``slots`` slots of ``slot_bytes`` bytes from ``offset`` on -> OK.
+    """Request that the agent map an engine's shared memory region. The response is OK.
 
-    ``more``: how many slots follow in each further file, from its beginning on. Its descriptor comes behind the first.
+    The region's first file holds ``slots`` slots of ``slot_bytes`` bytes each, starting at ``offset``. ``more`` lists
+    the slot count of each additional file, whose slots start at offset 0. The file descriptors are sent with the
+    request, in the same order.
     """
 
     region: U32
@@ -69,21 +78,23 @@ class MapRegion(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def files(self) -> int:
-        """Descriptors that come along."""
+        """The number of file descriptors that accompany this request."""
         return 1 + len(self.more)
 
 
 class UnmapRegion(msgspec.Struct, frozen=True, array_like=True):
-    """Forget a region -> OK once nothing reads or writes it any more."""
+    """Request to unmap a shared memory region. The agent responds with OK once it has stopped accessing the region."""
 
     region: U32
 
 
 class Store(msgspec.Struct, frozen=True, array_like=True):
-    """Copy these slots of a region into the agent's store within the deadline -> DONE.
+    """Request to copy blocks from slots of an engine's shared memory region into the agent's cache. The response is
+    DONE.
 
-    The slots must not change until then, or until the engine has closed the connection: the agent publishes nothing
-    that it finished copying after that.
+    The engine must not modify the slots until the response arrives, the deadline passes, or the engine closes the
+    connection. The agent does not publish a block whose copy finished after the deadline or after the connection
+    closed.
     """
 
     namespace: U64
@@ -94,10 +105,12 @@ class Store(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):
-    """Write these blocks into slots of a region, from here or from peers, within the deadline -> DONE.
+    """An engine's request to copy local or remote KV blocks into slots of its shared memory region. The response is
+    DONE.
 
-    ``prefill_us``: what computing the first of these blocks takes the engine, ``prefill_more_ns`` how much more each
-    further one; a pull that is overtaken by that is given up. 0: not known, and whatever comes in time is welcome.
+    The engine's estimated prefill time for block ``i`` is ``prefill_us`` microseconds plus ``i * prefill_more_ns``
+    nanoseconds. The agent aborts a fetch that is slower than prefilling the blocks would be. If ``prefill_us`` is 0,
+    only the deadline limits the fetch.
     """
 
     namespace: U64
@@ -110,7 +123,11 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True):
-    """Per key: a :class:`~p2pkv.types.Status` and a ``Source``; and how many bytes each kind of source gave."""
+    """Response to a STORE, LOAD or PREFETCH request.
+
+    It has a :class:`~p2pkv.types.Status` and a ``BlockOrigin`` for each key, and the number of bytes that came from
+    this node and from peers.
+    """
 
     statuses: PerKey
     sources: PerKey
@@ -119,7 +136,10 @@ class Done(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True):
-    """Hold these blocks in the arena, pulled from peers if need be, within the deadline -> one or more GOT."""
+    """Request to pin blocks in the agent's arena, first fetching any missing blocks within the deadline.
+
+    The agent responds with one or more GOT messages.
+    """
 
     namespace: U64
     keys: Hashes
@@ -127,14 +147,21 @@ class Get(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Keep(Get, frozen=True):
-    """A GET whose blocks are held until they are released, and not just for the time of a copy."""
+    """A variant of the GET request that keeps the blocks pinned until the client releases them.
+
+    A plain GET pins blocks only for a short lease, which is long enough to copy them.
+    """
 
 
 class Got(msgspec.Struct, frozen=True, array_like=True):
-    """Part of the answer to GET: blocks that can be read in the arena, or have failed. ``more``: another part follows.
+    """One part of the agent's response to GET, listing KV blocks that are ready to read in the arena or could not be
+    loaded.
 
-    ``indices`` says which of the asked keys the lists are about. The extents are held under ``lease`` until ``ttl_ms``
-    after the request reached the agent; misses have length 0. Lease 0: nothing is held, as no block is OK.
+    ``indices`` are the positions of these blocks in the request, and ``more`` is true if another part follows.
+    ``extents`` holds each block's byte range in the arena, with length 0 for a miss.
+
+    The lease with ID ``lease`` keeps the blocks pinned. It expires ``ttl_ms`` milliseconds after the request reached
+    the agent. ``lease`` is 0 if no block has status OK.
     """
 
     lease: U64
@@ -147,19 +174,28 @@ class Got(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReleaseLease(msgspec.Struct, frozen=True, array_like=True):
-    """The client is done with a GOT. Not answered."""
+    """An engine's request to release a lease, which unpins the KV blocks listed in a GOT response. The agent sends no
+    response.
+    """
 
     lease: U64
 
 
 class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
-    """Who holds these blocks, by the local index alone -> MATCHED.
+    """An engine's request to look up which nodes hold the given KV blocks, using the agent's local block index. The
+    response is MATCHED.
 
-    ``prefill_us``: what computing the first of these blocks takes the engine, ``prefill_more_ns`` how much more each
-    further one, ``overhead_us`` what a pull costs it besides waiting. The keys are then a chain, and blocks of peers
-    that it would compute sooner than they come are answered as if nobody had them. 0: all blocks are named.
-    ``first``: the first key's place in its chain, where the engine has what is before it; only counted by. ``before``:
-    the keys of that, where they are told; who keeps blocks by whole prompts goes by them.
+    The engine's estimated prefill time for block ``i`` is ``prefill_us`` microseconds plus ``i * prefill_more_ns``
+    nanoseconds. ``overhead_us`` is the engine's fixed overhead per load. If ``prefill_us`` is not 0, the keys must be
+    consecutive blocks of one prompt. The agent then reports remote blocks as absent if they are faster to recompute
+    than to fetch.
+
+    An engine may omit the leading blocks of a prompt that it has already cached. ``first`` is then the position of
+    ``keys[0]`` in the prompt, and is used only for statistics. ``before`` optionally lists the keys of the omitted
+    blocks, for eviction policies that track whole prompts.
+
+    ``for_peer`` is true if the engine would load the blocks on another of its nodes. Such a lookup does not affect
+    this node's statistics or eviction policy.
     """
 
     namespace: U64
@@ -170,10 +206,13 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     overhead_us: U32 = 0
     first: U32 = 0
     before: Hashes = []
+    for_peer: bool = False
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):
-    """How much of the chain one node holds, in blocks: any tier, then per tier (HBM, DRAM, SSD, SHARED)."""
+    """The length in blocks of the prompt prefix that one node has cached, both across all storage tiers and for each
+    tier (HBM, DRAM, SSD, SHARED).
+    """
 
     node: U64
     depth: U32
@@ -184,10 +223,14 @@ class NodeMatch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Matched(msgspec.Struct, frozen=True, array_like=True):
-    """Per key a ``Source``; the longest prefix here and anywhere, in blocks; per node when asked for.
+    """Response to MATCH, describing where the requested KV blocks are cached.
 
-    ``statuses``: per key OK, MISS, or RECOMPUTE where a peer has the block and the engine computes it sooner; empty
-    where there is none of these.
+    ``present`` has one ``BlockOrigin`` per key: a miss, this node, or a peer. ``local`` is the length in blocks of the
+    longest prefix cached on this node, and ``anywhere`` is the corresponding length for the whole cluster. ``nodes``
+    optionally lists the prefix length on each node.
+
+    ``statuses`` has OK, MISS or RECOMPUTE for each key. RECOMPUTE means that the block is cached remotely but is faster
+    to recompute. ``statuses`` is empty if no key has that status.
     """
 
     present: PerKey
@@ -198,7 +241,9 @@ class Matched(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Prefetch(msgspec.Struct, frozen=True, array_like=True):
-    """Have these blocks here, pulled from peers behind all that anybody waits for, within the deadline -> DONE."""
+    """An engine's request that its agent prefetch KV blocks into the local cache at background priority, within a
+    deadline. The response is DONE.
+    """
 
     namespace: U64
     keys: Hashes
@@ -206,7 +251,9 @@ class Prefetch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Replicate(msgspec.Struct, frozen=True, array_like=True):
-    """Have these nodes pull these blocks, behind all that anybody waits for there -> REPLICATED."""
+    """An engine's request to replicate KV blocks to the listed nodes, which fetch the blocks at background priority.
+    The response is REPLICATED.
+    """
 
     namespace: U64
     keys: Hashes
@@ -214,7 +261,11 @@ class Replicate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Replicated(msgspec.Struct, frozen=True, array_like=True):
-    """Per node: blocks that are there already, blocks that it begins to pull, and why it does not ("": it does)."""
+    """Response to REPLICATE.
+
+    For each target node, it gives the number of blocks already present, the number now being fetched, and the reason if
+    the node rejected the request.
+    """
 
     here: Annotated[list[U32], Meta(max_length=REPLICAS_MAX)]
     begun: Annotated[list[U32], Meta(max_length=REPLICAS_MAX)]
@@ -222,9 +273,13 @@ class Replicated(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Warm(msgspec.Struct, frozen=True, array_like=True):
-    """Pull what peers used last, ``top_bytes`` of it, into what memory is free, by the deadline -> WARMING, at once.
+    """A client's request to warm up the agent's cache by fetching the peers' most recently used KV blocks into free
+    arena space.
 
-    0 bytes: only tell how the last one goes or went. ``stop``: end it."""
+    The warm-up covers at most ``top_bytes`` bytes of blocks, and ends at the deadline. The agent responds immediately
+    with WARMING. If ``top_bytes`` is 0, the request only queries the progress. If ``stop`` is true, the running warm-up
+    is stopped.
+    """
 
     top_bytes: U64
     deadline_ms: U32
@@ -232,9 +287,12 @@ class Warm(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Warming(msgspec.Struct, frozen=True, array_like=True):
-    """How warming up goes, or how the last one went. Of the ``top_bytes`` asked for, ``seen_bytes`` have been looked at
-    so far; of these blocks some were here, some were pulled, and some did not come. ``why`` it ended; ``complete``:
-    there was no more to do, as all of it is there, or peers have no more, or no memory is free."""
+    """Response to WARM, with the progress of the running or most recent cache warm-up.
+
+    ``top_bytes`` is the requested number of bytes to warm up, and ``seen_bytes`` is the number processed so far.
+    ``why`` is the reason that the warm-up ended. ``complete`` is true if no work remained: all requested bytes were
+    processed, the peers had no more blocks, or the arena had no free space.
+    """
 
     running: bool
     complete: bool
@@ -250,11 +308,11 @@ class Warming(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ok(msgspec.Struct, frozen=True, array_like=True):
-    """Done, nothing to say."""
+    """An empty response that indicates success."""
 
 
 class EngineError(msgspec.Struct, frozen=True, array_like=True):
-    """Why a request was refused. ``code``: "layout", "invalid", "busy", "protocol", "draining"."""
+    """An agent's rejection of a request. ``code`` is "layout", "invalid", "busy", "protocol" or "draining"."""
 
     code: Name
     message: Text

@@ -1,4 +1,4 @@
-"""Numbers and small values of the messages between an engine's client and its agent."""
+"""Type numbers, protocol versions and small value types of the messages between an engine's client and its agent."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 
 class EngineType(enum.IntEnum):
-    """Message types between engine client and agent."""
+    """Frame type numbers of the messages between an engine's client and its agent."""
 
     ATTACH = 64
     READY = 65
@@ -48,23 +48,29 @@ class EngineType(enum.IntEnum):
 
 ENGINE_PROTOCOL_MIN: Final = 3
 ENGINE_PROTOCOL_MAX: Final = 5
-"""Versions of these messages that this build speaks; ATTACH carries both and READY the highest common one. Below 5 a
-region lies in one file, and a second socket, for GET, comes behind the arena's descriptor."""
+"""Newest version of the engine-to-agent protocol that this build supports.
+
+The client's ATTACH request carries its supported range, and the agent's READY response carries the highest common
+version. Before version 5, a shared memory region is a single file, and READY also passes a second socket for GET
+requests.
+"""
 
 
-class Pace(NamedTuple):
-    """What computing blocks takes an engine: the first of a chain ``block_us``, each further one ``more_ns`` more than
-    the one before it (there is more to attend to); and ``overhead_us``, what a pull costs it besides waiting for it.
+class PrefillRate(NamedTuple):
+    """An engine's estimate of its prefill time, as sent to the agent. A ``block_us`` of 0 means unknown.
 
-    ``block_us`` 0: not known."""
+    The first block of a prompt takes ``block_us`` microseconds. Each later block takes ``more_ns`` nanoseconds longer
+    than the previous block, because it attends to more tokens. ``overhead_us`` is the engine's fixed overhead per load,
+    excluding the time spent waiting for the blocks.
+    """
 
     block_us: int = 0
     more_ns: int = 0
     overhead_us: int = 0
 
 
-class Source(enum.IntEnum):
-    """Where the bytes of one block came from."""
+class BlockOrigin(enum.IntEnum):
+    """The origin of a block that an engine requested: none (a miss), this node, or a peer."""
 
     NONE = 0
     LOCAL = 1

@@ -1,4 +1,4 @@
-"""What both message sets use. Decoding checks their bounds, so that nothing larger is ever held."""
+"""Field types and messages that the peer and engine protocols share. Decoding enforces their size limits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from p2pkv.wire.limits import ERROR_FIELDS_MAX, KEYS_MAX, NAME_CHARS_MAX, TEXT_C
 U16 = Annotated[int, Meta(ge=0, le=0xFFFF)]
 U32 = Annotated[int, Meta(ge=0, le=0xFFFFFFFF)]
 U64 = Annotated[int, Meta(ge=0)]
-"""msgspec cannot bound an integer above 2**63; msgpack itself bounds it at 2**64."""
+"""An unsigned 64-bit integer field.
+
+No maximum is declared because msgspec cannot express a bound this large. msgpack already limits integers to 64 bits.
+"""
 BlockHash = Annotated[bytes, Meta(min_length=8, max_length=64)]
 Hashes = Annotated[list[BlockHash], Meta(max_length=KEYS_MAX)]
 Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
@@ -21,20 +24,23 @@ FieldNames = Annotated[list[Name], Meta(max_length=ERROR_FIELDS_MAX)]
 
 
 class Extent(msgspec.Struct, frozen=True, array_like=True):
-    """A run of bytes in an arena or a region: offset and length, both in bytes."""
+    """A byte range in the agent's arena or in an engine's shared memory region."""
 
     offset: U64
     length: U64
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True):
-    """Drop these blocks -> DELETED. An engine's agent passes it on to the peers that have some."""
+    """Request to delete blocks. The response is DELETED.
+
+    An agent that receives this request from an engine forwards it to the peers that hold the blocks.
+    """
 
     namespace: U64
     keys: Hashes
 
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True):
-    """Those of them that there were."""
+    """Response to DELETE, listing the requested blocks that existed."""
 
     keys: Hashes

@@ -1,14 +1,14 @@
-"""One frame format for every stream socket: 12 bytes of header, then a msgpack body.
+"""The frame format of all stream sockets: a 12-byte header followed by a msgpack body.
 
     offset  size  field
     0       4     body length in bytes, little-endian
     4       1     version of the frame format
     5       1     message type
-    6       2     flags (none defined yet; receivers ignore what they do not know)
-    8       4     request id, chosen by the asker, repeated in the answer; 0 when there is no answer
+    6       2     flags (none defined yet; receivers ignore unknown flags)
+    8       4     request id, chosen by the requester and repeated in the response; 0 if there is no response
 
-The decoder is sans-IO: it is fed bytes and yields whole frames. It never buffers more than one frame of the largest
-lawful size, and it raises before it has buffered a body that would be too long.
+The decoder performs no I/O. The caller feeds it received bytes, and it yields complete frames. It buffers at most one
+frame of the maximum size. An oversized frame is rejected based on its header, before the body is buffered.
 """
 
 from __future__ import annotations
@@ -27,14 +27,20 @@ HEADER_BYTES: Final = HEADER.size
 
 PROTOCOL_MIN: Final = 1
 PROTOCOL_MAX: Final = 1
-"""Versions of the message set that this build speaks; HELLO carries both and WELCOME the highest common one."""
+"""Newest version of the peer protocol that this build supports.
+
+The HELLO message carries the sender's supported range, and the WELCOME response carries the highest common version.
+"""
 
 BODY_BYTES_MAX: Final = 4 << 20
-"""Fits the largest lawful message (16,384 keys of 64 bytes, or a snapshot part); a peer cannot make us hold more."""
+"""Maximum size of a frame body in bytes. This bounds the memory that a peer can make this node buffer.
+
+The limit fits the largest valid messages: a list of 16,384 keys of 64 bytes, or one part of a block index snapshot.
+"""
 
 
 class Frame(msgspec.Struct, frozen=True):
-    """A received frame whose body is not decoded yet. ``body`` is its receiver's."""
+    """A received frame whose body has not been decoded yet. ``body`` is a copy that the receiver may keep."""
 
     type: int
     request_id: int
@@ -43,7 +49,7 @@ class Frame(msgspec.Struct, frozen=True):
 
 
 def encode(message_type: int, body: bytes, request_id: int = 0) -> bytes:
-    """A whole frame, ready to be sent in one call."""
+    """Prepend the frame header to a body, so that the frame can be sent in one call."""
     if len(body) > BODY_BYTES_MAX:
         raise LocalProtocolError("message is too large for a frame", bytes=len(body), limit=BODY_BYTES_MAX)
     return HEADER.pack(len(body), FRAME_VERSION, message_type, 0, request_id) + body
@@ -52,11 +58,11 @@ def encode(message_type: int, body: bytes, request_id: int = 0) -> bytes:
 def parse_header(
     header: bytes | bytearray | memoryview, body_bytes_max: int = BODY_BYTES_MAX, at: int = 0
 ) -> tuple[int, int, int, int]:
-    """Check a 12-byte header; returns (body length, type, flags, request id)."""
+    """Validate a 12-byte frame header, and return (body length, type, flags, request id)."""
     length, version, message_type, flags, request_id = HEADER.unpack_from(header, at)
     if version != FRAME_VERSION:
         raise RemoteProtocolError(
-            "frame has a version this build does not speak", version=version, speaks=FRAME_VERSION,
+            "received a frame with an unsupported format version", version=version, speaks=FRAME_VERSION,
             hint="Is something other than p2pkv, or a newer p2pkv, connected to this port?",
         )  # fmt: skip
     if length > body_bytes_max:
@@ -65,18 +71,18 @@ def parse_header(
 
 
 class FrameDecoder:
-    """Cuts a byte stream into frames. Not thread-safe. After an error it must not be fed again."""
+    """Splits a byte stream into frames. Not thread-safe, and must not be used again after an error."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes | bytearray | memoryview) -> Iterator[Frame]:
-        """Yield every frame that ``data`` completes.
+        """Add received bytes to the decoder's buffer, and yield all frames that are now complete.
 
         Raises:
-            RemoteProtocolError: unknown version or a body over the limit.
+            RemoteProtocolError: a frame has an unknown format version, or its body exceeds the size limit.
         """
-        if self._buffer:  # else frames are cut out of what has come: most come whole
+        if self._buffer:  # otherwise parse the input in place, since most frames arrive complete
             self._buffer += data
             data = self._buffer
         start, size = 0, len(data)
@@ -97,5 +103,5 @@ class FrameDecoder:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of an unfinished frame that are buffered."""
+        """The number of buffered bytes that belong to an incomplete frame."""
         return len(self._buffer)

@@ -1,24 +1,32 @@
-"""Bounds of fields, the same on both sides of a message: nothing larger is ever held by who receives it."""
+"""Size limits of message fields. Senders and receivers use the same values, which bound a receiver's memory."""
 
 from __future__ import annotations
 
 from typing import Final
 
 KEYS_MAX: Final = 16_384
-"""Most blocks in one message. A prompt may have more (262,144 tokens in blocks of 16): callers send several."""
+"""Maximum number of blocks in one message. Callers must split larger requests.
+
+With 16-token blocks, this covers a prompt of 262,144 tokens.
+"""
 
 NAME_CHARS_MAX: Final = 256
 TEXT_CHARS_MAX: Final = 1_024
-"""Of what an ERROR says."""
+"""Maximum length of a free-text field, such as the message of an ERROR."""
 
 ERROR_FIELDS_MAX: Final = 32
 NODES_MAX: Final = 65_536
-"""Rows of a MATCHED; more than a cell has nodes."""
+"""Maximum number of per-node entries in the response to a block lookup (MATCHED). The limit exceeds the number of nodes
+in any cluster.
+"""
 REPLICAS_MAX: Final = 64
-"""Nodes of one REPLICATE."""
+"""Maximum number of target nodes in one REPLICATE request."""
 
 REGION_FILES_MAX: Final = 64
-"""Files of one region; vLLM splits its own into up to 32."""
+"""Maximum number of files that back one shared memory region. vLLM splits its region into up to 32 files."""
 
 HOLD_S: Final = 86_400
-"""Of the lease of a GET that asks to keep its blocks. It also ends soon after its connection does."""
+"""Lease duration in seconds for blocks that an engine pins with a KEEP request.
+
+The lease also ends soon after the engine's connection closes.
+"""

@@ -1,7 +1,10 @@
-"""Messages about engines' own KV pages (tier HBM). ``docs/protocol.md`` has their order.
+"""Messages about the KV pages in engines' GPU memory (the HBM tier). ``docs/protocol.md`` describes the message
+sequence.
 
-An engine's *pool* is its pages, numbered from 0. Its scheduler says which block lies in which page; each of its
-*workers* has a part of every page. A message with a ``node`` goes to the local agent, which passes it on to that node.
+An engine's *pool* is its set of KV pages, numbered from 0. The engine's scheduler reports which block is in which page.
+Each worker process of the engine holds one shard of every page.
+
+An engine sends a request that has a ``node`` field to its local agent, which forwards the request to that node.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import U32, U64, BlockHash, Name, Text
 
 PAGES_MAX: Final = 1_024
-"""Of one message: a millisecond or two of the agent's event loop."""
+"""Maximum number of KV pages in one message. A message of this size occupies the agent's event loop for 1 to 2 ms."""
 POOL_PAGES_MAX: Final = 1 << 24
 GROUPS_MAX: Final = 64
 RANKS_MAX: Final = 64
@@ -28,8 +31,12 @@ Address = Annotated[int, Meta(ge=0, le=1 << 62)]
 Memory = Literal["DRAM", "VRAM"]
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True):
-    """``length`` bytes of a block, from ``offset`` on, lie at ``address + page * stride`` in a worker's memory."""
+class PagePart(msgspec.Struct, frozen=True, array_like=True):
+    """The location of one contiguous segment of a KV block in an engine worker's memory.
+
+    The segment starts at byte ``offset`` of the block and is ``length`` bytes long. For GPU page number ``page``, the
+    segment's memory address is ``address + page * stride``.
+    """
 
     offset: U32
     length: U32
@@ -38,42 +45,56 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WorkerPages(msgspec.Struct, frozen=True, array_like=True):
-    """Where one worker has its parts, by KV-cache group. ``name`` is drawn at random; ``nixl``: metadata, or empty."""
+    """The memory layout of one engine worker's KV pages, for each KV cache group.
+
+    ``name`` is a randomly generated worker ID. ``nixl`` is the worker's NIXL metadata, and may be empty.
+    """
 
     name: Name
     rank: U32
     pages: U32
     memory: Memory
     device: U32
-    groups: Annotated[list[Annotated[list[Part], Meta(max_length=LAYERS_MAX)]], Meta(max_length=GROUPS_MAX)]
+    groups: Annotated[list[Annotated[list[PagePart], Meta(max_length=LAYERS_MAX)]], Meta(max_length=GROUPS_MAX)]
     nixl: Annotated[bytes, Meta(max_length=1 << 18)] = b""
 
 
 class AskFabric(msgspec.Struct, frozen=True, array_like=True):
-    """How may workers be read by peers? -> FABRIC."""
+    """An engine worker's request for the NIXL settings to use so that peers can read its KV pages. The response is
+    FABRIC.
+    """
 
 
 class Fabric(msgspec.Struct, frozen=True, array_like=True):
-    """Whether the agent runs NIXL, and the ``UCX_*`` variables that its settings make."""
+    """Response to an engine worker's request for NIXL settings (ASK_FABRIC). It states whether the agent uses NIXL, and
+    lists the ``UCX_*`` environment variables derived from the agent's configuration.
+    """
 
     nixl: bool
     ucx: Annotated[dict[Name, Text], Meta(max_length=16)]
 
 
 class AttachWorker(msgspec.Struct, frozen=True, array_like=True):
-    """A worker takes :data:`ORDERS` on the socket whose descriptor comes along -> OK.
+    """Request to register an engine worker with the agent. The response is OK.
 
-    It closes that socket only when it writes into the arena no more."""
+    The request carries a socket on which the worker receives the agent's commands (see :data:`WORKER_CODEC`). The
+    worker must close that socket only after it has stopped writing to the arena.
+
+    If ``scheduler_counts_hits`` is true, the worker's reads do not count as saved prefill (see PAGES_CHANGED).
+    """
 
     files: ClassVar[int] = 1
     worker: WorkerPages
+    scheduler_counts_hits: bool = False
 
 
 class AttachPool(msgspec.Struct, frozen=True, array_like=True):
-    """A scheduler shares its pool for as long as the connection lasts -> OK. ``namespaces``: by group.
+    """Request by an engine's scheduler to share its pool of KV pages until the connection closes. The response is OK.
 
-    A sealed memfd comes along, with a 64-bit generation for each page. The scheduler changes it before anything can
-    overwrite the page. ``save``: copy every block into the arena, too."""
+    ``namespaces`` has one entry per KV cache group. The request carries a sealed memfd with a 64-bit generation counter
+    for each page. The scheduler changes a page's counter before the page can be overwritten. If ``save`` is true, every
+    block is also copied into the agent's arena.
+    """
 
     files: ClassVar[int] = 1
     namespaces: Annotated[list[U64], Meta(min_length=1, max_length=GROUPS_MAX)]
@@ -84,7 +105,9 @@ class AttachPool(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FilledPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A page holds this block while it has this generation."""
+    """A record that a GPU KV page holds the block with hash ``key``. The record is valid as long as the page's
+    generation counter equals ``generation``.
+    """
 
     page: U32
     generation: Annotated[int, Meta(ge=1)]
@@ -93,15 +116,29 @@ class FilledPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
-    """News of the connection's pool -> OK."""
+    """Notification from an engine's scheduler that KV pages in its pool were emptied or filled. The response is OK.
+
+    ``hit_tokens`` is the number of tokens that requests have loaded since the previous notification, and
+    ``hit_prefill_us`` is their estimated prefill time, or 0. Only the scheduler knows whether a load succeeded in all
+    KV cache groups and on all hosts.
+
+    With ``flush_ms``, the agent delays its response for up to that long, until it has saved the queued pages.
+    """
 
     emptied: Numbers
     filled: Annotated[list[FilledPage], Meta(max_length=PAGES_MAX)]
+    hit_tokens: U64 = 0
+    hit_prefill_us: U64 = 0
+    flush_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
 
 
 class LeasePages(msgspec.Struct, frozen=True, array_like=True):
-    """From a worker: which of these blocks should it read from peers' pages? From a peer: which lie in pages here?
-    -> PAGES_LEASED. ``read_bytes``: what the worker reads of each."""
+    """Request to locate blocks in engines' KV pages. The response is PAGES_LEASED.
+
+    An engine worker sends this request to its agent to learn which blocks it can read from remote engines' pages. The
+    agent then sends the request to the peers that hold the blocks. ``read_bytes`` is the number of bytes that the
+    worker will read from each block.
+    """
 
     namespace: U64
     keys: Chain
@@ -109,7 +146,11 @@ class LeasePages(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PageLease(msgspec.Struct, frozen=True, array_like=True):
-    """The blocks at these positions of the question lie in these pages of one pool. Nothing holds them there."""
+    """A lease on the GPU KV pages of one engine that hold some of the blocks in a LEASE_PAGES request.
+
+    ``pages[i]`` holds the block at index ``positions[i]`` of the request. The lease does not prevent the engine from
+    overwriting the pages.
+    """
 
     node: U64
     lease: U64
@@ -119,26 +160,32 @@ class PageLease(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PagesLeased(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to LEASE_PAGES."""
+    """Response to LEASE_PAGES, listing the pools and pages that hold the requested blocks."""
 
     leases: Annotated[list[PageLease], Meta(max_length=PAGES_MAX)]
 
 
 class DescribePool(msgspec.Struct, frozen=True, array_like=True):
-    """Where are the pages of this lease? -> POOL_DESCRIBED. The answer holds for all leases of the same pool."""
+    """Request for the memory layout of the KV page pool that a lease refers to. The response is POOL_DESCRIBED.
+
+    The response is valid for all leases on the same pool.
+    """
 
     node: U64
     lease: U64
 
 
 class PoolDescribed(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to DESCRIBE_POOL."""
+    """Response to DESCRIBE_POOL, with the memory layout of each of the pool's workers."""
 
     workers: Annotated[list[WorkerPages], Meta(min_length=1, max_length=RANKS_MAX)]
 
 
 class ReleasePages(msgspec.Struct, frozen=True, array_like=True):
-    """The read is over -> PAGES_RELEASED. ``took_us`` 0: it failed."""
+    """Request to release a lease on KV pages after reading them. The response is PAGES_RELEASED.
+
+    ``took_us`` is the duration of the read, or 0 if the read failed.
+    """
 
     node: U64
     lease: U64
@@ -147,13 +194,20 @@ class ReleasePages(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PagesReleased(msgspec.Struct, frozen=True, array_like=True):
-    """A byte for each page of the lease: 1 where it has held its block all along. Empty: the lease has run out."""
+    """Response to RELEASE_PAGES, which tells the reader whether the data that it read is valid.
+
+    ``intact`` has one byte per leased GPU page, 1 if the page was not overwritten. ``intact`` is empty if the lease has
+    expired.
+    """
 
     intact: Annotated[bytes, Meta(max_length=PAGES_MAX)]
 
 
 class SavePages(msgspec.Struct, frozen=True, array_like=True):
-    """Order: copy your parts of these pages into the blocks at these offsets of the arena -> PAGES_SAVED."""
+    """Command for an engine worker to copy its shard of each listed KV page to the corresponding arena offset.
+
+    The response is PAGES_SAVED.
+    """
 
     group: U32
     pages: Numbers
@@ -161,14 +215,20 @@ class SavePages(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PagesSaved(msgspec.Struct, frozen=True, array_like=True):
-    """The copy is whole."""
+    """A worker's response to SAVE_PAGES, sent when the copy is complete."""
 
 
 class ServePages(msgspec.Struct, frozen=True, array_like=True):
-    """Order: peers read, so progress NIXL for so long. Replaces the time said before. Not answered."""
+    """Command for an engine worker to poll NIXL for ``for_ms`` milliseconds, so that peers can read its KV pages.
+
+    Each command replaces the previous polling deadline. There is no response.
+    """
 
     for_ms: U32
 
 
-ORDERS: Final = Codec({1: SavePages, 2: PagesSaved, 3: ServePages})
-"""On a worker's own socket, after one byte that brings the arena's writable descriptor."""
+WORKER_CODEC: Final = Codec({1: SavePages, 2: PagesSaved, 3: ServePages})
+"""Codec for the commands that an agent sends to an engine worker, and for the worker's responses.
+
+Before the first command, the agent sends a single byte that carries a writable file descriptor of the arena.
+"""

@@ -1,10 +1,14 @@
-"""What agents say to each other over TCP. One struct per message; ``CODEC`` frames and checks them.
+"""Messages between agents over TCP, one struct per message. ``CODEC`` encodes and validates them.
 
-Who dials says HELLO, the other answers WELCOME; each proves by a *ticket* that it has the cell's key and is the life
-that it says. On a ``control`` connection the dialer asks (PIN, RELEASE, NIXL_CONNECT), and both send LETTERs of the
-gossip core (:mod:`p2pkv.gossip`, docs/protocol.md), whose bodies are not this module's business. On a ``data``
-connection the reader sends GET and the owner answers with GOT: a frame of fixed binary records (:data:`GOT_RECORD`),
-followed by the payloads of the blocks that were hit, in the order they were asked for, with nothing in between.
+The connecting agent sends HELLO, and the accepting agent responds with WELCOME. Both messages include an authentication
+ticket. The ticket identifies the sender's current process and proves that the sender knows the cluster's shared key.
+
+On a ``control`` connection, the connecting agent sends requests such as PIN, RELEASE and NIXL_CONNECT. Both agents also
+send gossip messages as LETTER frames, which :mod:`p2pkv.gossip` decodes.
+
+On a ``data`` connection, the reading agent sends GET, and the agent that holds the blocks responds with GOT. A GOT
+frame has one fixed-size record (:data:`GOT_RECORD`) per block. The payloads of the blocks that were found follow the
+frame, in request order.
 """
 
 from __future__ import annotations
@@ -25,11 +29,13 @@ from p2pkv.wire.limits import KEYS_MAX
 LAYOUTS_MAX: Final = 1_024
 
 Ticket = Annotated[bytes, Meta(max_length=256)]
-"""A sealed frame (:mod:`p2pkv.gossip.sealed`) that is of use for one connection between two lives."""
+"""An encrypted token that authenticates one connection between two agent processes. See
+:mod:`p2pkv.gossip.auth.sealed`.
+"""
 
 
 class PeerType(enum.IntEnum):
-    """Message types between agents."""
+    """Frame type numbers of the messages between agents."""
 
     HELLO = 1
     WELCOME = 2
@@ -64,17 +70,19 @@ class PeerType(enum.IntEnum):
     POOL_DESCRIBED = 35
     RELEASE_PAGES = 36
     PAGES_RELEASED = 37
+    RECHECK = 38
+    RECHECKED = 39
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
-    """Where a node's peer port is: a name or IP address, and a TCP port."""
+    """The host name or IP address and the TCP port at which a node accepts peer connections."""
 
     host: Name
     port: U16
 
 
 class NixlEndpoint(msgspec.Struct, frozen=True, array_like=True):
-    """What a NIXL process needs to read from another's: agent name, UCX metadata, arena base and size (bytes)."""
+    """The details needed to read from a NIXL process: its agent name, UCX metadata, and arena address and size."""
 
     name: Name
     metadata: Annotated[bytes, Meta(max_length=65_536)]
@@ -82,8 +90,8 @@ class NixlEndpoint(msgspec.Struct, frozen=True, array_like=True):
     arena_bytes: U64
 
 
-class Card(msgspec.Struct, frozen=True, array_like=True):
-    """How a node introduces itself: who it is, where it listens, what it keeps, how it can be read."""
+class NodeMetadata(msgspec.Struct, frozen=True, array_like=True):
+    """The metadata that a node advertises: its identity, addresses, KV layouts, transports and features."""
 
     node: U64
     epoch: U32
@@ -92,55 +100,68 @@ class Card(msgspec.Struct, frozen=True, array_like=True):
     host_id: Name  # equal on two agents of one machine (boot id and network namespace): same-host transports apply
     layouts: Annotated[list[Layout], Meta(max_length=LAYOUTS_MAX)]
     transports: Annotated[list[Name], Meta(max_length=8)]
-    instance: U64 = 0  # drawn at random at every start: tells a node from a second one that took its id and epoch
-    features: Annotated[list[Name], Meta(max_length=32)] = []  # what it understands beyond its protocol version
-    rack: Name = ""  # label of what it shares its uplink with; "" = not told
-    link_mbps: U32 = 0  # of its network or RDMA ports; 0 = not known
-    socket: Name = (
-        ""  # path of its engines' socket, for agents of the same host that may read its memory; "" = none may
-    )
+    instance: U64 = 0  # random at each start; distinguishes two processes with the same id and epoch
+    features: Annotated[list[Name], Meta(max_length=32)] = []  # optional capabilities beyond the protocol version
+    rack: Name = ""  # label shared by nodes behind the same uplink; empty if unknown
+    link_mbps: U32 = 0  # speed of its network or RDMA ports; 0 if unknown
+    socket: Name = ""  # unused and always empty; keeps its position in the wire format
+    name: Name = ""  # for display only, and not unique; empty from agents of 1.0.0 and earlier
+    # The namespaces of the layouts that no running engine uses; None from agents of 1.0.0 and earlier.
+    idle_namespaces: Annotated[list[U64], Meta(max_length=LAYOUTS_MAX)] | None = None
 
 
 PAD_BYTES_MAX: Final = 16 << 10
-"""More than any network's MTU."""
-UNHEARD_MAX: Final = 256
-AILMENTS_MAX: Final = 16
+"""Maximum size in bytes of the padding in the EXAMINE and EXAMINED diagnostic messages.
+
+The size exceeds any network's MTU, so that padded messages reveal MTU problems.
+"""
+UNREACHABLE_PEERS_MAX: Final = 256
+DIAGNOSTICS_MAX: Final = 16
 HOT_MAX: Final = 256
-"""Blocks of one HOT_KEYS or REPLICATE: the owner has its store to itself while it looks for them."""
+"""Maximum number of blocks in one HOT_KEYS or REPLICATE message. The limit bounds how long handling a request holds the
+block store's lock.
+"""
 PULLS_MAX: Final = 32
-"""Sources that one VITALS names."""
+"""Maximum number of peers for which a node statistics (VITALS) message lists the bytes pulled."""
+RECHECK_MAX: Final = 64
+"""Maximum number of blocks in one RECHECK message. The receiver makes one shared-storage request per block."""
 SUSPECTS_MAX: Final = 64
-"""Blocks of one SUSPECT: each is read once by the owner to look at it."""
+"""Maximum number of blocks in one report of checksum failures (SUSPECT message). The receiving node has to read and
+checksum every reported block.
+"""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """First frame of a connection, from the dialer. ``role`` is "control" or "data"."""
+    """The first frame of a peer connection, sent by the dialer. ``role`` is "control" or "data"."""
 
     protocol_min: U16
     protocol_max: U16
     cell: Name
     role: Name
-    card: Card
+    card: NodeMetadata
     ticket: Ticket = b""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to HELLO: the protocol that both will speak, and who answers."""
+    """Response to HELLO, with the negotiated protocol version and the responder's node metadata."""
 
     protocol: U16
-    card: Card
+    card: NodeMetadata
     cell: Name = ""
     ticket: Ticket = b""
 
 
 class Bye(msgspec.Struct, frozen=True, array_like=True):
-    """The sender closes a control connection that nobody needs: no sign of its death."""
+    """A message announcing that the sender is closing an idle control connection, so that the receiver does not treat
+    the disconnect as a failure.
+    """
 
 
 class Pin(msgspec.Struct, frozen=True, array_like=True):
-    """Hold these blocks where they are for ``ttl_ms`` and say where that is.
+    """Request to pin blocks in the owner's arena for ``ttl_ms`` and return their locations. The response is PINNED.
 
-    ``serve``: the owner's NIXL process keeps progressing meanwhile. Without RDMA hardware reads need that.
+    If ``serve`` is true, the owner's NIXL worker process keeps polling while the blocks are pinned. Without RDMA
+    hardware, NIXL reads make progress only while the owner polls.
     """
 
     namespace: U64
@@ -150,7 +171,10 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pinned(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to PIN. Lists have one entry per asked hash; misses have length 0; ``lease`` 0: nothing was pinned."""
+    """Response to PIN, with the status, arena byte range and checksum of each requested KV block.
+
+    A missing block has a byte range of length 0. The lease ID ``lease`` is 0 if no block was found.
+    """
 
     lease: U64
     ttl_ms: U32
@@ -162,19 +186,22 @@ class Pinned(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True):
-    """The reader is done. On a data connection lease 0 means "whatever this connection still holds"; not answered."""
+    """A request that a peer release a lease, which unpins the KV blocks that the sender has finished reading.
+
+    On a data connection, lease ID 0 refers to the connection's current lease, and the peer sends no response.
+    """
 
     lease: U64
 
 
 class Released(msgspec.Struct, frozen=True, array_like=True):
-    """``held``: the lease was in force from PINNED until now, so what was read between was the pinned blocks."""
+    """Response to RELEASE. ``held`` is true if the lease never lapsed, so the blocks were pinned during the read."""
 
     held: bool
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True):
-    """Pin these blocks and send them; the answer is GOT and then the payloads."""
+    """Request to pin blocks and send them on this data connection. The response is GOT, followed by the payloads."""
 
     namespace: U64
     hashes: Hashes
@@ -182,38 +209,49 @@ class Get(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NixlConnect(msgspec.Struct, frozen=True, array_like=True):
-    """The reader's NIXL process is about to connect: the owner answers NIXL_ENDPOINT and serves for ``serve_ms``."""
+    """A request to set up a connection between the sender's and the receiver's NIXL worker processes.
+
+    The receiver responds with NIXL_ENDPOINT. It then polls NIXL for ``serve_ms`` milliseconds, so that the handshake
+    can complete.
+    """
 
     endpoint: NixlEndpoint
     serve_ms: U32
 
 
 class NixlEndpointReply(msgspec.Struct, frozen=True, array_like=True):
-    """The owner's NIXL endpoint now; ``None`` while it has none."""
+    """Response to NIXL_CONNECT, with the owner's current NIXL endpoint, or None while its NIXL process is down."""
 
     endpoint: NixlEndpoint | None
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True):
-    """What the owner sent for these blocks failed their checksums. Whether it keeps them right is for it to find out.
+    """A report that KV blocks read from the receiving node failed checksum verification. It asks the receiver to verify
+    its stored copies.
 
-    Only to owners that understand it (``Card.features``)."""
+    Sent only to nodes that advertise the ``suspect`` feature. The response is SUSPECTED.
+    """
 
     namespace: U64
     hashes: Annotated[list[BlockHash], Meta(min_length=1, max_length=SUSPECTS_MAX)]
 
 
 class Suspected(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to SUSPECT, a status per hash: OK: the block is good here; MISS: it is not here, or not any more."""
+    """Response to a report of checksum failures (SUSPECT), with one status per reported block.
+
+    The status is OK if the responder's copy is intact. It is MISS if the responder does not have the block or has
+    discarded it.
+    """
 
     statuses: Annotated[bytes, Meta(max_length=SUSPECTS_MAX)]
 
 
-class Hot(msgspec.Struct, frozen=True, array_like=True):
-    """Which of its blocks the owner used last, that first, and a prefix before what follows it -> HOT_KEYS.
+class HotKeysRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Request for a page of the receiver's block hashes, most recently used first. The response is HOT_KEYS.
 
-    ``after``: a key of the answer before, to go on from; empty: from the beginning. Only to owners that understand it
-    (``Card.features``)."""
+    Earlier blocks of a prompt are listed before later ones. ``after`` is the pagination cursor: a hash from the
+    previous response, or empty for the first page. Sent only to nodes that advertise the ``hot`` feature.
+    """
 
     namespace: U64
     blocks_max: U32
@@ -221,16 +259,18 @@ class Hot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HotKeys(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to HOT. None: that was all."""
+    """Response to HOT, with one page of recently used block hashes. An empty list marks the end."""
 
     hashes: Annotated[list[BlockHash], Meta(max_length=HOT_MAX)]
 
 
 class Replicate(msgspec.Struct, frozen=True, array_like=True):
-    """The receiver is to pull these blocks, from whoever it likes, when it has nothing better to do -> REPLICATED.
+    """A request that the receiving node fetch KV blocks in the background from any node that holds them. The response
+    is REPLICATED.
 
-    ``leaving``: the sender is about to stop, and nobody else has them; they may take the place of some that were not
-    used for longest. Only to nodes that understand it (``Card.features``)."""
+    If ``leaving`` is true, the sender is about to shut down and holds the only copies. The receiver may then evict its
+    least recently used blocks to make space. Sent only to nodes that advertise the ``hot`` feature.
+    """
 
     namespace: U64
     hashes: Annotated[list[BlockHash], Meta(min_length=1, max_length=HOT_MAX)]
@@ -238,16 +278,17 @@ class Replicate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Replicated(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to REPLICATE, at once: how many of them are there already, and how many it begins to pull."""
+    """Immediate response to REPLICATE: how many of the blocks are already present, and how many are being fetched."""
 
     here: U32
     begun: U32
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True):
-    """The owner is to bring these blocks into its arena, where they can be pulled from -> PREPARED.
+    """Request that a node copy blocks from disk or GPU memory into its arena, so that the sender can read them.
 
-    Only to owners that have told of blocks on a disk or in HBM."""
+    The response is PREPARED. Sent only to nodes that have a disk tier or have announced blocks in HBM.
+    """
 
     namespace: U64
     hashes: Hashes
@@ -255,24 +296,47 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to PREPARE, when all that can be is in memory: how many of them are."""
+    """Response to PREPARE, sent after the node has finished copying blocks into its arena.
+
+    ``here`` is the number of requested blocks that are now in the arena.
+    """
 
     here: U32
 
 
-class How(msgspec.Struct, frozen=True, array_like=True):
-    """How is the node doing? -> VITALS. Only to nodes that understand it (``Card.features``)."""
+class Recheck(msgspec.Struct, frozen=True, array_like=True):
+    """A request to check whether KV blocks still exist in shared storage.
+
+    A node sends this request when it cannot find blocks that the receiver announced as present in shared storage. The
+    response is RECHECKED. Sent only to nodes that advertise the ``shared-2`` feature.
+    """
+
+    namespace: U64
+    hashes: Annotated[list[BlockHash], Meta(min_length=1, max_length=RECHECK_MAX)]
+
+
+class Rechecked(msgspec.Struct, frozen=True, array_like=True):
+    """Response to RECHECK, with the number of blocks confirmed missing from shared storage and no longer announced."""
+
+    gone: U32
+
+
+class NodeStatsRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Request for a node's statistics; the response is VITALS. Sent only to nodes with the ``vitals`` feature."""
 
 
 class PulledFrom(msgspec.Struct, frozen=True, array_like=True):
-    """What the sender has pulled from one node since it started."""
+    """The total bytes that the sender has pulled from one node since the sender started."""
 
     node: U64
     bytes: U64
 
 
 class ReadRate(msgspec.Struct, frozen=True, array_like=True):
-    """What the sender expects of one source. ``node`` 0: its own disk; 1: shared storage."""
+    """The sending node's estimate of the read latency and throughput of one block source.
+
+    ``node`` is a peer's node ID, 0 for the sending node itself, or 1 for shared storage.
+    """
 
     node: U64
     tier: U32
@@ -280,10 +344,12 @@ class ReadRate(msgspec.Struct, frozen=True, array_like=True):
     bytes_per_s: U64
 
 
-class Vitals(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to HOW. Counters are since the start, ``uptime_ms`` ago; sizes are bytes of the arena.
+class NodeStats(msgspec.Struct, frozen=True, array_like=True):
+    """A node's statistics, sent in response to a statistics request (HOW). Counters are cumulative since the agent
+    started.
 
-    ``pulls``: the sources that were asked last, the newest at the end. ``rates``: of these and of its own tiers.
+    ``pulls`` lists the bytes read from the most recently used peers, newest last. ``rates`` has latency and throughput
+    estimates for those peers and for the node's own storage tiers.
     """
 
     version: Name
@@ -292,7 +358,7 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     live_bytes: U64
     blocks: U64
     engines: U32
-    local: U64  # blocks that engines asked for, by where they came from
+    local: U64  # this and the next three count the blocks that engines requested, by outcome
     peer: U64
     miss: U64
     recompute: U64
@@ -301,20 +367,26 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     link_bytes_per_s: U64 = 0
     rates: Annotated[list[ReadRate], Meta(max_length=2 * PULLS_MAX + 2)] = []
     hbm_blocks: U64 = 0
+    disk_bytes: U64 = 0
+    disk_live_bytes: U64 = 0
+    failing_tiers: Annotated[list[Name], Meta(max_length=8)] = []
+    lookup_tokens: U64 = 0  # prompt tokens that vLLM engines looked up
+    hit_tokens: U64 = 0  # those that they loaded
 
 
 class Examine(msgspec.Struct, frozen=True, array_like=True):
-    """What is wrong at the node, and whom does it not hear? -> EXAMINED, with ``pad_bytes`` of padding.
+    """Request for a node's diagnostics and its list of unreachable peers. The response is EXAMINED.
 
-    ``padding``: means nothing. Whether long messages get through is a question, too. Only to nodes that understand it
-    (``Card.features``)."""
+    The request carries ``padding`` and asks for ``pad_bytes`` of padding in the response. This tests whether large
+    messages get through in both directions. Sent only to nodes that advertise the ``examine`` feature.
+    """
 
     pad_bytes: Annotated[int, Meta(ge=0, le=PAD_BYTES_MAX)] = 0
     padding: Annotated[bytes, Meta(max_length=PAD_BYTES_MAX)] = b""
 
 
-class Ailment(msgspec.Struct, frozen=True, array_like=True):
-    """Something that is wrong at the sender: name, level, what, and what to do."""
+class Diagnostic(msgspec.Struct, frozen=True, array_like=True):
+    """A problem that a node has diagnosed: its name, severity, description and suggested action."""
 
     name: Name
     level: Name
@@ -323,26 +395,34 @@ class Ailment(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Examined(msgspec.Struct, frozen=True, array_like=True):
-    """Answer to EXAMINE. ``hears_you``: the asker is alive to the sender; ``unheard``: others that are not."""
+    """A node's diagnostics, sent in response to EXAMINE.
+
+    ``hears_you`` is true if the responding node considers the requester alive. ``unheard`` lists the IDs of the peers
+    that the responding node cannot reach.
+    """
 
     version: Name
     state: Name
     clock_ms: U64  # since 1970
-    mtu: U32  # of the way to the asker; 0: not known
+    mtu: U32  # path MTU to the requester; 0 if unknown
     hears_you: bool
-    unheard: Annotated[list[U64], Meta(max_length=UNHEARD_MAX)]
-    frames: U64  # datagrams of others since the start
-    lost: U64  # of which some had to be asked for again
-    ailments: Annotated[list[Ailment], Meta(max_length=AILMENTS_MAX)]
+    unheard: Annotated[list[U64], Meta(max_length=UNREACHABLE_PEERS_MAX)]
+    frames: U64  # gossip datagrams received since the start
+    lost: U64  # lost datagrams that had to be requested again
+    ailments: Annotated[list[Diagnostic], Meta(max_length=DIAGNOSTICS_MAX)]
     padding: Annotated[bytes, Meta(max_length=PAD_BYTES_MAX)] = b""
 
 
 class PeerError(msgspec.Struct, frozen=True, array_like=True):
-    """Why a request (its id) or the connection (id 0) was refused.
+    """A peer's rejection of one request, or of the whole connection if the request ID is 0.
 
-    ``code`` is one of "busy", "layout", "namespace", "protocol", "cell", "key" (the ticket is not good), "draining",
-    "stale" (another life of this node is known), "full" (the member table), "datagrams" (nothing is wrong but that they
-    are lost; ``fields`` has the node's id), "unsupported", "internal".
+    ``code`` is "busy", "layout", "namespace", "protocol", "cell", "draining", "unsupported", "internal", or one of the
+    following:
+
+    * "key": the authentication ticket is invalid.
+    * "stale": the peer knows a different agent process with the requester's node ID.
+    * "full": the peer's cluster membership table is full.
+    * "datagrams": TCP works, but UDP datagrams are lost. ``fields`` contains the node ID.
     """
 
     code: Name
@@ -364,12 +444,12 @@ CODEC: Final = Codec(
         PeerType.NIXL_ENDPOINT: NixlEndpointReply,
         PeerType.SUSPECT: Suspect,
         PeerType.SUSPECTED: Suspected,
-        PeerType.HOT: Hot,
+        PeerType.HOT: HotKeysRequest,
         PeerType.HOT_KEYS: HotKeys,
         PeerType.REPLICATE: Replicate,
         PeerType.REPLICATED: Replicated,
-        PeerType.HOW: How,
-        PeerType.VITALS: Vitals,
+        PeerType.HOW: NodeStatsRequest,
+        PeerType.VITALS: NodeStats,
         PeerType.EXAMINE: Examine,
         PeerType.EXAMINED: Examined,
         PeerType.PREPARE: Prepare,
@@ -383,17 +463,27 @@ CODEC: Final = Codec(
         PeerType.POOL_DESCRIBED: pages.PoolDescribed,
         PeerType.RELEASE_PAGES: pages.ReleasePages,
         PeerType.PAGES_RELEASED: pages.PagesReleased,
+        PeerType.RECHECK: Recheck,
+        PeerType.RECHECKED: Rechecked,
     }
 )
 
-_cards: Final = msgspec.msgpack.Decoder(Card, strict=True)
+_cards: Final = msgspec.msgpack.Decoder(NodeMetadata, strict=True)
 
 
-def unpack_card(data: bytes) -> Card:
-    """A card as :func:`p2pkv.wire.codec.pack` writes it; RemoteProtocolError for anything else."""
+def unpack_node_metadata(data: bytes) -> NodeMetadata:
+    """Decode node metadata written by :func:`p2pkv.wire.codec.pack`. Raise RemoteProtocolError if it is malformed."""
     return unpack(data, _cards, "card")
 
 
 GOT_RECORD: Final = struct.Struct("<B3xIQ16s")
-"""status u8, 3 bytes of zero, payload length u32, slot generation u64, xxh3_128 (16 bytes): 32 bytes per asked block.
-The reader of these bytes is p2pkv/native/transfer.cpp; keep both in step."""
+"""Binary layout of the 32-byte record that describes each KV block in a peer's GOT response.
+
+The fields are the status (u8), 3 zero bytes, the payload length (u32), the arena slot's reuse counter (u64) and a
+16-byte xxh3_128 checksum. The parser in p2pkv/native/transfer.cpp must match this layout.
+"""
+
+
+OBSERVER: Final = "observer"
+"""Feature flag that a router advertises in its node metadata. It marks a cluster member that has no engines or blocks.
+"""

@@ -1,13 +1,14 @@
-"""Real agents for tests: ``p2pkv agent`` processes on ports of the kernel's choice, told apart by nothing but
-their pid.
+"""Run real ``p2pkv agent`` processes for tests, on ephemeral ports.
+
+Example::
 
     with Cluster() as cluster:
         a, b = cluster.start(2)
         cluster.connected()
         a.kill()
 
-Every process is ended by its id and reaped, with its NIXL child, whatever state it was left in.
-Nothing here sleeps in order to wait for something: :func:`eventually` polls with a deadline.
+On exit, every agent and its NIXL child is killed by PID, whatever state the test left it in.
+To wait for a condition, use :func:`eventually`, which polls with a deadline, instead of sleeping.
 """
 
 from __future__ import annotations
@@ -34,35 +35,37 @@ from p2pkv.types import Tier
 from tests.cluster.forked import Forked
 
 READY_S = 60.0
-"""A start takes 1 s alone and 5 s (NIXL: 10 s) on a machine whose cores are all busy."""
+"""Startup timeout in seconds. An agent needs 1 s on an idle machine and 5 s (10 s with NIXL) on a busy one."""
 EXIT_S = 20.0
+FOREVER_MS = 600_000
+"""A timeout in milliseconds that is far longer than any test, so a test that finishes did not wait for it."""
 POLL_S = 0.005
 POLL_S_MAX = 0.1
 COMMAND = ["-m", "p2pkv.cli", "agent"]
-"""As ``program``: an interpreter of its own, where others are forked."""
+"""A ``program`` value that runs the agent in a fresh interpreter instead of forking it."""
 
 T = TypeVar("T")
 
 
 def eventually(what: Callable[[], T], deadline_s: float = 10.0, *, why: str = "") -> T:
-    """Call ``what`` until it returns something true, and return that; fails after ``deadline_s``."""
-    began = time.monotonic()
+    """Poll ``what`` until it returns a truthy value, and return that value. Fail after ``deadline_s`` seconds."""
+    started = time.monotonic()
     while True:
         if found := what():
             return found
-        if (waited_s := time.monotonic() - began) > deadline_s:
-            raise AssertionError(f"not within {deadline_s} s: {why or what} (last answer: {found!r})")
-        time.sleep(min(POLL_S + waited_s / 10, POLL_S_MAX))  # asking takes the processor from who is waited for
+        if (waited_s := time.monotonic() - started) > deadline_s:
+            raise AssertionError(f"timed out after {deadline_s} s waiting for: {why or what} (last result: {found!r})")
+        time.sleep(min(POLL_S + waited_s / 10, POLL_S_MAX))  # back off to leave CPU for the agents
 
 
 def make_layout(block_bytes: int = 65_536, **changes: Any) -> Layout:
-    """A layout for tests; blocks of ``block_bytes``, a model of its own for each size so that no two conflict."""
+    """Build a test layout. Each block size gets its own model name, so that layouts do not conflict."""
     fields: dict[str, Any] = {"model": f"m{block_bytes}", "revision": "r", "kv_dtype": "float32", "block_tokens": 16}
     return Layout(block_bytes=block_bytes, **(fields | changes))
 
 
 class AgentProcess:
-    """One agent. Made by :meth:`Cluster.start`; attributes that need a running agent are there after :meth:`ready`."""
+    """An agent process created by :meth:`Cluster.start`. Its node ID and ports are set by :meth:`ready`."""
 
     def __init__(
         self,
@@ -80,16 +83,16 @@ class AgentProcess:
         self.peer_port = 0
         self.http_port = 0
         self.transports: list[str] = []
-        self._prefix = prefix or []  # of the command; it must execute the rest in its place
+        self._prefix = prefix or []  # command prefix, which must exec the rest
         self.program = program
         self._clients: list[AgentClient] = []
         self._ready = -1
         self.launch()
 
-    # --- life
+    # --- lifecycle
 
     def launch(self) -> None:
-        """Start the process (again, after it has ended). Does not wait."""
+        """Start the agent process, or restart it after it has exited. Do not wait for readiness."""
         environment = {key: value for key, value in os.environ.items() if not key.startswith("P2PKV_")}
         root = str(Path(p2pkv.__file__).parents[1])
         environment["PYTHONPATH"] = os.pathsep.join([root, *filter(None, [os.environ.get("PYTHONPATH")])])
@@ -108,23 +111,23 @@ class AgentProcess:
         os.close(write_end)
 
     def ready(self) -> AgentProcess:
-        """Wait until the agent has told its ports."""
+        """Wait until the agent has reported its node ID and ports."""
         deadline = time.monotonic() + READY_S
         line = b""
-        told = select.poll()  # select() takes no descriptor above 1024
-        told.register(self._ready, select.POLLIN)
+        poller = select.poll()  # select() cannot handle descriptors above 1023
+        poller.register(self._ready, select.POLLIN)
         while not line.endswith(b"\n"):
             left = deadline - time.monotonic()
-            if not told.poll(max(0.0, left) * 1000):
+            if not poller.poll(max(0.0, left) * 1000):
                 raise AssertionError(f"agent {self.name} was not ready within {READY_S} s\n{self.log()}")
-            piece = os.read(self._ready, 4096)
-            if not piece:
+            chunk = os.read(self._ready, 4096)
+            if not chunk:
                 raise AssertionError(f"agent {self.name} ended with {self.wait()} before it was ready\n{self.log()}")
-            line += piece
+            line += chunk
         self._close_pipe()
-        said = json.loads(line)
-        self.node, self.peer_port, self.http_port = said["node"], said["peer_port"], said["http_port"]
-        self.transports = said["transports"]
+        announced = json.loads(line)
+        self.node, self.peer_port, self.http_port = announced["node"], announced["peer_port"], announced["http_port"]
+        self.transports = announced["transports"]
         return self
 
     @property
@@ -133,22 +136,22 @@ class AgentProcess:
 
     @property
     def address(self) -> str:
-        """Where peers reach it."""
+        """The address at which peers reach this agent."""
         return f"127.0.0.1:{self.peer_port}"
 
     def children(self) -> list[int]:
-        """Pids of its children (the NIXL process)."""
+        """Return the PIDs of the agent's child processes, such as the NIXL process."""
         try:
             return [int(pid) for pid in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()]
         except OSError:
             return []
 
     def signal(self, number: int) -> None:
-        """Send one signal to the agent alone."""
+        """Send a signal to the agent but not to its children."""
         self.process.send_signal(number)
 
     def stop_tree(self) -> None:
-        """SIGSTOP the agent and its children, and wait until the kernel says that they stand still."""
+        """Send SIGSTOP to the agent and its children, and wait until all of them have stopped."""
         pids = [self.pid, *self.children()]
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
@@ -156,13 +159,13 @@ class AgentProcess:
             eventually(lambda pid=pid: state_of(pid) in "TtZ", why=f"pid {pid} stops")  # type: ignore[misc]
 
     def continue_tree(self) -> None:
-        """SIGCONT everything that :meth:`stop_tree` stopped."""
+        """Resume the processes that :meth:`stop_tree` stopped."""
         for pid in [self.pid, *self.children()]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """kill -9, and reap. Its NIXL child ends by itself, or is killed when it is stopped."""
+        """Send SIGKILL to the agent, reap it, and kill any remaining children."""
         children = self.children()
         self.process.kill()
         self.process.wait(EXIT_S)
@@ -172,12 +175,12 @@ class AgentProcess:
         self._close_pipe()
 
     def terminate(self, deadline_s: float = EXIT_S) -> int:
-        """SIGTERM, and wait for the end; the exit status."""
+        """Send SIGTERM, wait for the agent to exit, and return its exit status."""
         self.process.terminate()
         return self.wait(deadline_s)
 
     def wait(self, deadline_s: float = EXIT_S) -> int:
-        """The exit status."""
+        """Wait for the agent to exit, and return its exit status."""
         return self.process.wait(deadline_s)
 
     @property
@@ -185,7 +188,7 @@ class AgentProcess:
         return self.process.poll() is None
 
     def end(self) -> None:
-        """Whatever state it is in: gone and reaped, and nothing of ours holds on to it."""
+        """Close the agent's clients and readiness pipe, and kill the agent if it is still running."""
         for client in self._clients:
             client.close()
         self._clients.clear()
@@ -198,22 +201,22 @@ class AgentProcess:
             os.close(self._ready)
             self._ready = -1
 
-    # --- talk
+    # --- requests
 
     def client(self, name: str = "test") -> AgentClient:
-        """A client of this agent, closed with the agent."""
+        """Create a client that is closed when the agent is cleaned up."""
         client = AgentClient(self.socket, name=name)
         self._clients.append(client)
         return client
 
     def open(self, layout: Layout | None = None) -> Cache:
-        """A cache of a new client."""
+        """Open a cache on a new client."""
         return self.client().open(layout or make_layout(), deadline_ms=10_000)
 
     def http(
         self, path: str, *, body: bytes | None = None, token: str = "", timeout_s: float = 10.0
     ) -> tuple[int, bytes]:
-        """One HTTP request: (status, body)."""
+        """Send an HTTP request (a POST if there is a body), and return the status and response body."""
         connection = http.client.HTTPConnection("127.0.0.1", self.http_port, timeout=timeout_s)
         try:
             headers = {"content-type": "application/json"} if body is not None else {}
@@ -226,14 +229,14 @@ class AgentProcess:
             connection.close()
 
     def nodes(self) -> dict[str, Any]:
-        """``/v1/nodes``."""
+        """Return the parsed response of ``/v1/nodes``."""
         status, body = self.http("/v1/nodes")
         assert status == 200, body
         answer: dict[str, Any] = json.loads(body)
         return answer
 
     def metric(self, name: str) -> float:
-        """The value of one metric, labels included in its name as the exposition writes them; 0 if it is not there."""
+        """Return a metric's value, or 0 if it is absent. ``name`` includes the labels, as in ``/metrics``."""
         status, body = self.http("/metrics")
         assert status == 200, body
         for line in body.decode().splitlines():
@@ -241,13 +244,21 @@ class AgentProcess:
                 return float(line.rpartition(" ")[2])
         return 0.0
 
-    def counted(self, name: str, value: float) -> None:
-        """Wait until a counter has this value, and no more: what native code did is counted after its answer."""
+    def pulls(self) -> float:
+        """Wait until no pull is in flight, and return how many this agent has made."""
+        eventually(lambda: self.metric("p2pkv_pulls_in_flight_blocks") == 0, 30.0, why="no pull is in flight")
+        return sum(self.metric(f'p2pkv_pulls_total{{result="{result}"}}') for result in ("complete", "incomplete"))
+
+    def wait_for_counter(self, name: str, value: float) -> None:
+        """Wait until a counter reaches ``value``, and assert that it is exactly that value.
+
+        Native code updates its counters after it responds, so they can lag behind a request.
+        """
         eventually(lambda: self.metric(name) >= value, why=f"{self.name} counts {value} of {name}")
         assert self.metric(name) == value, name
 
     def log(self) -> str:
-        """The last of what it wrote."""
+        """Return the tail of the agent's log."""
         try:
             return self.log_path.read_text(errors="replace")[-6_000:]
         except OSError:
@@ -255,10 +266,10 @@ class AgentProcess:
 
 
 class Cluster:
-    """Agents that are started and ended together. A context manager."""
+    """A context manager that starts agents and kills all of them on exit."""
 
     def __init__(self) -> None:
-        # Not pytest's tmp_path: a Unix socket's path has 107 bytes.
+        # pytest's tmp_path can exceed the 107-byte limit on Unix socket paths.
         self.directory = Path(tempfile.mkdtemp(prefix="p2pkv-test-"))
         self.agents: list[AgentProcess] = []
 
@@ -272,11 +283,11 @@ class Cluster:
         program: list[str] | None = None,
         settings: Mapping[str, object] | None = None,
     ) -> AgentProcess:
-        """Start one agent and return at once. A setting that is None is left out."""
-        # What is stored becomes visible to peers in milliseconds instead of 0.3 s: most of a test's time otherwise.
-        # And a child that makes an arena's pages for some milliseconds would be in the way of who looks at children.
-        quick = {"peer.flush_ms": 5, "peer.hold_ms": 0, "store.prefault": 0}
-        pairs = {"state_dir": ":memory:", "http.enabled": str(http_on).lower(), **quick, **(settings or {})}
+        """Start one agent without waiting for it. Settings whose value is None are omitted."""
+        # Publish stored blocks to peers within milliseconds; the default of 0.3 s would dominate test time.
+        # Disable prefaulting, because its short-lived child process confuses tests that inspect children.
+        fast_defaults = {"peer.flush_ms": 5, "peer.hold_ms": 0, "store.prefault": 0}
+        pairs = {"state_dir": ":memory:", "http.enabled": str(http_on).lower(), **fast_defaults, **(settings or {})}
         arguments = ["--capacity", capacity, "--transport", transport, "--peer-port", "0", "--http-port", "0"]
         for key, value in pairs.items():
             arguments += [] if value is None else ["--set", f"{key}={value}"]
@@ -287,7 +298,7 @@ class Cluster:
         return agent
 
     def start(self, count: int = 1, **options: Any) -> list[AgentProcess]:
-        """Start agents that know each other: the first is the others' seed."""
+        """Start ``count`` agents and wait until they are ready. The first agent is the seed of the others."""
         seeds = options.pop("seeds", ())
         first = self.launch(seeds=seeds, **options).ready()
         others = [self.launch(seeds=(*seeds, first.address), **options) for _ in range(count - 1)]
@@ -301,7 +312,7 @@ class Cluster:
             eventually(lambda a=agent, o=others: o <= alive_peers(a), deadline_s, why=f"{agent.name} sees its peers")  # type: ignore[misc]
 
     def logs(self) -> Iterator[tuple[str, str]]:
-        """(name, last of the log) of every agent."""
+        """Yield a title and the log tail for each agent."""
         for agent in self.agents:
             yield f"agent {agent.name} (pid {agent.pid}, exit {agent.process.poll()})", agent.log()
 
@@ -315,31 +326,31 @@ class Cluster:
 
 
 def alive_peers(agent: AgentProcess) -> set[str]:
-    """Node ids of the peers that this agent reads now."""
+    """Return the node IDs of the peers that this agent considers alive."""
     return {peer["node"] for peer in agent.nodes()["peers"] if peer["state"] == "alive"}
 
 
 def visible(cache: Cache, keys: list[bytes], deadline_s: float = 20.0) -> None:
-    """Wait until an agent's index knows a holder of every key: it may be the agent itself (:func:`known_of`)."""
+    """Wait until the agent's index lists a holder for every key. The holder may be the agent itself."""
     eventually(lambda: cache.match(keys).anywhere == len(keys), deadline_s, why="blocks become visible")
 
 
-def known_of(cache: Cache, keys: list[bytes], holder: AgentProcess, deadline_s: float = 20.0) -> None:
-    """Wait until an agent's index knows that ``holder`` has every key, whoever else does."""
+def wait_for_holder(cache: Cache, keys: list[bytes], holder: AgentProcess, deadline_s: float = 20.0) -> None:
+    """Wait until the agent's index lists ``holder`` as a holder of every key."""
 
     def known() -> bool:
         depths = cache.match(keys).nodes.get(holder.node)
         return depths is not None and depths[Tier.GONE] == len(keys)
 
-    eventually(known, deadline_s, why=f"{holder.name} is known to have all of it")
+    eventually(known, deadline_s, why=f"the index lists {holder.name} for every key")
 
 
 def thread_of(pid: int, name: str, deadline_s: float = 20.0) -> int:
-    """The id of a process's thread of this name. Waits for it: a thread that was just started has no name yet."""
+    """Return the ID of a process's thread by name, waiting because a new thread is not named immediately."""
 
     def find() -> int:
         for task in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(OSError):  # it may end meanwhile
+            with contextlib.suppress(OSError):  # the thread may have exited
                 if (task / "comm").read_text() == f"{name}\n":
                     return int(task.name)
         return 0
@@ -347,18 +358,18 @@ def thread_of(pid: int, name: str, deadline_s: float = 20.0) -> int:
     return eventually(find, deadline_s, why=f"process {pid} has a thread {name}")
 
 
-def all_have(cache: Cache, keys: list[bytes], count: int, deadline_s: float = 20.0) -> None:
-    """Wait until an agent's index knows that so many nodes have every key, itself included if it has."""
+def wait_for_holders(cache: Cache, keys: list[bytes], count: int, deadline_s: float = 20.0) -> None:
+    """Wait until the agent's index lists exactly ``count`` nodes, possibly including itself, with every key."""
 
     def known() -> bool:
         depths = [depths[Tier.GONE] for depths in cache.match(keys).nodes.values()]
         return depths == [len(keys)] * count
 
-    eventually(known, deadline_s, why=f"{count} nodes are known to have all of it")
+    eventually(known, deadline_s, why=f"the index lists {count} holders of every key")
 
 
 def state_of(pid: int) -> str:
-    """One letter: R, S, T (stopped), Z (dead, not reaped); Z too when it is gone."""
+    """Return a process's state letter, such as R, S or T (stopped). Z means a zombie or no such process."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:

@@ -1,6 +1,4 @@
-"""Blocks whose bytes follow from their key, so that whoever reads one can tell every wrong byte without a copy
-of it.
-"""
+"""Test blocks whose content is derived from their key, so that readers can verify them without a copy."""
 
 from __future__ import annotations
 
@@ -12,17 +10,17 @@ UNIT_BYTES = 4096
 
 
 def new_keys(count: int) -> list[bytes]:
-    """Fresh random block hashes."""
+    """Return new random block hashes."""
     return [os.urandom(32) for _ in range(count)]
 
 
 def block_of(key: bytes, length: int) -> bytes:
-    """The content of a block: 4 KiB of SHAKE-128 of its key, over and over, so that two blocks differ in every unit."""
+    """Return a block's content: 4 KiB of the key's SHAKE-128, repeated, so that blocks differ in every 4 KiB."""
     unit = hashlib.shake_128(key).digest(UNIT_BYTES)
     whole, rest = divmod(length, UNIT_BYTES)
     return unit * whole + unit[:rest]
 
 
 def blocks_of(keys: Iterable[bytes], length: int) -> list[bytes]:
-    """:func:`block_of` of each key."""
+    """Return :func:`block_of` for each key."""
     return [block_of(key, length) for key in keys]

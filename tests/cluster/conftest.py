@@ -1,4 +1,4 @@
-"""Clusters that tests share."""
+"""Cluster fixtures that the tests of a module share."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def _pair() -> Iterator[Cluster]:
 
 @pytest.fixture
 def pair(_pair: Cluster, request: pytest.FixtureRequest) -> list[AgentProcess]:
-    """Two connected agents (tcp) that the module's tests share: a test must leave them alive and in order."""
+    """Provide two connected TCP agents shared by the module's tests. Each test must leave them healthy."""
     request.node.clusters = [*getattr(request.node, "clusters", []), _pair]
     return _pair.agents

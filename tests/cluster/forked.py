@@ -1,8 +1,8 @@
-"""``p2pkv`` commands in processes that are forked from one which has imported them already.
+"""Run ``p2pkv`` commands in processes forked from a server that has already imported them.
 
-Imports are four fifths of an agent's start, and the tests start many hundreds. Such a process ends without the
-interpreter's clean-up, and inherits nothing of a test but its environment and directory: tests of starts and ends
-run the real command.
+Imports take four fifths of an agent's startup time, and the tests start hundreds of agents. A forked process skips
+interpreter cleanup and inherits only the test's environment and working directory, so startup and shutdown tests run
+the real command instead.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["tests.cluster.preloaded"])
-_LOCK = threading.Lock()  # an exit status can be read only once, and starts read those of others
+_LOCK = threading.Lock()  # an exit status can be read only once, and start() polls the other children
 
 
 def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready: Connection) -> None:
@@ -37,7 +37,7 @@ def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready:
 
 
 class Forked:
-    """As much of :class:`subprocess.Popen` as tests use. ``ready_fd`` stays the caller's."""
+    """The subset of :class:`subprocess.Popen` that tests use. The caller keeps ownership of ``ready_fd``."""
 
     def __init__(self, arguments: list[str], environment: Mapping[str, str], log: Path, ready_fd: int) -> None:
         log.touch()

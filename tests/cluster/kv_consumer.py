@@ -1,6 +1,6 @@
-"""A consumer of KV events, written from what vLLM's documentation says of them, and from nothing of p2pkv's.
+"""A KV event consumer based on vLLM's documentation, independent of p2pkv's implementation.
 
-It does what vLLM's example does: subscribes, sees in the numbers what it missed, and asks the replay socket for that.
+Like vLLM's example subscriber, it detects gaps in sequence numbers and requests missed messages from the replay socket.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ END = b"\xff" * 8
 
 
 class Consumer:
-    """A context manager.
+    """A context manager that subscribes to KV events and tracks the publisher's cache.
 
-    Attributes:
-        blocks: hashes by medium. tokens, parents: of the hashes of which they are known. missed: numbers of messages
-        that had to be asked for again. heard: numbers of all messages that were taken.
+    ``blocks`` maps each medium to its block hashes. ``tokens`` and ``parents`` cover the blocks that were published
+    with token IDs. ``missed`` lists the sequence numbers that had to be replayed, and ``heard`` those that were
+    applied.
     """
 
     def __init__(self, endpoint: str, replay: str = "", topic: str = "") -> None:
@@ -28,7 +28,7 @@ class Consumer:
         self.tokens: dict[int, list[int]] = {}
         self.parents: dict[int, int | None] = {}
         self.missed: list[int] = []
-        self.heard: list[int] = []
+        self.received: list[int] = []
         self.last = -1
         self._topic = topic.encode()
         self._context = zmq.Context()
@@ -46,16 +46,16 @@ class Consumer:
         self._context.destroy(linger=0)
 
     def begin(self) -> None:
-        """Forget everything, and ask for all messages that there are, as one does that has connected anew."""
+        """Reset the tracked blocks and replay all available messages, as after a reconnect."""
         self.blocks.clear()
         self.last = -1
         self.replay()
 
     def replay(self, first: int = 0) -> None:
-        """Ask for the messages from ``first`` on, and take them."""
+        """Request and apply the messages starting at sequence number ``first``."""
         self._replay.send_multipart((b"", first.to_bytes(8, "big")))
         while True:
-            assert self._replay.poll(10_000), "no answer to a request for a replay"
+            assert self._replay.poll(10_000), "the replay request timed out"
             empty, topic, number, payload = self._replay.recv_multipart()
             assert empty == b""
             if number == END:
@@ -65,14 +65,14 @@ class Consumer:
             self._take(int.from_bytes(number, "big"), payload)
 
     def read(self, *, lose: Callable[[int], bool] = lambda number: False, wait_ms: int = 0) -> None:
-        """Take what is there. ``lose``: messages that never came, as far as this consumer knows."""
+        """Apply pending messages. ``lose`` selects sequence numbers to drop, to simulate message loss."""
         while self.sub.poll(wait_ms):
             topic, number, payload = self.sub.recv_multipart()
             assert topic.startswith(self._topic)
             now = int.from_bytes(number, "big")
             if lose(now):
                 continue
-            if now < self.last:  # another life of the publisher, with nothing in its cache
+            if now < self.last:  # the publisher restarted with an empty cache
                 self.blocks.clear()
                 self.last = -1
             if now > self.last + 1:
@@ -84,7 +84,7 @@ class Consumer:
         if number <= self.last:
             return
         self.last = number
-        self.heard.append(number)
+        self.received.append(number)
         _, events, rank = msgspec.msgpack.decode(payload)
         assert rank == 0
         for event in events:

@@ -1,6 +1,6 @@
-"""An engine's KV events without an engine: a publisher written from what vLLM's documentation says of them.
+"""A mock engine that publishes KV events as vLLM's documentation describes them.
 
-It hashes blocks as vLLM does, publishes what it stores and removes, and sends messages again to whoever asks.
+It hashes blocks like vLLM, publishes store and remove events, and serves replay requests.
 """
 
 from __future__ import annotations
@@ -19,10 +19,9 @@ SIZE = 16
 
 
 class Engine:
-    """A context manager. ``endpoint``, ``replay``: empty: any free port.
+    """A context manager that publishes KV events. An empty ``endpoint`` or ``replay`` binds a free port.
 
-    Attributes:
-        blocks: hashes of what it has, each as often as it has it.
+    ``blocks`` lists the hashes of the cached blocks, with one entry per copy.
     """
 
     def __init__(self, endpoint: str = "", replay: str = "", *, arrays: bool = False, kept: int = 10_000) -> None:
@@ -35,10 +34,10 @@ class Engine:
         self._router.bind(replay or "tcp://127.0.0.1:0")
         self.endpoint = self._pub.getsockopt_string(zmq.LAST_ENDPOINT)
         self.replay = self._router.getsockopt_string(zmq.LAST_ENDPOINT)
-        self._said: deque[tuple[int, bytes]] = deque(maxlen=kept)
+        self._history: deque[tuple[int, bytes]] = deque(maxlen=kept)
         self._next = 0
         self._ended = False
-        self._thread = threading.Thread(target=self._answer)
+        self._thread = threading.Thread(target=self._serve_replays)
         self._thread.start()
 
     def __enter__(self) -> Engine:
@@ -50,11 +49,11 @@ class Engine:
         self._context.destroy(linger=0)
 
     def hashes(self, tokens: list[int]) -> list[int]:
-        """Of a prompt's blocks, as events have them."""
+        """Return a prompt's block hashes in the integer form that events use."""
         return [int.from_bytes(each[-8:], "big") for each in self.hasher.block_hashes(tokens, SIZE)]
 
     def compute(self, tokens: list[int], first: int = 0, *, lost: bool = False) -> None:
-        """Have a prompt's blocks from the ``first`` on."""
+        """Cache a prompt's blocks starting at index ``first``, and publish the event."""
         hashes = self.hashes(tokens)
         parent = hashes[first - 1] if first else None
         own = hashes[first:]
@@ -63,37 +62,37 @@ class Engine:
             "block_hashes": own, "parent_block_hash": parent, "token_ids": tokens[first * SIZE : len(hashes) * SIZE],
             "block_size": SIZE, "lora_id": None, "medium": "GPU", "lora_name": None,
         }  # fmt: skip
-        self.say([("BlockStored", stored | ({} if self._arrays else {"group_idx": 0}))], lost=lost)
+        self.publish([("BlockStored", stored | ({} if self._arrays else {"group_idx": 0}))], lost=lost)
 
     def evict(self, *hashes: int, lost: bool = False) -> None:
-        """Have these no more."""
+        """Remove blocks from the cache, and publish the events."""
         for block in hashes:
             self.blocks.remove(block)
-        self.say([("BlockRemoved", {"block_hashes": [block], "medium": "GPU"}) for block in hashes], lost=lost)
+        self.publish([("BlockRemoved", {"block_hashes": [block], "medium": "GPU"}) for block in hashes], lost=lost)
 
     def clear(self) -> None:
-        """Have nothing any more."""
+        """Remove all blocks from the cache, and publish the event."""
         self.blocks.clear()
-        self.say([("AllBlocksCleared", {})])
+        self.publish([("AllBlocksCleared", {})])
 
-    def say(self, events: list[tuple[str, dict[str, Any]]], *, lost: bool = False) -> None:
-        """Publish a message. ``lost``: nobody hears it at once, but it can be asked for."""
+    def publish(self, events: list[tuple[str, dict[str, Any]]], *, lost: bool = False) -> None:
+        """Publish a batch of events. With ``lost``, the message is available only through replay."""
         one = [[kind, *fields.values()] if self._arrays else {"type": kind, **fields} for kind, fields in events]
         self.send(msgspec.msgpack.encode([time.time(), one, 0]), lost=lost)
 
     def send(self, payload: bytes, *, lost: bool = False) -> None:
-        """Publish what may be no message at all."""
+        """Publish a raw payload, which may be malformed."""
         number, self._next = self._next, self._next + 1
-        self._said.append((number, payload))
+        self._history.append((number, payload))
         if not lost:
             self._pub.send_multipart((b"", number.to_bytes(8, "big"), payload))
 
-    def _answer(self) -> None:
+    def _serve_replays(self) -> None:
         while not self._ended:
             if not self._router.poll(20):
                 continue
-            asker, _, first = self._router.recv_multipart()
-            for number, payload in list(self._said):
+            client, _, first = self._router.recv_multipart()
+            for number, payload in list(self._history):
                 if number >= int.from_bytes(first, "big"):
-                    self._router.send_multipart((asker, b"", b"", number.to_bytes(8, "big"), payload))
-            self._router.send_multipart((asker, b"", b"", b"\xff" * 8, b""))
+                    self._router.send_multipart((client, b"", b"", number.to_bytes(8, "big"), payload))
+            self._router.send_multipart((client, b"", b"", b"\xff" * 8, b""))

@@ -1,11 +1,12 @@
-"""``p2pkv agent`` with a guard taken out, to show that the tests that rely on the guard would notice.
+"""Run ``p2pkv agent`` with a safeguard removed, to prove that the tests detect its absence.
 
-    python mutant_agent.py no-hold,no-check --socket ...
+Usage: ``python mutant_agent.py no-hold,no-check --socket ...``
 
-``no-hold``: a lease does not keep its blocks in their slots. ``no-check``: blocks that fail their checksum are taken.
+``no-hold`` lets leased blocks be evicted. ``no-check`` accepts blocks that fail their checksum.
 
-Owners that lie about leases over NIXL. ``boast``: every lease is said to last an hour, and to have held when it is
-given back. ``wrong-places``: each block is said to lie where another one does. ``no-places``: beyond the arena.
+The other mutations make an owner misreport NIXL leases. ``boast`` claims that every lease lasts an hour and was still
+valid on release. ``wrong-places`` reports each block at another block's offset. ``no-places`` reports offsets beyond
+the arena.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ from p2pkv import _native
 from p2pkv.cli import main
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import PullRequest, PullResult
-from p2pkv.transport.io import IoWorkers
-from p2pkv.transport.nixl import NixlTransport
-from p2pkv.transport.tcp import TcpTransport
+from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.transport.nixl.transport import NixlTransport
+from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Status
 from p2pkv.wire.fields import Extent
 from p2pkv.wire.peer import Pin, Pinned, Release, Released
 
 
 def no_hold() -> None:
-    """The one question that every eviction asks is always answered with no."""
+    """Make eviction ignore leases."""
     made = DramStore.__init__
 
     def make(store: DramStore, *args: Any, **options: Any) -> None:
@@ -43,7 +44,7 @@ def no_hold() -> None:
 
 
 def no_check() -> None:
-    """What was rejected is stored as it is, and counts as good in what is told and in the result."""
+    """Store blocks that fail their checksum, and report them as OK in progress updates and in the result."""
     for transport in (TcpTransport, NixlTransport):
         original = transport.pull
 
@@ -55,10 +56,10 @@ def no_check() -> None:
             def on_news(indices: Sequence[int], statuses: bytes, placed: bytes, moved_bytes: int) -> None:
                 for i, status in zip(indices, statuses, strict=True):
                     if status == Status.REJECTED:
-                        store_as_it_is(self._io, request.slots[i])
-                request.on_news(indices, statuses.replace(REJECTED, OK), placed, moved_bytes)
+                        store_unverified(self._io, request.slots[i])
+                request.on_progress(indices, statuses.replace(REJECTED, OK), placed, moved_bytes)
 
-            result = await original(self, request._replace(on_news=on_news))
+            result = await original(self, request._replace(on_progress=on_news))
             assert isinstance(result, PullResult)
             return result._replace(
                 statuses=[Status.OK if status is Status.REJECTED else status for status in result.statuses]
@@ -70,8 +71,8 @@ def no_check() -> None:
 OK, REJECTED = bytes([Status.OK]), bytes([Status.REJECTED])
 
 
-def store_as_it_is(io: IoWorkers, slot: Any) -> None:
-    """What has landed in a slot that was given up, under the name that it came for."""
+def store_unverified(io: IoWorkers, slot: Any) -> None:
+    """Store the unverified contents of an aborted slot under the key that was requested."""
     content = ctypes.string_at(io._arena + slot.offset, slot.length)
     block = io._store.reserve(slot.namespace, slot.key, time.monotonic())
     assert isinstance(block, _native.Block)
@@ -79,15 +80,15 @@ def store_as_it_is(io: IoWorkers, slot: Any) -> None:
     io._store.commit(block, xxhash.xxh3_128_digest(content), time.monotonic())
 
 
-def lie(change: Callable[[Pinned], Pinned]) -> None:
-    """What an owner says about a lease is changed before it is sent."""
+def misreport_leases(change: Callable[[Pinned], Pinned]) -> None:
+    """Apply ``change`` to every lease response before it is sent, and report every released lease as valid."""
     pin, release = NixlTransport._on_pin, NixlTransport._on_release
 
-    def on_pin(self: NixlTransport, asker: Any, asked: Pin) -> Pinned:
-        return change(pin(self, asker, asked))
+    def on_pin(self: NixlTransport, requester: Any, request: Pin) -> Pinned:
+        return change(pin(self, requester, request))
 
-    def on_release(self: NixlTransport, asker: Any, asked: Release) -> Released:
-        release(self, asker, asked)
+    def on_release(self: NixlTransport, requester: Any, request: Release) -> Released:
+        release(self, requester, request)
         return Released(True)
 
     NixlTransport._on_pin = on_pin  # type: ignore[method-assign, assignment]
@@ -95,7 +96,7 @@ def lie(change: Callable[[Pinned], Pinned]) -> None:
 
 
 def moved(pinned: Pinned, by: int) -> Pinned:
-    """Each block where the next one is (``by`` 0), or so many bytes further on."""
+    """Shift each block's extent by ``by`` bytes, or use the next block's extent if ``by`` is 0."""
     places = pinned.extents
     elsewhere = [Extent(e.offset + by, e.length) for e in places] if by else [*places[1:], *places[:1]]
     return replace(pinned, extents=elsewhere)
@@ -104,9 +105,9 @@ def moved(pinned: Pinned, by: int) -> Pinned:
 MUTATIONS: dict[str, Callable[[], None]] = {
     "no-hold": no_hold,
     "no-check": no_check,
-    "boast": lambda: lie(lambda pinned: replace(pinned, ttl_ms=3_600_000)),
-    "wrong-places": lambda: lie(lambda pinned: moved(pinned, 0)),
-    "no-places": lambda: lie(lambda pinned: moved(pinned, 1 << 40)),
+    "boast": lambda: misreport_leases(lambda pinned: replace(pinned, ttl_ms=3_600_000)),
+    "wrong-places": lambda: misreport_leases(lambda pinned: moved(pinned, 0)),
+    "no-places": lambda: misreport_leases(lambda pinned: moved(pinned, 1 << 40)),
 }
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-"""A proxy in front of one agent's peer port. Of TCP it can flip a byte, hold bytes back, cut, or be slow, where a test
-says so; UDP passes as it is. Or nothing passes at all, of either.
+"""A fault-injecting proxy in front of an agent's peer port.
 
-The agent behind it has to advertise the proxy's address (``peer.advertise``), so the proxy is there first and learns
-its target later. One thread; connections are told apart by the role in their HELLO: faults apply to data connections.
+It can corrupt, hold, cut or throttle TCP data connections, which it identifies by the role in their HELLO. UDP is
+forwarded unchanged. A simulated partition blocks both protocols.
+
+The agent must advertise the proxy's address (``peer.advertise``), so the proxy starts first and its target is set
+later.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import threading
 import time
 from dataclasses import dataclass, field
 
-PIECE_BYTES = 65_536
+CHUNK_BYTES = 65_536
 TICK_S = 0.005
 
 
@@ -27,18 +29,17 @@ class _Flow:
     from_owner: bool
     data: bool = False
     seen: bytes = b""
-    passed: int = 0  # bytes of this flow that came so far
+    passed: int = 0  # bytes read from the source so far
     waiting: bytearray = field(default_factory=bytearray)
     open: bool = True
 
 
 class Proxy:
-    """A context manager. Fault settings may be changed at any time.
+    """A context manager that runs the proxy on one thread. Fault settings may be changed at any time.
 
-    ``flip_at``: this byte (counted from the first one of an owner's data stream) gets a bit flipped, once per
-    connection. ``hold_after``: nothing of an owner's data stream goes further than this many bytes until
-    :meth:`let_go`. ``cut_after``: data connections are closed there. ``rate``: bytes a second of owners' data streams,
-    all together.
+    All settings apply to the owner's data streams. ``flip_at`` is the offset of a byte to corrupt, once per connection.
+    ``hold_after`` stops forwarding after that many bytes until :meth:`resume` is called. ``cut_after`` closes the
+    connection after that many bytes. ``rate`` limits the total throughput in bytes per second.
     """
 
     def __init__(self) -> None:
@@ -46,7 +47,7 @@ class Proxy:
         self.hold_after: int | None = None
         self.cut_after: int | None = None
         self.rate: int | None = None
-        self.parted = False
+        self.partitioned = False
         self.flipped = 0
         self.cut = 0
         self.holding = threading.Event()
@@ -56,12 +57,12 @@ class Proxy:
         self.port = self._listener.getsockname()[1]
         self._frames = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._frames.bind(("127.0.0.1", self.port))
-        self._askers: dict[object, socket.socket] = {}  # by address: what the agent sees instead
+        self._upstreams: dict[object, socket.socket] = {}  # one upstream socket per client address
         self._selector = selectors.DefaultSelector()
         self._wake_end, self._woken = socket.socketpair()
         self._stopping = False
         self._flows: list[_Flow] = []
-        self._allowance = 0.0  # bytes that may pass now
+        self._allowance = 0.0  # token bucket, in bytes
         self._allowed_at = time.monotonic()
         self._thread = threading.Thread(target=self._run, name="test-proxy", daemon=True)
 
@@ -71,21 +72,21 @@ class Proxy:
 
     @property
     def passed(self) -> int:
-        """Bytes of the owner's data stream that has the most."""
+        """The number of bytes read from the owner's longest data stream."""
         return max((flow.passed for flow in list(self._flows) if flow.from_owner and flow.data), default=0)
 
-    def let_go(self) -> None:
-        """Pass on what was held back."""
+    def resume(self) -> None:
+        """Resume forwarding the data that ``hold_after`` held back."""
         self.hold_after = None
         self._wake_end.send(b"x")
 
-    def part(self) -> None:
-        """Pass nothing on, in neither direction, as if a cable had been cut: nothing is closed, and nobody is told."""
-        self.parted = True
+    def partition(self) -> None:
+        """Simulate a network partition: forward nothing in either direction, but close no connection."""
+        self.partitioned = True
 
     def heal(self) -> None:
-        """End :meth:`part`: what TCP has to say arrives late, datagrams do not."""
-        self.parted = False
+        """End the partition. Pending TCP data arrives late; dropped datagrams are lost."""
+        self.partitioned = False
         self._wake_end.send(b"x")
 
     def __enter__(self) -> Proxy:
@@ -101,7 +102,7 @@ class Proxy:
         self._thread.join(10)
         for flow in self._flows:
             flow.source.close()
-        for sock in (self._listener, self._wake_end, self._woken, self._frames, *self._askers.values()):
+        for sock in (self._listener, self._wake_end, self._woken, self._frames, *self._upstreams.values()):
             sock.close()
         self._selector.close()
 
@@ -118,26 +119,26 @@ class Proxy:
                 elif isinstance(key.data, tuple):
                     with contextlib.suppress(OSError):
                         answer = key.fileobj.recv(2_048)  # type: ignore[union-attr]
-                        if not self.parted:
+                        if not self.partitioned:
                             self._frames.sendto(answer, key.data)
                 else:
                     self._read(key.data)
-            self._listen_to(self._listener, None if self.parted else "accept")
+            self._listen_to(self._listener, None if self.partitioned else "accept")
             for flow in list(self._flows):
                 if flow.source.fileno() >= 0 and (flow.waiting or flow.source not in self._selector.get_map()):
-                    self._pass_on(flow)
+                    self._forward(flow)
 
     def _pass_frame(self) -> None:
         data, source = self._frames.recvfrom(2_048)
-        if self.parted:
+        if self.partitioned:
             return
-        asker = self._askers.get(source)
-        if asker is None:
-            asker = self._askers[source] = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            asker.bind(("127.0.0.1", 0))
-            self._selector.register(asker, selectors.EVENT_READ, source)
+        upstream = self._upstreams.get(source)
+        if upstream is None:
+            upstream = self._upstreams[source] = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+            upstream.bind(("127.0.0.1", 0))
+            self._selector.register(upstream, selectors.EVENT_READ, source)
         with contextlib.suppress(OSError):
-            asker.sendto(data, ("127.0.0.1", self.target))
+            upstream.sendto(data, ("127.0.0.1", self.target))
 
     def _accept(self) -> None:
         sock, _ = self._listener.accept()
@@ -155,11 +156,11 @@ class Proxy:
         self._selector.register(owner, selectors.EVENT_READ, down)
 
     def _read(self, flow: _Flow) -> None:
-        if self.parted:  # whoever closes its end is not heard either
+        if self.partitioned:  # a partition also hides connection closes
             self._listen_to(flow.source, None)
             return
         try:
-            data = flow.source.recv(PIECE_BYTES)
+            data = flow.source.recv(CHUNK_BYTES)
         except OSError:
             data = b""
         if not data:
@@ -182,37 +183,37 @@ class Proxy:
                 self._close(flow)
                 return
         flow.waiting += data
-        self._pass_on(flow)
+        self._forward(flow)
 
-    def _pass_on(self, flow: _Flow) -> None:
-        """Send on what may pass now; read more of it only when nothing waits, so that the sender's queue fills up."""
+    def _forward(self, flow: _Flow) -> None:
+        """Forward the bytes that may pass now. Stop reading while data is pending, to apply backpressure."""
         size = len(flow.waiting)
-        if self._stands(flow):
+        if self._is_blocked(flow):
             size = 0
         elif flow.from_owner and flow.data and self.rate is not None:
-            size = self._may_pass(size)
+            size = self._take_allowance(size)
         data, flow.waiting = flow.waiting[:size], flow.waiting[size:]
-        self._listen_to(flow.source, None if flow.waiting or self._stands(flow) else flow)
+        self._listen_to(flow.source, None if flow.waiting or self._is_blocked(flow) else flow)
         try:
             flow.target.sendall(data)
         except OSError:
             self._close(flow)
 
-    def _stands(self, flow: _Flow) -> bool:
+    def _is_blocked(self, flow: _Flow) -> bool:
         held = flow.from_owner and flow.data and self.hold_after is not None and flow.passed > self.hold_after
         if held:
             self.holding.set()
-        return held or self.parted
+        return held or self.partitioned
 
     def _listen_to(self, sock: socket.socket, data: object) -> None:
-        """Wake up for it, or not (None)."""
+        """Register a socket with the selector, or unregister it if ``data`` is None."""
         known = sock.fileno() >= 0 and sock in self._selector.get_map()
         if data is None and known:
             self._selector.unregister(sock)
         elif data is not None and not known and sock.fileno() >= 0:
             self._selector.register(sock, selectors.EVENT_READ, data)
 
-    def _may_pass(self, size: int) -> int:
+    def _take_allowance(self, size: int) -> int:
         assert self.rate is not None
         now = time.monotonic()
         self._allowance = min(self._allowance + (now - self._allowed_at) * self.rate, 4 * TICK_S * self.rate)

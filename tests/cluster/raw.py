@@ -1,4 +1,4 @@
-"""Sockets that say whatever a test wants them to, to an agent's Unix socket and to its peer port."""
+"""Raw connections for sending arbitrary frames to an agent's Unix socket and peer port."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import time
 
 import msgspec
 
-from p2pkv.gossip.keyring import Keyring, public
-from p2pkv.gossip.sealed import Incarnation, Opened, Opener, Sealer
-from p2pkv.gossip.tickets import hello_ticket
+from p2pkv.gossip.auth.keyring import Keyring, public
+from p2pkv.gossip.auth.sealed import Incarnation, OpenedFrame, Opener, Sealer
+from p2pkv.gossip.auth.tickets import hello_ticket
 from p2pkv.types import Layout
 from p2pkv.wire import engine, peer
 from p2pkv.wire.codec import Codec
@@ -21,11 +21,11 @@ from p2pkv.wire.frame import HEADER, PROTOCOL_MAX, PROTOCOL_MIN, Frame, FrameDec
 from tests.cluster.agents import AgentProcess
 
 CLOSE_S = 20.0
-"""Longest that an agent may take to close a connection that broke the rules; a handshake has 2 s."""
+"""Seconds that an agent may take to close a connection after a protocol error. The handshake timeout is 2 s."""
 
 
 class RawConnection:
-    """A blocking stream socket that frames what it is asked to. A context manager."""
+    """A context manager around a blocking stream socket that encodes and decodes frames."""
 
     def __init__(self, sock: socket.socket, codec: Codec) -> None:
         self.sock = sock
@@ -34,7 +34,7 @@ class RawConnection:
         self._frames: list[Frame] = []
         self._next_id = 0
         self.control: RawConnection | None = None
-        """Of a second socket: the connection that it belongs to."""
+        """For a secondary GET socket, the main connection that it belongs to."""
         sock.settimeout(CLOSE_S)
 
     def __enter__(self) -> RawConnection:
@@ -49,7 +49,7 @@ class RawConnection:
         self.sock.sendall(data)
 
     def ask(self, message: msgspec.Struct, fds: tuple[int, ...] = ()) -> msgspec.Struct:
-        """Send a request and return its answer."""
+        """Send a request and return its response."""
         self._next_id += 1
         data = self._codec.encode(message, self._next_id)
         if fds:
@@ -58,12 +58,12 @@ class RawConnection:
             self.sock.sendall(data)
         while True:
             answer = self.receive()
-            assert answer is not None, "closed instead of an answer"
+            assert answer is not None, "the connection closed before the response"
             if answer.request_id == self._next_id:
                 return self._codec.decode(answer)
 
     def receive(self) -> Frame | None:
-        """The next frame; None when the connection has ended."""
+        """Return the next frame, or None if the connection has closed."""
         while not self._frames:
             try:
                 data = self.sock.recv(65_536)
@@ -75,17 +75,17 @@ class RawConnection:
         return self._frames.pop(0)
 
     def closed_by_the_agent(self) -> list[msgspec.Struct]:
-        """Wait until the agent has closed the connection; the messages that came before."""
-        last_words = []
+        """Wait until the agent closes the connection, and return the messages received before that."""
+        messages = []
         deadline = time.monotonic() + CLOSE_S
         while (frame := self.receive()) is not None:
-            last_words.append(self._codec.decode(frame))
-            assert time.monotonic() < deadline, "the agent goes on talking"
-        return last_words
+            messages.append(self._codec.decode(frame))
+            assert time.monotonic() < deadline, "the agent did not close the connection"
+        return messages
 
 
 def engine_connection(agent: AgentProcess, *, attach: bool = True, layout: Layout | None = None) -> RawConnection:
-    """A connection to the Unix socket: attached unless told otherwise, with ``layout`` open."""
+    """Connect to the agent's Unix socket, attach by default, and open ``layout`` if one is given."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.connect(agent.socket)
     connection = RawConnection(sock, engine.CODEC)
@@ -98,7 +98,7 @@ def engine_connection(agent: AgentProcess, *, attach: bool = True, layout: Layou
 
 
 def gets_connection(agent: AgentProcess, *, layout: Layout | None = None) -> RawConnection:
-    """The second socket, for GETs, that earlier engines expect with READY; ``layout`` is open on the first one."""
+    """Return the secondary GET socket that older engines receive with READY, with ``layout`` open."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.connect(agent.socket)
     sock.settimeout(CLOSE_S)
@@ -115,11 +115,11 @@ def gets_connection(agent: AgentProcess, *, layout: Layout | None = None) -> Raw
 
 
 HELLO_FRAME = struct.Struct("<BBBBQI")
-"""Type, protocol_min, protocol_max, flags, echo, card number; then address and card: docs/protocol.md."""
+"""HELLO header: type, protocol_min, protocol_max, flags, echo and metadata version. See docs/protocol.md."""
 
 
-class Stranger:
-    """An incarnation that knows the cell's key, and nothing else; a context manager."""
+class RawGossipPeer:
+    """A context manager that acts as a minimal gossip peer, which has the cell key but no other state."""
 
     def __init__(self, *, node: int = 0, keys: Keyring | None = None) -> None:
         node = node or int.from_bytes(os.urandom(7), "little") | 1
@@ -131,7 +131,7 @@ class Stranger:
         self.sock.bind(("127.0.0.1", 0))
         self.sock.settimeout(0.3)
 
-    def __enter__(self) -> Stranger:
+    def __enter__(self) -> RawGossipPeer:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -142,7 +142,7 @@ class Stranger:
         return f"127.0.0.1:{self.sock.getsockname()[1]}"
 
     def hello(self, echo: int = 0, *, ask: bool = True, known: bool = False, card: bytes = b"\x90") -> bytes:
-        """The payload of a HELLO."""
+        """Build the payload of a HELLO frame."""
         address = self.address.encode()
         return (
             HELLO_FRAME.pack(2, 4, 4, ask | known << 1, echo, 1)
@@ -152,15 +152,15 @@ class Stranger:
     def say(self, agent: AgentProcess, payload: bytes) -> None:
         self.sock.sendto(self.sealer.seal(payload), ("127.0.0.1", agent.peer_port))
 
-    def listen(self) -> Opened:
-        """The next frame from anybody. Raises TimeoutError."""
+    def listen(self) -> OpenedFrame:
+        """Return the next authenticated frame, or raise TimeoutError."""
         while True:
             opened = self.opener.open(self.sock.recv(2_048), time.monotonic())
-            if isinstance(opened, Opened):
+            if isinstance(opened, OpenedFrame):
                 return opened
 
     def incarnation_of(self, agent: AgentProcess) -> Incarnation:
-        """Whom one would have to introduce oneself to: said in answer to a HELLO."""
+        """Send HELLO frames until the agent responds, and return its incarnation."""
         deadline = time.monotonic() + CLOSE_S
         while time.monotonic() < deadline:
             self.say(agent, self.hello())
@@ -168,10 +168,10 @@ class Stranger:
                 return self.listen().incarnation
         raise AssertionError("the agent does not answer HELLO")
 
-    def card(self) -> peer.Card:
-        # Port 9 (discard): whoever dials back finds nobody, as with a peer that died at once.
+    def card(self) -> peer.NodeMetadata:
+        # Port 9 (discard): connecting back fails, as if the peer had died immediately.
         address = peer.Address("127.0.0.1", 9)
-        return peer.Card(
+        return peer.NodeMetadata(
             self.incarnation.node,
             self.incarnation.epoch,
             address,
@@ -184,10 +184,10 @@ class Stranger:
 
 
 def peer_connection(agent: AgentProcess, role: str = "", *, node: int = 0) -> RawConnection:
-    """A connection to the peer port, introduced as ``role`` ("control" or "data") where one is named."""
+    """Connect to the peer port, and complete the handshake if ``role`` is "control" or "data"."""
     ticket = b""
     if role:
-        with Stranger(node=node) as stranger:
+        with RawGossipPeer(node=node) as stranger:
             ticket, card = hello_ticket(stranger.sealer, stranger.incarnation_of(agent)), stranger.card()
     sock = socket.create_connection(("127.0.0.1", agent.peer_port), timeout=CLOSE_S)
     connection = RawConnection(sock, peer.CODEC)
@@ -199,5 +199,5 @@ def peer_connection(agent: AgentProcess, role: str = "", *, node: int = 0) -> Ra
 
 
 def header(length: int, message_type: int, *, version: int = 1, flags: int = 0, request_id: int = 1) -> bytes:
-    """A frame's header, as wrong as asked for."""
+    """Pack a frame header without validating its fields."""
     return HEADER.pack(length, version, message_type, flags, request_id)

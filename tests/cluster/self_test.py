@@ -1,4 +1,4 @@
-"""``p2pkv doctor --gpu`` as a user runs it, on an agent socket that belongs to the test."""
+"""Helpers that run ``p2pkv doctor --gpu`` as a user would, against a test-owned agent socket."""
 
 from __future__ import annotations
 
@@ -59,25 +59,25 @@ class SelfTest:
             eventually(lambda: not self.processes(), why="all its processes end")
             assert not list(self._here.glob("p2pkv-doctor-*"))
 
-    def said(self) -> str:
-        """Return its standard error so far."""
+    def stderr_text(self) -> str:
+        """Return the self-test's standard error so far."""
         return (self._here / "stderr").read_text()
 
     def wait_for(self, text: str) -> None:
-        """Wait until its progress shows this text."""
-        eventually(lambda: self.process.poll() is not None or text in self.said(), RUN_S)
-        assert text in self.said()
+        """Wait until the self-test's progress output contains ``text``."""
+        eventually(lambda: self.process.poll() is not None or text in self.stderr_text(), RUN_S)
+        assert text in self.stderr_text()
 
     def report(self) -> dict[str, Any]:
-        """Wait for its end, and return its report."""
+        """Wait for the self-test to exit, and return its JSON report."""
         output, _ = self.process.communicate(timeout=RUN_S)
-        assert output, self.said()
+        assert output, self.stderr_text()
         report = json.loads(output)
         assert self.process.returncode == (0 if report["ok"] else 1)
         return report
 
     def processes(self) -> list[int]:
-        """Return the IDs of the processes that it has started and that still run."""
+        """Return the PIDs of the self-test's descendants that are still running."""
         found = []
         for entry in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
@@ -87,7 +87,7 @@ class SelfTest:
 
 
 def self_test(*arguments: str, **options: Any) -> dict[str, Any]:
-    """Run a self-test to its end, and return its report."""
+    """Run a self-test to completion, and return its report."""
     with SelfTest(*arguments, **options) as test:
         return test.report()
 

@@ -1,7 +1,7 @@
-// Preloaded into an agent: its clocks are those of the kernel plus what a file says, two 64-bit numbers of nanoseconds
-// for the wall clock and for the monotonic ones. Whoever writes to the file makes the clocks jump.
+// An LD_PRELOAD shim that offsets an agent's clocks. The file named by SHIFTED_CLOCK holds two 64-bit offsets in
+// nanoseconds, for the wall clock and the monotonic clocks. Writing to the file makes the clocks jump.
 //
-// Waits that name a point in time are given to the kernel by its own clock.
+// Absolute deadlines are converted back to the real clock before they are passed to the kernel.
 
 #define _GNU_SOURCE
 #include <fcntl.h>

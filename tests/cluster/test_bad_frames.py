@@ -1,4 +1,4 @@
-"""Nonsense on every socket of an agent: that connection ends, and nobody else notices."""
+"""Tests that a malformed frame on any agent socket closes that connection and affects no other."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ pytestmark = [pytest.mark.cluster]
 
 LAYOUT = make_layout(65_536)
 NESTED = b"\x91" * 100_000 + b"\xc0"
-"""Arrays within arrays, deeper than any decoder should follow."""
+"""MessagePack arrays nested more deeply than any decoder should accept."""
 
 
 @pytest.fixture(autouse=True)
-def _nobody_else_notices(pair: list[AgentProcess]) -> Iterator[None]:
-    """Before and after: both agents serve, know each other, and a block goes from one to the other."""
+def _check_agents_healthy(pair: list[AgentProcess]) -> Iterator[None]:
+    """Check after each test that both agents are alive, see each other and can transfer blocks."""
     yield
     a, b = pair
     assert a.alive and b.alive
@@ -41,37 +41,37 @@ def _nobody_else_notices(pair: list[AgentProcess]) -> Iterator[None]:
     assert out == blocks_of(keys, LAYOUT.block_bytes)
 
 
-def wrong_version(lawful_type: int) -> bytes:
-    return header(3, lawful_type, version=77) + b"\x91\x01\x02"
+def wrong_version(valid_type: int) -> bytes:
+    return header(3, valid_type, version=77) + b"\x91\x01\x02"
 
 
-def oversized(lawful_type: int) -> bytes:
-    return header(0xFFFF_FFFF, lawful_type) + bytes(1000)
+def oversized(valid_type: int) -> bytes:
+    return header(0xFFFF_FFFF, valid_type) + bytes(1000)
 
 
-def just_too_large(lawful_type: int) -> bytes:
-    return header((4 << 20) + 1, lawful_type)
+def just_too_large(valid_type: int) -> bytes:
+    return header((4 << 20) + 1, valid_type)
 
 
-def garbage_body(lawful_type: int) -> bytes:
-    return header(64, lawful_type) + b"\xc1" * 64
+def garbage_body(valid_type: int) -> bytes:
+    return header(64, valid_type) + b"\xc1" * 64
 
 
-def empty_body(lawful_type: int) -> bytes:
-    return header(0, lawful_type)
+def empty_body(valid_type: int) -> bytes:
+    return header(0, valid_type)
 
 
-def too_few_fields(lawful_type: int) -> bytes:
-    return header(1, lawful_type) + b"\x90"
+def too_few_fields(valid_type: int) -> bytes:
+    return header(1, valid_type) + b"\x90"
 
 
-def wrong_types(lawful_type: int) -> bytes:
+def wrong_types(valid_type: int) -> bytes:
     body = msgspec.msgpack.encode(["x", {"y": 1}, None, -1, [[]], 2.5])
-    return header(len(body), lawful_type) + body
+    return header(len(body), valid_type) + body
 
 
-def nested(lawful_type: int) -> bytes:
-    return header(len(NESTED), lawful_type) + NESTED
+def nested(valid_type: int) -> bytes:
+    return header(len(NESTED), valid_type) + NESTED
 
 
 def unknown_type(_: int) -> bytes:
@@ -86,7 +86,7 @@ def random_bytes(_: int) -> bytes:
     return b"\xff" + os.urandom(4095)
 
 
-NONSENSE = [
+MALFORMED = [
     wrong_version,
     oversized,
     just_too_large,
@@ -110,44 +110,44 @@ PLACES: dict[str, tuple[Callable[[AgentProcess], RawConnection], int]] = {
 }
 
 
-@pytest.mark.parametrize("nonsense", NONSENSE, ids=lambda f: f.__name__)
+@pytest.mark.parametrize("malformed", MALFORMED, ids=lambda f: f.__name__)
 @pytest.mark.parametrize("place", PLACES)
-def test_nonsense_ends_the_connection_it_came_on(
-    pair: list[AgentProcess], place: str, nonsense: Callable[[int], bytes]
+def test_malformed_frame_closes_connection(
+    pair: list[AgentProcess], place: str, malformed: Callable[[int], bytes]
 ) -> None:
-    connect, lawful_type = PLACES[place]
+    connect, valid_type = PLACES[place]
     with connect(pair[0]) as connection:
         try:
-            connection.send(nonsense(lawful_type))
+            connection.send(malformed(valid_type))
         except (BrokenPipeError, ConnectionResetError):
             return
-        last_words = connection.closed_by_the_agent()
-    said = [m for m in last_words if isinstance(m, peer.PeerError | engine.EngineError)]
-    assert all(m.code == "protocol" for m in said), said
+        messages = connection.closed_by_the_agent()
+    errors = [m for m in messages if isinstance(m, peer.PeerError | engine.EngineError)]
+    assert all(m.code == "protocol" for m in errors), errors
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_a_frame_that_ends_in_the_middle_is_no_frame(pair: list[AgentProcess], place: str) -> None:
-    connect, lawful_type = PLACES[place]
+def test_truncated_frame_closes_connection(pair: list[AgentProcess], place: str) -> None:
+    connect, valid_type = PLACES[place]
     with connect(pair[0]) as connection:
-        connection.send(header(100, lawful_type) + bytes(40))
+        connection.send(header(100, valid_type) + bytes(40))
         connection.sock.shutdown(socket.SHUT_WR)
         connection.closed_by_the_agent()
 
 
 @pytest.mark.parametrize("place", ["peer port"])
-def test_a_stranger_that_says_nothing_is_shown_out(pair: list[AgentProcess], place: str) -> None:
+def test_idle_unauthenticated_connection_is_closed(pair: list[AgentProcess], place: str) -> None:
     with PLACES[place][0](pair[0]) as connection:
         connection.closed_by_the_agent()
 
 
-def test_a_hello_drop_by_drop_is_not_waited_for_for_ever(pair: list[AgentProcess]) -> None:
+def test_incomplete_hello_times_out(pair: list[AgentProcess]) -> None:
     with peer_connection(pair[0]) as connection:
         connection.send(header(1000, peer.PeerType.HELLO))
         connection.closed_by_the_agent()
 
 
-ANSWERS_ARE_NO_REQUESTS = [
+UNEXPECTED_MESSAGES = [
     ("control connection", peer.PeerType.GOT, b"\x90"),
     ("control connection", peer.PeerType.PINNED, msgspec.msgpack.encode(peer.Pinned(0, 0, b"", [], [], b"", ""))),
     ("control connection", peer.PeerType.GET, msgspec.msgpack.encode(peer.Get(1, [], 1))),
@@ -162,8 +162,8 @@ ANSWERS_ARE_NO_REQUESTS = [
 ]
 
 
-@pytest.mark.parametrize(("place", "message_type", "body"), ANSWERS_ARE_NO_REQUESTS)
-def test_a_message_that_does_not_belong_there_ends_the_connection(
+@pytest.mark.parametrize(("place", "message_type", "body"), UNEXPECTED_MESSAGES)
+def test_unexpected_message_type_closes_connection(
     pair: list[AgentProcess], place: str, message_type: int, body: bytes
 ) -> None:
     with PLACES[place][0](pair[0]) as connection:
@@ -171,26 +171,26 @@ def test_a_message_that_does_not_belong_there_ends_the_connection(
         connection.closed_by_the_agent()
 
 
-def test_an_engine_of_another_protocol_version_is_told_so(pair: list[AgentProcess]) -> None:
+def test_engine_with_unsupported_protocol_gets_error(pair: list[AgentProcess]) -> None:
     with engine_connection(pair[0], attach=False) as connection:
         connection.send(engine.CODEC.encode(engine.Attach(90, 99, "from the future", 1), 1))
         [error] = connection.closed_by_the_agent()
     assert isinstance(error, engine.EngineError) and "version" in error.message
 
 
-def test_a_peer_of_another_protocol_version_is_told_so(pair: list[AgentProcess]) -> None:
-    card = peer.Card(99, 1, peer.Address("127.0.0.1", 9), "", "elsewhere", [], ["tcp"], 7)
+def test_peer_with_unsupported_protocol_gets_error(pair: list[AgentProcess]) -> None:
+    card = peer.NodeMetadata(99, 1, peer.Address("127.0.0.1", 9), "", "elsewhere", [], ["tcp"], 7)
     with peer_connection(pair[0]) as connection:
         connection.send(peer.CODEC.encode(peer.Hello(90, 99, "default", "control", card)))
         words = connection.closed_by_the_agent()
     assert any(isinstance(m, peer.PeerError) for m in words)
 
 
-def test_a_data_connection_with_requests_heaped_up_is_closed(pair: list[AgentProcess]) -> None:
-    """One request at a time; what is sent ahead is bounded, in number and in bytes."""
+def test_pipelined_data_requests_are_bounded(pair: list[AgentProcess]) -> None:
+    """A data connection serves one request at a time and buffers only a bounded amount of pipelined requests."""
     keys = new_keys(8)
     a = pair[0]
-    assert all(a.open(LAYOUT).put(keys, blocks_of(keys, LAYOUT.block_bytes)))
+    assert all(a.open(LAYOUT).put(keys, blocks_of(keys, LAYOUT.block_bytes), deadline_ms=30_000))
     get = peer.CODEC.encode(peer.Get(LAYOUT.namespace, keys, 10_000), 1)
     with peer_connection(a, "data") as connection:
         connection.sock.setblocking(False)
@@ -200,26 +200,26 @@ def test_a_data_connection_with_requests_heaped_up_is_closed(pair: list[AgentPro
         while time.monotonic() < deadline and not ended:
             try:
                 sent += connection.sock.send(get * 64)
-                assert sent < 64 << 20, "the agent takes in requests without bound"
+                assert sent < 64 << 20, "the agent buffers requests without limit"
             except BlockingIOError:
-                break  # it stopped reading: as good as closing
+                break  # backpressure is as acceptable as closing
             except OSError:
                 ended = True
 
 
-def test_a_peer_that_asks_and_never_reads_costs_a_lease_and_no_more(pair: list[AgentProcess]) -> None:
-    """Its blocks are let go when its lease is over or its connection ends."""
+def test_lease_of_peer_that_never_reads_is_released(pair: list[AgentProcess]) -> None:
+    """The blocks are unpinned when the lease expires or the connection closes."""
     a = pair[0]
     keys = new_keys(32)
-    assert all(a.open(LAYOUT).put(keys, blocks_of(keys, LAYOUT.block_bytes)))
+    assert all(a.open(LAYOUT).put(keys, blocks_of(keys, LAYOUT.block_bytes), deadline_ms=30_000))
     with peer_connection(a, "data") as connection:
         connection.send(peer.CODEC.encode(peer.Get(LAYOUT.namespace, keys, 10_000), 1))
-        eventually(lambda: a.metric("p2pkv_leases") >= 1, why="the lease is there")
+        eventually(lambda: a.metric("p2pkv_leases") >= 1, why="the lease is granted")
     eventually(lambda: a.metric("p2pkv_leases") == 0, 8.0, why="the lease ends with the connection")
 
 
-def test_requests_of_an_engine_that_can_never_work_are_refused_one_by_one(pair: list[AgentProcess]) -> None:
-    """And the connection goes on: this is a bug of an engine, not of its protocol."""
+def test_invalid_engine_requests_are_rejected_individually(pair: list[AgentProcess]) -> None:
+    """The connection stays open, because these are invalid arguments rather than protocol violations."""
     namespace = LAYOUT.namespace
     keys = new_keys(2)
     with engine_connection(pair[0], layout=LAYOUT) as connection:
@@ -235,10 +235,10 @@ def test_requests_of_an_engine_that_can_never_work_are_refused_one_by_one(pair: 
         assert isinstance(got, engine.Got) and set(got.statuses) == {Status.MISS}
 
 
-def test_a_lease_of_somebody_else_cannot_be_given_back(pair: list[AgentProcess]) -> None:
+def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess]) -> None:
     a = pair[0]
     [key] = new_keys(1)
-    assert all(a.open(LAYOUT).put([key], blocks_of([key], LAYOUT.block_bytes)))
+    assert all(a.open(LAYOUT).put([key], blocks_of([key], LAYOUT.block_bytes), deadline_ms=30_000))
     with engine_connection(a, layout=LAYOUT) as holder, engine_connection(a, layout=LAYOUT) as other:
         got = holder.ask(engine.Get(LAYOUT.namespace, [key], 100))
         assert isinstance(got, engine.Got) and got.lease
@@ -246,11 +246,11 @@ def test_a_lease_of_somebody_else_cannot_be_given_back(pair: list[AgentProcess])
         assert isinstance(other.ask(engine.MatchKeys(LAYOUT.namespace, [key], False)), engine.Matched)
         assert a.metric("p2pkv_leases") >= 1
         holder.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
-        eventually(lambda: a.metric("p2pkv_leases") == 0, why="the holder's own word counts")
+        eventually(lambda: a.metric("p2pkv_leases") == 0, why="the lease's own client releases it")
 
 
-def test_requests_sent_ahead_are_all_answered(pair: list[AgentProcess]) -> None:
-    """Every one is answered, within its deadline or at once, however many were sent ahead."""
+def test_pipelined_requests_are_all_answered(pair: list[AgentProcess]) -> None:
+    """Every pipelined request gets either a result or a busy error."""
     with engine_connection(pair[0], layout=LAYOUT) as connection:
         for request_id in range(1, 400):
             message = engine.Get(LAYOUT.namespace, new_keys(1), 50)

@@ -1,4 +1,4 @@
-"""Nonsense on the HTTP endpoint: 4xx with words in it, never 5xx, and the agent goes on."""
+"""Tests that malformed HTTP requests get a descriptive 4xx, never a 5xx, and leave the agent healthy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.cluster]
 
 
 @pytest.fixture(autouse=True)
-def _still_well(pair: list[AgentProcess]) -> Iterator[None]:
+def _check_agent_healthy(pair: list[AgentProcess]) -> Iterator[None]:
     yield
     assert pair[0].http("/healthz") == (200, b"ok")
     layout = make_layout(4096)
@@ -51,13 +51,11 @@ BODIES = [
 
 
 @pytest.mark.parametrize(("path", "body", "status"), BODIES, ids=lambda v: str(v)[:40])
-def test_a_body_that_is_wrong_is_the_askers_fault(
-    pair: list[AgentProcess], path: str, body: bytes, status: int
-) -> None:
+def test_invalid_body_returns_4xx(pair: list[AgentProcess], path: str, body: bytes, status: int) -> None:
     got, answer = pair[0].http(path, body=body)
     assert 400 <= got < 500, answer
     assert got == status or {got, status} == {400, 422}
-    assert json.loads(answer), "says why"
+    assert json.loads(answer), "the response explains the error"
 
 
 @pytest.mark.parametrize(
@@ -70,12 +68,12 @@ def test_a_body_that_is_wrong_is_the_askers_fault(
         "/v1/blocks?limit=x",
     ],
 )
-def test_a_question_that_is_wrong_is_the_askers_fault(pair: list[AgentProcess], path: str) -> None:
+def test_invalid_path_or_query_returns_4xx(pair: list[AgentProcess], path: str) -> None:
     status, _ = pair[0].http(path)
     assert 400 <= status < 500
 
 
-def test_a_body_that_is_too_large_is_refused_by_its_announcement(pair: list[AgentProcess]) -> None:
+def test_oversized_content_length_returns_413(pair: list[AgentProcess]) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", pair[0].http_port, timeout=10)
     try:
         connection.putrequest("POST", "/query")
@@ -87,7 +85,7 @@ def test_a_body_that_is_too_large_is_refused_by_its_announcement(pair: list[Agen
         connection.close()
 
 
-def test_a_body_that_never_ends_is_cut_off(pair: list[AgentProcess]) -> None:
+def test_unbounded_chunked_body_is_rejected(pair: list[AgentProcess]) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", pair[0].http_port, timeout=20)
     try:
         connection.putrequest("POST", "/query")
@@ -118,22 +116,22 @@ def test_a_body_that_never_ends_is_cut_off(pair: list[AgentProcess]) -> None:
     ],
     ids=["zeros", "version", "headers without end", "tls"],
 )
-def test_what_is_not_http_is_answered_in_http_or_cut_off(pair: list[AgentProcess], data: bytes) -> None:
+def test_invalid_http_gets_4xx_or_disconnect(pair: list[AgentProcess], data: bytes) -> None:
     with socket.create_connection(("127.0.0.1", pair[0].http_port), timeout=10) as sock:
         try:
             sock.sendall(data)
             sock.shutdown(socket.SHUT_WR)
             answer = b""
-            while piece := sock.recv(65_536):
-                answer += piece
-        except OSError as error:  # cut off, before we had sent everything or before we could say that we had
+            while chunk := sock.recv(65_536):
+                answer += chunk
+        except OSError as error:  # the agent closed the connection before the send or shutdown finished
             assert error.errno in (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN)
             return
     assert not answer or answer.startswith(b"HTTP/1.1 4"), answer[:100]
 
 
-def test_engines_are_served_while_http_is_kept_busy_with_the_longest_question(pair: list[AgentProcess]) -> None:
-    """2 million tokens are the most that ``/query`` takes: seconds of hashing, for which no local get may wait."""
+def test_engines_are_served_during_largest_http_query(pair: list[AgentProcess]) -> None:
+    """Hashing 2 million tokens, the ``/query`` limit, takes seconds and must not block local gets."""
     a = pair[0]
     layout = make_layout(65_536, model="long", hash_algo="sha256", hash_seed="00" * 32)
     cache = a.open(layout)
@@ -141,13 +139,13 @@ def test_engines_are_served_while_http_is_kept_busy_with_the_longest_question(pa
     assert cache.put([key], [block_of(key, 65_536)]) == [True]
     body = json.dumps({"model": "long", "token_ids": [7] * 2_000_000}).encode()
     answers: list[tuple[int, bytes]] = []
-    asking = threading.Thread(target=lambda: answers.append(a.http("/query", body=body, timeout_s=60)))
+    query = threading.Thread(target=lambda: answers.append(a.http("/query", body=body, timeout_s=60)))
     out = bytearray(65_536)
     gets = 0
-    asking.start()
-    while asking.is_alive():
+    query.start()
+    while query.is_alive():
         assert cache.get_into([key], [out], deadline_ms=10_000) == [True]
         gets += 1
-    asking.join()
+    query.join()
     assert [status for status, _ in answers] == [200]
-    assert gets > 100, "each of them waited; thousands are usual"
+    assert gets > 100, "gets were blocked by the query; thousands are typical"

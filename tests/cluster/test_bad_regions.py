@@ -1,4 +1,4 @@
-"""Regions that are not what an engine says they are, and memory that goes away under a copy."""
+"""Tests for invalid engine memory regions, and for regions that are truncated during a copy."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def memory() -> Iterator[int]:
     os.close(fd)
 
 
-def refused(answer: object, *words: str) -> None:
+def assert_rejected(answer: object, *words: str) -> None:
     assert isinstance(answer, engine.EngineError) and answer.code == "invalid", answer
     assert all(word in answer.message for word in words), answer.message
 
@@ -58,39 +58,41 @@ def refused(answer: object, *words: str) -> None:
         (0, 0, SLOTS),
     ],
 )
-def test_a_region_that_is_smaller_than_it_says_is_refused(
+def test_region_smaller_than_declared_is_rejected(
     connection: RawConnection, memory: int, offset: int, slot_bytes: int, slots: int
 ) -> None:
-    refused(connection.ask(engine.MapRegion(1, offset, slot_bytes, slots), (memory,)), "smaller than it says")
+    assert_rejected(
+        connection.ask(engine.MapRegion(1, offset, slot_bytes, slots), (memory,)), "smaller than the declared size"
+    )
 
 
-def test_a_region_that_does_not_begin_at_a_page_is_refused(connection: RawConnection, memory: int) -> None:
-    refused(connection.ask(engine.MapRegion(1, 100, BLOCK, SLOTS - 1), (memory,)), "page size")
+def test_unaligned_region_is_rejected(connection: RawConnection, memory: int) -> None:
+    assert_rejected(connection.ask(engine.MapRegion(1, 100, BLOCK, SLOTS - 1), (memory,)), "page size")
 
 
-def test_a_region_must_be_memory(connection: RawConnection, tmp_path: Path) -> None:
+def test_region_must_be_memory(connection: RawConnection, tmp_path: Path) -> None:
     read_end, write_end = os.pipe()
     directory = os.open(tmp_path, os.O_RDONLY)
     device = os.open("/dev/zero", os.O_RDWR)
     event = os.eventfd(0)
     try:
         for fd in (read_end, write_end, directory, device, event, connection.sock.fileno()):
-            refused(connection.ask(engine.MapRegion(1, 0, BLOCK, 1), (fd,)))
+            assert_rejected(connection.ask(engine.MapRegion(1, 0, BLOCK, 1), (fd,)))
     finally:
         for fd in (read_end, write_end, directory, device, event):
             os.close(fd)
 
 
-def test_a_region_that_can_only_be_read_is_refused(connection: RawConnection, tmp_path: Path) -> None:
+def test_read_only_region_is_rejected(connection: RawConnection, tmp_path: Path) -> None:
     path = tmp_path / "region"
     path.write_bytes(bytes(SLOTS * BLOCK))
     with open(path, "rb") as file:
-        refused(connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (file.fileno(),)), "reading and writing")
+        assert_rejected(connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (file.fileno(),)), "reading and writing")
 
 
-def test_a_number_that_is_taken_is_refused_and_the_first_region_stays(connection: RawConnection, memory: int) -> None:
+def test_duplicate_region_id_is_rejected(connection: RawConnection, memory: int) -> None:
     assert isinstance(connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (memory,)), engine.Ok)
-    refused(connection.ask(engine.MapRegion(1, 0, BLOCK, 1), (memory,)), "taken")
+    assert_rejected(connection.ask(engine.MapRegion(1, 0, BLOCK, 1), (memory,)), "already in use")
     stored = connection.ask(engine.Store(NAMESPACE, new_keys(1), 1, [SLOTS - 1], 5000))
     assert isinstance(stored, engine.Done) and stored.statuses == bytes([Status.OK])
 
@@ -102,8 +104,8 @@ def test_regions_are_bounded(connection: RawConnection, memory: int) -> None:
     assert isinstance(answer, engine.EngineError) and answer.code == "busy"
 
 
-def held(agent: AgentProcess, file: int) -> int:
-    """How many descriptors of this file an agent has."""
+def open_descriptors(agent: AgentProcess, file: int) -> int:
+    """Count the agent's open descriptors for a file."""
     wanted, found = os.fstat(file), 0
     for name in os.listdir(f"/proc/{agent.pid}/fd"):
         with contextlib.suppress(OSError):  # it is being closed
@@ -111,15 +113,15 @@ def held(agent: AgentProcess, file: int) -> int:
     return found
 
 
-def test_a_region_in_several_files_needs_a_descriptor_for_each(
+def test_region_in_several_files_needs_a_descriptor_for_each(
     pair: list[AgentProcess], connection: RawConnection, memory: int
 ) -> None:
-    """They may come before the whole message has."""
+    """The descriptors may arrive before the rest of the message."""
 
-    refused(connection.ask(engine.MapRegion(1, 0, BLOCK, 1, [1, 1]), (memory,) * 2), "for each file")
+    assert_rejected(connection.ask(engine.MapRegion(1, 0, BLOCK, 1, [1, 1]), (memory,) * 2), "lacks a file descriptor")
     data = engine.CODEC.encode(engine.MapRegion(2, 0, BLOCK, 1, [1, 1]), 77)
     socket.send_fds(connection.sock, [data[:14]], (memory,) * 3)
-    eventually(lambda: held(pair[0], memory) == 3, why="they have come")
+    eventually(lambda: open_descriptors(pair[0], memory) == 3, why="the descriptors arrive")
     connection.send(data[14:])
     answer = connection.receive()
     assert answer is not None and isinstance(engine.CODEC.decode(answer), engine.Ok)
@@ -127,40 +129,40 @@ def test_a_region_in_several_files_needs_a_descriptor_for_each(
     assert isinstance(stored, engine.Done) and stored.statuses == bytes([Status.OK]) * 3
 
 
-def test_descriptors_that_nobody_asked_for_are_closed(pair: list[AgentProcess], memory: int) -> None:
+def test_unexpected_descriptors_are_closed(pair: list[AgentProcess], memory: int) -> None:
     with engine_connection(pair[0], layout=LAYOUT) as connection:
         for _ in range(50):
             answer = connection.ask(engine.MatchKeys(NAMESPACE, new_keys(1), False), (memory,) * 4)
             assert isinstance(answer, engine.Matched)
-        eventually(lambda: held(pair[0], memory) == 0, why="they are closed")
+        eventually(lambda: open_descriptors(pair[0], memory) == 0, why="the descriptors are closed")
 
 
 @pytest.mark.parametrize("slots", [[SLOTS], [0, 0xFFFF_FFFF], [0]])
-def test_slots_outside_the_region_are_refused(connection: RawConnection, memory: int, slots: list[int]) -> None:
-    """The last case: as many slots as keys."""
+def test_slots_outside_the_region_are_rejected(connection: RawConnection, memory: int, slots: list[int]) -> None:
+    """The last case has fewer slots than keys."""
     connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (memory,))
     keys = new_keys(2 if slots == [0] else len(slots))
-    refused(connection.ask(engine.Store(NAMESPACE, keys, 1, slots, 1000)))
-    refused(connection.ask(engine.Load(NAMESPACE, keys, 1, slots, 1000)))
+    assert_rejected(connection.ask(engine.Store(NAMESPACE, keys, 1, slots, 1000)))
+    assert_rejected(connection.ask(engine.Load(NAMESPACE, keys, 1, slots, 1000)))
 
 
-def test_a_region_whose_slots_are_smaller_than_a_block_is_refused(connection: RawConnection, memory: int) -> None:
+def test_region_whose_slots_are_smaller_than_a_block_is_rejected(connection: RawConnection, memory: int) -> None:
     connection.ask(engine.MapRegion(1, 0, BLOCK // 2, SLOTS), (memory,))
-    refused(connection.ask(engine.Store(NAMESPACE, new_keys(1), 1, [0], 1000)), "smaller than a block")
-    refused(connection.ask(engine.Load(NAMESPACE, new_keys(1), 1, [0], 1000)), "smaller than a block")
+    assert_rejected(connection.ask(engine.Store(NAMESPACE, new_keys(1), 1, [0], 1000)), "smaller than a block")
+    assert_rejected(connection.ask(engine.Load(NAMESPACE, new_keys(1), 1, [0], 1000)), "smaller than a block")
 
 
-def test_a_region_that_was_unmapped_is_gone(connection: RawConnection, memory: int) -> None:
+def test_unmapped_region_cannot_be_used(connection: RawConnection, memory: int) -> None:
     connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (memory,))
     assert isinstance(connection.ask(engine.UnmapRegion(1)), engine.Ok)
     assert isinstance(connection.ask(engine.UnmapRegion(1)), engine.Ok)
-    refused(connection.ask(engine.Store(NAMESPACE, new_keys(1), 1, [0], 1000)), "no such region")
+    assert_rejected(connection.ask(engine.Store(NAMESPACE, new_keys(1), 1, [0], 1000)), "no such region")
 
 
-def test_memory_that_is_cut_off_under_a_store_fails_only_the_blocks_behind_the_cut(
+def test_store_from_truncated_region_fails_only_missing_slots(
     pair: list[AgentProcess], connection: RawConnection, memory: int
 ) -> None:
-    """SIGBUS would end the agent; the guard makes it a status."""
+    """The SIGBUS guard turns the fault into a per-block status instead of crashing the agent."""
     keys = new_keys(SLOTS)
     with mmap.mmap(memory, SLOTS * BLOCK) as view:
         for slot, key in enumerate(keys):
@@ -176,27 +178,27 @@ def test_memory_that_is_cut_off_under_a_store_fails_only_the_blocks_behind_the_c
     assert out[:2] == blocks_of(keys[:2], BLOCK)
 
 
-def test_memory_that_is_cut_off_under_a_load_fails_only_the_blocks_behind_the_cut(
+def test_load_into_truncated_region_fails_only_missing_slots(
     pair: list[AgentProcess], connection: RawConnection, memory: int
 ) -> None:
     keys = new_keys(SLOTS)
-    assert all(pair[0].open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+    assert all(pair[0].open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (memory,))
     os.ftruncate(memory, 2 * BLOCK)
     done = connection.ask(engine.Load(NAMESPACE, keys, 1, list(range(SLOTS)), 5000))
     assert isinstance(done, engine.Done)
     assert list(done.statuses) == [Status.OK, Status.OK, Status.INVALID, Status.INVALID]
     assert os.pread(memory, 2 * BLOCK, 0) == b"".join(blocks_of(keys[:2], BLOCK))
-    said = pair[0].log().count("df -h /dev/shm")
+    logged = pair[0].log().count("df -h /dev/shm")
     connection.ask(engine.Load(NAMESPACE, keys, 1, list(range(SLOTS)), 5000))
-    assert said and pair[0].log().count("df -h /dev/shm") == said, "it is said, and once per region"
+    assert logged and pair[0].log().count("df -h /dev/shm") == logged, "logged once per region"
 
 
-def test_a_load_from_a_peer_into_memory_that_is_cut_off_keeps_the_pulled_blocks(
+def test_load_into_truncated_region_keeps_fetched_blocks(
     pair: list[AgentProcess], connection: RawConnection, memory: int
 ) -> None:
     keys = new_keys(2)
-    assert all(pair[1].open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+    assert all(pair[1].open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     here = pair[0].open(LAYOUT)
     visible(here, keys)
     connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (memory,))
@@ -210,8 +212,8 @@ def test_a_load_from_a_peer_into_memory_that_is_cut_off_keeps_the_pulled_blocks(
     assert out == blocks_of(keys, BLOCK)
 
 
-def test_an_engine_that_leaves_in_mid_store_publishes_nothing(pair: list[AgentProcess], memory: int) -> None:
-    """Its slots may change from that moment on."""
+def test_disconnect_during_store_publishes_no_corrupt_block(pair: list[AgentProcess], memory: int) -> None:
+    """The engine's slots may change as soon as it disconnects."""
     keys = new_keys(SLOTS)
     connection = engine_connection(pair[0], layout=LAYOUT)
     connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (memory,))
@@ -224,8 +226,8 @@ def test_an_engine_that_leaves_in_mid_store_publishes_nothing(pair: list[AgentPr
         assert not there or content == bytes(BLOCK)
 
 
-def test_a_region_is_never_another_ones_memory(cluster: Cluster, memory: int) -> None:
-    """The descriptor of a MAP_REGION that was refused must not be taken for that of the next one."""
+def test_descriptor_of_rejected_region_is_not_reused(cluster: Cluster, memory: int) -> None:
+    """The descriptor of a rejected MAP_REGION must not be used for the next MAP_REGION."""
     [agent] = cluster.start(1, http_on=False, settings={"engine.in_flight_max": 1})
     refused_fd, fd = os.memfd_create("refused"), os.memfd_create("mapped")
     try:
@@ -234,17 +236,17 @@ def test_a_region_is_never_another_ones_memory(cluster: Cluster, memory: int) ->
         with engine_connection(agent, layout=LAYOUT) as connection:
             own = engine.MapRegion(3, 0, BLOCK, SLOTS)
             assert isinstance(connection.ask(own, (memory,)), engine.Ok)
-            # One write, so that the second request is looked at while the first is still being worked on.
-            ahead = engine.CODEC.encode(engine.Store(NAMESPACE, new_keys(SLOTS), 3, list(range(SLOTS)), 5000), 101)
-            ahead += engine.CODEC.encode(engine.MapRegion(1, 0, BLOCK, 1), 102)
-            socket.send_fds(connection.sock, [ahead], [refused_fd])
+            # Send both in one write, so that the second request arrives while the first is in flight.
+            pipelined = engine.CODEC.encode(engine.Store(NAMESPACE, new_keys(SLOTS), 3, list(range(SLOTS)), 5000), 101)
+            pipelined += engine.CODEC.encode(engine.MapRegion(1, 0, BLOCK, 1), 102)
+            socket.send_fds(connection.sock, [pipelined], [refused_fd])
             answers = {}
             while len(answers) < 2:
                 frame = connection.receive()
                 assert frame is not None
                 answers[frame.request_id] = engine.CODEC.decode(frame)
             assert isinstance(answers[102], engine.EngineError) and answers[102].code == "busy"
-            # The refused one's neighbour is done when it is answered, or a moment later.
+            # The store may count as in flight briefly after its response, so retry.
             map_again = engine.MapRegion(2, 0, BLOCK, 1)
             eventually(lambda: isinstance(connection.ask(map_again, (fd,)), engine.Ok), why="the region is mapped")
             [key] = new_keys(1)
@@ -252,19 +254,19 @@ def test_a_region_is_never_another_ones_memory(cluster: Cluster, memory: int) ->
             assert isinstance(done, engine.Done) and done.statuses == bytes([Status.OK])
         out = bytearray(BLOCK)
         assert agent.open(LAYOUT).get_into([key], [out]) == [True]
-        assert out == b"M" * BLOCK, "the block holds the memory of a region that was refused"
+        assert out == b"M" * BLOCK, "the block was copied from the rejected region"
     finally:
         os.close(refused_fd)
         os.close(fd)
 
 
-def test_a_stray_descriptor_is_not_taken_for_a_regions(pair: list[AgentProcess], memory: int) -> None:
+def test_stray_descriptor_is_not_used_for_a_region(pair: list[AgentProcess], memory: int) -> None:
     with engine_connection(pair[0], layout=LAYOUT) as connection:
         assert isinstance(connection.ask(engine.MatchKeys(NAMESPACE, new_keys(1), False), (memory,)), engine.Matched)
-        refused(connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS)), "descriptor")
+        assert_rejected(connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS)), "descriptor")
 
 
-def test_a_put_that_is_refused_as_busy_leaves_no_memory_in_the_agent(cluster: Cluster) -> None:
+def test_busy_put_leaks_no_staging_memory(cluster: Cluster) -> None:
     [agent] = cluster.start(1, http_on=False)
     client = agent.client()
     cache = client.open(make_layout(4096), deadline_ms=10_000)

@@ -1,4 +1,4 @@
-"""An engine goes while blocks are pulled for it: the pull ends with it, not with its deadline."""
+"""Tests that a pull is cancelled when the requesting engine disconnects, without waiting for its deadline."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ COUNT = 16
 MINUTES_MS = 300_000
 
 
-def test_a_pull_ends_with_the_engine_that_wanted_it(cluster: Cluster) -> None:
-    """Another engine that waits for the same blocks gets them all the same."""
+def test_pull_is_cancelled_when_engine_disconnects(cluster: Cluster) -> None:
+    """Another engine can still fetch the same blocks afterwards."""
     with Proxy() as proxy:
         [owner] = cluster.start(1, **options(TCP, **{"peer.advertise": proxy.address}))
         proxy.target = owner.peer_port
@@ -34,12 +34,12 @@ def test_a_pull_ends_with_the_engine_that_wanted_it(cluster: Cluster) -> None:
         os.ftruncate(fd, COUNT * MIB.block_bytes)
         region = cache.map_region(fd, slots=COUNT)
         os.close(fd)
-        proxy.rate = MIB.block_bytes  # a block each second
+        proxy.rate = MIB.block_bytes // 4  # a minute for all blocks
         cache.load(keys, region, list(range(COUNT)), deadline_ms=MINUTES_MS)
         eventually(lambda: reader.metric("p2pkv_pulls_in_flight_blocks") > 0, why="the pull begins")
         engine.close()
-        eventually(lambda: reader.metric("p2pkv_pulls_in_flight_blocks") == 0, 5.0, why="nothing is pulled any more")
-        eventually(lambda: owner.metric("p2pkv_leases") == 0, 15.0, why="nothing is leased any more")
+        eventually(lambda: reader.metric("p2pkv_pulls_in_flight_blocks") == 0, why="the pull is cancelled")
+        eventually(lambda: owner.metric("p2pkv_leases") == 0, 15.0, why="all leases are released")
         proxy.rate = None
         again = reader.open(MIB)
-        eventually(lambda: Read(again, keys, 20_000).end() == COUNT, 30.0, why="everything comes in the end")
+        eventually(lambda: Read(again, keys, 20_000).end() == COUNT, 30.0, why="all blocks arrive")

@@ -1,4 +1,4 @@
-"""Real agents with a disk tier: what had to leave memory is served from there, also by the agent's next life."""
+"""Tests for agents with a disk tier: blocks evicted from memory are served from disk, even after a restart."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def start(cluster: Cluster, path: Path, **settings: object) -> AgentProcess:
 
 
 def read(cache: Cache, keys: list[bytes]) -> int:
-    """How many of them come; all that do are right."""
+    """Get blocks, verify their contents, and return the number of hits."""
     out = [bytearray(BLOCK) for _ in keys]
     statuses = cache.get_statuses(keys, out, 10_000)
     for key, block, status in zip(keys, out, statuses, strict=True):
@@ -40,33 +40,33 @@ def read(cache: Cache, keys: list[bytes]) -> int:
 
 
 def written(agent: AgentProcess, blocks: int) -> None:
-    """Wait until so many blocks are on the disk."""
+    """Wait until at least ``blocks`` blocks have been written to disk and no write is pending."""
     eventually(lambda: agent.metric("p2pkv_disk_written_blocks_total") >= blocks, 20.0)
     eventually(lambda: agent.metric("p2pkv_disk_waiting_blocks") == 0, 20.0)
 
 
-def test_what_left_memory_is_served_from_the_disk_and_by_the_next_life(cluster: Cluster, tmp_path: Path) -> None:
+def test_evicted_blocks_are_served_from_disk_across_restart(cluster: Cluster, tmp_path: Path) -> None:
     agent = start(cluster, tmp_path)
     cache, keys = agent.open(LAYOUT), new_keys(100)
-    for i, key in enumerate(keys):  # three times what memory has
+    for i, key in enumerate(keys):  # three times the arena's capacity
         assert cache.put([key], blocks_of([key], BLOCK)) == [True]
         written(agent, i - 30)
     assert cache.match(keys).local < 40 and cache.match(keys).anywhere == len(keys)
     for first in range(0, 100, 5):
-        eventually(lambda: agent.metric("p2pkv_disk_waiting_blocks") == 0)  # what has to go for these is on the disk
+        eventually(lambda: agent.metric("p2pkv_disk_waiting_blocks") == 0)  # evicted blocks have reached the disk
         assert read(cache, keys[first : first + 5]) == 5
     assert agent.terminate() == 0
     agent.launch()
     agent.ready()
     cache = agent.open(LAYOUT)
-    assert cache.match(keys).anywhere == len(keys), "also what was in memory alone when it stopped"
+    assert cache.match(keys).anywhere == len(keys), "includes blocks that were only in memory at shutdown"
     for first in range(0, 100, 5):
         eventually(lambda: agent.metric("p2pkv_disk_waiting_blocks") == 0)
         assert read(cache, keys[first : first + 5]) == 5
     assert agent.metric("p2pkv_disk_read_blocks_total") >= 60
 
 
-def test_a_peer_reads_what_is_on_the_disk_alone(cluster: Cluster, tmp_path: Path) -> None:
+def test_peer_reads_disk_only_blocks(cluster: Cluster, tmp_path: Path) -> None:
     owner = start(cluster, tmp_path)
     cache, keys = owner.open(LAYOUT), new_keys(60)
     for i, key in enumerate(keys):
@@ -81,11 +81,11 @@ def test_a_peer_reads_what_is_on_the_disk_alone(cluster: Cluster, tmp_path: Path
     assert reader.metric('p2pkv_peer_blocks_total{place="host",tier="ssd",transport="tcp"}') >= 28
 
 
-def test_a_peer_reads_what_an_agent_had_before_it_was_started_again(cluster: Cluster, tmp_path: Path) -> None:
-    """Although no engine has come back to it."""
+def test_peer_reads_disk_blocks_after_owner_restart(cluster: Cluster, tmp_path: Path) -> None:
+    """The owner serves its disk blocks even though no engine has reconnected to it."""
     owner = start(cluster, tmp_path)
     keys = new_keys(8)
-    assert all(owner.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+    assert all(owner.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     assert owner.terminate() == 0
     owner.launch()
     there = cluster.launch(seeds=(owner.ready().address,)).ready().open(LAYOUT)
@@ -93,7 +93,7 @@ def test_a_peer_reads_what_an_agent_had_before_it_was_started_again(cluster: Clu
     assert read(there, keys) == 8
 
 
-def test_a_killed_agent_finds_what_was_on_its_disk(cluster: Cluster, tmp_path: Path) -> None:
+def test_disk_blocks_survive_sigkill(cluster: Cluster, tmp_path: Path) -> None:
     agent = start(cluster, tmp_path)
     cache, keys = agent.open(LAYOUT), new_keys(60)
     for i, key in enumerate(keys):
@@ -107,7 +107,7 @@ def test_a_killed_agent_finds_what_was_on_its_disk(cluster: Cluster, tmp_path: P
     assert sum(read(cache, [key]) for key in keys) >= there >= 28
 
 
-def test_what_is_asked_for_once_is_not_written(cluster: Cluster, tmp_path: Path) -> None:
+def test_reused_policy_skips_blocks_used_once(cluster: Cluster, tmp_path: Path) -> None:
     agent = start(cluster, tmp_path, **{"disk.write": "reused", "disk.stop_s": 0})
     cache, hot, scan = agent.open(LAYOUT), new_keys(8), new_keys(320)  # ten times the memory
     cache.put(hot, blocks_of(hot, BLOCK))
@@ -117,15 +117,15 @@ def test_what_is_asked_for_once_is_not_written(cluster: Cluster, tmp_path: Path)
         assert all(cache.put(keys, blocks_of(keys, BLOCK), deadline_ms=10_000))
         eventually(lambda: agent.metric("p2pkv_disk_waiting_blocks") == 0)
     assert read(cache, hot) == len(hot)
-    assert agent.metric("p2pkv_disk_written_blocks_total") <= 8 + 16, "the hot ones, and a twentieth of the scan"
+    assert agent.metric("p2pkv_disk_written_blocks_total") <= 8 + 16, "the hot blocks plus 5% of the scan"
 
 
-def test_blocks_written_through_to_two_disks_outlive_a_crash_and_a_third_disk(cluster: Cluster, tmp_path: Path) -> None:
+def test_write_through_survives_crash_and_added_disk(cluster: Cluster, tmp_path: Path) -> None:
     def on(*names: str) -> AgentProcess:
         paths = ",".join((tmp_path / name).as_uri() for name in names)
         return start(cluster, tmp_path, **{"disk.path": paths, "disk.write": "through"})
 
-    agent, keys = on("a", "b"), new_keys(12)  # memory has room for all
+    agent, keys = on("a", "b"), new_keys(12)  # all blocks fit in memory
     assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=10_000))
     written(agent, len(keys))
     agent.kill()
@@ -134,7 +134,7 @@ def test_blocks_written_through_to_two_disks_outlive_a_crash_and_a_third_disk(cl
     assert agent.metric("p2pkv_disk_bytes") == 3 * (256 << 20) and (tmp_path / "c" / "blocks").exists()
 
 
-def test_a_directory_that_is_deleted_under_an_agent_is_named(cluster: Cluster, tmp_path: Path) -> None:
+def test_deleted_disk_directory_is_logged(cluster: Cluster, tmp_path: Path) -> None:
     agent = start(cluster, tmp_path / "disk")
     shutil.rmtree(tmp_path / "disk")
     eventually(lambda: f"the disk tier's files in {tmp_path / 'disk'} were deleted" in agent.log())

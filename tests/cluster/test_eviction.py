@@ -1,4 +1,4 @@
-"""What a real agent keeps of what engines ask for, and the trace that it records of that."""
+"""Tests for a real agent's eviction policies and request trace recording."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.trace import read
+from p2pkv.bench.harness.trace import read
 from p2pkv.client.cache import Cache
 from tests.cluster.agents import Cluster, eventually, make_layout
 from tests.cluster.blocks import blocks_of, new_keys
@@ -22,28 +22,28 @@ pytestmark = [pytest.mark.cluster]
 SIZE = 262_144
 
 
-def ask(cache: Cache, keys: list[bytes]) -> int:
-    """As engines do: ask who has a prompt, and store what was missing. How many blocks were here."""
+def request_prompt(cache: Cache, keys: list[bytes]) -> int:
+    """Look up a prompt and store its missing blocks, as an engine does. Return the number of local hits."""
     here = cache.match(keys).local
-    assert all(cache.put(keys[here:], blocks_of(keys[here:], SIZE)))
+    assert all(cache.put(keys[here:], blocks_of(keys[here:], SIZE), deadline_ms=30_000))
     return here
 
 
 @pytest.mark.parametrize("policy", ["ours", "lru"])
-def test_prompts_that_go_on_outlive_those_that_come_once(cluster: Cluster, policy: str) -> None:
-    """256 blocks fit."""
+def test_reused_prompts_outlive_one_off_prompts(cluster: Cluster, policy: str) -> None:
+    """The arena holds 256 blocks."""
     [agent] = cluster.start(settings={"store.capacity": "64MiB", "store.eviction": policy})
-    cache, talk = agent.open(make_layout(SIZE)), new_keys(30)
-    found = [ask(cache, talk)]
+    cache, conversation = agent.open(make_layout(SIZE)), new_keys(30)
+    found = [request_prompt(cache, conversation)]
     for _ in range(20):
         for _ in range(20):
-            ask(cache, new_keys(15))
-        found.append(ask(cache, talk))
+            request_prompt(cache, new_keys(15))
+        found.append(request_prompt(cache, conversation))
     assert agent.metric("p2pkv_evictions_total") > 4_000
     assert sum(found[11:]) >= 0.95 * 10 * 30 if policy == "ours" else not any(found), found
 
 
-def test_a_recorded_trace_can_be_simulated(cluster: Cluster, tokens: Path, tmp_path: Path) -> None:  # noqa: F811
+def test_recorded_trace_can_be_simulated(cluster: Cluster, tokens: Path, tmp_path: Path) -> None:  # noqa: F811
     [agent] = cluster.start(settings={"http.tokens": tokens})
     trace, keys = tmp_path / "trace.jsonl.gz", new_keys(8)
     refused = command("record", str(trace), "--for", "1s", agent=agent)
@@ -56,10 +56,10 @@ def test_a_recorded_trace_can_be_simulated(cluster: Cluster, tokens: Path, tmp_p
     eventually(trace.exists, 30)
     cache = agent.open(make_layout(SIZE))
     for length in (5, 8, 8):
-        ask(cache, keys[:length])
+        request_prompt(cache, keys[:length])
     recording.send_signal(signal.SIGINT)
-    said, errors = recording.communicate(timeout=60)
-    assert (recording.returncode, said) == (0, f"{trace}: 3 requests.\n"), errors
+    output, errors = recording.communicate(timeout=60)
+    assert (recording.returncode, output) == (0, f"{trace}: 3 requests.\n"), errors
     assert trace.stat().st_mode & 0o777 == 0o600
     requests = read(trace)
     assert [request.chain for request in requests] == [list(range(5)), list(range(8)), list(range(8))]

@@ -1,4 +1,4 @@
-"""A reader that stops or dies in mid pull: what its leases held is free again when they are over, all of it."""
+"""Tests that an owner reclaims all leased memory after a reader hangs or dies during a pull."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.proxy import Proxy
 from tests.cluster.test_peer_faults import MIB, Read, put
-from tests.cluster.test_slot_reuse import held_up
+from tests.cluster.test_slot_reuse import blocked_transfer
 from tests.cluster.transports import NIXL, TCP, options
 
 pytestmark = [pytest.mark.cluster]
@@ -18,12 +18,12 @@ TTL_MS = 1_500
 PINNED = 'p2pkv_arena_used_bytes{use="pinned"}'
 
 
-@pytest.mark.parametrize("fate", ["stands still", "is killed"])
+@pytest.mark.parametrize("fate", ["is stopped", "is killed"])
 @pytest.mark.parametrize("kind", [TCP, NIXL])
-def test_memory_that_was_held_for_a_reader_returns(cluster: Cluster, kind: str, fate: str) -> None:
-    """Without an end of leases the owner could store nothing there any more: here all of its arena is filled anew.
+def test_leased_memory_is_reclaimed_after_reader_failure(cluster: Cluster, kind: str, fate: str) -> None:
+    """Refill the owner's whole arena to prove that no slot stays pinned after the lease expires.
 
-    The bytes are kept from arriving, so that the reader is in mid pull for certain when it stops.
+    The transfer is blocked, so that the pull is certain to be in flight when the reader stops.
     """
     patient = {"store.lease_ttl_ms": TTL_MS, "transport.stall_ms": 20_000}
     with Proxy() as proxy:
@@ -35,17 +35,17 @@ def test_memory_that_was_held_for_a_reader_returns(cluster: Cluster, kind: str, 
         cache = reader.open(MIB)
         first = put(owner, MIB, 1)
         visible(cache, first)
-        assert Read(cache, first, 10_000).end() == 1, "connected, over either transport"
+        assert Read(cache, first, 10_000).end() == 1, "the warm-up read succeeds"
         keys = put(owner, MIB, COUNT)
         visible(cache, keys)
-        with held_up(kind, reader, proxy):
+        with blocked_transfer(kind, reader, proxy):
             read = Read(cache, keys, 3_000)
             eventually(lambda: owner.metric("p2pkv_leases") > 0, why="the owner holds the blocks")
             reader.stop_tree()
             assert not read.over and owner.metric("p2pkv_leases") > 0 and owner.metric(PINNED) > 0
             if fate == "is killed":
                 reader.kill()
-            eventually(lambda: owner.metric("p2pkv_leases") == 0, 4 * TTL_MS / 1000, why="the lease is over")
+            eventually(lambda: owner.metric("p2pkv_leases") == 0, 4 * TTL_MS / 1000, why="the lease expires")
             assert owner.metric(PINNED) == 0
             filled = owner.open(MIB)
             room = int(owner.metric("p2pkv_arena_bytes")) // MIB.block_bytes

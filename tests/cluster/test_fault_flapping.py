@@ -1,78 +1,73 @@
-"""A source that comes and goes all the time: every read is right or a miss, soon, and each flap costs little."""
+"""Tests for a flapping source: every read promptly returns correct data or a miss."""
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
-from tests.cluster.agents import Cluster, alive_peers, eventually, visible
+from tests.cluster.agents import FOREVER_MS, Cluster, alive_peers, eventually, visible
 from tests.cluster.blocks import block_of, new_keys
-from tests.cluster.test_peer_faults import SLACK_S, SMALL, Read, owner_and_reader, put
+from tests.cluster.test_peer_faults import SMALL, Read, owner_and_reader, put
 from tests.cluster.transports import NIXL, NIXL_TCP, TCP, options
 
 pytestmark = [pytest.mark.cluster]
 
 FLAPS = 6
-LIVES = 2
+RESTARTS = 2
 BATCH = 4
-DEADLINE_S = 20.0
-HIDDEN_AFTER_MS = 1_500
-"""Without a word: who waits for the source's blocks then is told that they do not come."""
+UNREACHABLE_AFTER_MS = 1_500
+"""Milliseconds without a heartbeat before the source is marked unreachable and pending reads from it fail."""
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
-def test_a_source_that_stops_and_goes_on_again_and_again_costs_little_each_time(cluster: Cluster, kind: str) -> None:
-    """It is waited for until it is hidden, and only once: else each of these reads would take until its deadline."""
+def test_repeatedly_paused_source_times_out_once_per_pause(cluster: Cluster, kind: str) -> None:
+    """Only the first read waits for the source to be marked unreachable; later reads do not contact it."""
     owner, reader = owner_and_reader(
-        cluster, kind, **{"peer.silence_ms": HIDDEN_AFTER_MS, "peer.heartbeat_ms": HIDDEN_AFTER_MS // 15}
+        cluster, kind, **{"peer.silence_ms": UNREACHABLE_AFTER_MS, "peer.heartbeat_ms": UNREACHABLE_AFTER_MS // 15}
     )
     all_keys = put(owner, SMALL, (3 * FLAPS + 2) * BATCH)
     keys = iter(all_keys)
     cache = reader.open(SMALL)
 
     def read() -> Read:
-        return Read(cache, [next(keys) for _ in range(BATCH)], int(DEADLINE_S * 1000))
+        return Read(cache, [next(keys) for _ in range(BATCH)], FOREVER_MS)
 
     visible(cache, all_keys)
     warm = read()
     assert warm.end() == BATCH
     for flap in range(FLAPS):
         owner.stop_tree()
-        began = time.monotonic()
-        for _ in range(2):
-            assert read().end() == 0
+        assert read().end() == 0
+        pulls = reader.pulls()
+        assert read().end() == 0
+        assert reader.pulls() == pulls, f"the unresponsive source was contacted again in flap {flap}"
         owner.continue_tree()
-        read().end()  # it may not have been found out yet that the source is back
-        assert time.monotonic() - began < HIDDEN_AFTER_MS / 1000 + 3 * SLACK_S, f"flap {flap}"
-        assert Read(cache, warm.keys, 5_000).end() == BATCH, "what is here stays here"
-    eventually(lambda: owner.node in alive_peers(reader), 20.0, why="the source is heard again")
+        read().end()  # the reader may not have noticed the recovery yet
+        assert Read(cache, warm.keys, 5_000).end() == BATCH, "fetched blocks remain local"
+    eventually(lambda: owner.node in alive_peers(reader), 20.0, why="the source is alive again")
     last = [next(keys) for _ in range(BATCH)]
     visible(cache, last)
-    eventually(lambda: Read(cache, last, 5_000).end() == BATCH, 30.0, why="the source is asked again")
+    eventually(lambda: Read(cache, last, 5_000).end() == BATCH, 30.0, why="the source serves reads again")
     assert reader.metric("p2pkv_rejected_blocks_total") == 0
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL])
-def test_a_source_that_is_killed_and_restarted_again_and_again_is_found_each_time(cluster: Cluster, kind: str) -> None:
-    """Each life's blocks are read from that life; what an earlier one had is a miss, at once."""
+def test_repeatedly_restarted_source_is_rediscovered(cluster: Cluster, kind: str) -> None:
+    """Blocks stored after each restart are readable, and blocks from earlier runs are immediate misses."""
     [owner] = cluster.start(1, **options(kind, state_dir=cluster.directory / "state"))
     [reader] = cluster.start(1, seeds=(owner.address,), **options(kind))
-    owner.arguments[owner.arguments.index("--peer-port") + 1] = str(owner.peer_port)  # it keeps its place in the cell
+    owner.arguments[owner.arguments.index("--peer-port") + 1] = str(owner.peer_port)  # keep the same address
     cache = reader.open(SMALL)
     lost: list[bytes] = []
-    for _ in range(LIVES):
+    for _ in range(RESTARTS):
         cluster.connected()
         keys = put(owner, SMALL, 2 * BATCH)
         visible(cache, keys)
         first = keys[:BATCH]
-        eventually(lambda k=first: Read(cache, k, 10_000).end() == BATCH, 20.0, why="this life is asked")  # type: ignore[misc]
+        eventually(lambda k=first: Read(cache, k, 10_000).end() == BATCH, 20.0, why="the new run serves reads")  # type: ignore[misc]
         node = owner.node
         owner.kill()
         lost += keys[BATCH:]
-        began = time.monotonic()
-        assert Read(cache, lost, 20_000).end() == 0
-        assert time.monotonic() - began < 3 * SLACK_S
+        assert Read(cache, lost, FOREVER_MS).end() == 0
         owner.launch()
         assert Read(cache, lost, 10_000).end() == 0
         assert owner.ready().node == node
@@ -80,4 +75,4 @@ def test_a_source_that_is_killed_and_restarted_again_and_again_is_found_each_tim
     [key] = keys = new_keys(1)
     assert owner.open(SMALL).put(keys, [block_of(key, SMALL.block_bytes)]) == [True]
     visible(cache, keys)
-    eventually(lambda: Read(cache, keys, 5_000).end() == 1, 10.0, why="the last life is asked")
+    eventually(lambda: Read(cache, keys, 5_000).end() == 1, 10.0, why="the last run serves reads")

@@ -1,9 +1,8 @@
-"""Gets of engines: what is here, at peers, or nowhere; and how long blocks are held for them."""
+"""Tests for engine gets of local, remote and missing blocks, and for the leases that gets hold."""
 
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 
 import msgspec
@@ -14,7 +13,7 @@ from p2pkv.client.cache import Cache
 from p2pkv.types import Status
 from p2pkv.wire import engine
 from p2pkv.wire.frame import encode
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
+from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
 from tests.cluster.raw import RawConnection, engine_connection, gets_connection
@@ -24,7 +23,7 @@ pytestmark = [pytest.mark.cluster]
 BLOCK = 65_536
 LAYOUT = make_layout(BLOCK)
 HITS = 'p2pkv_get_blocks_total{source="local"}'
-CAME = 'p2pkv_get_blocks_total{source="peer"}'
+PEER_HITS = 'p2pkv_get_blocks_total{source="peer"}'
 MISSES = 'p2pkv_get_blocks_total{source="miss"}'
 PULLED = "p2pkv_pulled_blocks_total"
 IN_FLIGHT = "p2pkv_pulls_in_flight_blocks"
@@ -35,13 +34,13 @@ Connect = Callable[[AgentProcess], RawConnection]
 
 @pytest.fixture(params=[engine_connection, gets_connection], ids=["one socket", "a second socket"])
 def connect(request: pytest.FixtureRequest) -> Connect:
-    """A connection that GETs are sent on, with the layout open: as engines do it now, and as earlier ones do."""
+    """Provide a factory for GET connections, using the current protocol or the older secondary socket."""
     return lambda agent: request.param(agent, layout=LAYOUT)
 
 
 def put(agent: AgentProcess, count: int) -> list[bytes]:
     keys = new_keys(count)
-    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     return keys
 
 
@@ -53,51 +52,51 @@ def read(cache: Cache, keys: list[bytes], deadline_ms: int = 10_000) -> list[Sta
     return statuses
 
 
-def test_what_is_here_is_given_and_counted(pair: list[AgentProcess]) -> None:
+def test_local_hits_are_returned_and_counted(pair: list[AgentProcess]) -> None:
     keys, hits = put(pair[0], 20), pair[0].metric(HITS)
     assert read(pair[0].open(LAYOUT), keys) == [Status.OK] * 20
-    pair[0].counted(HITS, hits + 20)
+    pair[0].wait_for_counter(HITS, hits + 20)
 
 
-def test_what_is_here_is_asked_for_where_the_directory_is_not_given_out(cluster: Cluster) -> None:
+def test_local_hits_work_without_shared_directory(cluster: Cluster) -> None:
     [agent] = cluster.start(1, settings={"engine.directory": False})
     keys = put(agent, 20)
     assert read(agent.open(LAYOUT), keys) == [Status.OK] * 20
-    agent.counted(HITS, 20)
+    agent.wait_for_counter(HITS, 20)
 
 
-def test_of_what_is_here_in_part_the_rest_is_asked_for(pair: list[AgentProcess]) -> None:
+def test_get_mixes_local_remote_and_missing_blocks(pair: list[AgentProcess]) -> None:
     cache = pair[1].open(LAYOUT)
-    mine, theirs, nobodys = put(pair[1], 3), put(pair[0], 3), new_keys(2)
+    mine, theirs, missing = put(pair[1], 3), put(pair[0], 3), new_keys(2)
     visible(cache, theirs)
-    keys = [mine[0], theirs[0], nobodys[0], mine[1], theirs[1], nobodys[1], mine[2], theirs[2]]
-    expected = [Status.MISS if key in nobodys else Status.OK for key in keys]
+    keys = [mine[0], theirs[0], missing[0], mine[1], theirs[1], missing[1], mine[2], theirs[2]]
+    expected = [Status.MISS if key in missing else Status.OK for key in keys]
     assert read(cache, keys) == expected
 
 
-def test_what_a_peer_has_is_pulled_once_and_is_ours_then(pair: list[AgentProcess]) -> None:
+def test_remote_blocks_are_fetched_once_and_cached(pair: list[AgentProcess]) -> None:
     cache = pair[1].open(LAYOUT)
     keys = put(pair[0], 20)
     visible(cache, keys)
-    pulled, came, hits = (pair[1].metric(name) for name in (PULLED, CAME, HITS))
+    pulled, peer_hits, hits = (pair[1].metric(name) for name in (PULLED, PEER_HITS, HITS))
     for key in keys:
         assert read(cache, [key]) == [Status.OK]
-    pair[1].counted(PULLED, pulled + 20)
-    pair[1].counted(CAME, came + 20)
-    assert pair[1].metric(HITS) == hits, "what came is no local hit"
+    pair[1].wait_for_counter(PULLED, pulled + 20)
+    pair[1].wait_for_counter(PEER_HITS, peer_hits + 20)
+    assert pair[1].metric(HITS) == hits, "fetched blocks do not count as local hits"
     assert cache.match(keys).local == 20
-    eventually(lambda: len(pair[0].open(LAYOUT).match(keys).nodes) == 2, why="and the first agent hears so")
+    eventually(lambda: len(pair[0].open(LAYOUT).match(keys).nodes) == 2, why="the owner learns of the new copy")
 
 
-def test_a_key_that_is_named_twice_comes_twice(pair: list[AgentProcess]) -> None:
+def test_duplicate_key_is_returned_twice(pair: list[AgentProcess]) -> None:
     cache = pair[1].open(LAYOUT)
     [key, other] = put(pair[0], 2)
     visible(cache, [key, other])
     assert read(cache, [key, other, key]) == [Status.OK] * 3
 
 
-def test_a_block_that_arrives_with_a_flipped_bit_is_rejected_once(cluster: Cluster) -> None:
-    """The node that sent it is not asked for this block again until it has looked at its copy."""
+def test_block_that_arrives_with_a_flipped_bit_is_rejected_once(cluster: Cluster) -> None:
+    """The block is not requested from the sender again until the sender has verified its copy."""
     with Proxy() as proxy:
         [owner] = cluster.start(1, settings={"peer.advertise": proxy.address})
         proxy.target = owner.peer_port
@@ -110,8 +109,8 @@ def test_a_block_that_arrives_with_a_flipped_bit_is_rejected_once(cluster: Clust
         assert read(cache, [bad]) == [Status.REJECTED]
         assert proxy.flipped == 1
         assert read(cache, [good]) == [Status.OK]
-        reader.counted("p2pkv_rejected_blocks_total", 1)
-        eventually(lambda: read(cache, [bad]) == [Status.OK], why="the owner has looked: its block is good")
+        reader.wait_for_counter("p2pkv_rejected_blocks_total", 1)
+        eventually(lambda: read(cache, [bad]) == [Status.OK], why="the owner has verified its copy")
 
 
 def test_two_engines_that_want_the_same_block_pull_it_once(pair: list[AgentProcess]) -> None:
@@ -131,31 +130,31 @@ def test_two_engines_that_want_the_same_block_pull_it_once(pair: list[AgentProce
     for thread in threads:
         thread.join()
     assert answers == [[Status.OK] * 200] * 4
-    eventually(lambda: pair[1].metric(PULLED) >= before + 200, why="all are counted")
+    eventually(lambda: pair[1].metric(PULLED) >= before + 200, why="all pulled blocks are counted")
     assert pair[1].metric(PULLED) == before + 200
 
 
-def at_rest(agent: AgentProcess) -> float:
-    """Wait until earlier readers have given back what they held: they need not hurry. How much is held then."""
-    eventually(lambda: agent.metric(LEASES) == 0, why="earlier readers give back their leases")
+def wait_for_no_leases(agent: AgentProcess) -> float:
+    """Wait until earlier readers have released their leases, and return the lease count (0)."""
+    eventually(lambda: agent.metric(LEASES) == 0, why="earlier readers release their leases")
     return 0.0
 
 
-def test_a_lease_holds_until_it_is_given_back(pair: list[AgentProcess], connect: Connect) -> None:
+def test_lease_is_held_until_released(pair: list[AgentProcess], connect: Connect) -> None:
     keys = put(pair[0], 3)
-    before = at_rest(pair[0])
+    before = wait_for_no_leases(pair[0])
     with connect(pair[0]) as raw:
         got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
         assert isinstance(got, engine.Got) and got.lease and not got.more
         assert bytes(got.statuses) == bytes([Status.OK] * 3) and got.indices == [0, 1, 2]
         assert pair[0].metric(LEASES) == before + 1
         raw.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
-        eventually(lambda: pair[0].metric(LEASES) == before, why="it is given back")
+        eventually(lambda: pair[0].metric(LEASES) == before, why="the lease is released")
 
 
-def test_nobody_gives_back_what_another_holds(pair: list[AgentProcess], connect: Connect) -> None:
+def test_client_cannot_release_another_clients_lease(pair: list[AgentProcess], connect: Connect) -> None:
     keys = put(pair[0], 1)
-    at_rest(pair[0])
+    wait_for_no_leases(pair[0])
     with connect(pair[0]) as raw, connect(pair[0]) as thief:
         got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
         assert isinstance(got, engine.Got)
@@ -164,30 +163,30 @@ def test_nobody_gives_back_what_another_holds(pair: list[AgentProcess], connect:
         assert isinstance(thief.ask(engine.Get(LAYOUT.namespace, new_keys(1), 1)), engine.Got)
         assert pair[0].metric(LEASES) == held
         raw.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
-        at_rest(pair[0])
+        wait_for_no_leases(pair[0])
 
 
-def test_a_lease_that_is_given_back_with_the_last_breath_is_given_back(pair: list[AgentProcess]) -> None:
-    """The agent may hear of the end of the connection before it reads the RELEASE on the other one."""
-    keys = put(pair[0], 1)
-    before = at_rest(pair[0])
+def test_lease_released_just_before_disconnect_is_freed(cluster: Cluster) -> None:
+    """The agent may see the main connection close before it reads the RELEASE on the secondary socket."""
+    [agent] = cluster.start(1, settings={"store.lease_ttl_ms": FOREVER_MS})
+    keys = put(agent, 1)
     for _ in range(50):
-        with gets_connection(pair[0], layout=LAYOUT) as raw:
+        with gets_connection(agent, layout=LAYOUT) as raw:
             got = raw.ask(engine.Get(LAYOUT.namespace, keys, 1_000))
             assert isinstance(got, engine.Got) and raw.control is not None
             raw.send(engine.CODEC.encode(engine.ReleaseLease(got.lease)))
             raw.control.sock.close()
-    eventually(lambda: pair[0].metric(LEASES) == before, 3.0, why="all are given back")
+    eventually(lambda: agent.metric(LEASES) == 0, why="all leases are released")
 
 
-def test_a_namespace_that_was_not_opened_is_refused(pair: list[AgentProcess], connect: Connect) -> None:
+def test_namespace_that_was_not_opened_is_rejected(pair: list[AgentProcess], connect: Connect) -> None:
     with connect(pair[0]) as raw:
         answer = raw.ask(engine.Get(LAYOUT.namespace ^ 1, new_keys(1), 1_000))
         assert isinstance(answer, engine.EngineError) and answer.code == "invalid"
-        assert isinstance(raw.ask(engine.Get(LAYOUT.namespace, new_keys(1), 10)), engine.Got), "and it goes on"
+        assert isinstance(raw.ask(engine.Get(LAYOUT.namespace, new_keys(1), 10)), engine.Got), "still connected"
 
 
-@pytest.mark.parametrize("rest", [[0xFFFF], [0, False], [1, True, "what other versions say", [2]]])
+@pytest.mark.parametrize("rest", [[0xFFFF], [0, False], [1, True, "a field of another version", [2]]])
 def test_fields_of_other_versions_are_ignored(pair: list[AgentProcess], connect: Connect, rest: list[object]) -> None:
     keys = put(pair[0], 1)
     body = msgspec.msgpack.encode([LAYOUT.namespace, keys, 1_000, *rest])
@@ -199,7 +198,7 @@ def test_fields_of_other_versions_are_ignored(pair: list[AgentProcess], connect:
         assert isinstance(got, engine.Got) and bytes(got.statuses) == bytes([Status.OK])
 
 
-def test_a_get_byte_by_byte_is_a_get(pair: list[AgentProcess], connect: Connect) -> None:
+def test_get_sent_byte_by_byte_is_answered(pair: list[AgentProcess], connect: Connect) -> None:
     keys = put(pair[0], 1)
     with connect(pair[0]) as raw:
         for byte in engine.CODEC.encode(engine.Get(LAYOUT.namespace, keys, 1_000), 7):
@@ -208,7 +207,7 @@ def test_a_get_byte_by_byte_is_a_get(pair: list[AgentProcess], connect: Connect)
         assert frame is not None and frame.request_id == 7
 
 
-def test_many_gets_sent_ahead_are_all_answered(pair: list[AgentProcess], connect: Connect) -> None:
+def test_pipelined_gets_are_all_answered(pair: list[AgentProcess], connect: Connect) -> None:
     keys = put(pair[0], 4)
     with connect(pair[0]) as raw:
         frames = [engine.CODEC.encode(engine.Get(LAYOUT.namespace, keys, 1_000), i + 1) for i in range(200)]
@@ -216,7 +215,7 @@ def test_many_gets_sent_ahead_are_all_answered(pair: list[AgentProcess], connect
         assert sorted(f.request_id for f in (raw.receive() for _ in range(200)) if f is not None) == list(range(1, 201))
 
 
-def test_an_engine_that_goes_away_in_mid_get_leaves_nothing_behind(pair: list[AgentProcess], connect: Connect) -> None:
+def test_disconnect_during_get_leaks_nothing(pair: list[AgentProcess], connect: Connect) -> None:
     cache = pair[1].open(LAYOUT)
     keys = put(pair[0], 40)
     visible(cache, keys)
@@ -227,37 +226,35 @@ def test_an_engine_that_goes_away_in_mid_get_leaves_nothing_behind(pair: list[Ag
     assert read(cache, keys) == [Status.OK] * 40, "no slot is still being written"
 
 
-def test_a_peer_that_stands_still_is_a_miss_in_time(cluster: Cluster) -> None:
-    pair = cluster.start(2, settings={"transport.stall_ms": 10_000})
+def test_stopped_peer_causes_miss_before_deadline(cluster: Cluster) -> None:
+    pair = cluster.start(2, settings={"transport.stall_ms": FOREVER_MS})
     cluster.connected()
     cache = pair[1].open(LAYOUT)
     keys = put(pair[0], 2)
     visible(cache, keys)
     pair[0].stop_tree()
     try:
-        started = time.monotonic()
-        assert Status.OK not in read(cache, keys[:1], 10_000)
-        first_s = time.monotonic() - started
-        assert first_s < 5.0
-        assert Status.OK not in read(cache, keys[1:], 10_000)
-        assert time.monotonic() - started - first_s < 5.0, "it is not asked again before it has been heard from"
+        assert Status.OK not in read(cache, keys[:1], FOREVER_MS)
+        pulls = pair[1].pulls()
+        assert read(cache, keys[1:], FOREVER_MS) == [Status.MISS]
+        assert pair[1].pulls() == pulls, "an unreachable peer is not contacted"
     finally:
         pair[0].continue_tree()
-    eventually(lambda: read(cache, keys) == [Status.OK] * 2, why="it is back")
+    eventually(lambda: read(cache, keys) == [Status.OK] * 2, why="the peer serves reads again")
 
 
-def test_what_nobody_has_is_a_miss_and_counted(pair: list[AgentProcess]) -> None:
-    """Behind what is here, too, and in a long chain."""
+def test_missing_blocks_are_counted_as_misses(pair: list[AgentProcess]) -> None:
+    """Cover misses on their own, after local hits, and in a long chain."""
     cache, keys = pair[0].open(LAYOUT), put(pair[0], 3)
     misses = pair[0].metric(MISSES)
     assert read(cache, new_keys(2)) == [Status.MISS] * 2
     assert read(cache, keys + new_keys(4)) == [Status.OK] * 3 + [Status.MISS] * 4
     out = [bytearray(BLOCK)] * 5_000
     assert set(cache.get_statuses(new_keys(5_000), out, 10_000)) == {Status.MISS}
-    pair[0].counted(MISSES, misses + 5_006)
+    pair[0].wait_for_counter(MISSES, misses + 5_006)
 
 
-def test_who_may_hold_no_more_is_told_so_and_not_that_nobody_has_it(cluster: Cluster, connect: Connect) -> None:
+def test_lease_quota_returns_busy_instead_of_miss(cluster: Cluster, connect: Connect) -> None:
     [agent] = cluster.start(1, capacity="8MiB", settings={"engine.directory": False})
     keys = put(agent, 100)
     with connect(agent) as raw:
@@ -266,15 +263,17 @@ def test_who_may_hold_no_more_is_told_so_and_not_that_nobody_has_it(cluster: Clu
             got = raw.ask(engine.Get(LAYOUT.namespace, [key], 10_000))
             assert isinstance(got, engine.Got)
             statuses += got.statuses
+            if Status.BUSY in statuses:  # the agent timed out waiting for a release
+                break
     assert set(statuses) == {Status.OK, Status.BUSY}
 
 
-def test_the_second_holder_is_asked_when_the_first_one_dies(cluster: Cluster) -> None:
+def test_second_holder_is_asked_when_the_first_one_dies(cluster: Cluster) -> None:
     agents = cluster.start(3)
     cluster.connected()
     keys = new_keys(30)
     for owner in agents[:2]:
-        assert all(owner.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+        assert all(owner.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     cache = agents[2].open(LAYOUT)
     visible(cache, keys)
     eventually(lambda: all(len(cache.match([key]).nodes) >= 2 for key in keys), why="both holders are known")

@@ -1,4 +1,4 @@
-"""``Cache.hold`` and ``Cache.delete`` with real agents."""
+"""Tests for ``Cache.hold`` and ``Cache.delete`` with real agents."""
 
 import json
 
@@ -24,7 +24,7 @@ def test_held_blocks_outlast_leases_eviction_deletion_and_the_agent(cluster):
     with cache.hold(keys + new_keys(1), **PATIENT) as held:
         with AgentClient(agent.socket) as other:
             assert other.open(MIB).hold(put(cache, 1), **PATIENT).statuses == [Status.OK]
-        eventually(lambda: agent.metric("p2pkv_leases") == 1, why="the hold of a client that has left runs out")
+        eventually(lambda: agent.metric("p2pkv_leases") == 1, why="the disconnected client's hold expires")
         assert cache.delete(keys[:1]) == [True]
         put(cache, 130)
         agent.kill()
@@ -47,7 +47,7 @@ def test_one_client_holds_half_of_the_arena_at_most(cluster):
         assert held.statuses == [Status.OK] * 32 + [Status.BUSY] * 8
 
 
-def test_a_delete_reaches_the_holder_and_copies_that_were_just_pulled(cluster):
+def test_delete_reaches_the_holder_and_copies_that_were_just_pulled(cluster):
     a, b, c = (agent.open(MIB) for agent in cluster.start(3))
     cluster.connected()
     keys = put(a, 2)

@@ -1,7 +1,7 @@
-"""A cell of real agents changes its key by the very commands of docs/keys.md, and nobody is cut off meanwhile.
+"""Tests that the commands in docs/keys.md rotate the key of a running cell without disconnecting any agent.
 
-``ssh`` and ``kubectl`` are functions of the shell that runs the page, which come before any program: a node is a
-directory here, and a Secret reaches it as the kubelet brings it, by moving a link. Nothing leaves this machine.
+``ssh`` and ``kubectl`` are mocked as shell functions, so nothing leaves this machine. Each node is a directory, and a
+Secret is delivered by swapping a symlink, as the kubelet does.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.gossip import keyfile
-from p2pkv.gossip.tls import Tls
+from p2pkv.gossip.auth import keyfile
+from p2pkv.gossip.auth.tls import Tls
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.unit.docs.fences import blocks
 
@@ -32,7 +32,7 @@ ssh() {
   bash -euc "${command// -g p2pkv/}"
 }
 """
-"""A node's /etc/p2pkv is a directory of its name. The group of the page is none that this machine must have."""
+"""A mock ``ssh`` that maps /etc/p2pkv to a per-node directory and omits the p2pkv group, which may not exist."""
 
 SECRET = r"""
 nodes="node-a node-b node-c"
@@ -59,8 +59,8 @@ kubectl() {
 """
 
 
-class Reader:
-    """One shell session, that runs the page's blocks one by one."""
+class Shell:
+    """A shell session that runs the documentation's code blocks one at a time."""
 
     def __init__(self, place: Path, functions: str) -> None:
         self._place = place
@@ -73,7 +73,7 @@ class Reader:
         self.run("set -euo pipefail\n" + functions)
 
     def run(self, text: str) -> None:
-        """Run one block; a command of it that fails ends the session."""
+        """Run one code block. A failing command ends the session."""
         assert self._shell.stdin is not None and self._shell.stdout is not None
         (self._place / "block").write_text(text)
         self._shell.stdin.write(". ./block < /dev/null; echo; echo ended\n")
@@ -91,23 +91,23 @@ class Reader:
 
 
 def page(kind: str) -> list[str]:
-    """The page's commands for one kind of cell, in order."""
+    """Return the documented commands for one kind of deployment, in order."""
     return [block.commands() for block in blocks(PAGE) if kind in block.options]
 
 
 @pytest.mark.parametrize(("kind", "functions"), [("hosts", HOSTS), ("secret", SECRET)])
-def test_the_pages_commands_rotate_the_key_of_a_running_cell(cluster: Cluster, kind: str, functions: str) -> None:
-    reader = Reader(cluster.directory, functions)
+def test_documented_commands_rotate_key_of_running_cell(cluster: Cluster, kind: str, functions: str) -> None:
+    shell = Shell(cluster.directory, functions)
     try:
-        rotate(cluster, reader, page(kind))
+        rotate(cluster, shell, page(kind))
     finally:
-        reader.close()
+        shell.close()
 
 
-def rotate(cluster: Cluster, reader: Reader, text: list[str]) -> None:
+def rotate(cluster: Cluster, shell: Shell, text: list[str]) -> None:
     assert len(text) == 5, "the page has two blocks for the first key, and three steps"
     for block in text[:2]:
-        reader.run(block)
+        shell.run(block)
     files = [cluster.directory / node / "keys" for node in NODES]
     seed = cluster.launch(settings={"peer.keys": files[0]}).ready()
     others = [cluster.launch(seeds=(seed.address,), settings={"peer.keys": file}) for file in files[1:]]
@@ -116,21 +116,21 @@ def rotate(cluster: Cluster, reader: Reader, text: list[str]) -> None:
     first = keyfile.read(files[0]).in_use
     caches = [agent.open(make_layout()) for agent in agents]
     for step, installed in enumerate((2, 2, 1), 1):
-        reader.run(text[1 + step])
+        shell.run(text[1 + step])
         rings = [keyfile.read(file) for file in files]
         assert rings[0] == rings[1] == rings[2] and len(rings[0]) == installed
         for agent in agents:
-            eventually(lambda a=agent, s=step: a.log_path.read_text().count(" keys: ") == s, why="it has read the keys")  # type: ignore[misc]
-        for owner in caches:  # news and blocks still go from everybody to everybody
+            eventually(lambda a=agent, s=step: a.log_path.read_text().count(" keys: ") == s, why="keys are reloaded")  # type: ignore[misc]
+        for owner in caches:  # gossip still works between every pair of agents
             keys = [secrets.token_bytes(16)]
             owner.put(keys, [secrets.token_bytes(65_536)])
-            for reader_of_it in caches:
-                visible(reader_of_it, keys)
+            for cache in caches:
+                visible(cache, keys)
     assert first not in keyfile.read(files[0])
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
-def test_the_pages_certificate_is_good_between_agents(tmp_path: Path) -> None:
+def test_documented_certificate_is_valid_for_peers(tmp_path: Path) -> None:
     [text] = page("certificates")
     subprocess.run(["bash", "-euc", text], cwd=tmp_path, check=True, capture_output=True, timeout=60)
     Tls(*(str(tmp_path / name) for name in ("node-a.pem", "node-a.key", "authority.pem")))

@@ -1,8 +1,10 @@
-"""What a consumer of vLLM's KV events hears of a real agent."""
+"""Tests for the vLLM-compatible KV events that a real agent publishes."""
 
 from __future__ import annotations
 
 import json
+import os
+import stat
 from pathlib import Path
 
 import pytest
@@ -29,27 +31,27 @@ def start(cluster: Cluster, **settings: object) -> AgentProcess:
 
 
 def numbers(keys: list[bytes]) -> set[int]:
-    """Hashes as vLLM's events carry them."""
+    """Convert block hashes to the 64-bit integers that vLLM's events use."""
     return {int.from_bytes(key, "big") & (1 << 64) - 1 for key in keys}
 
 
 def here(agent: AgentProcess) -> set[int]:
-    """What the agent itself says that it has in memory."""
+    """Return the hashes of the blocks that the agent reports in memory."""
     status, body = agent.http("/v1/blocks?limit=10000")
     assert status == 200, body
     return numbers([bytes.fromhex(key) for each in json.loads(body)["namespaces"] for key in each["hashes"]])
 
 
 def put(cache: Cache, keys: list[bytes]) -> None:
-    assert all(cache.put(keys, blocks_of(keys, BLOCK)))
+    assert all(cache.put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
 
 
-def test_a_consumer_that_misses_messages_ends_with_what_the_agent_has(cluster: Cluster) -> None:
-    """Two models, 128 blocks of memory and 600 that pass through it; every third message is lost."""
+def test_consumer_converges_despite_lost_messages(cluster: Cluster) -> None:
+    """Store 600 blocks of two models in an arena that holds 128, and drop every third message."""
     agent = start(cluster)
     caches = [agent.open(layout) for layout in LAYOUTS]
     with Consumer(*endpoints(cluster), topic="kv@") as consumer:
-        # What is published before the subscription has arrived is dropped.
+        # ZeroMQ drops messages that are published before the subscription arrives.
         eventually(lambda: put(caches[0], new_keys(1)) or consumer.sub.poll(100), why="the consumer is subscribed")
         for turn in range(60):
             put(caches[turn % 2], new_keys(10))
@@ -60,14 +62,12 @@ def test_a_consumer_that_misses_messages_ends_with_what_the_agent_has(cluster: C
             consumer.replay(consumer.last + 1)
             return consumer.blocks["CPU"] == here(agent)
 
-        eventually(equal, why="the consumer has what the agent has")
+        eventually(equal, why="the consumer's blocks match the agent's")
         assert len(consumer.blocks["CPU"]) > 100 and consumer.missed
         assert agent.metric("p2pkv_events_blocks") == len(consumer.blocks["CPU"])
 
 
-def test_what_leaves_memory_for_the_disk_is_in_storage_and_still_there_after_a_restart(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_disk_blocks_are_published_as_storage_across_restart(cluster: Cluster, tmp_path: Path) -> None:
     disk = {"disk.path": tmp_path, "disk.capacity": "64MiB", "disk.write": "all", "state_dir": tmp_path / "state"}
     agent, keys = start(cluster, **disk), new_keys(300)
     with Consumer(*endpoints(cluster)) as consumer:
@@ -88,18 +88,24 @@ def test_what_leaves_memory_for_the_disk_is_in_storage_and_still_there_after_a_r
         before = set().union(*consumer.blocks.values())
         last = consumer.last
         assert agent.terminate() == 0
-        eventually(lambda: consumer.read() or not consumer.blocks, why="a node that has gone has nothing")
+        eventually(lambda: consumer.read() or not consumer.blocks, why="shutdown clears all blocks")
         assert consumer.last > last
         agent.launch()
         agent.ready().open(LAYOUTS[0])
-        eventually(lambda: consumer.begin() or consumer.blocks["STORAGE"], why="what the disk has is told again")
+        eventually(lambda: consumer.begin() or consumer.blocks["STORAGE"], why="disk blocks are republished")
         assert consumer.last < last and consumer.blocks["STORAGE"] <= numbers(keys)
         assert len(consumer.blocks["STORAGE"]) > 0.9 * len(before)
 
 
-def test_an_agent_without_pyzmq_says_what_to_install(cluster: Cluster) -> None:
+def test_unix_sockets_for_events_admit_the_users_of_the_engine_socket(cluster: Cluster) -> None:
+    start(cluster, **{"engine.socket_mode": "0660", "engine.socket_group": os.getgid()})
+    for endpoint in endpoints(cluster):
+        assert stat.S_IMODE(os.stat(endpoint.removeprefix("ipc://")).st_mode) == 0o660
+
+
+def test_agent_without_pyzmq_says_what_to_install(cluster: Cluster) -> None:
     hidden = "import sys; sys.modules['zmq'] = None; from p2pkv.cli import main; main()"
     settings = {"events.publish": endpoints(cluster)[0]}
     agent = cluster.launch(settings=settings, program=["-c", hidden, "agent"])
     assert agent.wait() == 2
-    assert "KV events need pyzmq" in agent.log() and "pip install 'p2pkv[events]'" in agent.log()
+    assert "KV events need pyzmq" in agent.log() and "pip install 'pyzmq" in agent.log()

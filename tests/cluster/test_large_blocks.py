@@ -1,4 +1,4 @@
-"""Blocks above 128 MiB, as the chunks of Mamba hybrids are: between nodes, and in the tiers below memory."""
+"""Tests for blocks above 128 MiB, such as Mamba hybrid chunks, in peer transfers and in the lower tiers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def read(agent: AgentProcess) -> bytearray:
 
 
 @pytest.mark.parametrize("transport", ["tcp", pytest.param("nixl", marks=[pytest.mark.nixl, pytest.mark.long])])
-def test_a_block_above_the_budget_for_pulls_in_flight_is_pulled(cluster: Cluster, block: bytes, transport: str) -> None:
+def test_block_above_the_budget_for_pulls_in_flight_is_pulled(cluster: Cluster, block: bytes, transport: str) -> None:
     if transport == "nixl":
         pytest.importorskip("nixl_cu12")
     holder, reader = cluster.start(2, capacity="512MiB", transport=transport, settings={"transport.in_flight": "64MiB"})
@@ -38,7 +38,7 @@ def test_a_block_above_the_budget_for_pulls_in_flight_is_pulled(cluster: Cluster
 
 
 @pytest.mark.parametrize("tier", ["disk", "shared"])
-def test_it_is_read_back_from_a_lower_tier_after_a_restart(
+def test_large_block_is_read_from_lower_tier_after_restart(
     cluster: Cluster, block: bytes, tier: str, tmp_path: Path
 ) -> None:
     place = {"disk.path": tmp_path, "disk.capacity": "512MiB"} if tier == "disk" else {"shared.url": tmp_path}
@@ -51,8 +51,8 @@ def test_it_is_read_back_from_a_lower_tier_after_a_restart(
     assert agent.metric(f"p2pkv_{tier}_read_blocks_total") == 1
 
 
-def test_a_peer_with_the_limit_of_128_mib_goes_on_sharing_small_blocks(cluster: Cluster, block: bytes) -> None:
-    """As an agent of p2pkv 1.0.0 in a mixed cell."""
+def test_peer_with_128_mib_limit_still_shares_small_blocks(cluster: Cluster, block: bytes) -> None:
+    """Simulate a p2pkv 1.0.0 agent in a mixed-version cell."""
     lowered = "import sys, p2pkv.types as t; t.BLOCK_BYTES_MAX = 128 << 20; from p2pkv.cli import main"
     (new,) = cluster.start(capacity="512MiB")
     (old,) = cluster.start(seeds=(new.address,), program=["-c", f"{lowered}; main(['agent', *sys.argv[1:]])"])
@@ -67,7 +67,7 @@ def test_a_peer_with_the_limit_of_128_mib_goes_on_sharing_small_blocks(cluster: 
     assert "Traceback" not in old.log()
 
 
-def test_a_block_above_the_limit_or_half_of_the_arena_is_refused(cluster: Cluster) -> None:
+def test_block_above_the_limit_or_half_of_the_arena_is_rejected(cluster: Cluster) -> None:
     (agent,) = cluster.start(capacity="256MiB")
     with pytest.raises(P2PKVError, match="larger arena"):
         agent.open(LAYOUT)  # no reader could ever get a lease on it

@@ -1,4 +1,4 @@
-"""What listens, and where: nothing beyond loopback unless told otherwise."""
+"""Tests that an agent listens only on loopback by default."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LISTEN = "0A"
 
 
 def listening(pid: int) -> set[str]:
-    """Addresses, in hexadecimal as the kernel writes them, of the TCP sockets on which a process listens."""
+    """Return the addresses of a process's listening TCP sockets, in the kernel's hexadecimal format."""
     inodes = set()
     for fd in Path(f"/proc/{pid}/fd").iterdir():
         try:
@@ -35,7 +35,7 @@ def listening(pid: int) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL])
-def test_an_agent_listens_on_loopback_alone(cluster: Cluster, kind: str) -> None:
+def test_agent_listens_only_on_loopback(cluster: Cluster, kind: str) -> None:
     pair = cluster.start(2, **options(kind))
     cluster.connected()
     if kind != TCP:

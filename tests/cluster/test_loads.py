@@ -1,4 +1,4 @@
-"""Loads into an engine's region: of what is in the arena, and of what peers have."""
+"""Tests for loading local and remote blocks into an engine's memory region."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def put(agent: AgentProcess, layout: Layout, count: int) -> list[bytes]:
     return keys
 
 
-def test_slots_are_filled_in_the_order_that_was_named(cluster: Cluster, attach: Attach) -> None:
+def test_load_fills_slots_in_requested_order(cluster: Cluster, attach: Attach) -> None:
     [agent] = cluster.start(1, http_on=False)
     keys = put(agent, SMALL, 3)
     engine = attach(agent, SMALL)
@@ -82,7 +82,7 @@ def test_slots_are_filled_in_the_order_that_was_named(cluster: Cluster, attach: 
     assert engine.slot(0) == bytes(SMALL.block_bytes), "nothing else was touched"
 
 
-def test_what_is_not_here_comes_from_peers(pair: list[AgentProcess], attach: Attach) -> None:
+def test_load_fetches_missing_blocks_from_peers(pair: list[AgentProcess], attach: Attach) -> None:
     here, there = put(pair[1], MIB, 2), put(pair[0], MIB, 2)
     engine = attach(pair[1], MIB)
     visible(engine.cache, there)
@@ -94,18 +94,18 @@ def test_what_is_not_here_comes_from_peers(pair: list[AgentProcess], attach: Att
         assert engine.slot(slot) == block_of(keys[slot], MIB.block_bytes)
 
 
-def test_many_loads_at_once_all_end_and_are_right(cluster: Cluster, attach: Attach) -> None:
+def test_concurrent_loads_complete_correctly(cluster: Cluster, attach: Attach) -> None:
     [agent] = cluster.start(1, http_on=False)
     keys = put(agent, MIB, SLOTS)
     engine = attach(agent, MIB)
     jobs = [engine.cache.load(keys, engine.region, list(range(SLOTS))) for _ in range(20)]
     results: list[JobResult] = []
-    eventually(lambda: len(results.extend(engine.client.poll(1_000)) or results) == 20, why="all end")  # type: ignore[func-returns-value]
+    eventually(lambda: len(results.extend(engine.client.poll(1_000)) or results) == 20, why="all loads end")  # type: ignore[func-returns-value]
     assert {result.job_id for result in results} == set(jobs) and all(all(result.ok) for result in results)
     assert [engine.slot(i) for i in range(SLOTS)] == blocks_of(keys, MIB.block_bytes)
 
 
-def test_a_region_can_be_taken_back_while_loads_are_under_way(cluster: Cluster, attach: Attach) -> None:
+def test_region_can_be_unmapped_with_loads_in_flight(cluster: Cluster, attach: Attach) -> None:
     [agent] = cluster.start(1, http_on=False)
     keys = put(agent, MIB, SLOTS)
     engine = attach(agent, MIB)
@@ -119,18 +119,16 @@ def test_a_region_can_be_taken_back_while_loads_are_under_way(cluster: Cluster, 
         return ended == jobs
 
     eventually(all_ended, why="all loads end")
-    assert not any(engine.map[::4096]), "nobody writes into it any more"
+    assert not any(engine.map[::4096]), "the region was written after unmapping"
 
 
-def test_after_the_agents_death_loads_are_lost_and_found_again_with_the_next_one(
-    cluster: Cluster, attach: Attach
-) -> None:
+def test_loads_resume_after_agent_restart(cluster: Cluster, attach: Attach) -> None:
     [agent] = cluster.start(1, http_on=False)
     keys = put(agent, SMALL, 2)
     engine = attach(agent, SMALL)
     assert engine.load(keys).ok == [True, True]
     agent.kill()
-    eventually(lambda: not engine.client.connected or lost(engine, keys), 5.0, why="it is known to be gone")
+    eventually(lambda: not engine.client.connected or lost(engine, keys), why="the client notices the agent's exit")
     agent.launch()
     agent.ready()
     eventually(lambda: stored(engine, keys), why="the client reconnects")

@@ -1,4 +1,4 @@
-"""What Prometheus reads: a counter never falls, and a gauge is there when it is 0."""
+"""Tests for the Prometheus endpoint: counters never decrease, and gauges are still exported at 0."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.cluster]
 
 
 def samples(agent: AgentProcess) -> dict[tuple[str, str, str], float]:
-    """By type, name and labels."""
+    """Return the agent's metric samples, keyed by type, name and labels."""
     status, text = agent.http("/metrics")
     assert status == 200
     return {
@@ -22,12 +22,12 @@ def samples(agent: AgentProcess) -> dict[tuple[str, str, str], float]:
     }
 
 
-def test_counters_never_fall_and_gauges_stay_when_a_peer_goes() -> None:
+def test_counters_and_gauges_survive_peer_loss() -> None:
     with Cluster() as cluster:
         first, second = cluster.start(2)
         cluster.connected()
         keys = new_keys(4)
-        assert all(second.open(make_layout()).put(keys, blocks_of(keys, 65_536)))
+        assert all(second.open(make_layout()).put(keys, blocks_of(keys, 65_536), deadline_ms=30_000))
         cache = first.open(make_layout())
         eventually(lambda: cache.match(keys).anywhere == 4)
         assert all(cache.get_into(keys, [bytearray(65_536) for _ in keys], deadline_ms=10_000))
@@ -36,7 +36,7 @@ def test_counters_never_fall_and_gauges_stay_when_a_peer_goes() -> None:
         second.kill()
         eventually(lambda: first.metric('p2pkv_peers{state="alive"}') == 0)
         after = samples(first)
-    assert before.keys() <= after.keys(), "what was shown is shown, 0 or not"
+    assert before.keys() <= after.keys(), "no series may disappear"
     assert ("gauge", "p2pkv_peers", "[('state', 'alive')]") in after
     fell = {key for key, value in before.items() if key[0] == "counter" and after[key] < value}
     assert fell == set()

@@ -1,4 +1,4 @@
-"""What people type at night, against real agents: status, drain, evict, doctor --cluster."""
+"""Tests for operator CLI commands against real agents: status, drain, evict, doctor, support-bundle and top."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from p2pkv.gossip import keyfile
-from p2pkv.gossip.keyring import KEY_BYTES, Key, Keyring
+from p2pkv.gossip.auth import keyfile
+from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.unit.gossip.certificates import Authority
@@ -36,7 +36,7 @@ def tokens(tmp_path: Path) -> Path:
 
 
 def command(*arguments: str, agent: AgentProcess | None = None, **variables: str) -> subprocess.CompletedProcess[str]:
-    """As on the agent's node: its settings are in the environment."""
+    """Run a CLI command as if on the agent's node, with the settings in environment variables."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("P2PKV_")}
     environment |= {"http_proxy": "http://127.0.0.1:9", "NO_COLOR": "1"} | variables
     if agent is not None:
@@ -47,7 +47,7 @@ def command(*arguments: str, agent: AgentProcess | None = None, **variables: str
     )  # fmt: skip
 
 
-def told(ended: subprocess.CompletedProcess[str]) -> Any:
+def json_output(ended: subprocess.CompletedProcess[str]) -> Any:
     assert ended.stdout, ended.stderr
     return json.loads(ended.stdout)
 
@@ -56,46 +56,46 @@ def test_drain_and_evict_take_the_nodes_own_token(cluster: Cluster, tokens: Path
     first, second = cluster.start(2, settings={"http.tokens": tokens})
     cluster.connected()
     keys = new_keys(20)
-    assert all(first.open(make_layout(SIZE)).put(keys, blocks_of(keys, SIZE)))
+    assert all(first.open(make_layout(SIZE)).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
     refused = command("evict", "--everything", agent=first)
     assert refused.returncode == 2 and "needs a token" in refused.stderr
     mine = {"P2PKV_HTTP_TOKENS": str(tokens)}
     assert "20 blocks" in command("evict", "--everything", "--dry-run", agent=first, **mine).stdout
     drained = command("drain", agent=first, **mine)
-    assert drained.returncode == 0 and "This node can go" in drained.stdout, drained
+    assert drained.returncode == 0 and "The drain is complete" in drained.stdout, drained
     assert second.metric("p2pkv_blocks") == 20
     assert "drained" in command("status", agent=first).stdout
-    assert "takes new blocks" in command("drain", "--undo", agent=first, **mine).stdout
-    assert told(command("evict", "--model", f"m{SIZE}", "--json", agent=first, **mine))["blocks"] == 20
+    assert "accepts new blocks" in command("drain", "--undo", agent=first, **mine).stdout
+    assert json_output(command("evict", "--model", f"m{SIZE}", "--json", agent=first, **mine))["blocks"] == 20
     secret = tokens.read_text().split()[2]
     remote = command("evict", "--everything", "--json", "--agent", f"127.0.0.1:{second.http_port}", P2PKV_TOKEN=secret)
-    assert told(remote)["blocks"] == 20
+    assert json_output(remote)["blocks"] == 20
 
 
-def test_evict_fails_where_nothing_was_found_and_says_what_it_left_out(cluster: Cluster, tokens: Path) -> None:
+def test_evict_without_matches_fails_and_lists_skipped_tenants(cluster: Cluster, tokens: Path) -> None:
     [agent] = cluster.start(settings={"http.tokens": tokens})
     keys, layout = new_keys(2), make_layout(SIZE)
     agent.open(layout)
-    assert all(agent.open(layout.replace(tenant="blue")).put(keys, blocks_of(keys, SIZE)))
+    assert all(agent.open(layout.replace(tenant="blue")).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
     prompt = ("evict", "--model", layout.model, "--hashes", " ".join(key.hex() for key in keys))
     none = command(*prompt, agent=agent, P2PKV_HTTP_TOKENS=str(tokens))
-    assert none.returncode == 1 and "no block" in none.stdout and "blue" in none.stderr, none
+    assert none.returncode == 1 and "no matching blocks" in none.stdout and "blue" in none.stderr, none
     assert command(*prompt, "--tenant", "blue", agent=agent, P2PKV_HTTP_TOKENS=str(tokens)).returncode == 0
 
 
-def test_status_and_doctor_name_what_keeps_two_engines_from_sharing(cluster: Cluster) -> None:
+def test_status_and_doctor_report_hash_seed_mismatch(cluster: Cluster) -> None:
     first, second, third = cluster.start(3)
     cluster.connected()
     for agent, seed in ((first, "aa" * 16), (second, "aa" * 16), (third, "bb" * 16)):
         agent.open(make_layout(SIZE, hash_seed=seed))
 
     def found() -> list[Any]:
-        findings = told(command("status", "--json", agent=first))["findings"]
+        findings = json_output(command("status", "--json", agent=first))["findings"]
         return [each for each in findings if each["name"] == "hash-seeds-differ"]
 
     [finding] = eventually(found, 30)
     assert third.node in finding["text"] and "PYTHONHASHSEED" in finding["todo"]
-    examined = told(command("doctor", "--cluster", "--json", agent=second))
+    examined = json_output(command("doctor", "--cluster", "--json", agent=second))
     assert {row["node"] for row in examined["nodes"]} == {first.node, third.node}
     assert all(row["version"] and not row["why"] and abs(row["clock_ms"]) < 1_000 for row in examined["nodes"])
     assert [each["name"] for each in examined["findings"]] == ["hash-seeds-differ"]
@@ -104,8 +104,8 @@ def test_status_and_doctor_name_what_keeps_two_engines_from_sharing(cluster: Clu
 
 
 @pytest.mark.parametrize("way", ["get", "lookup"])
-def test_status_says_that_nothing_was_ever_found(cluster: Cluster, way: str) -> None:
-    """Connectors read only what a lookup has found."""
+def test_status_reports_zero_hit_rate(cluster: Cluster, way: str) -> None:
+    """Lookup misses must count too, because connectors read only the blocks that a lookup found."""
     [agent] = cluster.start()
     cache, buffer = agent.open(make_layout(SIZE)), bytearray(SIZE)
     for _ in range(5):
@@ -116,18 +116,18 @@ def test_status_says_that_nothing_was_ever_found(cluster: Cluster, way: str) -> 
     assert "no-hits" in {each["name"] for each in found}
 
 
-def test_doctor_names_a_node_that_stands_still(cluster: Cluster) -> None:
+def test_doctor_reports_unreachable_node(cluster: Cluster) -> None:
     first, second = cluster.start(2, settings={"peer.silence_ms": 600, "peer.heartbeat_ms": 20})
     cluster.connected()
     second.stop_tree()
     eventually(lambda: first.metric('p2pkv_peers{state="unreachable"}') == 1)
-    examined = told(command("doctor", "--cluster", "--json", agent=first))
+    examined = json_output(command("doctor", "--cluster", "--json", agent=first))
     second.continue_tree()
     assert any(each["name"] == "peers-hidden" and second.node in each["text"] for each in examined["findings"])
 
 
-def test_a_support_bundle_has_the_log_and_no_secret(cluster: Cluster, tokens: Path, tmp_path: Path) -> None:
-    """Marked secrets are everywhere that an agent and a shell have any; none is in the archive."""
+def test_support_bundle_has_the_log_and_no_secret(cluster: Cluster, tokens: Path, tmp_path: Path) -> None:
+    """Plant recognizable secrets in the agent's and the shell's settings, and check that none is in the archive."""
     keyfile.write(tmp_path / "keys", Keyring([Key(secrets.token_bytes(KEY_BYTES))]))
     certificate, key = Authority(tmp_path, "authority").issue("agent")
     files = {"http.tokens": tokens, "peer.keys": tmp_path / "keys"}
@@ -153,7 +153,7 @@ def test_a_support_bundle_has_the_log_and_no_secret(cluster: Cluster, tokens: Pa
 
 
 def unpacked(path: Path) -> dict[str, str]:
-    """The files of an archive, by their names."""
+    """Return the contents of an archive's files by name."""
     with tarfile.open(path) as archive:
         return {
             member.name.partition("/")[2]: archive.extractfile(member).read().decode()  # type: ignore[union-attr]
@@ -161,7 +161,7 @@ def unpacked(path: Path) -> dict[str, str]:
         }
 
 
-def test_top_shows_who_pulls_from_whom_also_when_it_is_piped(cluster: Cluster) -> None:
+def test_top_shows_transfers_when_piped(cluster: Cluster) -> None:
     owner, reader = cluster.start(2)
     cluster.connected()
     stored, cache = owner.open(make_layout(SIZE)), reader.open(make_layout(SIZE))
@@ -170,7 +170,7 @@ def test_top_shows_who_pulls_from_whom_also_when_it_is_piped(cluster: Cluster) -
     def pull() -> None:
         while not over.wait(0.05):
             keys = new_keys(4)
-            assert all(stored.put(keys, blocks_of(keys, SIZE)))
+            assert all(stored.put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
             visible(cache, keys)
             assert all(cache.get_into(keys, [bytearray(SIZE) for _ in keys], deadline_ms=10_000))
 
@@ -185,7 +185,7 @@ def test_top_shows_who_pulls_from_whom_also_when_it_is_piped(cluster: Cluster) -
     assert re.search(rf"{reader.node[:6]} <- \S+ {owner.node[:6]}  [\d.]+ [kM]?B/s", shown), shown
 
 
-def test_without_an_endpoint_the_commands_say_what_to_set(cluster: Cluster) -> None:
+def test_commands_give_hint_when_http_is_unavailable(cluster: Cluster) -> None:
     off = command("status", P2PKV_HTTP_ENABLED="false")
     assert off.returncode == 2 and "http.enabled" in off.stderr
     gone = command("status", P2PKV_HTTP_PORT="9")

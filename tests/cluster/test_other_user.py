@@ -1,4 +1,4 @@
-"""An engine that runs as another user than its agent: let in by the socket's group and mode, and by nothing else."""
+"""Tests for engines that run as a different user than the agent. The socket's group and mode control access."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="needs root, to run as other users"),
 ]
 
-AGENT, ENGINE, SHARED = 61_001, 61_002, 61_003  # two users, and a group: numbers that nobody needs to have a name for
+AGENT, ENGINE, SHARED = 61_001, 61_002, 61_003  # two UIDs and a GID; no named accounts are needed
 
 ENGINE_PROGRAM = """
 import os, sys
@@ -33,7 +33,7 @@ with AgentClient(sys.argv[1]) as client:
     out = [bytearray(1 << 20) for _ in keys]
     assert all(cache.get_into(keys, out, deadline_ms=20_000)) and out == blocks, "got other bytes"
 
-    fd = os.memfd_create("engine")  # as vLLM's offload region: the agent writes into the engine's memory
+    fd = os.memfd_create("engine")  # like vLLM's offload region: the agent writes into the engine's memory
     os.ftruncate(fd, 8 << 20)
     region = cache.map_region(fd, slots=8)
     cache.load(keys, region, range(8), deadline_ms=20_000)
@@ -46,7 +46,7 @@ print("shared")
 
 
 def as_user(user: int, group: int) -> list[str]:
-    """Run a command as somebody else, who may read this checkout and interpreter wherever they lie, and no more."""
+    """Return a command prefix that runs as another user, with read access to the checkout and interpreter."""
     rights = "+dac_read_search"
     return [
         "setpriv", f"--reuid={user}", f"--regid={user}", f"--groups={group}", f"--inh-caps=-all,{rights}",
@@ -80,17 +80,17 @@ def engine(agent: AgentProcess, group: int) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-def test_an_engine_of_the_sockets_group_stores_and_loads_blocks(cluster: Cluster) -> None:
+def test_engine_of_the_sockets_group_stores_and_loads_blocks(cluster: Cluster) -> None:
     agent = start(cluster, "engine.socket_mode=0660", f"engine.socket_group={SHARED}")
     status = os.stat(agent.socket)
     assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == (AGENT, SHARED, 0o660)
     shared = engine(agent, SHARED)
     assert shared.stdout == "shared\n", shared.stderr
-    refused = engine(agent, ENGINE)  # not of the group
+    refused = engine(agent, ENGINE)  # not in the socket's group
     assert refused.returncode != 0 and "shared" not in refused.stdout
 
 
-def test_a_group_that_the_agent_is_not_in_is_refused_and_leaves_no_socket(cluster: Cluster) -> None:
+def test_group_that_the_agent_is_not_in_is_rejected_and_leaves_no_socket(cluster: Cluster) -> None:
     with pytest.raises(AssertionError, match="ended with 2"):
         start(cluster, "engine.socket_mode=0660", f"engine.socket_group={ENGINE}")
     [agent] = cluster.agents
@@ -98,7 +98,7 @@ def test_a_group_that_the_agent_is_not_in_is_refused_and_leaves_no_socket(cluste
     assert not list(cluster.directory.glob("*.sock")) and not list(cluster.directory.glob(".p2pkv*"))
 
 
-def test_without_a_word_only_the_agents_user_may_connect(cluster: Cluster) -> None:
+def test_only_agents_user_may_connect_by_default(cluster: Cluster) -> None:
     agent = start(cluster)
     assert os.stat(agent.socket).st_mode & 0o777 == 0o600
     refused = engine(agent, SHARED)

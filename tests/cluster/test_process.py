@@ -1,4 +1,4 @@
-"""The agent as a process: whom it tells that it is up, what signals do, and what it refuses before it starts."""
+"""Tests for the agent process: readiness notification, signal handling and startup validation."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def environment() -> dict[str, str]:
 
 @pytest.fixture
 def start(cluster: Cluster) -> Iterator[Start]:
-    """Starts agents as a shell does, and ends them by their ids."""
+    """Provide a function that starts agents as a shell would, and kill them after the test."""
     started: list[subprocess.Popen[str]] = []
 
     def begin(*arguments: str, **options: Any) -> subprocess.Popen[str]:
@@ -56,12 +56,12 @@ def start(cluster: Cluster) -> Iterator[Start]:
         process.communicate()
 
 
-def answers(cluster: Cluster, name: str = "s") -> bool:
+def is_listening(cluster: Cluster, name: str = "s") -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(cluster.directory / name)) == 0
 
 
-def test_standard_output_can_be_told_and_stays_open(start: Start) -> None:
+def test_ready_fd_can_be_stdout(start: Start) -> None:
     agent = start("--ready-fd", "1", stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert agent.stdout is not None
     assert json.loads(agent.stdout.readline())["pid"] == agent.pid
@@ -70,7 +70,7 @@ def test_standard_output_can_be_told_and_stays_open(start: Start) -> None:
 
 
 @pytest.mark.parametrize("descriptor", ["9", "0", "-1", "99999999999"])
-def test_a_descriptor_that_cannot_be_written_to_is_refused(start: Start, descriptor: str) -> None:
+def test_descriptor_that_cannot_be_written_to_is_rejected(start: Start, descriptor: str) -> None:
     with open(os.devnull) as for_reading:
         agent = start("--ready-fd", descriptor, stdin=for_reading, stderr=subprocess.PIPE)
     assert agent.wait(READY_S) == 2
@@ -79,58 +79,58 @@ def test_a_descriptor_that_cannot_be_written_to_is_refused(start: Start, descrip
 
 def test_closed_standard_descriptors_are_not_taken_by_the_arena(start: Start, cluster: Cluster) -> None:
     agent = start(preexec_fn=lambda: os.closerange(0, 3), stdin=None)
-    eventually(lambda: answers(cluster), READY_S)
+    eventually(lambda: is_listening(cluster), READY_S)
     for number in range(3):
         assert os.readlink(f"/proc/{agent.pid}/fd/{number}") == "/dev/null"
 
 
-def test_hangup_reads_the_configuration_again(start: Start, cluster: Cluster) -> None:
+def test_sighup_reloads_configuration(start: Start, cluster: Cluster) -> None:
     file, log = cluster.directory / "c.yaml", cluster.directory / "log"
     file.write_text("log: {level: warning}\npeer: {rack: a}\n")
     with log.open("w") as output:
         agent = start("--config", str(file), stderr=output, start_new_session=True)
-    eventually(lambda: answers(cluster), READY_S)
+    eventually(lambda: is_listening(cluster), READY_S)
     file.write_text("log: {level: info, format: json}\npeer: {rack: b}\n")
     agent.send_signal(signal.SIGHUP)
-    eventually(lambda: "only a restart changes peer.rack" in log.read_text())
+    eventually(lambda: "restart required to apply peer.rack" in log.read_text())
     assert json.loads(log.read_text().splitlines()[-1])["level"] == "info"
     file.write_text("log: {level: none}\n")
     agent.send_signal(signal.SIGHUP)
-    eventually(lambda: "stays as it was" in log.read_text())
-    assert agent.poll() is None and answers(cluster)
+    eventually(lambda: "reload failed" in log.read_text())
+    assert agent.poll() is None and is_listening(cluster)
 
 
 @pytest.mark.parametrize("nohup", [False, True])
-def test_the_end_of_its_terminal_ends_an_agent_cleanly_but_for_nohup(
-    start: Start, cluster: Cluster, nohup: bool
-) -> None:
+def test_terminal_hangup_stops_agent_unless_nohup(start: Start, cluster: Cluster, nohup: bool) -> None:
     leader, follower = pty.openpty()
     log = cluster.directory / "log"
 
     def take_terminal() -> None:
-        signal.signal(signal.SIGHUP, signal.SIG_IGN if nohup else signal.SIG_DFL)  # whatever runs the tests has set
+        signal.signal(
+            signal.SIGHUP, signal.SIG_IGN if nohup else signal.SIG_DFL
+        )  # override the test runner's disposition
         os.setsid()
-        os.close(os.open(os.ttyname(follower), os.O_RDWR))  # a session's first terminal becomes its own
+        os.close(os.open(os.ttyname(follower), os.O_RDWR))  # becomes the session's controlling terminal
 
     with log.open("w") as output:
         agent = start(stdin=follower, stderr=output, preexec_fn=take_terminal)
     os.close(follower)
-    eventually(lambda: answers(cluster), READY_S)
+    eventually(lambda: is_listening(cluster), READY_S)
     os.close(leader)
     if nohup:
-        eventually(lambda: "configuration read again" in log.read_text())
-        assert agent.poll() is None and answers(cluster)
+        eventually(lambda: "configuration reloaded" in log.read_text())
+        assert agent.poll() is None and is_listening(cluster)
     else:
         assert agent.wait(EXIT_S) == 0
         assert "stopped" in log.read_text()
 
 
-def test_a_service_manager_is_told_of_the_start_and_of_the_end(start: Start, cluster: Cluster) -> None:
+def test_systemd_is_notified_of_start_and_stop(start: Start, cluster: Cluster) -> None:
     path = str(cluster.directory / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(path)
         manager.settimeout(READY_S)
-        service = {"P2PKV_PEER_PORT": "tcp://10.0.0.1:7841"}  # what Kubernetes adds beside a Service called p2pkv-peer
+        service = {"P2PKV_PEER_PORT": "tcp://10.0.0.1:7841"}  # Kubernetes injects this for a Service named p2pkv-peer
         agent = start(env=environment() | service | {"NOTIFY_SOCKET": path}, stderr=subprocess.PIPE)
         assert manager.recv(100) == b"READY=1"
         agent.terminate()
@@ -140,7 +140,7 @@ def test_a_service_manager_is_told_of_the_start_and_of_the_end(start: Start, clu
 
 
 def test_doctor_in_another_environment_finds_the_agent_that_runs(start: Start, cluster: Cluster) -> None:
-    """An agent without a runtime directory, as of a service; its ports in use are no surprise then."""
+    """Doctor finds an agent that has no runtime directory, like a service, and accepts that its ports are in use."""
     place = cluster.directory / f"p2pkv-{os.geteuid()}"
     agent = start("--socket", str(place / "agent.sock"), "--ready-fd", "1", stdout=subprocess.PIPE)
     assert agent.stdout is not None
@@ -156,7 +156,7 @@ def test_doctor_in_another_environment_finds_the_agent_that_runs(start: Start, c
     assert (found["peer port"]["status"], doctor.returncode) == ("ok", 0), found["peer port"]
 
 
-def test_doctor_and_agent_refuse_the_same_and_name_all_of_it(start: Start, tmp_path: Path) -> None:
+def test_doctor_and_agent_report_the_same_config_errors(start: Start, tmp_path: Path) -> None:
     authority = Authority(tmp_path, "authority")
     certificate, key = authority.issue("node", usages=[ExtendedKeyUsageOID.SERVER_AUTH])
     wrong = {
@@ -167,7 +167,7 @@ def test_doctor_and_agent_refuse_the_same_and_name_all_of_it(start: Start, tmp_p
     settings = [word for name, value in wrong.items() for word in ("--set", f"{name}={value}")]
     agent = start(*settings, stderr=subprocess.PIPE)
     assert agent.wait(READY_S) == 2 and agent.stderr is not None
-    said = agent.stderr.read()
+    stderr_text = agent.stderr.read()
     doctor = subprocess.run(
         command("doctor", "--json", "--set", "peer.port=0", *settings),
         env=environment(), capture_output=True, text=True, timeout=READY_S, check=False,
@@ -176,10 +176,10 @@ def test_doctor_and_agent_refuse_the_same_and_name_all_of_it(start: Start, tmp_p
     failed = {check["name"]: check for check in json.loads(doctor.stdout)["checks"] if check["status"] == "fail"}
     assert {"state", "engine socket", "cell key", "certificates", "tokenizers"} <= set(failed)
     for name in ("state", "engine socket", "cell key", "certificates", "tokenizers"):
-        assert f"{name}: {failed[name]['value']}" in said, said
+        assert f"{name}: {failed[name]['value']}" in stderr_text, stderr_text
 
 
-def test_an_agent_whose_log_nobody_reads_goes_on_and_says_later_what_was_lost(start: Start, cluster: Cluster) -> None:
+def test_blocked_log_does_not_stall_agent_and_drops_are_reported(start: Start, cluster: Cluster) -> None:
     log, logged = os.pipe()
     agent = start("--ready-fd", "1", stdout=subprocess.PIPE, stderr=logged)
     assert agent.stdout is not None and agent.stdout.readline()
@@ -187,24 +187,24 @@ def test_an_agent_whose_log_nobody_reads_goes_on_and_says_later_what_was_lost(st
         os.write(logged, b"x" * select.PIPE_BUF)
     os.close(logged)
     with os.fdopen(log) as lines:
-        (cluster.directory / "s").unlink()  # which is worth a line
-        eventually(lambda: answers(cluster))
+        (cluster.directory / "s").unlink()  # triggers a log line
+        eventually(lambda: is_listening(cluster))
         with AgentClient(str(cluster.directory / "s")) as client:
             assert client.open(make_layout(8), deadline_ms=10_000).put(
                 [b"8 bytes."], [bytes(8)], deadline_ms=10_000
             ) == [True]
         assert os.read(log, 1 << 20)
         agent.terminate()
-        assert "lines of this log were lost" in lines.read()
+        assert "log lines were dropped" in lines.read()
     assert agent.wait(EXIT_S) == 0
 
 
-def test_a_socket_that_was_deleted_with_its_directory_is_made_anew(start: Start, cluster: Cluster) -> None:
+def test_deleted_socket_directory_is_recreated(start: Start, cluster: Cluster) -> None:
     path = cluster.directory / "run" / "s"
     agent = start("--ready-fd", "1", "--socket", str(path), "--set", "engine.socket_mode=0666", stdout=subprocess.PIPE)
     assert agent.stdout is not None and agent.stdout.readline()
     shutil.rmtree(path.parent)
-    eventually(lambda: answers(cluster, "run/s"))
+    eventually(lambda: is_listening(cluster, "run/s"))
     with AgentClient(str(path)) as client:
         assert client.open(make_layout(8), deadline_ms=10_000).put([b"8 bytes."], [bytes(8)], deadline_ms=10_000) == [
             True

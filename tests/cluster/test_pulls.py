@@ -1,4 +1,4 @@
-"""Several holders, bad copies, and the question why: on real agents."""
+"""Tests with real agents for multi-source fetches, corrupt copies and fetch plan explanations."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from p2pkv.client import AgentClient
 from p2pkv.client.cache import Cache
 from p2pkv.types import Status
-from p2pkv.wire.engine_types import Pace
-from tests.cluster.agents import AgentProcess, Cluster, all_have, eventually, make_layout, visible
+from p2pkv.wire.engine_types import PrefillRate
+from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible, wait_for_holders
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 from tests.cluster.proxy import Proxy
 from tests.cluster.test_gets_over_nixl import flip_a_bit
-from tests.cluster.test_questions import ask
+from tests.cluster.test_http_queries import ask
 from tests.cluster.transports import TCP, options
 
 MIB = make_layout(1 << 20)
@@ -24,7 +24,7 @@ PULLED = "p2pkv_pulled_bytes_total"
 
 
 def holders(cluster: Cluster, count: int, blocks: int) -> tuple[AgentProcess, Cache, list[bytes], list[AgentProcess]]:
-    """A reader, and agents that all have the same chain."""
+    """Start a reader and ``count`` agents that all hold the same prefix chain."""
     agents = cluster.start(count + 1, capacity="192MiB", **options(TCP))
     cluster.connected()
     reader, *owners = agents
@@ -32,11 +32,11 @@ def holders(cluster: Cluster, count: int, blocks: int) -> tuple[AgentProcess, Ca
     for owner in owners:
         assert all(owner.open(MIB).put(keys, blocks_of(keys, MIB.block_bytes), deadline_ms=20_000))
     cache = reader.open(MIB)
-    all_have(cache, keys, count)
+    wait_for_holders(cache, keys, count)
     return reader, cache, keys, owners
 
 
-def test_a_long_prefix_comes_from_several_holders_at_once(cluster: Cluster) -> None:
+def test_long_prefix_comes_from_several_holders_at_once(cluster: Cluster) -> None:
     reader, cache, keys, owners = holders(cluster, 3, 48)
     out = [bytearray(MIB.block_bytes) for _ in keys]
     assert cache.get_into(keys, out, deadline_ms=20_000) == [True] * 48
@@ -45,13 +45,13 @@ def test_a_long_prefix_comes_from_several_holders_at_once(cluster: Cluster) -> N
     def served() -> list[float]:
         return [owner.metric("p2pkv_served_blocks_total") for owner in owners]
 
-    eventually(lambda: sum(served()) >= 48, why="an owner counts what it has sent after the last byte has left")
-    assert sum(served()) < 2 * 48, "only what is late is asked of somebody else, too"
+    eventually(lambda: sum(served()) >= 48, why="the owners count the served blocks")
+    assert sum(served()) < 2 * 48, "only late blocks are requested twice"
     assert sum(owner.metric("p2pkv_served_requests_total") > 0 for owner in owners) > 1
-    reader.counted(PULLED, 48 << 20)
+    reader.wait_for_counter(PULLED, 48 << 20)
 
 
-def test_a_crowd_that_wants_the_same_prefix_has_it_pulled_once(cluster: Cluster) -> None:
+def test_concurrent_clients_fetch_shared_prefix_once(cluster: Cluster) -> None:
     reader, _, keys, _ = holders(cluster, 2, 16)
     clients = [AgentClient(reader.socket) for _ in range(16)]
     try:
@@ -61,14 +61,14 @@ def test_a_crowd_that_wants_the_same_prefix_has_it_pulled_once(cluster: Cluster)
             results = list(threads.map(lambda cache: cache.get_into(keys, out, deadline_ms=20_000), caches))
         assert results == [[True] * 16] * 16
         assert out == blocks_of(keys, MIB.block_bytes)
-        reader.counted(PULLED, 16 << 20)
+        reader.wait_for_counter(PULLED, 16 << 20)
     finally:
         for client in clients:
             client.close()
 
 
-def test_a_holder_that_is_killed_in_mid_prefix_costs_nothing_but_time(cluster: Cluster) -> None:
-    """The links between them are slow: when the first one dies some of its blocks are here, and most are not."""
+def test_fetch_completes_when_holder_is_killed(cluster: Cluster) -> None:
+    """The links are throttled, so that only some of the first holder's blocks have arrived when it dies."""
     with Proxy() as first, Proxy() as second:
         [dying] = cluster.start(1, capacity="192MiB", **options(TCP, **{"peer.advertise": first.address}))
         first.target = dying.peer_port
@@ -81,29 +81,29 @@ def test_a_holder_that_is_killed_in_mid_prefix_costs_nothing_but_time(cluster: C
         for owner in (dying, lasting):
             assert all(owner.open(MIB).put(keys, blocks_of(keys, MIB.block_bytes), deadline_ms=20_000))
         cache = reader.open(MIB)
-        all_have(cache, keys, 2)
+        wait_for_holders(cache, keys, 2)
         first.rate = second.rate = 5_000_000
         out = [bytearray(MIB.block_bytes) for _ in keys]
         with ThreadPoolExecutor(1) as thread:
             getting = thread.submit(cache.get_into, keys, out, 20_000)
-            eventually(lambda: getting.done() or first.passed > 4 << 20, why="blocks of the first one's have come")
-            assert not getting.done() and reader.metric("p2pkv_pulls_in_flight_blocks") > 0, "it is not in mid prefix"
+            eventually(lambda: getting.done() or first.passed > 4 << 20, why="the first holder has sent some blocks")
+            assert not getting.done() and reader.metric("p2pkv_pulls_in_flight_blocks") > 0, "fetch is not in flight"
             dying.kill()
             second.rate = None
             assert getting.result(timeout=30) == [True] * 64
         assert out == blocks_of(keys, MIB.block_bytes)
-        assert 0 < lasting.metric("p2pkv_served_blocks_total") < 64, "what had come of the first one's was kept"
+        assert 0 < lasting.metric("p2pkv_served_blocks_total") < 64, "the first holder's blocks were kept"
 
 
-def test_an_owner_that_sends_as_much_as_it_may_says_busy_and_others_are_asked(cluster: Cluster) -> None:
+def test_rate_limited_owner_returns_busy_and_others_serve(cluster: Cluster) -> None:
     [limited] = cluster.start(1, **options(TCP, **{"transport.serve_max": "1MiB"}))
     other, reader = cluster.start(2, seeds=(f"127.0.0.1:{limited.peer_port}",))
     cluster.connected()
     keys = new_keys(40)
     for owner in (limited, other):
-        assert all(owner.open(SMALL).put(keys, blocks_of(keys, SMALL.block_bytes)))
+        assert all(owner.open(SMALL).put(keys, blocks_of(keys, SMALL.block_bytes), deadline_ms=30_000))
     cache = reader.open(SMALL)
-    all_have(cache, keys, 2)
+    wait_for_holders(cache, keys, 2)
     out = bytearray(SMALL.block_bytes)
     for key in keys:
         assert cache.get_into([key], [out], deadline_ms=5_000) == [True] and out == block_of(key, SMALL.block_bytes)
@@ -111,53 +111,53 @@ def test_an_owner_that_sends_as_much_as_it_may_says_busy_and_others_are_asked(cl
     def served() -> list[float]:
         return [owner.metric("p2pkv_served_blocks_total") for owner in (limited, other)]
 
-    eventually(lambda: sum(served()) >= 40, why="an owner counts what it has sent after the last byte has left")
+    eventually(lambda: sum(served()) >= 40, why="the owners count the served blocks")
     assert served()[1] > 0
     only = new_keys(64)
-    assert all(limited.open(SMALL).put(only, blocks_of(only, SMALL.block_bytes)))
+    assert all(limited.open(SMALL).put(only, blocks_of(only, SMALL.block_bytes), deadline_ms=30_000))
     visible(cache, only)
     statuses = {status for key in only for status in cache.get_statuses([key], [out], 5_000)}
     assert statuses <= {Status.OK, Status.BUSY} and limited.metric("p2pkv_served_busy_total") > 0
 
 
-def test_a_block_that_went_bad_at_its_owner_is_dropped_there_and_everybody_hears_of_it(cluster: Cluster) -> None:
+def test_corrupt_block_is_dropped_by_owner_and_leaves_the_index(cluster: Cluster) -> None:
     owner, reader = cluster.start(2, **options(TCP))
     cluster.connected()
     bad, good = keys = new_keys(2)
-    assert all(owner.open(SMALL).put(keys, blocks_of(keys, SMALL.block_bytes)))
+    assert all(owner.open(SMALL).put(keys, blocks_of(keys, SMALL.block_bytes), deadline_ms=30_000))
     cache = reader.open(SMALL)
     visible(cache, keys)
     flip_a_bit(owner, bad, SMALL, 1000)
     out = [bytearray(SMALL.block_bytes) for _ in keys]
     assert cache.get_statuses(keys, out, 5_000) == [Status.REJECTED, Status.OK]
     assert out[1] == block_of(good, SMALL.block_bytes)
-    eventually(lambda: cache.match([bad]).anywhere == 0, 5.0, why="the owner has looked, and dropped it")
+    eventually(lambda: cache.match([bad]).anywhere == 0, why="the owner verifies and drops the block")
     assert owner.open(SMALL).match([bad]).local == 0 and owner.open(SMALL).match([good]).local == 1
-    assert "gone bad" in owner.log()
+    assert "corrupt in this node's memory" in owner.log()
 
 
-def test_blocks_that_are_sooner_computed_than_pulled_are_not_named(pair: list[AgentProcess]) -> None:
+def test_match_omits_blocks_that_are_cheaper_to_recompute(pair: list[AgentProcess]) -> None:
     keys = new_keys(8)
     assert all(pair[0].open(MIB).put(keys, blocks_of(keys, MIB.block_bytes), deadline_ms=20_000))
     with AgentClient(pair[1].socket) as client:
         cache = client.open(MIB)
         visible(cache, keys)
 
-        def named(pace: Pace) -> int:
+        def named(pace: PrefillRate) -> int:
             cache.submit_match(keys, pace=pace)
             [result] = client.poll(5_000)
             reasons = {Status.OK, Status.RECOMPUTE}
-            assert set(result.statuses) <= reasons, "that nobody has them would be untrue"
+            assert set(result.statuses) <= reasons, "existing blocks must not be reported as misses"
             return result.ok.count(True)
 
-        assert named(Pace()) == 8
-        assert named(Pace(block_us=10_000_000)) == 8, "an engine that takes ten seconds for a block"
-        assert named(Pace(block_us=1)) == 0, "one that takes a microsecond"
-        assert named(Pace(block_us=20_000, overhead_us=10_000_000)) == 0
-        assert cache.match(keys).anywhere == 8, "who only asks is told everything"
+        assert named(PrefillRate()) == 8
+        assert named(PrefillRate(block_us=10_000_000)) == 8, "prefill takes 10 s per block"
+        assert named(PrefillRate(block_us=1)) == 0, "prefill takes 1 us per block"
+        assert named(PrefillRate(block_us=20_000, overhead_us=10_000_000)) == 0
+        assert cache.match(keys).anywhere == 8, "a match without a prefill rate reports all blocks"
 
 
-def test_an_agent_says_how_it_would_get_a_prompt_and_why(pair: list[AgentProcess]) -> None:
+def test_plan_endpoint_explains_the_fetch_plan(pair: list[AgentProcess]) -> None:
     layout = make_layout(1 << 20, model="plans")
     caches = [agent.open(layout) for agent in pair]
     keys = new_keys(6)
@@ -181,10 +181,10 @@ def test_an_agent_says_how_it_would_get_a_prompt_and_why(pair: list[AgentProcess
     assert ask(pair[1], "/v1/plan", model="nobody's", hashes=hashes) == []
 
 
-def test_explain_shows_the_plan_to_people_and_programs(pair: list[AgentProcess]) -> None:
+def test_explain_prints_plan_as_text_and_json(pair: list[AgentProcess]) -> None:
     layout = make_layout(65_536, model="explained")
     keys = new_keys(3)
-    assert all(pair[0].open(layout).put(keys, blocks_of(keys, 65_536)))
+    assert all(pair[0].open(layout).put(keys, blocks_of(keys, 65_536), deadline_ms=30_000))
     cache = pair[1].open(layout)
     visible(cache, keys)
     command = [
@@ -198,7 +198,8 @@ def test_explain_shows_the_plan_to_people_and_programs(pair: list[AgentProcess])
         f"127.0.0.1:{pair[1].http_port}",
     ]
     command += ["--hashes", ",".join(key.hex() for key in keys), "--prefill-ms", "500"]
-    told = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
-    assert "get 3 of them" in told and "no further: all blocks are in it" in told and pair[0].node in told
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    assert "fetch 3 blocks" in output and pair[0].node in output
+    assert "stop reason: every block of the prompt is cached" in output
     [plan] = json.loads(subprocess.run([*command, "--json"], capture_output=True, check=True, timeout=60).stdout)
     assert plan["stop"] == 3

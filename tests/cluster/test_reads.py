@@ -1,4 +1,4 @@
-"""Reads between agents when nothing goes wrong: whole chains, parts, the same block for many, and both ways at once."""
+"""Tests for fault-free reads between agents: full and partial chains, concurrent readers, and both directions."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ LAYOUT = make_layout(BLOCK)
 
 
 def shared(pair: list[AgentProcess], count: int, block_bytes: int = BLOCK) -> tuple[Cache, list[bytes]]:
-    """Blocks that the first agent has, as the second one sees them."""
+    """Store blocks on the first agent, and return the second agent's cache and the keys once they are visible."""
     layout = make_layout(block_bytes)
     keys = new_keys(count)
     owner, reader = (agent.open(layout) for agent in pair)
-    assert all(owner.put(keys, blocks_of(keys, block_bytes)))
+    assert all(owner.put(keys, blocks_of(keys, block_bytes), deadline_ms=30_000))
     visible(reader, keys)
     return reader, keys
 
 
 @pytest.mark.parametrize(("block_bytes", "count"), [(1, 5), (4_096, 500), (65_536, 100), ((5 << 20) + 13, 4)])
-def test_what_one_agent_has_the_other_one_gets(pair: list[AgentProcess], block_bytes: int, count: int) -> None:
+def test_blocks_are_readable_from_peer(pair: list[AgentProcess], block_bytes: int, count: int) -> None:
     reader, keys = shared(pair, count, block_bytes)
     out = [bytearray(block_bytes) for _ in keys]
     assert reader.get_into(keys, out, deadline_ms=10_000) == [True] * count
@@ -36,10 +36,10 @@ def test_what_one_agent_has_the_other_one_gets(pair: list[AgentProcess], block_b
     assert reader.match(keys).local == count, "the reader is a holder now"
 
 
-def test_a_chain_may_be_partly_here_partly_there_and_partly_nowhere(pair: list[AgentProcess]) -> None:
+def test_chain_mixes_local_remote_and_missing_blocks(pair: list[AgentProcess]) -> None:
     reader, there = shared(pair, 3)
     here, nowhere = new_keys(3), new_keys(3)
-    assert all(reader.put(here, blocks_of(here, BLOCK)))
+    assert all(reader.put(here, blocks_of(here, BLOCK), deadline_ms=30_000))
     keys = [key for row in zip(here, there, nowhere, strict=True) for key in row]
     assert reader.match(keys).present == ["local", "peer", None] * 3
     out = [bytearray(BLOCK) for _ in keys]
@@ -49,7 +49,7 @@ def test_a_chain_may_be_partly_here_partly_there_and_partly_nowhere(pair: list[A
             assert out[i] == block_of(key, BLOCK)
 
 
-def test_a_block_that_is_asked_for_by_many_at_once_is_pulled_once(pair: list[AgentProcess]) -> None:
+def test_concurrently_requested_block_is_fetched_once(pair: list[AgentProcess]) -> None:
     reader, keys = shared(pair, 8, 1 << 18)
     before = pair[1].metric("p2pkv_pulled_blocks_total")
     answers: list[list[bool]] = []
@@ -65,25 +65,25 @@ def test_a_block_that_is_asked_for_by_many_at_once_is_pulled_once(pair: list[Age
     for thread in threads:
         thread.join(30)
     assert answers == [[True] * 8] * 6
-    pair[1].counted("p2pkv_pulled_blocks_total", before + 8)
+    pair[1].wait_for_counter("p2pkv_pulled_blocks_total", before + 8)
 
 
-def test_a_block_that_is_named_twice_in_one_get_comes_twice(pair: list[AgentProcess]) -> None:
+def test_duplicate_key_in_get_is_returned_twice(pair: list[AgentProcess]) -> None:
     reader, [key] = shared(pair, 1)
     out = [bytearray(BLOCK), bytearray(BLOCK)]
     assert reader.get_into([key, key], out) == [True, True]
     assert out == [block_of(key, BLOCK)] * 2
 
 
-def test_a_block_that_is_named_twice_in_one_put_is_there(pair: list[AgentProcess]) -> None:
-    """``put``: True where the block is there afterwards."""
+def test_duplicate_key_in_put_succeeds(pair: list[AgentProcess]) -> None:
+    """``put`` returns True for every block that is stored afterwards."""
     cache = pair[0].open(LAYOUT)
     [key] = new_keys(1)
     assert cache.put([key, key], [block_of(key, BLOCK)] * 2) == [True, True]
 
 
 def test_two_threads_that_put_the_same_block_write_it_once(pair: list[AgentProcess]) -> None:
-    """Who finds it being written may be told False: it is not there yet."""
+    """A put may return False for a block that the other thread is still writing."""
     layout = make_layout(4 << 20)
     caches = [pair[0].open(layout) for _ in range(2)]
     keys = new_keys(4)
@@ -104,23 +104,25 @@ def test_two_threads_that_put_the_same_block_write_it_once(pair: list[AgentProce
     assert out == blocks_of(keys, 4 << 20)
 
 
-def test_more_local_blocks_than_one_engine_may_hold_at_once_are_still_no_misses(pair: list[AgentProcess]) -> None:
-    """One get of more than half of the arena, all of it local."""
+def test_local_blocks_beyond_lease_quota_are_not_misses(pair: list[AgentProcess]) -> None:
+    """Get local blocks that fill more than half of the arena in one call."""
     layout = make_layout(1 << 20)
     cache = pair[0].open(layout)
     keys = new_keys(40)
     for first in range(0, 40, 10):
-        assert all(cache.put(keys[first : first + 10], blocks_of(keys[first : first + 10], 1 << 20)))
+        assert all(
+            cache.put(keys[first : first + 10], blocks_of(keys[first : first + 10], 1 << 20), deadline_ms=30_000)
+        )
     assert cache.match(keys).local == 40
     out = [bytearray(1 << 20) for _ in keys]
     statuses = cache.get_statuses(keys, out, 5_000)
-    assert set(statuses) <= {Status.OK, Status.BUSY}, "what is here is no miss"
+    assert set(statuses) <= {Status.OK, Status.BUSY}, "a local block must not be a miss"
     for key, status, content in zip(keys, statuses, out, strict=True):
         assert status is not Status.OK or content == block_of(key, 1 << 20)
 
 
-def test_an_impatient_get_costs_nobody_else_anything(pair: list[AgentProcess]) -> None:
-    """That one caller's millisecond was too short says nothing about the peer."""
+def test_short_deadline_does_not_affect_other_gets(pair: list[AgentProcess]) -> None:
+    """One caller's 1 ms deadline must not count as a failure of the peer."""
     reader, keys = shared(pair, 30)
     for first in range(0, 20, 2):
         reader.get_into(keys[first : first + 2], [bytearray(BLOCK) for _ in range(2)], deadline_ms=1)
@@ -130,8 +132,8 @@ def test_an_impatient_get_costs_nobody_else_anything(pair: list[AgentProcess]) -
     assert out == blocks_of(rest, BLOCK)
 
 
-def test_a_get_that_was_given_up_keeps_nothing_held(pair: list[AgentProcess]) -> None:
-    """Its answer comes late, with a lease; whoever reads it gives that back."""
+def test_timed_out_get_leaks_no_lease(pair: list[AgentProcess]) -> None:
+    """The late response carries a lease, which the client must release when it reads the response."""
     reader, keys = shared(pair, 200)
     for key in keys:
         reader.get_into([key], [bytearray(BLOCK)], deadline_ms=1)
@@ -140,7 +142,7 @@ def test_a_get_that_was_given_up_keeps_nothing_held(pair: list[AgentProcess]) ->
         reader.match(keys[:1])
         return pair[1].metric("p2pkv_leases") == 0
 
-    eventually(nothing_held, 8.0, why="leases are given back, not left to run out")
+    eventually(nothing_held, 8.0, why="leases are released before they expire")
 
 
 def test_both_agents_read_each_other_at_the_same_time(pair: list[AgentProcess]) -> None:
@@ -164,6 +166,6 @@ def test_both_agents_read_each_other_at_the_same_time(pair: list[AgentProcess]) 
     assert not failures
 
 
-def test_leases_are_given_back(pair: list[AgentProcess]) -> None:
+def test_leases_are_released(pair: list[AgentProcess]) -> None:
     for agent in pair:
         eventually(lambda a=agent: a.metric("p2pkv_leases") == 0, why="no lease is left")  # type: ignore[misc]

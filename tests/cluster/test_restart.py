@@ -1,4 +1,4 @@
-"""A new agent is ready once it knows what its peers hold, and soon in any case."""
+"""Tests that a starting agent becomes ready once it has synced its peers' indexes, or after a short timeout."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def is_ready(agent: AgentProcess) -> bool:
     return status == 200
 
 
-def test_a_restarted_agent_is_ready_when_it_can_tell_what_all_peers_hold(cluster: Cluster) -> None:
+def test_restarted_agent_is_ready_after_index_sync(cluster: Cluster) -> None:
     *holders, last = cluster.start(4)
     keys = new_keys(32)
     for holder in holders:
-        assert all(holder.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+        assert all(holder.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     for _ in range(2):
         assert last.terminate() == 0
         last.launch()
@@ -45,22 +45,22 @@ def test_a_restarted_agent_is_ready_when_it_can_tell_what_all_peers_hold(cluster
         assert (status, tokens) == (200, {holder.node: len(keys) * LAYOUT.block_tokens for holder in holders})
 
 
-def test_an_agent_whose_seeds_are_gone_is_ready_within_seconds(cluster: Cluster) -> None:
+def test_agent_with_dead_seeds_is_ready_after_timeout(cluster: Cluster) -> None:
     gone = cluster.launch().ready()
     gone.kill()
     began = time.monotonic()
     alone = cluster.launch(seeds=(gone.address,)).ready()
     assert not is_ready(alone)
     eventually(lambda: is_ready(alone), 20.0)
-    assert time.monotonic() - began > 4.0, "seeds get their time to answer"
+    assert time.monotonic() - began > 4.0, "the agent waits for its seeds first"
     assert alone.metric("p2pkv_ready") == 1
 
 
-def test_an_agent_without_seeds_is_ready_at_once(cluster: Cluster) -> None:
+def test_agent_without_seeds_is_ready_at_once(cluster: Cluster) -> None:
     assert is_ready(cluster.launch().ready())
 
 
-def test_an_old_setting_is_accepted_and_named(cluster: Cluster) -> None:
+def test_obsolete_setting_is_accepted_and_logged(cluster: Cluster) -> None:
     agent = cluster.launch(settings={"peer.remember_s": 60}).ready()
     assert agent.log().count("peer.remember_s") == 1
     for name in ("remembered_nodes", "index_dumps_total", "index_dump_bytes", "index_dump_failures_total"):

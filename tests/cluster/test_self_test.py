@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from p2pkv.cli import doctor_gpu
+from p2pkv.cli.ops import doctor_gpu
 from p2pkv.config import Config, Engine, Http
 from p2pkv.selftest import run
 from tests.cluster.agents import Cluster, eventually, make_layout
@@ -19,14 +19,14 @@ HOST = ("--host-ranks", "2")
 NIXL = importlib.util.find_spec("nixl_cu12") is not None
 FLIP_A_BIT = """
 import ctypes, threading
-from p2pkv.connectors.pages.device import Host
+from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
-right = Host.copy
+right = HostDevice.copy
 def faulty(self, runs):
     right(self, runs)
     if {condition}:
         ctypes.c_uint8.from_address(int(runs[-1, 0] + runs[-1, 2] - 1)).value ^= 1
-Host.copy = faulty
+HostDevice.copy = faulty
 """
 IN_A_LOAD_THREAD = "threading.current_thread().name.startswith('p2pkv-load')"
 FROM_THE_ARENA = "sys._getframe(1).f_globals['__name__'] == PageWorker.__module__"
@@ -36,7 +36,7 @@ def routes(report):
     return [(each["route"], each["page_bytes"] >> 10, each["transport"]) for each in report["measured"]["transfers"]]
 
 
-def test_without_an_agent_it_starts_one_from_the_configuration_and_moves_pages_every_way():
+def test_starts_temporary_agent_and_tests_every_route():
     report = self_test(*HOST)
     assert report["ok"], report
     agent, way = report["measured"]["agent"], "direct" if NIXL else "tcp"
@@ -46,7 +46,7 @@ def test_without_an_agent_it_starts_one_from_the_configuration_and_moves_pages_e
 
 
 @pytest.mark.parametrize("transport", ["tcp", pytest.param("nixl", marks=pytest.mark.nixl)])
-def test_a_peer_is_read_and_both_nodes_keep_their_blocks_and_none_of_the_tests(transport):
+def test_peer_test_keeps_existing_blocks_and_removes_its_own(transport):
     with Cluster() as cluster:
         holder, reader = cluster.start(2, transport=transport, capacity="128MiB")
         cluster.connected()
@@ -97,11 +97,11 @@ def test_sigterm_stops_the_ranks_and_the_temporary_agent():
         ((*HOST, "--hold", "5"), {}, "agent", "no agent listens"),
     ],
 )
-def test_what_is_missing_is_named(arguments, options, step, text):
+def test_missing_prerequisite_is_reported(arguments, options, step, text):
     assert text in with_status(self_test(*arguments, **options), "fail")[step]
 
 
-def test_a_peer_that_is_unknown_or_holds_nothing_fails_before_any_device_is_used(monkeypatch):
+def test_peer_that_is_unknown_or_holds_nothing_fails_before_any_device_is_used(monkeypatch):
     monkeypatch.setattr(run, "VISIBLE_S", 0.0)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     with Cluster() as cluster:

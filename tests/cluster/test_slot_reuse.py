@@ -1,9 +1,7 @@
-"""Reads while the owner keeps evicting and reusing slots give no wrong byte, and what
-keeps it so.
+"""Tests that reads never return corrupt data while the owner evicts blocks and reuses their slots.
 
-The mutation tests hold a read up between the owner's pin and the bytes' journey, and reuse every slot of the owner
-meanwhile. With both guards the bytes are right; without the lease's hold the checksum rejects them; without either
-wrong bytes are delivered.
+The mutation tests block a read between pinning and transfer, and reuse all of the owner's slots meanwhile. With leases
+and checksums, the data is correct. Without leases, the checksum rejects it. Without either, corrupt data is delivered.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ pytestmark = [pytest.mark.cluster]
 BLOCK = 65_536
 LAYOUT = make_layout(BLOCK)
 READS = int(os.environ.get("P2PKV_TEST_READS", "30000"))
-"""Blocks pulled from the peer, over both transports together. ``p2pkv bench stress`` reads more, in CI, too."""
+"""Total blocks to pull from the peer across both transports. ``p2pkv bench stress`` reads more, also in CI."""
 BATCH = 48
 HELD_UP = 256
 PINNED = 'p2pkv_arena_used_bytes{use="pinned"}'
@@ -39,25 +37,25 @@ WARM = 128
 MUTANT = str(Path(__file__).with_name("mutant_agent.py"))
 
 
-# ---------------------------------------------------------------------------------------------- the guards, taken out
+# --- mutation tests
 
 
 @contextmanager
-def held_up(kind: str, reader: AgentProcess, proxy: Proxy) -> Iterator[Callable[[], object]]:
-    """Keep the bytes of the next pull from arriving. Gives what waits until the owner has pinned and is held up.
+def blocked_transfer(kind: str, reader: AgentProcess, proxy: Proxy) -> Iterator[Callable[[], object]]:
+    """Block the transfer of the next pull, and yield a function that waits until it is blocked.
 
-    tcp: the proxy passes another 100 kB on. nixl: the reader's NIXL process, which does the reading, stands still.
+    Over TCP, the proxy forwards only 100 kB more. Over NIXL, the reader's NIXL process is stopped.
     """
     if kind == "tcp":
         proxy.hold_after = proxy.passed + 100_000
         try:
             yield lambda: proxy.holding.wait(10)
         finally:
-            proxy.let_go()
+            proxy.resume()
         return
     [child] = reader.children()
     os.kill(child, signal.SIGSTOP)
-    eventually(lambda: state_of(child) == "T", why="the NIXL process stands still")
+    eventually(lambda: state_of(child) == "T", why="the NIXL process stops")
     try:
         yield lambda: True
     finally:
@@ -65,19 +63,20 @@ def held_up(kind: str, reader: AgentProcess, proxy: Proxy) -> Iterator[Callable[
             os.kill(child, signal.SIGCONT)
 
 
-def spoilt(statuses: list[Status]) -> int:
-    """Blocks that came and were not given out. Without the hold some may have gone before they were asked for."""
+def count_failed(statuses: list[Status]) -> int:
+    """Count the blocks that failed, excluding misses, which occur when an unpinned block is evicted early."""
     return sum(status not in (Status.OK, Status.MISS) for status in statuses)
 
 
 def read_while_every_slot_is_reused(
     cluster: Cluster, kind: str, *, owner_mutations: str = "", reader_mutations: str = ""
 ) -> tuple[list[Status], int, float, int]:
-    """One read of 16 MiB, held up while the owner stores more than its arena holds of others. So much, because what is
-    in the sockets' buffers already (up to 10 MiB) cannot be overwritten any more.
+    """Block a 16 MiB read while the owner stores more new blocks than its arena holds.
 
-    Returns the statuses, how many delivered blocks have a wrong byte, how many the reader rejected, and how many the
-    owner held when it began to store others: the rest is asked for later.
+    The read must be this large because up to 10 MiB may already be in socket buffers, where it cannot be overwritten.
+
+    Return the statuses and the numbers of blocks that were delivered corrupt, rejected by the reader, and pinned when
+    the overwriting began. The reader requests the unpinned remainder later.
     """
 
     def program(mutations: str) -> list[str] | None:
@@ -95,21 +94,23 @@ def read_while_every_slot_is_reused(
         )
         cluster.connected()
         writer, cache = owner.open(LAYOUT), reader.open(LAYOUT)
-        warm = new_keys(WARM)  # the two are connected and know each other: the next read is nothing but one read
-        assert all(writer.put(warm, blocks_of(warm, BLOCK)))
+        warm = new_keys(WARM)  # warm up the connection, so that the next read needs no setup
+        assert all(writer.put(warm, blocks_of(warm, BLOCK), deadline_ms=30_000))
         visible(cache, warm)
         assert all(cache.get_into(warm, [bytearray(BLOCK) for _ in warm], deadline_ms=10_000))
         keys = new_keys(HELD_UP)
-        assert all(writer.put(keys, blocks_of(keys, BLOCK)))
+        assert all(writer.put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
         visible(cache, keys)
         out = [bytearray(BLOCK) for _ in keys]
         statuses: list[Status] = []
-        others = [(some, blocks_of(some, BLOCK)) for some in (new_keys(64) for _ in range(15))]  # to hold it up briefly
-        eventually(lambda: owner.metric("p2pkv_leases") == 0, 15.0, why="the read before has given its lease back")
-        with held_up(kind, reader, proxy) as until_held_up:
+        others = [
+            (some, blocks_of(some, BLOCK)) for some in (new_keys(64) for _ in range(15))
+        ]  # built early: a short stall
+        eventually(lambda: owner.metric("p2pkv_leases") == 0, 15.0, why="the previous read releases its lease")
+        with blocked_transfer(kind, reader, proxy) as until_held_up:
             reading = threading.Thread(target=lambda: statuses.extend(cache.get_statuses(keys, out, 20_000)))
             reading.start()
-            eventually(lambda: owner.metric("p2pkv_leases") > 0, why="the owner has pinned")
+            eventually(lambda: owner.metric("p2pkv_leases") > 0, why="the owner pins the blocks")
             assert until_held_up()
             held = int(owner.metric(PINNED)) // BLOCK
             for some, blocks in others:
@@ -120,8 +121,8 @@ def read_while_every_slot_is_reused(
             status is Status.OK and content != block_of(key, BLOCK)
             for key, status, content in zip(keys, statuses, out, strict=True)
         )
-        lost = spoilt(statuses)
-        eventually(lambda: reader.metric("p2pkv_rejected_blocks_total") >= lost, why="what was rejected is counted")
+        lost = count_failed(statuses)
+        eventually(lambda: reader.metric("p2pkv_rejected_blocks_total") >= lost, why="rejections are counted")
         rejected = reader.metric("p2pkv_rejected_blocks_total")
         assert owner.metric("p2pkv_evictions_total") > 100
         return statuses, wrong, rejected, held
@@ -135,35 +136,35 @@ def test_leased_blocks_stay_while_every_other_slot_is_reused(cluster: Cluster, k
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL])
-def test_without_the_leases_hold_the_checksum_rejects_what_was_overwritten(cluster: Cluster, kind: str) -> None:
+def test_checksum_rejects_overwritten_blocks_without_leases(cluster: Cluster, kind: str) -> None:
     statuses, wrong, rejected, _ = read_while_every_slot_is_reused(cluster, kind, owner_mutations="no-hold")
     assert wrong == 0
     assert rejected > 0
-    assert spoilt(statuses) == rejected
+    assert count_failed(statuses) == rejected
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL])
-def test_without_either_wrong_bytes_are_delivered(cluster: Cluster, kind: str) -> None:
-    """So the two tests above would notice."""
+def test_corrupt_data_is_delivered_without_leases_or_checksums(cluster: Cluster, kind: str) -> None:
+    """Prove that the two tests above would detect corruption."""
     statuses, wrong, _, _ = read_while_every_slot_is_reused(
         cluster, kind, owner_mutations="no-hold", reader_mutations="no-check"
     )
     assert wrong > 0
-    assert not spoilt(statuses)
+    assert not count_failed(statuses)
 
 
-# ------------------------------------------------------------------------------------------------------- in the large
+# --- stress test
 
 
 class Churn(threading.Thread):
-    """Stores block after block, so that the owner evicts all the time; knows which keys are likely still there."""
+    """A thread that stores blocks continuously to force evictions, and tracks the most recent keys."""
 
     def __init__(self, cache: Cache, window: int) -> None:
         super().__init__(name="test-churn")
         self._cache = cache
         self._window = window
         self._keys: list[bytes] = []
-        self.contents: dict[bytes, bytes] = {}  # of the latest keys, so that a reader need not make them again
+        self.contents: dict[bytes, bytes] = {}  # recent blocks, cached for the reader's comparison
         self.stored = 0
         self.stopping = False
         self.failure: BaseException | None = None
@@ -182,7 +183,7 @@ class Churn(threading.Thread):
             self.failure = error
 
     def some(self, count: int, rng: random.Random) -> list[bytes]:
-        """Keys of any age, as often as not just being evicted."""
+        """Sample recent keys of any age, including ones that are about to be evicted."""
         keys = self._keys
         return rng.sample(keys, min(count, len(keys)))
 
@@ -192,7 +193,7 @@ class Churn(threading.Thread):
 def test_no_read_gives_a_wrong_byte_while_slots_are_reused(cluster: Cluster, kind: str) -> None:
     target = READS // 2
     [owner] = cluster.start(1, capacity="32MiB", **options(kind))
-    [reader] = cluster.start(1, capacity="8MiB", seeds=(owner.address,), **options(kind))  # keeps little: pulls a lot
+    [reader] = cluster.start(1, capacity="8MiB", seeds=(owner.address,), **options(kind))  # a small arena forces pulls
     cluster.connected()
     rng = random.Random(2)
     writer, cache = owner.open(LAYOUT), reader.open(LAYOUT)
@@ -226,5 +227,5 @@ def test_no_read_gives_a_wrong_byte_while_slots_are_reused(cluster: Cluster, kin
         f"{evicted:.0f} evicted at the owner in {seconds:.1f} s"
     )
     assert wrong == 0
-    assert rejected == 0, "the lease did not hold"
+    assert rejected == 0, "a leased block was overwritten"
     assert evicted > target / 10

@@ -1,7 +1,7 @@
-"""A source that stops in mid read and goes on after the reader gave up changes nothing there.
+"""Tests that a source that resumes after the reader timed out cannot corrupt the reader's arena.
 
-With whole agents: everything that the reader can reuse is filled with blocks of its own before the source goes on. (The
-transports alone, and what happens without the quarantine: ``tests/contract/test_transport_faults.py``.)
+The reader fills every reusable slot with new blocks before the source resumes.
+``tests/contract/test_transport_faults.py`` tests the transports alone, including without the quarantine.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ QUARANTINED = 'p2pkv_arena_used_bytes{use="quarantined"}'
 
 
 def fill(agent: AgentProcess) -> list[bytes]:
-    """Blocks of its own in every slot that the agent may use now; those that stayed."""
+    """Fill every usable slot of the agent with new blocks, and return the keys that are still cached."""
     cache = agent.open(MIB)
     keys: list[bytes] = []
     for _ in range(10):
@@ -38,7 +38,7 @@ def fill(agent: AgentProcess) -> list[bytes]:
 
 
 def damaged(agent: AgentProcess, keys: list[bytes]) -> int:
-    """How many of these local blocks have changed."""
+    """Count the local blocks whose contents are corrupt."""
     cache = agent.open(MIB)
     count = 0
     for key in keys:
@@ -50,23 +50,23 @@ def damaged(agent: AgentProcess, keys: list[bytes]) -> int:
 
 @contextmanager
 def held_at(owner: AgentProcess, kind: str, proxy: Proxy) -> Iterator[None]:
-    """Whatever is read from it meanwhile is under way and stays so.
+    """Keep reads from the owner in flight.
 
-    Over TCP it gets as far as the proxy; over NIXL's TCP the process that would send it stands still.
+    Over TCP, the proxy holds the data. Over NIXL's TCP backend, the owner's NIXL process is stopped.
     """
     if kind == "tcp":
         proxy.hold_after = proxy.passed + 5 * MIB.block_bytes
         yield
-        proxy.let_go()
+        proxy.resume()
         return
     [child] = owner.children()
     os.kill(child, signal.SIGSTOP)
-    eventually(lambda: state_of(child) == "T", why="the NIXL process stands still")
+    eventually(lambda: state_of(child) == "T", why="the NIXL process stops")
     yield
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL_TCP])
-def test_a_source_that_goes_on_later_writes_into_nothing_that_was_reused(cluster: Cluster, kind: str) -> None:
+def test_resumed_source_cannot_overwrite_reused_slots(cluster: Cluster, kind: str) -> None:
     patient = {"transport.stall_ms": 20_000, "transport.streams": 1}
     with Proxy() as proxy:
         advertised = {"peer.advertise": proxy.address} if kind == "tcp" else {}
@@ -78,23 +78,21 @@ def test_a_source_that_goes_on_later_writes_into_nothing_that_was_reused(cluster
         cache = reader.open(MIB)
         first = put(owner, MIB, 1)
         visible(cache, first)
-        assert Read(cache, first, 20_000).end() == 1, "connected, over either transport"
+        assert Read(cache, first, 20_000).end() == 1, "the warm-up read succeeds"
         keys = put(owner, MIB, COUNT)
         visible(cache, keys)
-        eventually(lambda: owner.metric("p2pkv_leases") == 0, 15.0, why="the read before has given its lease back")
+        eventually(lambda: owner.metric("p2pkv_leases") == 0, 15.0, why="the previous read releases its lease")
         with held_at(owner, kind, proxy):
             read = Read(cache, keys, 2_000)
-            eventually(lambda: owner.metric("p2pkv_leases") > 0, why="the owner has pinned")
+            eventually(lambda: owner.metric("p2pkv_leases") > 0, why="the owner pins the blocks")
             owner.stop_tree()
             assert read.end() < COUNT
             if kind != "tcp":
-                eventually(
-                    lambda: reader.metric(QUARANTINED) > 0, why="there is something that may still be written to"
-                )
+                eventually(lambda: reader.metric(QUARANTINED) > 0, why="the destination slots are quarantined")
             own = fill(reader)
             assert len(own) > 10
         owner.continue_tree()
-        eventually(lambda: owner.node in alive_peers(reader), 20.0, why="the peer is heard again")
+        eventually(lambda: owner.node in alive_peers(reader), 20.0, why="the peer is alive again")
         eventually(lambda: reader.metric(QUARANTINED) == 0, 40.0, why="quarantine ends")
         assert damaged(reader, own) == 0
         visible(cache, keys)

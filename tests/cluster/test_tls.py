@@ -1,4 +1,4 @@
-"""Two real agents whose TCP is mutual TLS, in a cell with a key: blocks arrive as they are."""
+"""Tests for block transfers between agents that use mutual TLS and a cell key."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.raw_nixl import installed
-from p2pkv.gossip import keyfile
-from p2pkv.gossip.keyring import KEY_BYTES, Key, Keyring
+from p2pkv.bench.harness.raw_nixl import installed
+from p2pkv.gossip.auth import keyfile
+from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 from tests.cluster.agents import Cluster, make_layout, visible
 from tests.unit.gossip.certificates import Authority
 
@@ -35,7 +35,7 @@ def test_pulls_go_through_tls(cluster: Cluster, tmp_path: Path) -> None:
     blocks = [secrets.token_bytes(BLOCK_BYTES) for _ in keys]
     owner.put(keys, blocks)
     visible(reader, keys)
-    for turn in range(3):  # the first opens connections, later ones find them
+    for turn in range(3):  # the first round opens connections, and later rounds reuse them
         some = keys[turn * 8 : turn * 8 + 8]
         out = [bytearray(BLOCK_BYTES) for _ in some]
         assert reader.get_into(some, out, deadline_ms=10_000) == [True] * 8
@@ -44,7 +44,7 @@ def test_pulls_go_through_tls(cluster: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.nixl
-def test_an_agent_says_that_tls_does_not_cover_nixl(cluster: Cluster, tmp_path: Path) -> None:
+def test_agent_says_that_tls_does_not_cover_nixl(cluster: Cluster, tmp_path: Path) -> None:
     if not installed():
         pytest.skip("NIXL is not installed")
     authority = Authority(tmp_path, "authority")

@@ -1,4 +1,4 @@
-"""Blocks ahead of need: prefetched, replicated, and for a node that has just started, what its peers used last."""
+"""Tests for fetching blocks before they are needed: prefetch, replication and warm-up of a new node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SIZE = LAYOUT.block_bytes
 
 
 def fill(agent: AgentProcess, keys: list[bytes]) -> None:
-    """Put a chain; its first block counts as used last."""
+    """Store a prefix chain. Its first block counts as the most recently used."""
     cache = agent.open(LAYOUT)
     for first in range(0, len(keys), 16):
         part = keys[first : first + 16]
@@ -30,7 +30,7 @@ def fill(agent: AgentProcess, keys: list[bytes]) -> None:
 
 
 def warmed(agent: AgentProcess, size: int) -> Warming:
-    """Have it warm up, and wait for the end."""
+    """Start a warm-up on the agent, wait for it to finish, and return its final state."""
     client = agent.client()
     client.warm(size)
     state = client.warm()
@@ -40,37 +40,37 @@ def warmed(agent: AgentProcess, size: int) -> Warming:
 
 
 def here(agent: AgentProcess, keys: list[bytes]) -> list[bytes]:
-    """Those that are in its own store."""
+    """Return the keys that are in the agent's local store."""
     present = agent.open(LAYOUT).match(keys).present
     return [key for key, where in zip(keys, present, strict=True) if where == "local"]
 
 
 @pytest.mark.parametrize("kind", [TCP, NIXL])
-def test_a_cold_node_gets_what_its_peers_used_last_before_it_has_an_engine(cluster: Cluster, kind: str) -> None:
+def test_cold_node_warms_up_with_recent_blocks_without_an_engine(cluster: Cluster, kind: str) -> None:
     first, second, cold = cluster.start(3, **options(kind))
     cluster.connected()
     both, old, used = new_keys(8), new_keys(8), new_keys(8)
     fill(first, both + old + used)
     fill(second, both)
     buffers = [bytearray(SIZE) for _ in used]
-    assert all(first.open(LAYOUT).get_into(used, buffers))
+    assert all(first.open(LAYOUT).get_into(used, buffers, deadline_ms=30_000))
     visible(second.open(LAYOUT), used)
     eventually(lambda: cold.metric("p2pkv_index_entries") >= 32)
 
     state = warmed(cold, 16 * SIZE)
     assert (state.complete, state.peers, state.blocks_pulled, state.blocks_failed) == (True, 2, 16, 0), state
     assert (state.seen_bytes, state.bytes_pulled) == (16 * SIZE, 16 * SIZE)
-    assert here(cold, both) == both, "what most peers have comes first"
-    assert here(cold, used) == used and here(cold, old) == [], "then what was used last"
-    assert all(cold.open(LAYOUT).get_into(used, buffers))
+    assert here(cold, both) == both, "the most replicated blocks are fetched first"
+    assert here(cold, used) == used and here(cold, old) == [], "then the most recently used"
+    assert all(cold.open(LAYOUT).get_into(used, buffers, deadline_ms=30_000))
     assert [bytes(buffer) for buffer in buffers] == [block_of(key, SIZE) for key in used]
 
     state = warmed(cold, 1 << 30)
     assert (state.complete, state.blocks_here, state.blocks_pulled) == (True, 16, 8), state
-    assert state.why == "that is all that peers have" and here(cold, old) == old
+    assert state.why.startswith("peers have no more blocks in memory") and here(cold, old) == old
 
 
-def test_warming_up_pushes_nothing_out(cluster: Cluster) -> None:
+def test_warm_up_evicts_nothing(cluster: Cluster) -> None:
     owner, full = cluster.start(2)
     cluster.connected()
     fill(owner, new_keys(48))
@@ -82,7 +82,7 @@ def test_warming_up_pushes_nothing_out(cluster: Cluster) -> None:
     assert here(full, mine) == mine
 
 
-def test_the_command_waits_and_says_what_came(cluster: Cluster) -> None:
+def test_warm_command_waits_and_reports_results(cluster: Cluster) -> None:
     owner, cold = cluster.start(2)
     cluster.connected()
     keys = new_keys(8)
@@ -95,10 +95,10 @@ def test_the_command_waits_and_says_what_came(cluster: Cluster) -> None:
 
     done = run("--from-peers", "--top", "1GiB", "--json")
     assert done.returncode == 0, done.stderr
-    said = json.loads(done.stdout)
-    assert (said["complete"], said["blocks_pulled"], said["bytes_pulled"]) == (True, 8, 8 * SIZE)
+    report = json.loads(done.stdout)
+    assert (report["complete"], report["blocks_pulled"], report["bytes_pulled"]) == (True, 8, 8 * SIZE)
     assert here(cold, keys) == keys
-    assert "8 blocks pulled" in run().stdout, "without anything to do it tells of the last one"
+    assert "8 blocks fetched" in run().stdout, "without arguments, show the last warm-up"
     wrong = run("--from-peers")
     assert wrong.returncode == 2 and "--top" in wrong.stderr
 
@@ -108,7 +108,7 @@ def test_one_warm_up_at_a_time_and_it_can_be_stopped(cluster: Cluster) -> None:
     cluster.connected()
     fill(owner, new_keys(8))
     eventually(lambda: cold.metric("p2pkv_index_entries") >= 8)
-    owner.stop_tree()  # its answers never come
+    owner.stop_tree()  # the owner never responds
     client = cold.client()
     assert client.warm(1 << 30).running
     with pytest.raises(Busy):
@@ -118,7 +118,7 @@ def test_one_warm_up_at_a_time_and_it_can_be_stopped(cluster: Cluster) -> None:
     assert (state.complete, state.why) == (False, "it was stopped")
 
 
-def test_a_peer_that_does_not_answer_costs_a_warm_up_one_wait(cluster: Cluster) -> None:
+def test_warm_up_skips_unresponsive_peer(cluster: Cluster) -> None:
     still, owner, cold = cluster.start(3)
     cluster.connected()
     fill(still, new_keys(4))
@@ -130,7 +130,7 @@ def test_a_peer_that_does_not_answer_costs_a_warm_up_one_wait(cluster: Cluster) 
     assert state.complete and state.blocks_pulled == 8 and here(cold, keys) == keys
 
 
-def test_prefetched_blocks_are_here_and_what_nobody_has_is_told(cluster: Cluster) -> None:
+def test_prefetch_caches_blocks_and_reports_misses(cluster: Cluster) -> None:
     owner, reader = cluster.start(2)
     cluster.connected()
     keys, nowhere = new_keys(8), new_keys(2)
@@ -139,11 +139,11 @@ def test_prefetched_blocks_are_here_and_what_nobody_has_is_told(cluster: Cluster
     visible(cache, keys)
     assert cache.prefetch(keys + nowhere, deadline_ms=10_000) == [True] * 8 + [False] * 2
     assert here(reader, keys) == keys
-    assert cache.prefetch(keys) == [True] * 8, "again costs nothing"
+    assert cache.prefetch(keys) == [True] * 8, "a repeated prefetch transfers nothing"
     assert reader.metric('p2pkv_ahead_blocks_total{result="prefetched"}') == 8
 
 
-def test_other_nodes_pull_what_they_are_told_to_as_far_as_memory_is_free(cluster: Cluster) -> None:
+def test_replicate_uses_only_free_memory(cluster: Cluster) -> None:
     owner, other = cluster.start(2)
     full = cluster.launch(seeds=(owner.address,)).ready()
     cluster.connected()
@@ -153,10 +153,10 @@ def test_other_nodes_pull_what_they_are_told_to_as_far_as_memory_is_free(cluster
     eventually(lambda: other.metric("p2pkv_index_entries") >= 16 + 62)
     cache = owner.open(LAYOUT)
     nodes = [other.node, full.node, owner.node, "00000000000000ff"]
-    told = cache.replicate(keys, nodes)
-    assert told[other.node] == (0, 16, ""), "a node that has no engine of this layout yet"
-    assert told[full.node].begun < 2 and not told[full.node].reason
-    assert "itself" in told[owner.node].reason and "unknown" in told["00000000000000ff"].reason
+    results = cache.replicate(keys, nodes)
+    assert results[other.node] == (0, 16, ""), "a node that has no engine of this layout yet"
+    assert results[full.node].begun < 2 and not results[full.node].reason
+    assert "itself" in results[owner.node].reason and "unknown" in results["00000000000000ff"].reason
     eventually(lambda: here(other, keys) == keys)
     assert cache.replicate(keys, [other.node])[other.node] == (16, 0, "")
     assert here(full, mine) == mine

@@ -1,4 +1,4 @@
-"""The transports that tests of whole agents run over."""
+"""Transport parameters for tests that run real agents."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ _marks = [
 TCP = "tcp"
 NIXL = pytest.param("nixl", marks=_marks)
 NIXL_TCP = pytest.param("nixl-tcp", marks=_marks)
-"""NIXL made to use its TCP: the owner's process takes part in every read, as it does in none between processes of one
-host that may copy straight out of each other's memory."""
+"""NIXL forced to use TCP, so that the owner's process takes part in every read.
+
+By default, processes on one host may copy directly from each other's memory.
+"""
 
 
 def options(kind: str, **settings: object) -> dict[str, Any]:
-    """Options of :meth:`Cluster.start` for a transport."""
+    """Return the :meth:`Cluster.start` options for a transport."""
     if kind == "nixl-tcp":
         settings |= {"transport.nixl_tls": "tcp", "transport.nixl_devices": "lo"}
     return {"transport": kind.partition("-")[0], "settings": settings}

@@ -1,4 +1,4 @@
-"""Connectors under their engines' own classes (`make test-conformance`). Without the engines, what needs none runs."""
+"""Fixtures for `make test-conformance`. If the engines are not installed, only the tests that need none run."""
 
 import os
 import uuid
@@ -21,7 +21,7 @@ def cell():
 
 @pytest.fixture
 def start(cell):
-    """Replicas of one model that no other test has, beside agent "a" or "b"."""
+    """Start replicas, beside agent "a" or "b", of a model that no other test uses."""
     model, replicas = uuid.uuid4().hex, []
 
     def started(kind, agent, deadline_ms=20_000, **arguments):

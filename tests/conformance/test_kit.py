@@ -1,4 +1,4 @@
-"""Connectors with one fault each pass the round trip where that cannot see it, and fail at the case made for it."""
+"""Tests the conformance kit itself: each deliberately broken connector must fail the case meant to catch it."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What PrisKV's values can do and blocks cannot."""
+"""Tests of PrisKV features that plain blocks lack: variable sizes, overwrites, expiry and regions."""
 
 import ctypes
 

@@ -1,7 +1,7 @@
-"""A bare node for the transports' contract: arena, store, peer network and one transport, with nothing above them.
+"""A minimal node for the transport contract tests: an arena, a store, a peer network and one transport.
 
-Several live in one event loop. What an owner that is asked over NIXL does can be watched through :class:`Source`; over
-TCP the native server answers, without asking anybody here.
+Several nodes share one event loop. :class:`Source` lets a test observe how an owner serves NIXL reads. TCP reads are
+served by the native server, which has no such hook.
 """
 
 from __future__ import annotations
@@ -26,38 +26,39 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.base import LeaseLimits, Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import (
-    CallOff,
-    Held,
-    HeldBlock,
+    CancelToken,
+    PinnedBlock,
+    PinnedBlocks,
     PullRequest,
     PullResult,
     Transport,
 )
-from p2pkv.transport.io import IoWorkers
-from p2pkv.transport.nixl import NixlTransport
-from p2pkv.transport.nixl_process import NixlOptions
-from p2pkv.transport.tcp import TcpTransport
+from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.transport.nixl.supervisor import NixlOptions
+from p2pkv.transport.nixl.transport import NixlTransport
+from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Layout, Status
-from p2pkv.wire.peer import Address, Card
-from tests.cluster.agents import make_layout
+from p2pkv.wire.peer import Address, NodeMetadata
+from tests.cluster.agents import FOREVER_MS, make_layout
 
 ARENA_BYTES = 96 << 20
+LEASE_TTL_S = FOREVER_MS / 1000
 LEASES_PER_HOLDER_MAX = 64
-"""More than one test's pulls at once need, few enough to be used up at once."""
+"""The lease quota: enough for any test's concurrent pulls, but small enough to exhaust quickly."""
 UCX_OVER_TCP = {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}
-"""Not one system call from memory to memory: the owner's process has to take part in every read."""
+"""UCX settings that disable direct memory copies, so that the owner's process takes part in every read."""
 
 
 class NullTransport:
-    """A transport that never has anything."""
+    """A transport that reports every block as a miss."""
 
     name = "null"
 
     async def start(self) -> None:
-        """Nothing to make ready."""
+        """Do nothing, since there is nothing to start."""
 
     async def stop(self) -> None:
-        """Nothing to end."""
+        """Do nothing, since there is nothing to stop."""
 
     async def pull(self, request: PullRequest) -> PullResult:
         return PullResult([Status.MISS] * len(request.hashes), 0, "the null transport has nothing")
@@ -66,27 +67,29 @@ class NullTransport:
         return 0.0
 
     async def prepare(self, node: int) -> None:
-        """Nothing to prepare."""
+        """Do nothing, since there are no connections."""
 
     def peer_gone(self, node: int) -> None:
-        """Nothing is kept."""
+        """Do nothing, since there is no per-peer state."""
 
 
 class Source:
-    """What the NIXL transport serves from. ``on_pin``: gets every lease's blocks, before the reader hears of them."""
+    """The block source of the NIXL transport. ``on_pin`` gets each lease's blocks before the reader does."""
 
     def __init__(self, store: DramStore) -> None:
         self.store = store
-        self.on_pin: Callable[[Sequence[HeldBlock | None]], None] = lambda _: None
-        self.ttl_max_s = 10.0
+        self.on_pin: Callable[[Sequence[PinnedBlock | None]], None] = lambda _: None
+        self.ttl_max_s = LEASE_TTL_S
 
-    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> Held:
+    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
         pinned = self.store.pin(namespace, hashes, min(ttl_s, self.ttl_max_s), time.monotonic(), holder)
         if pinned.considered < len(hashes) and not pinned.lease_id:
             raise Busy("this peer holds as much as it may")
-        blocks = [None if b is None else HeldBlock(b.offset, b.length, b.generation, b.checksum) for b in pinned.blocks]
+        blocks = [
+            None if b is None else PinnedBlock(b.offset, b.length, b.generation, b.checksum) for b in pinned.blocks
+        ]
         self.on_pin(blocks)
-        return Held(pinned.lease_id, pinned.ttl_s, blocks, pinned.considered)
+        return PinnedBlocks(pinned.lease_id, pinned.ttl_s, blocks, pinned.considered)
 
     def release(self, lease: int, holder: int) -> bool:
         return self.store.release(lease, time.monotonic(), holder)
@@ -98,8 +101,8 @@ class Source:
 
 
 class Pulled(NamedTuple):
-    """A pull, and how long it took. ``settled``: what was told of on the way, by position; ``placed``: the positions
-    whose bytes are in their place, too."""
+    """A finished pull and its duration. ``settled`` has the statuses from progress reports, by position. ``placed``
+    has the positions that were also copied to their places."""
 
     result: PullResult
     settled: dict[int, Status]
@@ -113,21 +116,21 @@ class Pulled(NamedTuple):
 
     @property
     def came(self) -> list[int]:
-        """Positions of the blocks that were committed."""
+        """Return the positions of the committed blocks."""
         return sorted(i for i, status in self.settled.items() if status is Status.OK)
 
     @property
     def given_up(self) -> set[int]:
-        """Positions whose slots the transport has given up: they may be reused."""
+        """Return the positions whose slots the transport has aborted, which may be reused."""
         return set(self.settled).difference(self.came)
 
 
 class Node:
-    """See the module's docstring.
+    """A node with one transport and no agent.
 
     Args:
-        kind: tcp, nixl, nixl-tcp (NIXL made to use its TCP) or null.
-        advertise: where others are told to reach it.
+        kind: tcp, nixl, nixl-tcp (NIXL over its own TCP) or null.
+        advertise: the address that peers use to reach it.
     """
 
     def __init__(self, kind: str, *, advertise: str = "") -> None:
@@ -139,7 +142,7 @@ class Node:
             leases=LeaseLimits(bytes_per_holder_max=ARENA_BYTES // 2, leases_per_holder_max=LEASES_PER_HOLDER_MAX),
         )
         self.server: _native.Server | None = None
-        """What answers over TCP."""
+        """The native server for TCP reads."""
         self.source = Source(self.store)
         self.io = IoWorkers(self.store.core, self.arena.base_address, copy_threads=1, io_threads=1)
         self.cleared: list[int] = []
@@ -147,7 +150,7 @@ class Node:
         self.network = PeerNetwork(
             settings=Peer(port=0, advertise=advertise),
             cell="default",
-            card=Card(self.id, 1, Address("", 0), "", "test", [], ["tcp", name]),
+            card=NodeMetadata(self.id, 1, Address("", 0), "", "test", [], ["tcp", name]),
             log=OwnershipLog(1, hold_ms=0),
             index=PrefixIndex(),
         )
@@ -157,16 +160,17 @@ class Node:
         if name == "null":
             return NullTransport()
         if name == "tcp":
-            self.server = _native.Server(self.store.core, self.arena.fd, self.arena.base_address, 10.0, 256)
+            self.server = _native.Server(self.store.core, self.arena.fd, self.arena.base_address, LEASE_TTL_S, 256)
             tcp = TcpTransport(
-                io=self.io, server=self.server, open_data=self.network.open_data, stream_bytes=4 << 20
+                io=self.io, server=self.server, open_data=self.network.open_data, stream_bytes=4 << 20,
+                lease_ttl_s=LEASE_TTL_S,
             )  # fmt: skip
             self.network.on_data_connection = lambda sock, hello: tcp.accept(sock, hello.card.node)
             return tcp
         return NixlTransport(
             arena=self.arena, io=self.io, source=self.source, network=self.network, node=self.id, epoch=1,
             options=NixlOptions(ucx=UCX_OVER_TCP if self.kind == "nixl-tcp" else {}),
-            lease_ttl_s=10.0, on_clear=self.cleared.append, on_endpoint=lambda: None,
+            lease_ttl_s=LEASE_TTL_S, on_clear=self.cleared.append, on_endpoint=lambda: None,
         )  # fmt: skip
 
     async def start(self) -> Node:
@@ -182,14 +186,14 @@ class Node:
         self.arena.close()
 
     async def meet(self, node: int, address: tuple[str, int], deadline_s: float = 10.0) -> None:
-        """Dial an owner; returns when its stream is current."""
+        """Connect to an owner, and wait until its index is in sync."""
         self.network._on_seeds(0, [Address(*address)])
         await until(lambda: (peer := self.network.peer(node)) is not None and peer.alive, deadline_s)
 
     # --- blocks
 
     def namespace(self, layout: Layout) -> int:
-        """The layout's namespace, registered here."""
+        """Register the layout, and return its namespace."""
         return self.store.register(layout)
 
     def put(self, layout: Layout, key: bytes, content: bytes) -> Reservation:
@@ -200,14 +204,14 @@ class Node:
         return place
 
     def reserve(self, layout: Layout, key: bytes) -> Reservation:
-        """A slot to pull into."""
+        """Reserve a slot to pull into."""
         place = self.store.reserve(self.namespace(layout), key, time.monotonic())
         assert isinstance(place, Reservation), place
         return place
 
     @contextmanager
     def spent(self, holder: int, layout: Layout, key: bytes) -> Iterator[None]:
-        """While this lasts, ``holder`` has as many leases here as it may have."""
+        """Exhaust the lease quota of ``holder`` for the duration of the context."""
         leases: list[int] = []
         while (pinned := self.store.pin(layout.namespace, [key], 10.0, time.monotonic(), holder)).lease_id:
             leases.append(pinned.lease_id)
@@ -220,9 +224,9 @@ class Node:
 
     @contextmanager
     def overwritten(self, places: Sequence[Reservation]) -> Iterator[None]:
-        """Have other bytes lie in these slots when they are sent than were put there.
+        """Corrupt these slots, so that the bytes sent differ from those that were stored.
 
-        Over NIXL they come between the answer to PIN and the read; over TCP nobody is asked in between.
+        Over NIXL this happens between the response to PIN and the read. TCP has no hook at that point.
         """
 
         def overwrite(_: object = None) -> None:
@@ -251,13 +255,12 @@ class Node:
         deadline_s: float = 20.0,
         length: int | None = None,
         places: Sequence[int] = (),
-        call_off: CallOff | None = None,
+        call_off: CancelToken | None = None,
     ) -> Pulled:
-        """Pull into fresh slots of which every byte is 0xEE. ``length`` asks for another block size than the layout's;
-        ``places``: addresses where the bytes are wanted, too.
+        """Pull into new slots that are filled with 0xEE.
 
-        The slots are reserved under keys of their own, so that a block can be pulled any number of times. They stay as
-        the pull left them until :meth:`forget`.
+        ``length`` overrides the layout's block size, and ``places`` are addresses to which blocks are also copied. The
+        slots have their own keys, so a block can be pulled repeatedly. They are kept until :meth:`forget`.
         """
         slot_layout = layout if length is None else make_layout(length, model=f"another-{length}")
         slots = [self.reserve(slot_layout, os.urandom(16)) for _ in keys]
@@ -281,14 +284,14 @@ class Node:
                 slots,
                 deadline_s,
                 on_news,
-                call_off or CallOff(),
+                call_off or CancelToken(),
                 places or (),
             )
         )
         return Pulled(result, settled, placed, slots, loop.time() - started)
 
     def forget(self, pulled: Pulled) -> None:
-        """Give the slots of a pull back: what came is dropped, what is not settled is given up."""
+        """Free a pull's slots: drop the committed blocks and abort the unsettled ones."""
         for i, slot in enumerate(pulled.slots):
             if i not in pulled.settled:
                 self.store.abort(slot)
@@ -298,7 +301,7 @@ class Node:
 
 @asynccontextmanager
 async def meeting(owner: Node, reader: Node) -> AsyncIterator[tuple[Node, Node]]:
-    """Both started, the reader connected to the owner; stopped at the end."""
+    """Start both nodes, connect the reader to the owner, and stop both on exit."""
     try:
         await owner.start()
         await reader.start()

@@ -46,3 +46,13 @@ def test_acquired_blocks_stay_readable_for_kernels_when_the_agent_restarts(start
     assert new.arena.registration.wait(60)
     eventually(lambda: standin.counters().registered_bytes == arena_bytes, why="the old arena is unregistered")
     run(replica, replica.manager._l2_cache._backend.release(new))
+
+
+def test_pinned_buffers_are_allocated_on_the_engines_gpu(start):
+    replica = start(AIBrix, "a", p2pkv_zero_copy=1)
+
+    async def device_after_allocate():
+        assert (await replica.manager._l2_cache._backend.allocate(b"key", BLOCK_BYTES)).is_ok()
+        return torch.cuda.current_device()
+
+    assert run(replica, device_after_allocate()) == torch.cuda.current_device()

@@ -13,7 +13,7 @@ import torch
 from p2pkv import _native
 from p2pkv.connectors import cuda_runtime
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
-from p2pkv.connectors.vllm_pages.cuda import Cuda
+from p2pkv.connectors.vllm.paged.cuda import Cuda
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 

@@ -10,7 +10,7 @@ PROGRAM = """
 import importlib, os, sys, types
 torch = sys.modules["torch"] = types.ModuleType("torch")
 torch.version, torch.Tensor = types.SimpleNamespace(cuda=sys.argv[1] or None), type("Tensor", (), {})
-from p2pkv.transport.nixl_child import load_nixl
+from p2pkv.transport.nixl.worker import load_nixl
 ours = load_nixl()
 print(ours.__name__, importlib.import_module("nixl._api").nixl_agent is ours.nixl_agent, flush=True)
 os._exit(0)

@@ -6,7 +6,7 @@ from functools import partial, reduce
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.vllm_pages.metrics import State
+from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 from tests.vllm.test_connector import *  # noqa: F403
@@ -25,11 +25,11 @@ def test_copies_from_an_arena_that_could_not_be_registered_are_counted_in_vllms_
     standin.configure(time_scale=0, registration_limit=0)
     a, b = fleet.start(A), fleet.start(B)
     connector, registry, states = b.scheduler.connector, CollectorRegistry(), []
-    monkeypatch.setattr(connector, "get_kv_connector_stats", lambda: states.append(connector._scheduler.news()))
+    monkeypatch.setattr(connector, "get_kv_connector_stats", lambda: states.append(connector._scheduler.take_stats()))
     assert b.computes(fleet.computed_by(a)) == 5
     kinds = {kind: partial(kind, registry=registry) for kind in (Counter, Gauge, Histogram)}
     metrics = connector.build_prom_metrics(b.model_executor.vllm_config, kinds, ["engine"], {0: ["0"]})
-    metrics.observe(reduce(State.aggregate, filter(None, states)).data)
+    metrics.observe(reduce(ConnectorStats.aggregate, filter(None, states)).data)
     assert registry.get_sample_value("vllm:p2pkv_slow_copies_total", {"engine": "0", "reason": "unregistered"}) == 1
 
 

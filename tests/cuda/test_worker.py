@@ -11,11 +11,12 @@ import torch
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 
-from p2pkv.connectors._vllm_options import ConnectorOptions
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.connectors.vllm_pages.cuda import DMA_BYTES_MIN
-from p2pkv.connectors.vllm_pages.steps import Blocks, Load, Step
-from p2pkv.connectors.vllm_pages.worker import LOADS, WorkerSide
+from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.paged.cuda import DMA_BYTES_MIN
+from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, Step
+from p2pkv.connectors.vllm.paged.shards import Shard
+from p2pkv.connectors.vllm.paged.worker import LOADS, WorkerSide
 from tests.cluster.agents import eventually, make_layout
 from tests.cuda import standin
 
@@ -34,11 +35,18 @@ class Rank:
         group = kv.KVCacheGroup.from_layers(dict.fromkeys(names, FullAttentionManager.layer_config(spec)))
         self.memory = torch.empty((LAYERS, pages, 1, 16, 256), dtype=torch.bfloat16, device=RANK)
         config = types.SimpleNamespace(
-            parallel_config=types.SimpleNamespace(tensor_parallel_size=RANKS, rank=RANK),
+            parallel_config=types.SimpleNamespace(
+                tensor_parallel_size=RANKS,
+                world_size=RANKS,
+                rank=RANK,
+                prefill_context_parallel_size=1,
+                decode_context_parallel_size=1,
+            ),
             kv_transfer_config=types.SimpleNamespace(engine_id="engine"),
         )
         tensors = dict(zip(names, self.memory, strict=True))
         self.side = WorkerSide(config, kv.KVCacheConfig(pages, [], [group]), ConnectorOptions(socket=socket), tensors)
+        self.side.attach([Shard(0, [self.side.info._replace(rank=rank) for rank in range(RANKS)])])
         self.pages, self._steps = self.side._pages, 0
 
     def load(self, pages):

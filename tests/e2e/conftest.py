@@ -1,12 +1,13 @@
-"""Two agents and two real vLLM replicas that all end-to-end tests share: a start costs a minute or more.
+"""Two agents and two real vLLM replicas, shared by all end-to-end tests because startup takes a minute or more.
 
-A test takes the ``pair`` in working order and leaves it so, except the last: the one that kills an engine. The test
-that runs the whole demo comes first, while the pair is not there yet: a third replica would want memory for nothing.
+Every test must leave the ``pair`` fixture working, except the last one, which kills an engine. Tests that start their
+own replicas run first, before the pair exists, to limit memory use.
 """
 
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,16 +21,18 @@ from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files, voi
 
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = ROOT / ".cache" / "demo-model"
-ORDER = {"test_demo.py": 0, "test_pages.py": 0, "test_busy_source.py": 2}  # all others in between
+FLAGS = ("--trust-request-chat-template", "--enable-auto-tool-choice", "--tool-call-parser", "hermes")
+ORDER = {"test_demo.py": 0, "test_pages.py": 0, "test_hybrid.py": 0, "test_multi_node.py": 0, "test_busy_source.py": 2}
+"""The position of test files in a run. All others have position 1."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let :func:`tests.e2e.pair.say` be heard."""
+    """Let :func:`tests.e2e.pair.say` bypass output capture."""
     voice.capture = config.pluginmanager.getplugin("capturemanager")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put this directory's tests into :data:`ORDER`, in the places that they have among all others."""
+    """Sort this directory's tests by :data:`ORDER` without moving tests of other directories."""
     ours = [i for i, item in enumerate(items) if item.path.parent == Path(__file__).parent]
     ordered = sorted((items[i] for i in ours), key=lambda item: ORDER.get(item.path.name, 1))
     for i, item in zip(ours, ordered, strict=True):
@@ -38,7 +41,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def vllm_python() -> Path:
-    """The interpreter of vLLM's environment; without one the tests are skipped, in CI they fail."""
+    """Return the Python interpreter of the vLLM environment. If there is none, skip, or fail in CI."""
     try:
         return find_vllm_python()
     except ConfigError as error:
@@ -49,8 +52,16 @@ def vllm_python() -> Path:
 
 @pytest.fixture(scope="session")
 def model(vllm_python: Path) -> Path:
-    """The demo's model, made once."""
+    """Build the demo model once per session."""
     return make_model(vllm_python, MODEL, say)
+
+
+@pytest.fixture(scope="session")
+def hybrid_model(vllm_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build a tiny Qwen3-Next once per session."""
+    folder = tmp_path_factory.mktemp("models") / "hybrid"
+    subprocess.run([vllm_python, Path(__file__).with_name("tiny_hybrid.py"), folder], check=True)
+    return folder
 
 
 @pytest.fixture(scope="session")
@@ -67,9 +78,10 @@ def _pair(vllm_python: Path, model: Path) -> Iterator[Pair]:
         ) as cluster,
     ):
         patch.setenv("VLLM_SERVER_DEV_MODE", "1")  # for /pause and /resume
+        patch.setenv("VLLM_ENABLE_RESPONSES_API_STORE", "1")
         cluster.start_agents(2, cores=cores.others)
-        a = cluster.start_replica(cluster.agents[0], name="replica A", cores=cores.source)
-        b = cluster.start_replica(cluster.agents[1], name="replica B", cores=cores.others)
+        a = cluster.start_replica(cluster.agents[0], name="replica A", cores=cores.source, flags=FLAGS)
+        b = cluster.start_replica(cluster.agents[1], name="replica B", cores=cores.others, flags=FLAGS)
         cluster.wait_for(a, b)
         warm(a, b, progress=say)
         assert transport_used(cluster.agents[1]) == transport
@@ -79,10 +91,10 @@ def _pair(vllm_python: Path, model: Path) -> Iterator[Pair]:
 
 @pytest.fixture
 def pair(_pair: Pair, request: pytest.FixtureRequest) -> Pair:
-    """The shared pair, checked to be alive; when the test fails, its report shows the ends of all logs."""
+    """Return the shared pair after checking that it is alive. Failure reports include the tail of every log."""
     request.node.clusters = [*getattr(request.node, "clusters", []), _pair.cluster]
     for name, child in [("agent", agent.child) for agent in _pair.cluster.agents] + [
         ("replica", replica.child) for replica in _pair.cluster.replicas
     ]:
-        assert child.alive, f"{name} {child.name} was lost in an earlier test"
+        assert child.alive, f"{name} {child.name} died in an earlier test"
     return _pair

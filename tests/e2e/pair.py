@@ -1,28 +1,33 @@
-"""Two agents and two replicas, as tests speak of them."""
+"""Helpers for the two agents and two vLLM replicas that the end-to-end tests share."""
 
 from __future__ import annotations
 
 import contextlib
 import importlib.util
 import itertools
+import json
 import sys
 import threading
+import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pkv.client import AgentClient
 from p2pkv.demo.cluster import CHUNK_TOKENS, AgentNode, Cluster, Replica
-from p2pkv.demo.measure import Completion, complete, prompt_of, scrape, total, wait_visible
+from p2pkv.demo.measure import Completion, complete, prompt_of, query_agent, scrape, total, wait_visible
 from p2pkv.demo.processes import running, shared_memory
-from p2pkv.demo.run import QUESTION_TOKENS
+from p2pkv.demo.run import SUFFIX_TOKENS
+from p2pkv.types import Layout
+from tests.cluster.agents import eventually
 
 if TYPE_CHECKING:
     from _pytest.capture import CaptureManager
 
 SHM = Path("/dev/shm")
 SHORT_TOKENS = 4 * CHUNK_TOKENS
-"""Of a prefix where its length does not matter: a second or two of one core."""
+"""Prefix length for tests where length does not matter. Prefill takes one or two seconds on one core."""
 
 
 def has_nixl() -> bool:
@@ -31,18 +36,18 @@ def has_nixl() -> bool:
 
 
 class _Voice:
-    """Where :func:`say` speaks: past pytest's capture, which would hold a line back until the test has failed."""
+    """State that lets :func:`say` bypass pytest's capture, which would show output only after a failure."""
 
     def __init__(self) -> None:
-        self.capture: CaptureManager | None = None  # conftest's pytest_configure finds it
-        self.lock = threading.Lock()  # who waits says so from a thread
+        self.capture: CaptureManager | None = None  # set by pytest_configure in conftest.py
+        self.lock = threading.Lock()  # progress is also printed from background threads
 
 
 voice = _Voice()
 
 
 def say(text: str) -> None:
-    """Show a line now: how far a long step is, or what was measured."""
+    """Print a progress message or a measurement immediately."""
     with voice.lock, voice.capture.global_and_fixture_disabled() if voice.capture else contextlib.nullcontext():
         print(text, file=sys.stderr, flush=True)
 
@@ -73,51 +78,93 @@ class Pair:
 
     @property
     def model(self) -> str:
-        """Name of the model, as layouts have it."""
+        """The model name used in layouts."""
         return self.cluster.model.resolve().name
 
     def prompt(self, tokens: int = SHORT_TOKENS) -> list[int]:
-        """A prompt that nobody has seen, with a question behind its prefix of so many tokens."""
-        return prompt_of(next(self.numbers), tokens + QUESTION_TOKENS)
+        """Return a new prompt: a prefix of ``tokens`` tokens followed by a short question."""
+        return prompt_of(next(self.numbers), tokens + SUFFIX_TOKENS)
 
-    def computed_on_a(self, prompt: list[int]) -> list[int]:
-        """Have A compute a prompt and wait until B's agent knows of all its blocks; A's answer."""
+    def compute_on_a(self, prompt: list[int]) -> list[int]:
+        """Run a prompt on replica A, wait until agent B has indexed its blocks, and return the output tokens."""
         tokens = complete(self.a.url, prompt).tokens
-        self.known_to_b(prompt)
+        self.wait_visible_on_b(prompt)
         return tokens
 
-    def known_to_b(self, prompt: list[int]) -> None:
-        """Wait until B's agent knows who has the whole prefix."""
+    def wait_visible_on_b(self, prompt: list[int]) -> None:
+        """Wait until agent B knows a holder for the prompt's whole prefix."""
         wait_visible(self.agent_b.http, self.model, prompt, len(prompt) // CHUNK_TOKENS * CHUNK_TOKENS)
 
-    def pulled_to_b(self, prompt: list[int]) -> tuple[Completion, int]:
-        """B's answer, and how many of its tokens came from another node's agent."""
+    def pull_on_b(self, prompt: list[int]) -> tuple[Completion, int]:
+        """Run a prompt on replica B. Return the completion and the number of tokens fetched from peers."""
         before = agent_metric(self.agent_b, "p2pkv_get_blocks_total", source="peer")
         answer = complete(self.b.url, prompt)
         return answer, CHUNK_TOKENS * (agent_metric(self.agent_b, "p2pkv_get_blocks_total", source="peer") - before)
 
 
 def shm_files() -> set[Path]:
-    """Everything in /dev/shm."""
+    """Return all paths in /dev/shm."""
     return set(SHM.iterdir())
 
 
 def unused_shm_files() -> set[Path]:
-    """Files in /dev/shm that no process has mapped: others than the tests may use it too."""
+    """Return the files in /dev/shm that no process has mapped. Mapped files may belong to other programs."""
     return {path for path in shm_files() - shared_memory(running()) if path.exists()}
 
 
 def agent_metric(agent: AgentNode, name: str, **labels: str) -> int:
-    """One of an agent's counters."""
+    """Return the value of an agent metric, summed over the matching labels."""
     return round(total(scrape(agent.http), name, **labels))
 
 
 def engine_metric(replica: Replica, name: str, **labels: str) -> float:
-    """One of a replica's counters."""
+    """Return the value of a vLLM metric, summed over the matching labels."""
     return total(scrape(replica.url), name, **labels)
 
 
+def post(replica: Replica, path: str) -> bytes:
+    """Call one of vLLM's development routes, which need ``VLLM_SERVER_DEV_MODE=1``."""
+    with urllib.request.urlopen(replica.url + path, b"", timeout=60) as response:
+        return response.read()
+
+
+def reset_caches(replica: Replica) -> None:
+    """Empty a replica's prefix cache and offloading pool. vLLM declines while a transfer is in flight."""
+    eventually(lambda: json.loads(post(replica, "/reset_prefix_cache?reset_external=true"))["success"], 60)
+
+
+def complete_and_count(replica: Replica, prompt: list[int], *agents: AgentNode) -> Completion:
+    """Run a prompt that the replica has not cached itself, and check that its agents count what vLLM counts."""
+
+    def saved_tokens() -> int:
+        return sum(agent_metric(agent, "p2pkv_saved_prefill_tokens_total") for agent in agents)
+
+    before = saved_tokens()
+    answer = complete(replica.url, prompt)
+    eventually(lambda: saved_tokens() - before >= answer.cached_tokens, why="the agents count the hit")
+    assert saved_tokens() - before == answer.cached_tokens
+    return answer
+
+
+def stored_blocks(agent: AgentNode) -> dict[Layout, set[bytes]]:
+    """Return the hashes of the blocks in an agent's arena."""
+    listed = query_agent(agent.http, "/v1/blocks?limit=1000")["namespaces"]
+    return {Layout(**each["layout"]): set(map(bytes.fromhex, each["hashes"])) for each in listed}
+
+
+def delete_blocks(agent: AgentNode, layout: Layout, hashes: set[bytes]) -> None:
+    """Delete blocks in the whole cell."""
+    with AgentClient(agent.socket) as client:
+        assert hashes and all(client.open(layout).delete(list(hashes)))
+
+
+def matched_tokens(agent: AgentNode, model: str, prompt: list[int]) -> int:
+    """Return the longest cached prefix that an agent reports to routers."""
+    answer = query_agent(agent.http, "/query", {"model": model, "token_ids": prompt})
+    return max((found["longest_matched"] for nodes in answer.values() for found in nodes.values()), default=0)
+
+
 def tier_counters(replica: Replica) -> dict[str, float]:
-    """What the tier has counted: by its answers and its reasons, a test tells why something was not found."""
+    """Return a replica's nonzero p2pkv counters, which help to explain an unexpected cache miss."""
     counters = scrape(replica.url).items()
     return {name: value for name, value in counters if "p2pkv" in name and "_total" in name and value}

@@ -1,7 +1,7 @@
-"""B pulls from A's *agent*: what A's engine is doing, and whether it still lives, makes no difference.
+"""Replica B pulls from A's agent, so it does not matter whether A's engine is busy, stopped or dead.
 
-The last tests of all: they kill A's engine. The exact claim is ``p2pkv bench busy``'s; a test on a machine that others
-use too only tells 1 x from the 20 to 40 x of a tier that is served by the source's scheduler.
+These tests run last because they kill A's engine. ``p2pkv bench busy`` measures the exact slowdown. On a shared machine
+a test can only distinguish 1x from the 20x to 40x of a tier served by the source's scheduler.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ RATIO_MAX = 3.0
 
 @pytest.fixture(scope="module")
 def source(_pair: Pair) -> Iterator[BusySource]:
-    """The shared pair, with as many prompts computed on A as the tests below pull."""
+    """Return the shared pair with enough prompts computed on A for all pulls in this module."""
     if not pinning().source:
-        pytest.skip("ONE CORE ONLY: a busy source cannot be told from a busy processor")
+        pytest.skip("ONE CORE ONLY: cannot distinguish a busy source from a busy CPU")
     made = BusySource(
         _pair.a, _pair.b, _pair.agent_b,
         model=_pair.model, prompt_tokens=PROMPT_TOKENS, seed=20_000, progress=say,
@@ -45,7 +45,7 @@ def test_a_pull_does_not_wait_for_a_busy_source(source: BusySource, pair: Pair) 
     assert ratio <= RATIO_MAX
 
 
-def test_a_pull_needs_no_living_source(source: BusySource, pair: Pair) -> None:
+def test_pull_succeeds_when_source_engine_is_stopped_or_dead(source: BusySource, pair: Pair) -> None:
     source.stop()
     stopped = source.pull()
     source.kill()

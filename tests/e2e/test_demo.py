@@ -1,4 +1,4 @@
-"""The demo as a user calls it: what it prints, how it exits, and that it leaves nothing behind."""
+"""Tests for ``p2pkv demo``: its output, exit codes and cleanup."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from pathlib import Path
 import pytest
 
 from p2pkv.demo.cluster import CHUNK_TOKENS
-from p2pkv.demo.run import judge, measure_run, transport_used
+from p2pkv.demo.run import make_report, measure_run, transport_used
 from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files
 
 pytestmark = pytest.mark.e2e
 
-DEMO_S = 480.0
-GONE_S = 20.0
+DEMO_TIMEOUT_S = 480.0
+EXIT_TIMEOUT_S = 20.0
 
 
 class Demo:
-    """``p2pkv demo`` in a process of its own. Everything that it starts inherits a mark in its environment."""
+    """A ``p2pkv demo`` subprocess. Its descendants are identified by a marker in their environment."""
 
     def __init__(self, directory: Path, *arguments: str) -> None:
         self._mark = uuid.uuid4().hex
@@ -45,62 +45,62 @@ class Demo:
                 text=True,
             )
 
-    def said(self) -> str:
-        """What it has written to standard error so far."""
+    def stderr_text(self) -> str:
+        """Return the demo's standard error so far."""
         return self._errors.read_text()
 
     def wait_for(self, text: str) -> None:
-        """Wait until it has said this."""
-        deadline = time.monotonic() + DEMO_S
-        while text not in self.said():
-            assert self.process.poll() is None, f"it ended with {self.process.returncode}:\n{self.said()}"
-            assert time.monotonic() < deadline, f"it has not said {text!r} in time:\n{self.said()}"
+        """Wait until ``text`` appears on the demo's standard error."""
+        deadline = time.monotonic() + DEMO_TIMEOUT_S
+        while text not in self.stderr_text():
+            assert self.process.poll() is None, f"the demo exited with {self.process.returncode}:\n{self.stderr_text()}"
+            assert time.monotonic() < deadline, f"timed out waiting for {text!r}:\n{self.stderr_text()}"
             time.sleep(0.1)
 
     def end(self) -> tuple[int, str]:
-        """Wait for its end: (exit code, standard output)."""
-        output, _ = self.process.communicate(timeout=DEMO_S)
+        """Wait for the demo to exit and return its exit code and standard output."""
+        output, _ = self.process.communicate(timeout=DEMO_TIMEOUT_S)
         return self.process.returncode, output
 
     def processes(self) -> dict[int, str]:
-        """What it started and still runs: pid and command."""
+        """Return the command lines of the demo's running descendants, by pid."""
         found = {}
         for directory in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError):  # gone meanwhile, or somebody else's
+            with contextlib.suppress(OSError):  # the process exited or belongs to another user
                 if self._mark.encode() in (directory / "environ").read_bytes():
                     command = (directory / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
                     if int(directory.name) != self.process.pid:
                         found[int(directory.name)] = command
         return found
 
-    def left_in_shm(self) -> set[Path]:
-        """Files that came into /dev/shm since the start, and that nobody uses."""
+    def leaked_shm_files(self) -> set[Path]:
+        """Return the unmapped files that appeared in /dev/shm after the demo started."""
         return unused_shm_files() - self._shm
 
 
 @pytest.mark.timeout(600)
-def test_the_demo_keeps_its_promises_shows_its_cluster_and_leaves_nothing(model: Path, tmp_path: Path) -> None:
+def test_demo_passes_checks_prints_urls_and_cleans_up(model: Path, tmp_path: Path) -> None:
     demo = Demo(
         tmp_path, "--json", "--prompts", "1", "--transport", "tcp", "--model", str(model), "--keep", "--scale-out"
     )
     try:
-        demo.wait_for("Ctrl-C ends everything")
+        demo.wait_for("Ctrl-C stops the cluster")
         running = demo.processes()
         assert sum("p2pkv.cli agent" in command for command in running.values()) == 3, running
-        shown = re.findall(r"http://\S+", demo.said())
+        shown = re.findall(r"http://\S+", demo.stderr_text())
         assert len(shown) == 12, shown
         for url in shown:
             with urllib.request.urlopen(url, timeout=10) as response:
                 assert response.status == 200, url
-        (folder,) = re.findall(r"logs: (\S+)\. Ctrl-C", demo.said())
+        (folder,) = re.findall(r"logs: (\S+)\. Ctrl-C", demo.stderr_text())
         assert Path(folder).is_dir()
         demo.process.send_signal(signal.SIGINT)
         code, output = demo.end()
     finally:
-        demo.process.terminate()  # on SIGTERM too it ends what it started
+        demo.process.terminate()  # SIGTERM also stops the demo's children
         demo.process.wait(60)
-    say(demo.said() + output)
-    outcome = json.loads(output)  # one object and nothing else
+    say(demo.stderr_text() + output)
+    outcome = json.loads(output)  # stdout must be exactly one JSON object
     assert {promise["id"]: promise["ok"] for promise in outcome["promises"]} == {
         "demo.tokens_differ": True,
         "demo.pulled_share_of_full_blocks": True,
@@ -113,11 +113,11 @@ def test_the_demo_keeps_its_promises_shows_its_cluster_and_leaves_nothing(model:
     assert [run["how"] for run in outcome["runs"]] == ["cold", "recomputed", "pulled", "warmed"]
     assert code == 0
     assert not Path(folder).exists()
-    deadline = time.monotonic() + GONE_S
-    while left := demo.processes():  # killed ones take a moment to be gone
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
+    while left := demo.processes():  # killed processes take a moment to exit
         assert time.monotonic() < deadline, left
         time.sleep(0.05)
-    assert demo.left_in_shm() == set()
+    assert demo.leaked_shm_files() == set()
 
 
 @pytest.mark.timeout(600)
@@ -131,7 +131,7 @@ def test_the_demo_passes_with_the_pages_connector(model: Path, tmp_path: Path) -
     finally:
         demo.process.terminate()
         demo.process.wait(60)
-    assert code == 0, demo.said() + output
+    assert code == 0, demo.stderr_text() + output
     outcome = json.loads(output)
     (pulled,) = (run for run in outcome["runs"] if run["how"] == "pulled")
     assert (pulled["cached_tokens"], pulled["from_peer_tokens"]) == (2048, 2048)
@@ -140,7 +140,7 @@ def test_the_demo_passes_with_the_pages_connector(model: Path, tmp_path: Path) -
 
 
 @pytest.mark.timeout(180)
-def test_sigterm_during_the_start_ends_everything(model: Path, tmp_path: Path) -> None:
+def test_sigterm_during_startup_stops_all_processes(model: Path, tmp_path: Path) -> None:
     demo = Demo(tmp_path, "--json", "--prompts", "1", "--transport", "tcp", "--model", str(model))
     try:
         demo.wait_for("vLLM is starting")
@@ -149,11 +149,11 @@ def test_sigterm_during_the_start_ends_everything(model: Path, tmp_path: Path) -
         demo.process.terminate()
         code, output = demo.end()
     assert (code, output) == (130, "")
-    deadline = time.monotonic() + GONE_S
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
     while left := demo.processes():
         assert time.monotonic() < deadline, left
         time.sleep(0.05)
-    assert demo.left_in_shm() == set()
+    assert demo.leaked_shm_files() == set()
 
 
 @pytest.mark.timeout(180)
@@ -165,22 +165,22 @@ def test_a_replica_that_cannot_start_is_shown_with_its_log(model: Path, tmp_path
     demo = Demo(tmp_path, "--prompts", "1", "--transport", "tcp", "--model", str(empty))
     code, output = demo.end()
     assert (code, output) == (2, "")
-    assert "ended with code" in demo.said() and "config.json" in demo.said(), demo.said()
+    assert "exited with code" in demo.stderr_text() and "config.json" in demo.stderr_text(), demo.stderr_text()
     assert demo.processes() == {}
 
 
 @pytest.mark.timeout(600)
-def test_the_promises_hold_over_the_shared_pairs_transport(pair: Pair) -> None:
-    """Over NIXL where it is installed. B recomputes the prompt under a salt: same tokens, nothing of it cached."""
+def test_demo_checks_pass_over_nixl(pair: Pair) -> None:
+    """Replica B recomputes the prompt under a cache salt, so the tokens are the same but nothing is cached."""
     if pair.transport != "nixl":
         pytest.skip("NO NIXL: the demo was tested over tcp only (make nixl)")
     tokens = 2048
     prompt = pair.prompt(tokens)
     runs = [measure_run(0, "cold", "A", pair.a, pair.agent_a, prompt)]
-    pair.known_to_b(prompt)
+    pair.wait_visible_on_b(prompt)
     runs.append(measure_run(0, "pulled", "B", pair.b, pair.agent_b, prompt))
     runs.append(measure_run(0, "recomputed", "B", pair.b, None, prompt, salt="not seen before"))
-    outcome = judge(runs, tokens, asked="nixl", used=transport_used(pair.agent_b))
+    outcome = make_report(runs, tokens, asked="nixl", used=transport_used(pair.agent_b))
     say(str({promise.id: promise.value for promise in outcome.promises} | {r.how: r.ttft_s for r in runs}))
     assert runs[2].cached_tokens == 0
     assert outcome.ok, outcome

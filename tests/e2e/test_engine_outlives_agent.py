@@ -1,4 +1,4 @@
-"""An engine whose agent dies or hangs goes on answering, rightly, and shares again when the agent is back."""
+"""An engine keeps answering correctly when its agent dies or hangs, and resumes sharing when the agent returns."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from collections.abc import Callable
 import pytest
 
 from p2pkv.demo.cluster import AgentNode, Replica
-from p2pkv.demo.measure import ask_agent, complete
+from p2pkv.demo.measure import complete, query_agent
 from tests.e2e.pair import Pair, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 BACK_S = 30.0
 HUNG_S = 20.0
-"""The lookup deadline is a second; the rest is for computing a short prompt on a crowded core."""
+"""Request time limit with a hung agent: a 1 s lookup deadline plus a short prefill on a contended core."""
 
 
 def wait(what: Callable[[], object], why: str, within_s: float = BACK_S) -> None:
-    """Poll until something is true."""
+    """Poll until ``what`` returns a true value, or fail with the message ``why``."""
     deadline = time.monotonic() + within_s
     while not what():
         assert time.monotonic() < deadline, why
@@ -28,38 +28,36 @@ def wait(what: Callable[[], object], why: str, within_s: float = BACK_S) -> None
 
 
 def engine_is_back(pair: Pair, replica: Replica, agent: AgentNode) -> bool:
-    """Whether an engine is connected to its agent; a request makes it try."""
+    """Send a request to trigger a reconnect, and return whether the engine is connected to its agent."""
     complete(replica.url, pair.prompt(256), max_tokens=1)
-    return bool(ask_agent(agent.http, "/v1/nodes")["self"]["engines"])
+    return bool(query_agent(agent.http, "/v1/nodes")["self"]["engines"])
 
 
 def pulls_again(pair: Pair, prompt: list[int], tokens: list[int]) -> None:
-    """B gets a whole prompt that A computed from A's agent, with the right answer."""
-    pair.known_to_b(prompt)
-    answer, pulled = pair.pulled_to_b(prompt)
+    """Assert that B fetches the whole prefix from A's agent and produces the expected tokens."""
+    pair.wait_visible_on_b(prompt)
+    answer, pulled = pair.pull_on_b(prompt)
     assert (answer.tokens, pulled) == (tokens, len(prompt) // 256 * 256)
 
 
-def test_an_agent_killed_beside_its_engine_costs_recomputing_until_it_is_back(pair: Pair) -> None:
+def test_engine_recomputes_until_killed_agent_restarts(pair: Pair) -> None:
     lost, later = pair.prompt(), pair.prompt()
-    lost_tokens, later_tokens = pair.computed_on_a(lost), pair.computed_on_a(later)
+    lost_tokens, later_tokens = pair.compute_on_a(lost), pair.compute_on_a(later)
     pair.agent_b.child.kill()
     recomputed = complete(pair.b.url, lost)
     assert (recomputed.tokens, recomputed.cached_tokens) == (lost_tokens, 0)
-    again = complete(pair.b.url, lost)  # from the engine's own cache: it has not lost its head either
+    again = complete(pair.b.url, lost)  # the engine still serves from its own cache
     assert again.tokens == lost_tokens
     pair.cluster.restart_agent(pair.agent_b)
     started = time.monotonic()
-    wait(
-        lambda: engine_is_back(pair, pair.b, pair.agent_b), "the engine does not find the agent that was started again"
-    )
+    wait(lambda: engine_is_back(pair, pair.b, pair.agent_b), "the engine did not reconnect to the restarted agent")
     say(f"agent killed: recomputed in {recomputed.ttft_s:.2f} s; engine back after {time.monotonic() - started:.2f} s")
     pulls_again(pair, later, later_tokens)
 
 
-def test_an_agent_that_hangs_costs_no_more_than_the_lookup_deadline(pair: Pair) -> None:
+def test_hung_agent_costs_at_most_the_lookup_deadline(pair: Pair) -> None:
     prompts = [pair.prompt() for _ in range(3)]
-    tokens = [pair.computed_on_a(prompt) for prompt in prompts]
+    tokens = [pair.compute_on_a(prompt) for prompt in prompts]
     pair.agent_b.child.signal(signal.SIGSTOP)
     try:
         hung = [complete(pair.b.url, prompt) for prompt in prompts[:2]]
@@ -69,5 +67,5 @@ def test_an_agent_that_hangs_costs_no_more_than_the_lookup_deadline(pair: Pair) 
     assert [answer.tokens for answer in hung] == tokens[:2]
     assert [answer.cached_tokens for answer in hung] == [0, 0]
     assert max(answer.total_s for answer in hung) < HUNG_S
-    wait(lambda: engine_is_back(pair, pair.b, pair.agent_b), "the engine does not talk to the agent that goes on")
+    wait(lambda: engine_is_back(pair, pair.b, pair.agent_b), "the engine did not reconnect to the resumed agent")
     pulls_again(pair, prompts[2], tokens[2])

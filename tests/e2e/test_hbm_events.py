@@ -1,4 +1,4 @@
-"""What a real vLLM has in HBM, by its own tables, is what the index and consumers of the agent's events have of it."""
+"""The index and consumers of the agent's KV events agree with a real vLLM's block table on what is in HBM."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 ORACLE = Path(__file__).with_name("vllm_hbm_oracle.py")
 NAME = f"events-{os.getpid()}"
 REQUESTS = int(os.environ.get("E2E_REQUESTS", "0"))
-"""More of them: parts of the same prompts, half of them with new ends."""
+"""Number of extra requests. Each is a prefix of an earlier prompt, and half of them get a new suffix."""
 BLOCKS = 40
-"""Of the engine's memory: fewer than the prompts have together."""
+"""Size of the engine's KV cache in blocks. The prompts need more, which forces evictions."""
 
 
 class Relay:
-    """Between an engine's publisher and the agent: it can lose messages."""
+    """A ZeroMQ relay between the engine's publisher and the agent that can drop messages."""
 
     def __init__(self, source: str, target: str) -> None:
-        self.losing = False
-        self.lost = 0
+        self.dropping = False
+        self.dropped = 0
         self._ended = False
         self._context = zmq.Context()
         self._sub, self._pub = self._context.socket(zmq.SUB), self._context.socket(zmq.PUB)
@@ -48,8 +48,8 @@ class Relay:
         while not self._ended:
             if self._sub.poll(20):
                 frames = self._sub.recv_multipart()
-                if self.losing:
-                    self.lost += 1
+                if self.dropping:
+                    self.dropped += 1
                 else:
                     self._pub.send_multipart(frames)
 
@@ -60,7 +60,7 @@ class Relay:
 
 
 class Engine:
-    """A vLLM that does what it is told line by line."""
+    """A vLLM subprocess that executes one command per input line."""
 
     def __init__(self, python: Path, model: Path, agent: AgentProcess, directory: Path) -> None:
         events = {
@@ -86,10 +86,10 @@ class Engine:
         for line in self._process.stdout:
             if line.startswith(begins):
                 return line.removeprefix(begins)
-        raise AssertionError(f"the engine ended:\n{self._log.read_text()[-4000:]}")
+        raise AssertionError(f"the engine exited:\n{self._log.read_text()[-4000:]}")
 
-    def does(self, prompts: list[list[int]] | None) -> set[int]:
-        """Compute prompts, or forget all; the hashes of the blocks that it has then."""
+    def execute(self, prompts: list[list[int]] | None) -> set[int]:
+        """Run the prompts, or reset the prefix cache if None. Return the hashes of the cached blocks."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(prompts) + "\n")
         self._process.stdin.flush()
@@ -103,7 +103,7 @@ class Engine:
 
 
 @contextmanager
-def ended(*engines: Engine) -> Iterator[None]:
+def killed_on_exit(*engines: Engine) -> Iterator[None]:
     try:
         yield
     finally:
@@ -111,7 +111,7 @@ def ended(*engines: Engine) -> Iterator[None]:
             engine.kill()
 
 
-def test_the_index_has_what_the_engine_has(cluster: Cluster, vllm_python: Path, model: Path) -> None:
+def test_index_matches_engine_block_table(cluster: Cluster, vllm_python: Path, model: Path) -> None:
     directory, rng = cluster.directory, random.Random(7)
     own, own_replay = f"ipc://{directory}/events", f"ipc://{directory}/replay"
     agent = cluster.launch(
@@ -130,7 +130,7 @@ def test_the_index_has_what_the_engine_has(cluster: Cluster, vllm_python: Path, 
     with Consumer(own, own_replay) as consumer:
 
         def check(blocks: set[int]) -> None:
-            """All of its blocks at a consumer, and its whole chunks in the index."""
+            """Assert that the consumer has all of the engine's blocks and the index has its full chunks."""
             eventually(lambda: consumer.replay(consumer.last + 1) or consumer.blocks["GPU"] == blocks, 20.0)
             chunks = 0
             for tokens in prompts:
@@ -144,32 +144,32 @@ def test_the_index_has_what_the_engine_has(cluster: Cluster, vllm_python: Path, 
 
         try:
             engine = Engine(vllm_python, model, agent, directory)
-            with ended(engine):
-                check(engine.does(prompts[:3]))
-                check(engine.does(prompts[3:12]))
+            with killed_on_exit(engine):
+                check(engine.execute(prompts[:3]))
+                check(engine.execute(prompts[3:12]))
                 for _ in range(REQUESTS // 100):
                     parts = [rng.choice(prompts[:4])[: rng.randrange(20, 600)] for _ in range(100)]
-                    check(engine.does([each + rng.choices(shared, k=rng.choice((0, 40))) for each in parts]))
-                relay.losing = True
-                engine.does(prompts[12:15])
-                eventually(lambda: relay.lost)
-                relay.losing = False
-                check(engine.does(prompts[15:20]))
+                    check(engine.execute([each + rng.choices(shared, k=rng.choice((0, 40))) for each in parts]))
+                relay.dropping = True
+                engine.execute(prompts[12:15])
+                eventually(lambda: relay.dropped)
+                relay.dropping = False
+                check(engine.execute(prompts[15:20]))
                 assert agent.metric("p2pkv_events_gaps_total") >= 1
-                engine.does(None)
-                check(engine.does(prompts[20:22]))
+                engine.execute(None)
+                check(engine.execute(prompts[20:22]))
             engine = Engine(vllm_python, model, agent, directory)
-            with ended(engine):
-                check(engine.does(prompts[22:]))
+            with killed_on_exit(engine):
+                check(engine.execute(prompts[22:]))
         finally:
             relay.close()
 
 
 def prefix(consumer: Consumer, tokens: list[int], blocks: set[int]) -> int:
-    """How many tokens of a prompt are in these blocks, from its beginning on without a hole."""
-    said = {(consumer.parents[each], *consumer.tokens[each]): each for each in blocks}
+    """Return the length in tokens of the longest prompt prefix that ``blocks`` covers."""
+    by_content = {(consumer.parents[each], *consumer.tokens[each]): each for each in blocks}
     size = len(consumer.tokens[next(iter(blocks))])
     parent, have = None, 0
-    while (block := said.get((parent, *tokens[have : have + size]))) is not None:
+    while (block := by_content.get((parent, *tokens[have : have + size]))) is not None:
         parent, have = block, have + size
     return have

@@ -1,4 +1,4 @@
-"""What an engine with p2pkv's tier, and an agent with NIXL, cost while nobody asks them for anything."""
+"""CPU use of an idle engine with p2pkv's tier and of an idle agent with NIXL."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.child import process_seconds
+from p2pkv.bench.harness.child import process_seconds
 from p2pkv.bench.idle import descendants
 from p2pkv.demo.measure import complete
 from tests.e2e.pair import Pair, say
@@ -15,21 +15,21 @@ from tests.e2e.pair import Pair, say
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
 SETTLE_S = 4.0
-"""vLLM's worker spins for a second after a request, and an agent sends what it still holds back."""
+"""Delay before measuring: vLLM's worker spins for a second after a request, and agents flush pending updates."""
 IDLE_S = 30.0
 LIMIT_PERCENT = 2.0
 
 
 def used_by(pid: int) -> dict[str, float]:
-    """CPU seconds so far of a process and each of its descendants, by pid and name."""
+    """Return the CPU seconds used by a process and each of its descendants, keyed by name and pid."""
     pids = [pid, *descendants(pid)]
     return {f"{Path(f'/proc/{each}/comm').read_text().strip()} {each}": process_seconds(each) for each in pids}
 
 
 def test_an_idle_engine_and_an_idle_agent_use_less_than_two_percent_of_a_core(pair: Pair) -> None:
     prompt = pair.prompt()
-    pair.computed_on_a(prompt)
-    pair.pulled_to_b(prompt)  # every connection and endpoint is there
+    pair.compute_on_a(prompt)
+    pair.pull_on_b(prompt)  # establishes all connections and endpoints
     complete(pair.a.url, pair.prompt(512))
     trees = {
         "engine A": pair.a.child.pid,
@@ -37,7 +37,7 @@ def test_an_idle_engine_and_an_idle_agent_use_less_than_two_percent_of_a_core(pa
         "agent A": pair.agent_a.child.pid,
         "agent B": pair.agent_b.child.pid,
     }
-    time.sleep(SETTLE_S)  # what is measured is the absence of work: there is nothing to wait for
+    time.sleep(SETTLE_S)  # idleness has no event to wait for
     started = time.monotonic()
     before = {name: used_by(pid) for name, pid in trees.items()}
     time.sleep(IDLE_S)

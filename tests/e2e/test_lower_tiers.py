@@ -1,6 +1,6 @@
-"""A prompt whose blocks lie on a disk or in shared storage alone: all replicas answer the same, and sooner.
+"""A prompt cached only on disk or in shared storage gives the same output on all replicas, with a lower TTFT.
 
-``E2E_TOKENS=4096 E2E_ENGINES=1`` restarts the engines, too, which takes minutes: then nobody has anything in memory.
+``E2E_TOKENS=4096 E2E_ENGINES=1`` also restarts the engines, so that nothing stays in memory. This takes minutes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 
 from p2pkv.demo.busy import pinning
 from p2pkv.demo.cluster import CHUNK_TOKENS
-from p2pkv.demo.measure import Completion, ask_agent, complete
+from p2pkv.demo.measure import Completion, complete, query_agent
 from p2pkv.demo.run import warm
 from tests.e2e.pair import Pair, agent_metric, say
 from tests.e2e.test_engine_outlives_agent import engine_is_back, wait
@@ -33,7 +33,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def settings(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Of agents that have this tier below their memory, and no other."""
+    """Yield agent arguments that make ``kind`` the only tier below memory."""
     with ExitStack() as servers:
         if kind == "disk":
             yield []
@@ -51,7 +51,7 @@ def settings(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
 
 @pytest.fixture
 def emptied(pair: Pair, settings: list[str]) -> Iterator[Pair]:
-    """Both agents without blocks, with these settings; as they were afterwards."""
+    """Restart both agents with ``settings``, and restore their original settings afterwards."""
     before = [list(agent.command) for agent in pair.cluster.agents]
     for agent in pair.cluster.agents:
         agent.command += settings
@@ -63,7 +63,7 @@ def emptied(pair: Pair, settings: list[str]) -> Iterator[Pair]:
 
 
 def restart(pair: Pair, *, engines: bool = False) -> None:
-    """End both agents, and start them again, with their engines: what only they had is gone."""
+    """Restart both agents, and optionally their engines, to discard everything held in memory."""
     cluster = pair.cluster
     if engines:
         for replica in list(cluster.replicas):
@@ -79,21 +79,21 @@ def restart(pair: Pair, *, engines: bool = False) -> None:
         cluster.wait_for(a, b)
         warm(a, b, progress=say)
     for replica, agent in (pair.a, pair.agent_a), (pair.b, pair.agent_b):
-        wait(lambda: engine_is_back(pair, replica, agent), "the engine does not find the agent that was started again")  # noqa: B023
+        wait(lambda: engine_is_back(pair, replica, agent), "the engine did not reconnect to the restarted agent")  # noqa: B023
 
 
 def needed(pair: Pair, prompt: list[int]) -> int:
-    """Tokens that B has to compute, by its agent's word."""
+    """Return the fewest tokens that any candidate would have to compute, according to agent B."""
     question = {"model": pair.model, "token_ids": prompt}
-    return min(each["compute_tokens"] for each in ask_agent(pair.agent_b.http, "/v1/score", question)["candidates"])
+    return min(each["compute_tokens"] for each in query_agent(pair.agent_b.http, "/v1/score", question)["candidates"])
 
 
-def test_a_prompt_comes_back_from_a_lower_tier_after_everybody_has_gone(emptied: Pair, kind: str) -> None:
+def test_prompt_is_served_from_lower_tier_after_restart(emptied: Pair, kind: str) -> None:
     pair, prompt = emptied, emptied.prompt(PREFIX_TOKENS)
     computed = complete(pair.a.url, prompt)
-    pair.known_to_b(prompt)
+    pair.wait_visible_on_b(prompt)
     restart(pair, engines=ENGINES_TOO)
-    wait(lambda: needed(pair, prompt) <= len(prompt) - PREFIX_TOKENS, "the agents do not find what is there")
+    wait(lambda: needed(pair, prompt) <= len(prompt) - PREFIX_TOKENS, "the agents did not find the stored blocks")
     blocks = PREFIX_TOKENS // CHUNK_TOKENS
     answers: dict[str, Completion] = {}
     if ENGINES_TOO:

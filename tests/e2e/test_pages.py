@@ -1,6 +1,6 @@
 """Real vLLM replicas with ``P2PKVConnector`` and no host tier of their own.
 
-A saves nothing, so its blocks are in its pages alone. B saves, and has pages for one prompt and a half.
+Replica A does not save, so its blocks exist only in its pages. Replica B saves and has pages for 1.5 prompts.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ import pytest
 
 from p2pkv.demo.busy import pinning
 from p2pkv.demo.cluster import Cluster
-from p2pkv.demo.measure import ask_agent, complete, prompt_of, wait_visible
+from p2pkv.demo.measure import complete, prompt_of, query_agent, wait_visible
 from p2pkv.demo.processes import free_ports
 from tests.cluster.agents import eventually
-from tests.e2e.pair import agent_metric, engine_metric, has_nixl, say
+from tests.e2e.pair import agent_metric, engine_metric, has_nixl, reset_caches, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200), pytest.mark.skipif(not has_nixl(), reason="NO NIXL")]
 
@@ -89,10 +89,6 @@ def computed(cluster, replica, tokens=TOKENS):
     return prompt, answer
 
 
-def forget(replica):
-    urllib.request.urlopen(f"{replica.url}/reset_prefix_cache", b"", timeout=60).close()
-
-
 def ask(replica, prompt, **more):
     body = {"model": "demo", "prompt": prompt, "temperature": 0, "ignore_eos": True, "return_token_ids": True} | more
     request = urllib.request.Request(
@@ -114,7 +110,7 @@ def fleet(vllm_python, small_model):
 
 
 class TestTwoReplicas:
-    def test_a_prefix_only_in_the_pages_of_a_is_pulled_into_the_pages_of_b(self, fleet):
+    def test_prefix_is_pulled_page_to_page(self, fleet):
         a, b = fleet.replicas
         prompt, cold = computed(fleet, a)
         pulled = complete(b.url, prompt)
@@ -122,10 +118,10 @@ class TestTwoReplicas:
         assert (pulled.tokens, pulled.cached_tokens) == (cold.tokens, TOKENS)
         assert agent_metric(fleet.agents[0], "p2pkv_blocks") == 0
         assert pulled.ttft_s <= 0.35 * cold.ttft_s
-        node = ask_agent(fleet.agents[1].http, "/v1/nodes")["self"]["node"]
-        assert engine_metric(b, "vllm:p2pkv_agent_node", node=node, cache="pages") == 1, "the router goes by it"
+        node = query_agent(fleet.agents[1].http, "/v1/nodes")["self"]["node"]
+        assert engine_metric(b, "vllm:p2pkv_agent_node", node=node, cache="pages") == 1, "the router needs this metric"
 
-    def test_what_is_evicted_from_the_pages_comes_back_from_the_arena(self, fleet):
+    def test_evicted_pages_are_reloaded_from_arena(self, fleet):
         b, agent = fleet.replicas[1], fleet.agents[1]
         prompt, cold = computed(fleet, b)
         computed(fleet, b)
@@ -137,18 +133,18 @@ class TestTwoReplicas:
         assert blocks >= 16
 
     @pytest.mark.long
-    def test_serving_costs_the_holder_at_most_a_twentieth_of_its_decode(self, fleet):
+    def test_serving_reduces_holder_decode_throughput_by_at_most_5_percent(self, fleet):
         reader, holder = fleet.replicas
         prompt, _ = computed(fleet, holder)
         ratios, pulls = [], 0
 
         def decode_s(pulled):
-            """The reader is as busy either way: it pulls the prompt again and again, or finds it in its own pages."""
+            """Time the holder's decode while the reader repeats a prompt, either pulled or cached locally."""
             nonlocal pulls
             decoding = threads.submit(complete, holder.url, prompt[:20], max_tokens=100)
             while not decoding.done():
                 if pulled:
-                    forget(reader)
+                    reset_caches(reader)
                     pulls += 1
                 assert complete(reader.url, prompt, max_tokens=1).cached_tokens == TOKENS
             return decoding.result().total_s - decoding.result().ttft_s
@@ -158,13 +154,13 @@ class TestTwoReplicas:
         say(f"decode beside {pulls} pulls: {median(ratios):.3f} x as long ({min(ratios):.2f} to {max(ratios):.2f})")
         assert 1 / median(ratios) >= 0.95
 
-    def test_a_holder_that_is_killed_in_mid_read_costs_a_prefill_and_no_token(self, fleet):
+    def test_holder_killed_mid_read_does_not_change_output(self, fleet):
         a, b = fleet.replicas
 
         def killed_in_mid_read():
             prompt, cold = computed(fleet, a)
             answer = threads.submit(complete, b.url, prompt)
-            while a.child.alive and not answer.done():  # B runs a moment at a time
+            while a.child.alive and not answer.done():  # run B in short slices
                 time.sleep(0.003)
                 b.child.signal(signal.SIGSTOP)
                 if agent_metric(fleet.agents[0], "p2pkv_hbm_leases"):
@@ -202,7 +198,7 @@ def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_m
 
 
 @pytest.mark.long
-def test_a_prefill_replica_finds_what_a_decode_replica_has_made(vllm_python, small_model, monkeypatch):
+def test_prefill_replica_reuses_blocks_of_decode_replica(vllm_python, small_model, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     with two_nodes(vllm_python, small_model) as cluster:
         for node, (role, port) in enumerate(zip(("kv_producer", "kv_consumer"), free_ports(2), strict=True)):

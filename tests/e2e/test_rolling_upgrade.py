@@ -1,4 +1,4 @@
-"""Eight agents are restarted one by one, two beside engines under steady load: nothing fails, nothing is lost."""
+"""A rolling restart of eight agents, two of them serving engines under load, fails no request and loses no hit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BACK_S = 60.0
 
 
 class Load(threading.Thread):
-    """Asks an engine one thing after another: old prompts and new ones in turn."""
+    """A thread that sends sequential requests to an engine, alternating between a repeated prompt and new ones."""
 
     def __init__(self, pair: Pair, url: str) -> None:
         super().__init__(daemon=True)
@@ -31,13 +31,13 @@ class Load(threading.Thread):
         self.failed: list[str] = []
 
     def run(self) -> None:
-        """Until :meth:`stop`."""
+        """Send requests until :meth:`stop` is called."""
         while not self._over.is_set():
             for prompt in (self._old, self._pair.prompt(512)):
                 try:
                     complete(self._url, prompt, max_tokens=4)
                     self.answered += 1
-                except Exception as error:  # whatever it is, a request has failed
+                except Exception as error:  # any exception counts as a failed request
                     self.failed.append(repr(error))
 
     def stop(self) -> None:
@@ -46,9 +46,9 @@ class Load(threading.Thread):
 
 
 def restart(pair: Pair, agent: AgentNode) -> None:
-    """SIGTERM, and again."""
+    """Stop an agent with SIGTERM and start it again."""
     agent.child.terminate()
-    eventually(lambda: not agent.child.alive, 60, why="the agent ends")
+    eventually(lambda: not agent.child.alive, 60, why="the agent exits")
     pair.cluster.restart_agent(agent)
 
 
@@ -64,9 +64,9 @@ def test_a_rolling_upgrade_under_load_fails_no_request_and_loses_no_hit(pair: Pa
         for other in others:
             other.ready()
         cluster.connected()
-        complete(pair.a.url, pair.prompt(256), max_tokens=1)  # its agent is new to it
+        complete(pair.a.url, pair.prompt(256), max_tokens=1)  # makes the engine reconnect to its restarted agent
         prompts = [pair.prompt() for _ in range(3)]
-        tokens = [pair.computed_on_a(prompt) for prompt in prompts]
+        tokens = [pair.compute_on_a(prompt) for prompt in prompts]
         loads = [Load(pair, url) for url in (pair.a.url, pair.b.url)]
         for load in loads:
             load.start()
@@ -79,7 +79,7 @@ def test_a_rolling_upgrade_under_load_fails_no_request_and_loses_no_hit(pair: Pa
         cluster.connected()
         began = time.monotonic()
         for prompt in prompts:
-            pair.known_to_b(prompt)
+            pair.wait_visible_on_b(prompt)
         took_s = time.monotonic() - began
         for load in loads:
             load.stop()
@@ -87,8 +87,8 @@ def test_a_rolling_upgrade_under_load_fails_no_request_and_loses_no_hit(pair: Pa
             answer = complete(pair.b.url, prompt)
             assert answer.tokens == right and answer.cached_tokens >= len(prompt) // 256 * 256
         say(f"{OTHERS + 2} agents restarted: {sum(load.answered for load in loads)} requests answered, "
-            f"{sum(len(load.failed) for load in loads)} failed; every hit back within {took_s:.1f} s")  # fmt: skip
-        for agent in engines:  # as the other tests know them
+            f"{sum(len(load.failed) for load in loads)} failed; hits restored within {took_s:.1f} s")  # fmt: skip
+        for agent in engines:  # restore the settings that other tests expect
             del agent.command[-len(HAND_OVER) :]
             restart(pair, agent)
         assert [load.failed for load in loads] == [[], []]

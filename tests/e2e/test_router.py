@@ -1,4 +1,4 @@
-"""Requests to the router: they go where their prefix is, elsewhere when that replica is busy, and are pulled there."""
+"""The router sends a request to the replica that caches its prefix or, if that is busy, to one that pulls it."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ CHAT = [{"role": "user", "content": "Why is the sky blue? " * 150}]
 
 @pytest.fixture
 def router(pair: Pair) -> Iterator[str]:
-    """Its URL."""
+    """Start a router for both replicas and yield its URL."""
     with RouterProcess([pair.a.url, pair.b.url], f"peer.seeds=127.0.0.1:{pair.agent_a.peer_port}") as process:
         yield process.url
 
 
 def ask(router: str, body: dict[str, Any], path: str = "/v1/completions") -> tuple[dict[str, Any], str, str]:
-    """The answer, who gave it, and why."""
+    """Send a request and return the response, the chosen endpoint and the routing reason."""
     data = json.dumps({"model": "demo", "temperature": 0, "max_tokens": 8} | body).encode()
     request = urllib.request.Request(router + path, data, {"Content-Type": "application/json"})
     with urllib.request.urlopen(request, timeout=300) as answer:
         return json.load(answer), answer.headers["x-p2pkv-endpoint"], answer.headers["x-p2pkv-why"]
 
 
-def test_a_prompt_goes_where_its_prefix_is(pair: Pair, router: str) -> None:
+def test_prompt_is_routed_to_cached_prefix(pair: Pair, router: str) -> None:
     for replica in pair.a, pair.b:
         prompt = pair.prompt(SHORT_TOKENS)
         complete(replica.url, prompt)
-        pair.known_to_b(prompt)
+        pair.wait_visible_on_b(prompt)
         answer, by, why = ask(router, {"prompt": prompt})
         say(f"router: {by}, {why}")
         assert by == replica.url
@@ -47,11 +47,11 @@ def test_a_prompt_goes_where_its_prefix_is(pair: Pair, router: str) -> None:
 
 
 @pytest.mark.long
-def test_a_busy_replica_is_passed_by_and_the_other_one_pulls(pair: Pair, router: str) -> None:
+def test_busy_replica_is_skipped_and_other_replica_pulls(pair: Pair, router: str) -> None:
     prompt = pair.prompt(SHORT_TOKENS)
     tokens = complete(pair.a.url, prompt).tokens
-    pair.known_to_b(prompt)
-    with ThreadPoolExecutor(12) as busy:  # more than run at once
+    pair.wait_visible_on_b(prompt)
+    with ThreadPoolExecutor(12) as busy:  # more requests than the engine runs concurrently
         others = [busy.submit(complete, pair.a.url, pair.prompt(SHORT_TOKENS)) for _ in range(12)]
         eventually(lambda: total(scrape(router), "p2pkv_router_engine_waiting", endpoint=pair.a.url) >= 2, 30.0)
         _, by, why = ask(router, {"prompt": prompt})
@@ -61,7 +61,7 @@ def test_a_busy_replica_is_passed_by_and_the_other_one_pulls(pair: Pair, router:
     assert complete(pair.b.url, prompt).tokens == tokens
 
 
-def test_a_chat_goes_where_it_was(pair: Pair, router: str) -> None:
+def test_chat_stays_on_its_replica(pair: Pair, router: str) -> None:
     first, at, _ = ask(router, {"messages": CHAT}, "/v1/chat/completions")
     talk = [*CHAT, first["choices"][0]["message"], {"role": "user", "content": "And at night?"}]
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""Chats through Envoy to three replicas: the router sends them where their beginning is, or lets others pull it."""
+"""Chats through Envoy to three replicas are routed to their cached prefix, or to a replica that pulls it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Messages = list[dict[str, str]]
 
 
 class Gateway(NamedTuple):
-    """Envoy's URL, and that of the router which it asks."""
+    """The URLs of Envoy and of the router that it consults, and the replicas behind them."""
 
     url: str
     router: str
@@ -53,7 +53,7 @@ def gateway(_pair: Pair) -> Iterator[Gateway]:
 
 
 def chat(url: str, messages: Messages) -> tuple[list[int], str]:
-    """The answer's tokens, and why it came from there."""
+    """Send a chat request and return the output tokens and the routing reason."""
     body = {"model": "demo", "messages": messages, "temperature": 0, "max_tokens": 8}
     status, data, headers = ask(f"{url}/v1/chat/completions", body | {"return_token_ids": True, "stream": True})
     assert status == 200, data
@@ -63,20 +63,20 @@ def chat(url: str, messages: Messages) -> tuple[list[int], str]:
     return tokens, headers["x-p2pkv-why"] or ""
 
 
-def talk(name: str, question: str) -> Messages:
-    """A long beginning of its own, and a question."""
+def conversation(name: str, question: str) -> Messages:
+    """Return a chat with a long system prompt that is unique to ``name``, followed by a question."""
     return [
         {"role": "system", "content": f"{name}: " + "you know it. " * 100},
         {"role": "user", "content": question},
     ]
 
 
-def answered(replicas: list[Replica]) -> list[float]:
+def success_counts(replicas: list[Replica]) -> list[float]:
     return [engine_metric(replica, "vllm:request_success_total") for replica in replicas]
 
 
-def known(pair: Pair, replica: Replica, messages: Messages) -> int:
-    """Wait until the agents know who has a chat; how many of its tokens lie in whole blocks."""
+def wait_indexed(pair: Pair, replica: Replica, messages: Messages) -> int:
+    """Wait until all agents have indexed a chat, and return the number of its tokens in full blocks."""
     body: dict[str, Any] = {"model": "demo", "messages": messages}
     tokens = json.loads(ask(f"{replica.url}/tokenize", body)[1])["tokens"]
     whole = len(tokens) // CHUNK_TOKENS * CHUNK_TOKENS
@@ -85,29 +85,29 @@ def known(pair: Pair, replica: Replica, messages: Messages) -> int:
     return int(whole)
 
 
-def test_chats_go_where_their_beginning_is(pair: Pair, gateway: Gateway) -> None:
+def test_chats_are_routed_to_cached_prefix(pair: Pair, gateway: Gateway) -> None:
     for i, replica in enumerate(gateway.replicas):
-        chat(replica.url, talk(f"Number {i}", "Who?"))
-        tokens = known(pair, replica, talk(f"Number {i}", "Who?"))
-        before = answered(gateway.replicas)
-        _, why = chat(gateway.url, talk(f"Number {i}", "What?"))
+        chat(replica.url, conversation(f"Number {i}", "Who?"))
+        tokens = wait_indexed(pair, replica, conversation(f"Number {i}", "Who?"))
+        before = success_counts(gateway.replicas)
+        _, why = chat(gateway.url, conversation(f"Number {i}", "What?"))
         say(f"Envoy, chat of replica {i}: {why}")
         assert tokens and f"local={tokens} " in why
-        eventually(lambda before=before: answered(gateway.replicas) != before)  # type: ignore[misc]
-        grown = [now - old for now, old in zip(answered(gateway.replicas), before, strict=True)]
+        eventually(lambda before=before: success_counts(gateway.replicas) != before)  # type: ignore[misc]
+        grown = [now - old for now, old in zip(success_counts(gateway.replicas), before, strict=True)]
         assert grown == [float(each is replica) for each in gateway.replicas]
 
 
-def test_while_their_replica_is_busy_another_one_pulls_them(pair: Pair, gateway: Gateway) -> None:
-    busy, messages = gateway.replicas[0], talk("Busy", "Who?")
+def test_other_replica_pulls_chat_while_holder_is_busy(pair: Pair, gateway: Gateway) -> None:
+    busy, messages = gateway.replicas[0], conversation("Busy", "Who?")
     expected, _ = chat(busy.url, messages)
-    tokens = known(pair, busy, messages)
+    tokens = wait_indexed(pair, busy, messages)
     waiting = partial(total, name="p2pkv_router_waiting", endpoint=busy.url)
     pulled = [agent_metric(agent, "p2pkv_get_blocks_total", source="peer") for agent in pair.cluster.agents]
     assert ask(f"{busy.url}/pause?mode=keep", {})[0] == 200
     with ThreadPoolExecutor(1) as pool:
         try:
-            first = pool.submit(chat, gateway.url, talk("Busy", "And why? " * 100))
+            first = pool.submit(chat, gateway.url, conversation("Busy", "And why? " * 100))
             eventually(lambda: waiting(scrape(gateway.router)) == 1, 30.0)
             found, why = chat(gateway.url, messages)
         finally:
@@ -116,5 +116,5 @@ def test_while_their_replica_is_busy_another_one_pulls_them(pair: Pair, gateway:
         assert f"local=0 pulled={tokens} " in why
         grown = [agent_metric(agent, "p2pkv_get_blocks_total", source="peer") for agent in pair.cluster.agents]
         assert sum(grown) - sum(pulled) == tokens // CHUNK_TOKENS
-        assert found == expected, "whoever computes it"
+        assert found == expected, "the output must not depend on the replica"
         assert first.result()

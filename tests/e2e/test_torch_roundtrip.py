@@ -1,4 +1,4 @@
-"""The examples of docs/client.md under the engine's own interpreter, which has torch: its block really runs there."""
+"""Run the examples in docs/client.md under vLLM's interpreter, so that the torch example is executed too."""
 
 from __future__ import annotations
 

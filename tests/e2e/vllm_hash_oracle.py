@@ -1,10 +1,10 @@
-"""Block hashes as a real vLLM computes them: run by *vLLM's* Python, JSON in, JSON out. Imports nothing of p2pkv.
+"""Compute block hashes with a real vLLM. Runs under vLLM's interpreter and does not import p2pkv.
 
     <venv with vLLM>/bin/python tests/e2e/vllm_hash_oracle.py < cases.json > hashes.json
 
 stdin: the list under "cases" of tests/unit/index/vectors/vllm_hashes.json. stdout: {"vllm", "python",
 "pickle_protocol", "hashes": [...]}, one list of hexadecimal block hashes per case, from vLLM's own request and block
-hasher; null for a case that this version cannot have. The request goes through msgpack first, as it does between vLLM's
+hasher; null for a case that this version does not support. The request goes through msgpack first, as between vLLM's
 API server and its engine core.
 """
 
@@ -37,7 +37,7 @@ def block_hashes(case):
     hash_fn = get_hash_fn_by_name(case["algorithm"])
     kv_cache_utils.init_none_hash(hash_fn)
     if max(case["tokens"]) >> 31 and hasattr(request_module, "TokenBuffer"):
-        return None  # newer versions take ids of 31 bits
+        return None  # newer versions accept only 31-bit token ids
     lora = case["lora"]
     request = Request(
         request_id="vector",
@@ -63,7 +63,7 @@ def block_hashes(case):
 
 
 def main():
-    # Decoded from msgpack: every string is an object of its own, as in a request that has reached the engine core.
+    # Round-trip through msgpack so that every string is a distinct object, as in the engine core's requests.
     cases = msgspec.msgpack.decode(msgspec.msgpack.encode(json.load(sys.stdin)))
     answer = {
         "vllm": vllm.__version__,

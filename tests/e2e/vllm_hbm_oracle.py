@@ -1,9 +1,9 @@
-"""What a real vLLM has in HBM: run by *vLLM's* Python, an engine in this process. Imports nothing of p2pkv.
+"""Report the blocks that an in-process vLLM has in HBM. Runs under vLLM's interpreter and does not import p2pkv.
 
     <venv with vLLM>/bin/python tests/e2e/vllm_hbm_oracle.py '{"model": ..., "kv_transfer_config": {...}, ...}'
 
-Each line of stdin is a list of prompts, each a list of token ids, that are computed together; null: drop the prefix
-cache. For each a line comes out: the hashes of all blocks that the engine's own tables have, as its events carry them.
+Each input line is a batch of prompts (lists of token ids) to run, or null to reset the prefix cache. After each,
+the script prints the hashes of all blocks in the engine's block table, in the form used by KV events.
 """
 
 from __future__ import annotations

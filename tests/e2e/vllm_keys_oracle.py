@@ -1,10 +1,10 @@
-"""Keys under which a real vLLM offloads a prompt's blocks, group by group: run by *vLLM's* Python, JSON in, JSON out.
+"""Compute the keys under which a real vLLM offloads a prompt's blocks. Runs under vLLM's interpreter.
 
     <venv with vLLM>/bin/python tests/e2e/vllm_keys_oracle.py < cases.json > keys.json
 
 stdin: "cases" of tests/unit/agent/vectors/vllm_layouts.json, each with the "tokens" beside them. stdout:
-{"vllm", "keys"}: of each case, of each group, the hashes, from the offloading connector's state of a request. Imports
-nothing of p2pkv. A case that this version cannot have has null.
+{"vllm", "keys"}, with the hashes per case and KV cache group from the offloading connector's request state, or null
+for a case that this version does not support. The script does not import p2pkv.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A real Kubernetes API server with its etcd, on loopback: it judges and keeps objects, and runs none.
+"""A real Kubernetes API server and etcd on loopback. It validates and stores objects, but runs no pods.
 
 with ApiServer() as server:
     helm("install", ..., env=server.environment)
@@ -29,7 +29,7 @@ READY_S = 90.0
 
 
 class ApiServer:
-    """A context manager. ``environment``: what helm and kubectl need to talk to it, and to nothing else."""
+    """Context manager that runs the server. ``environment`` points helm and kubectl at this server only."""
 
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="p2pkv-api-"))
@@ -101,13 +101,13 @@ class ApiServer:
             return False
 
     def get(self, path: str) -> dict[str, Any]:
-        """An object, as the server keeps it."""
+        """Return the object stored at an API path."""
         request = urllib.request.Request(self.url + path, headers={"Authorization": f"Bearer {self._token}"})
-        unverified = ssl._create_unverified_context()  # its certificate is its own
-        with urllib.request.urlopen(request, timeout=10, context=unverified) as answer:
-            found: dict[str, Any] = json.load(answer)
+        unverified = ssl._create_unverified_context()  # the certificate is self-signed
+        with urllib.request.urlopen(request, timeout=10, context=unverified) as response:
+            found: dict[str, Any] = json.load(response)
             return found
 
     def log(self) -> str:
-        """The last of what both wrote."""
+        """Return the end of the combined log of etcd and the API server."""
         return (self.directory / "log").read_text(errors="replace")[-4_000:]

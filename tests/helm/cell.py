@@ -1,4 +1,4 @@
-"""The chart's agents and the example's engines on three nodes."""
+"""A three-node test cell that runs the chart's agents and the example's engines."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from typing import Any
 
 import yaml
 
-from p2pkv.bench.netns import Network
+from p2pkv.bench.harness.netns import Network
 from tests.helm.charts import PRESETS, ROOT, Object, one, render
 from tests.helm.cluster_dns import resolver
 from tests.helm.pods import Node, Pod
 
 AGENTS = 3
 DNS = AGENTS
-"""The host of the cluster's name server."""
+"""Index of the host that runs the cluster's DNS server."""
 SPARE = AGENTS + 1
-"""A host for an agent of its own."""
+"""Index of a spare host, for pods that a single test starts."""
 USER = 2000
 CAPACITY_BYTES = 256 << 20
 VALUES: Object = {"config.store.capacity": "256MiB", "memoryOverhead": "400MiB", "config.peer.hold_ms": 0}
 
 
 class Cell:
-    """Nodes, what the chart makes for them, and the pods that were started."""
+    """The nodes, the rendered chart, and the pods started so far."""
 
     def __init__(self, directory: Path, network: Network) -> None:
         self.objects = render(VALUES, files=PRESETS["minimal"])
@@ -33,13 +33,13 @@ class Cell:
         self._pods: list[Pod] = []
 
     def start(self, node: int, spec: Object | None = None, **options: Any) -> Pod:
-        """An agent, or a pod of another spec. Does not wait."""
+        """Start an agent pod, or a pod with the given spec, without waiting for readiness."""
         pod = Pod(spec or self.spec, self.nodes[node], objects=self.objects, **options)
         self._pods.append(pod)
         return pod
 
     def alone(self, values: Object, *more: Object) -> Pod:
-        """An agent by other values, on the spare host, in a cell of its own. ``more``: objects that the values name."""
+        """Start an agent with other values in a separate cell on the spare host, adding the objects in ``more``."""
         objects = render(VALUES | {"config.peer.cell": "alone"} | values, files=PRESETS["minimal"])
         spec = one(objects, "DaemonSet")["spec"]["template"]["spec"]
         pod = Pod(spec, self.nodes[SPARE], objects=[*objects, *more])
@@ -47,13 +47,13 @@ class Cell:
         return pod
 
     def end(self) -> None:
-        """All pods, newest first."""
+        """Kill all pods, newest first."""
         for pod in reversed(self._pods):
             pod.end()
 
 
 def engine_spec(**security: Any) -> Object:
-    """The pod of the example's Deployment, run by a user of its own."""
+    """Return the pod spec of the vLLM example, set to run as a different user than the agent."""
     example = yaml.safe_load_all((ROOT / "examples" / "kubernetes" / "vllm.yaml").read_text())
     spec: Object = one(list(example), "Deployment")["spec"]["template"]["spec"]
     return spec | {"securityContext": spec["securityContext"] | {"runAsUser": USER, "runAsGroup": USER} | security}

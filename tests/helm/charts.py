@@ -1,4 +1,4 @@
-"""The chart as tests use it: rendered by helm, with values on top."""
+"""Helpers that render the chart with helm."""
 
 from __future__ import annotations
 
@@ -15,22 +15,34 @@ import yaml
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "helm" / "p2pkv"
 PRESETS = {"defaults": [], **{path.stem: [str(path)] for path in sorted((CHART / "presets").glob("*.yaml"))}}
-"""Name: values files. RDMA goes on top of another one, as its text says."""
+"""Values files by preset name. The RDMA preset is also tested on top of the vLLM preset, as documented."""
 PRESETS["vllm+rdma"] = [*PRESETS["vllm"], *PRESETS["rdma"]]
 TOOLS = ROOT / os.environ.get("VENV_HELM", ".venv-helm")
 
 Object = dict[str, Any]
+
+ROUTER: Object = {"router.replicas": 2, "router.engines": "vllm.llm.svc:8000"}
+PRODUCTION_ROUTER: Object = ROUTER | {
+    "router.autoscaling.maxReplicas": 6, "router.priorityClassName": "high", "router.serviceAccountName": "routers",
+    "router.affinity": {"nodeAffinity": {}}, "router.disruptionBudget.maxUnavailable": "25%",
+    "router.service": {
+        "type": "LoadBalancer", "port": 8080, "nodePort": 30_080, "annotations": {"a/b": "c"},
+        "externalTrafficPolicy": "Local", "loadBalancerClass": "a/b", "loadBalancerSourceRanges": ["192.0.2.0/24"],
+    },
+    "networkPolicy.routerFrom": [{"podSelector": {}}], "config.router.ext_proc": "0.0.0.0:9100",
+}  # fmt: skip
+"""Every router value that needs no custom resource."""
 
 
 PATH = f"{os.environ.get('PATH', '')}:{TOOLS}/programs/bin:{TOOLS}/bin"
 
 
 def program(name: str) -> str:
-    """Where a program is. Without it tests are skipped; in CI they fail."""
+    """Return a program's path. If it is missing, skip the test, or fail it in CI."""
     found = shutil.which(name, path=PATH)
     if found is None:
         complain = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-        complain(f"NO {name.upper()}: `make helm-test` installs it where micromamba is")
+        complain(f"NO {name.upper()}: `make helm-test` installs it if micromamba is available")
     return str(found)
 
 
@@ -42,7 +54,7 @@ def helm(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
 
 
 def flags(files: list[str], values: Object | None = None) -> list[str]:
-    """The command line's values: files, and single ones by their path."""
+    """Return helm's flags for the given values files and for individual values, keyed by dotted path."""
     found = [word for file in files for word in ("--values", file)]
     for path, value in (values or {}).items():
         found += ["--set-json", f"{path}={json.dumps(value)}"]
@@ -52,20 +64,20 @@ def flags(files: list[str], values: Object | None = None) -> list[str]:
 def render(
     values: Object | None = None, *, files: list[str] = PRESETS["defaults"], chart: Path = CHART
 ) -> list[Object]:
-    """The objects of the release ``p2pkv`` in the namespace ``llm``."""
+    """Render the release ``p2pkv`` in the namespace ``llm``, and return its objects."""
     done = helm("template", "p2pkv", str(chart), "--namespace", "llm", *flags(files, values))
     assert done.returncode == 0, done.stderr
     return [found for found in yaml.safe_load_all(done.stdout) if found]
 
 
-def refused(values: Object) -> str:
-    """What helm says of values that the chart does not take."""
+def render_error(values: Object) -> str:
+    """Assert that the chart rejects the values, and return helm's error output."""
     done = helm("template", "p2pkv", str(CHART), *flags([], values))
-    assert done.returncode != 0, f"taken: {values}"
+    assert done.returncode != 0, f"the chart accepted {values}"
     return done.stderr
 
 
 def one(objects: list[Object], kind: str, name: str = "") -> Object:
-    """The only object of a kind, or of a kind and name."""
+    """Return the only object of the given kind and, optionally, name."""
     (found,) = [each for each in objects if each["kind"] == kind and name in ("", each["metadata"]["name"])]
     return found

@@ -1,4 +1,4 @@
-"""Three nodes with the chart's agents on them, for all tests that need some."""
+"""Fixtures for three nodes that run the chart's agents, shared by the tests in this package."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench import netns
+from p2pkv.bench.harness import netns
 from tests.helm.cell import AGENTS, DNS, SPARE, Cell
 from tests.helm.charts import ROOT, one
 from tests.helm.cluster_dns import DOMAIN, ClusterDns
 from tests.helm.pods import AGENT_IMAGE, Image, Pod
 
-SERVICES = {  # of Services called p2pkv and p2pkv-peer: they look like settings
+SERVICES = {  # the variables of Services named p2pkv and p2pkv-peer, which look like agent settings
     "P2PKV_SERVICE_HOST": "10.96.0.9", "P2PKV_SERVICE_PORT": "7841", "P2PKV_PORT": "tcp://10.96.0.9:7841",
     "P2PKV_PORT_7841_TCP": "tcp://10.96.0.9:7841", "P2PKV_PEER_PORT": "tcp://10.96.0.8:7841",
 }  # fmt: skip
@@ -23,9 +23,9 @@ SERVICES = {  # of Services called p2pkv and p2pkv-peer: they look like settings
 
 @pytest.fixture(scope="package")
 def cell() -> Iterator[Cell]:
-    """The nodes, and their DNS on a host of its own."""
-    if lacks := netns.missing():
-        pytest.skip(f"needs hosts of its own: {lacks}")
+    """Create the nodes, with their DNS server on a separate host."""
+    if lacks := netns.unavailable_reason():
+        pytest.skip(f"needs network namespaces: {lacks}")
     with netns.Network(SPARE + 1) as network:
         directory = Path(tempfile.mkdtemp(prefix="p2pkv-pods-"))
         directory.chmod(0o755)
@@ -44,14 +44,14 @@ def cell() -> Iterator[Cell]:
 
 @pytest.fixture(scope="package")
 def agents(cell: Cell) -> list[Pod]:
-    """Agents that are ready. One has the variables of Services, although its spec wants none."""
+    """Start three agents and wait for readiness. The first gets Service variables, which the chart disables."""
     pods = [cell.start(0, cell.spec | {"enableServiceLinks": True}, services=SERVICES), cell.start(1), cell.start(2)]
     return [pod.ready() for pod in pods]
 
 
 @pytest.fixture(scope="package")
 def agent_image(tmp_path_factory: pytest.TempPathFactory) -> Image:
-    """With the package that it has for engines."""
+    """Return the agent's image, including the copy of the package that engines import."""
     import xxhash
 
     package = tmp_path_factory.mktemp("image") / "engine"

@@ -1,11 +1,10 @@
-"""Pods without Kubernetes: what a kubelet and a container runtime would make of a pod's spec, on hosts that are network
-namespaces.
+"""Run pod specs without Kubernetes, by emulating the kubelet and container runtime on network namespaces.
 
-Taken from the spec as it stands: command, environment (with what a kubelet adds), users and groups, capabilities,
-volumes and their rights, the read-only root, limits, and probes. A container has mounts, processes and shared memory of
-its own. Its image is this machine's programs, and whatever :class:`Image` adds to them.
+The emulation applies the spec's command, environment (including what a kubelet adds), users, groups, capabilities,
+volumes and their permissions, read-only root, limits and probes. Each container has its own mount, PID and IPC
+namespaces. Its image consists of this machine's programs, plus what :class:`Image` adds.
 
-The memory limit is shown to the container where it looks for it, and not enforced.
+The memory limit is visible in the container's cgroup files, but is not enforced.
 """
 
 from __future__ import annotations
@@ -26,24 +25,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from p2pkv.bench.netns import Network, inside
+from p2pkv.bench.harness.netns import Network, inside
 from tests.cluster.agents import EXIT_S, eventually
 from tests.helm.charts import ROOT, Object
 
 MEMLOCK_BYTES = 8 << 20
-"""What systemd gives container runtimes, and these their containers."""
+"""The memlock limit that containers inherit from a container runtime started by systemd."""
 SHM_BYTES = 64 << 20
-"""/dev/shm of a container without a volume there."""
+"""Size of a container's /dev/shm when no volume is mounted there."""
 CAPABILITY = "CAP_"
-USED = ("memory.current", "memory/memory.usage_in_bytes")
-"""Where a container sees how much of its limit is used: :meth:`Pod.use` says it."""
+MEMORY_USAGE_FILES = ("memory.current", "memory/memory.usage_in_bytes")
+"""The cgroup files from which a container reads its memory usage. :meth:`Pod.use` writes them."""
 
 
 @dataclass(frozen=True)
 class Image:
-    """Where this machine has an image's programs and files.
+    """An emulated container image, made of programs and files on this machine.
 
-    ``trees`` are shown at their own places; ``files`` maps places in the container to places here.
+    ``trees`` are mounted at their host paths. ``files`` maps container paths to host paths.
     """
 
     path: str
@@ -55,27 +54,28 @@ AGENT_IMAGE = Image(f"{Path(sys.executable).parent}:/usr/bin:/bin", (str(ROOT), 
 
 
 class Node:
-    """A host of the cluster: its network namespace, and its disk."""
+    """A cluster node: a network namespace, and a directory that serves as its disk."""
 
     def __init__(self, network: Network, number: int, directory: Path, resolver: str) -> None:
         self.resolver = resolver
-        """/etc/resolv.conf of its pods."""
+        """Contents of /etc/resolv.conf for the node's pods."""
+        self.name = f"node-{number}"
         self.namespace = network.names[number]
         self.address = network.address(number)
         self.prefix = network.prefix(number)
-        self.disk = directory / f"node-{number}"
+        self.disk = directory / self.name
         self.disk.mkdir(mode=0o755)
 
 
 class Pod:
-    """A pod on a node: init containers run one after the other, then its container is started.
+    """A pod on a node. The constructor runs the init containers in order, then starts the main container.
 
     Args:
-        spec: the pod's spec.
-        objects: ConfigMaps and Secrets that it names.
-        images: by container, where not the agent's.
-        services: variables that a kubelet would add for the namespace's Services.
-        instead: of its container: another command, for images that are not here.
+        spec: The pod's spec.
+        objects: The ConfigMaps and Secrets that the spec refers to.
+        images: Images by container name. The default is the agent's image.
+        services: Variables that a kubelet would add for the namespace's Services.
+        instead: A replacement for the main container's command, for images that are not available here.
     """
 
     def __init__(
@@ -102,13 +102,13 @@ class Pod:
         self._image = images.get(self.container["name"], AGENT_IMAGE)
         self.process = self._start(self.container, self._image)
 
-    # --- what a kubelet does
+    # --- kubelet
 
     def _volume(self, volume: Object, objects: list[Object]) -> Path:
-        """A directory of this machine with what the volume has."""
+        """Create and return a host directory with the volume's contents."""
         if "hostPath" in volume:
             path = self.node.disk / volume["hostPath"]["path"].lstrip("/")
-            path.mkdir(mode=0o755, parents=True, exist_ok=True)  # DirectoryOrCreate: root's
+            path.mkdir(mode=0o755, parents=True, exist_ok=True)  # like DirectoryOrCreate: owned by root
             return path
         path = self.directory / volume["name"]
         path.mkdir()
@@ -119,7 +119,7 @@ class Pod:
         kind, name = ("ConfigMap", source["name"]) if "configMap" in volume else ("Secret", source["secretName"])
         (found,) = [each for each in objects if each["kind"] == kind and each["metadata"]["name"] == name]
         group = self.spec["securityContext"].get("fsGroup", 0)
-        data = path / "..data-1"  # a link leads to it, so that all files change at once
+        data = path / "..data-1"  # reached through a symlink, so that all files change atomically
         data.mkdir()
         for name, text in found["data"].items():
             (data / name).write_bytes(base64.b64decode(text) if kind == "Secret" else text.encode())
@@ -137,10 +137,11 @@ class Pod:
             found |= self._services
         for variable in container.get("env", []):
             source = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-            found[variable["name"]] = {"status.podIP": self.node.address, None: variable.get("value")}[source]
+            fields = {"status.podIP": self.node.address, "spec.nodeName": self.node.name}
+            found[variable["name"]] = fields[source] if source else variable.get("value")
         return found
 
-    # --- what a container runtime does
+    # --- container runtime
 
     def _start(self, container: Object, image: Image) -> subprocess.Popen[bytes]:
         script = self.directory / f"{container['name']}.sh"
@@ -155,7 +156,7 @@ class Pod:
             )  # fmt: skip
 
     def _script(self, container: Object, image: Image) -> str:
-        """Makes the container's root, then becomes its command."""
+        """Return a shell script that builds the container's root and then executes its command."""
         root = self.directory / f"root-{container['name']}"
         root.mkdir()
         lines = [
@@ -177,12 +178,12 @@ class Pod:
             lines += ["mount -t tmpfs -o mode=755 cgroup $root/sys/fs/cgroup; mkdir $root/sys/fs/cgroup/memory"]
             for name in ("memory.max", "memory/memory.limit_in_bytes"):
                 lines.append(f"echo {limit} >$root/sys/fs/cgroup/{name}")
-            lines += [f"echo 0 >$root/sys/fs/cgroup/{name}" for name in USED]
+            lines += [f"echo 0 >$root/sys/fs/cgroup/{name}" for name in MEMORY_USAGE_FILES]
         memory = {
             each["name"]: each["emptyDir"] for each in self.spec["volumes"] if "medium" in each.get("emptyDir", {})
         }
         for mount in container.get("volumeMounts", []):
-            if volume := memory.get(mount["name"]):  # a container's own here
+            if volume := memory.get(mount["name"]):  # not shared between containers in this emulation
                 size, where = volume["sizeLimit"].removesuffix("i"), f"$root{mount['mountPath']}"
                 lines.append(f"mkdir -p {where}; mount -t tmpfs -o mode=1777,size={size} shm {where}")
                 continue
@@ -190,15 +191,15 @@ class Pod:
             lines += [f"keep {mount['mountPath']}"] * mount.get("readOnly", False)
         if self._context(container).get("readOnlyRootFilesystem"):
             lines.append("mount -o remount,ro $root")
-        command = [*self._become(container, image), *container.get("command", []), *container.get("args", [])]
+        command = [*self._exec_prefix(container, image), *container.get("command", []), *container.get("args", [])]
         lines += [f"ulimit -l {MEMLOCK_BYTES >> 10}", f"exec chroot $root {shlex.join(command)}"]
         return "\n".join(lines)
 
-    def _become(self, container: Object, image: Image) -> list[str]:
-        """What stands before a container's commands: its user, rights and variables."""
+    def _exec_prefix(self, container: Object, image: Image) -> list[str]:
+        """Return the command prefix that applies the container's user, capabilities and environment."""
         context = self._context(container)
         user = context.get("runAsUser", 0)
-        assert user or not context.get("runAsNonRoot"), "Kubernetes starts no root here"
+        assert user or not context.get("runAsNonRoot"), "Kubernetes would reject a root container with runAsNonRoot"
         group = context.get("runAsGroup", 0)
         groups = {group, *context.get("supplementalGroups", []), *filter(None, [context.get("fsGroup")])}
         capabilities = context.get("capabilities", {})
@@ -220,10 +221,10 @@ class Pod:
         found: Object = self.spec.get("securityContext", {}) | container.get("securityContext", {})
         return found
 
-    # --- what people do
+    # --- operations for tests
 
     def probe(self, kind: str) -> bool:
-        """Whether a probe succeeds."""
+        """Run one of the container's HTTP probes, and return whether it succeeds."""
         request = self.container[kind]["httpGet"]
         port = next(port["containerPort"] for port in self.container["ports"] if port["name"] == request["port"])
         try:
@@ -232,7 +233,7 @@ class Pod:
             return False
 
     def http(self, path: str, port: int, *, tls: bool = False) -> tuple[int, bytes]:
-        """Ask the pod at its address; a kubelet looks at no certificate."""
+        """Send a GET request to the pod, and return status and body. Like a kubelet, skip certificate checks."""
         with inside(self.node.namespace):
             connection = http.client.HTTPConnection(self.node.address, port, timeout=10)
             if tls:
@@ -240,18 +241,18 @@ class Pod:
                 connection = http.client.HTTPSConnection(self.node.address, port, timeout=10, context=context)
             with contextlib.closing(connection):
                 connection.request("GET", path)
-                answer = connection.getresponse()
-                return answer.status, answer.read()
+                response = connection.getresponse()
+                return response.status, response.read()
 
     @property
     def pid(self) -> int:
-        """Of the container's first process, as this machine counts."""
+        """The host PID of the container's first process."""
         (child,) = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
         return int(child)
 
     def use(self, used_bytes: int) -> None:
-        """Show the container that so much of its memory is in use."""
-        for name in USED:
+        """Set the memory usage that the container sees in its cgroup files."""
+        for name in MEMORY_USAGE_FILES:
             Path(f"/proc/{self.pid}/root/sys/fs/cgroup/{name}").write_text(str(used_bytes))
 
     def ready(self, deadline_s: float = 60.0) -> Pod:
@@ -265,19 +266,19 @@ class Pod:
         return self
 
     def wait(self, deadline_s: float = 60.0) -> int:
-        """The exit status."""
+        """Wait for the container to exit, and return its exit status."""
         return self.process.wait(deadline_s)
 
     def run(self, *command: str, timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
         """Run a command in the container, as ``kubectl exec`` does."""
         inside = ["nsenter", f"--target={self.pid}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root", "--wd=/"]
-        words = [*inside, *self._become(self.container, self._image), *command]
+        words = [*inside, *self._exec_prefix(self.container, self._image), *command]
         return subprocess.run(
             words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=timeout_s
         )
 
     def terminate(self) -> int:
-        """End it as Kubernetes does, all within the grace period; the exit status."""
+        """Run the preStop hook and send SIGTERM, within the grace period. Return the exit status."""
         deadline = time.monotonic() + self.spec["terminationGracePeriodSeconds"]
         if hook := self.container.get("lifecycle", {}).get("preStop"):
             done = self.run(*hook["exec"]["command"], timeout_s=deadline - time.monotonic())
@@ -286,9 +287,9 @@ class Pod:
         return self.wait(deadline - time.monotonic())
 
     def end(self) -> None:
-        """Gone and reaped, whatever state it is in."""
-        # The first process takes all of its container along. It outlives unshare's own end: changing the user undoes
-        # --kill-child.
+        """Kill and reap the pod, whatever state it is in."""
+        # Killing the first process kills the whole container. Killing unshare is not enough, because changing the
+        # user cancels --kill-child.
         with contextlib.suppress(OSError, ValueError):
             os.kill(self.pid, signal.SIGKILL)
         self.process.kill()
@@ -296,5 +297,5 @@ class Pod:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def log(self) -> str:
-        """The last of what it wrote."""
+        """Return the end of the pod's output."""
         return self.log_path.read_text(errors="replace")[-20_000:]

@@ -1,7 +1,7 @@
-"""Checks objects against the schemas of Kubernetes' latest minor versions.
+"""Validate objects against the schemas of the latest Kubernetes minor versions.
 
-Runs in the environment that has them: ``.venv-helm/bin/python schemas.py HOW_MANY < [[name, object], ...]``. Prints the
-versions, then what is wrong; the exit code says whether anything is.
+Usage: ``.venv-helm/bin/python schemas.py VERSION_COUNT < [[name, object], ...]``. Prints the versions and any
+validation errors, and exits with 1 if there are errors.
 """
 
 from __future__ import annotations
@@ -9,19 +9,29 @@ from __future__ import annotations
 import json
 import sys
 from functools import lru_cache
+from typing import Any
 
 from kubernetes_validate import utils
 
-OTHERS = ("monitoring.coreos.com/", "cert-manager.io/", "inference.networking.k8s.io/")
-"""Their schemas are not Kubernetes'."""
+CUSTOM_GROUPS = ("monitoring.coreos.com/", "cert-manager.io/", "inference.networking.k8s.io/")
+"""API groups of custom resources, for which Kubernetes has no schemas."""
+
+
+def built_in(each: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the parts of an object for which Kubernetes has schemas."""
+    if each["kind"] == "LeaderWorkerSet":
+        group = each["spec"]["leaderWorkerTemplate"]
+        common = {"apiVersion": "v1", "kind": "PodTemplate", "metadata": each["metadata"]}
+        return [common | {"template": group[name]} for name in ("leaderTemplate", "workerTemplate")]
+    return [] if each["apiVersion"].startswith(CUSTOM_GROUPS) else [each]
 
 
 def main() -> int:
-    """Check all."""
+    """Validate the objects on standard input, and return 1 if any is invalid."""
     utils.schema_contents = lru_cache(utils.schema_contents)  # read once, not for each object
     minors = sorted({int(version.split(".")[1]) for version in utils.all_versions()})[-int(sys.argv[1]) :]
     print("Kubernetes", *(f"1.{minor}" for minor in minors))
-    objects = [(name, each) for name, each in json.load(sys.stdin) if not each["apiVersion"].startswith(OTHERS)]
+    objects = [(name, part) for name, each in json.load(sys.stdin) for part in built_in(each)]
     wrong = 0
     for minor in minors:
         for name, each in objects:

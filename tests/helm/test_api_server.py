@@ -1,4 +1,4 @@
-"""Releases in a real API server: it takes every object, and upgrades leave running cells together."""
+"""Install and upgrade the chart against a real API server, which must accept every object and keep the cell key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.helm.api_server import ApiServer
-from tests.helm.charts import CHART, PATH, PRESETS, ROOT, flags, helm, program
+from tests.helm.charts import CHART, PATH, PRESETS, PRODUCTION_ROUTER, ROOT, ROUTER, flags, helm, program
 from tests.unit.docs.fences import blocks
 
 SECRETS = "/api/v1/namespaces/llm/secrets/p2pkv-"
@@ -33,25 +33,43 @@ def release(server: ApiServer, command: str, *words: str, files: Sequence[str] =
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_every_preset_is_installed_and_told_what_to_do_next(server: ApiServer, preset: str) -> None:
+def test_preset_installs_and_prints_notes(server: ApiServer, preset: str) -> None:
     name = f"try-{preset.replace('+', '-')}"
     notes = release(server, "install", name, str(CHART), "--create-namespace", files=PRESETS[preset])
     assert f"rollout status daemonset/{name}" in notes and "examples/kubernetes/vllm.yaml" in notes
     release(server, "uninstall", name)
 
 
+def test_a_production_router_is_accepted(server: ApiServer) -> None:
+    release(server, "install", "routed", str(CHART), "--create-namespace", **ROUTER)
+    release(server, "upgrade", "routed", str(CHART), **PRODUCTION_ROUTER)
+    assert server.get("/api/v1/namespaces/llm/services/routed-p2pkv-router")["spec"]["type"] == "LoadBalancer"
+    release(server, "uninstall", "routed")
+
+
+def test_notes_warn_about_non_headless_service(server: ApiServer, tmp_path: Path) -> None:
+    program("kubectl")
+    release(server, "install", "warned", str(CHART), "--create-namespace")
+    run_script(server, tmp_path, "kubectl -n llm create service clusterip virtual --tcp=8000")
+    run_script(server, tmp_path, "kubectl -n llm create service clusterip headless --clusterip=None")
+    for engines, warns in (("virtual.llm.svc:8000", True), ("virtual:8000", True), ("headless.llm.svc:8000", False)):
+        notes = release(server, "upgrade", "warned", str(CHART), **ROUTER | {"router.engines": engines})
+        assert ("is not headless" in notes) == warns
+    release(server, "uninstall", "warned")
+
+
 def secrets(server: ApiServer) -> list[dict[str, str]]:
     return [server.get(SECRETS + name)["data"] for name in ("keys", "tokens")]
 
 
-def test_a_cell_keeps_its_keys_over_upgrades_and_new_installations(server: ApiServer) -> None:
+def test_keys_survive_upgrade_and_reinstall(server: ApiServer) -> None:
     release(server, "install", "p2pkv", str(CHART), "--create-namespace")
     made = secrets(server)
     assert made[0]["keys"] and made[1]["tokens"]
     daemons = "/apis/apps/v1/namespaces/llm/daemonsets/p2pkv"
     release(server, "upgrade", "p2pkv", str(CHART), **{"metrics.dashboards.enabled": True})
     assert secrets(server) == made
-    assert server.get(daemons)["metadata"]["generation"] == 1, "an upgrade that changes no agent restarts them"
+    assert server.get(daemons)["metadata"]["generation"] == 1, "an unrelated upgrade restarted the agents"
     release(server, "upgrade", "p2pkv", str(CHART), **{"config.store.capacity": "2GiB", "config.peer.port": 7999})
     assert secrets(server) == made
     (agent,) = server.get(daemons)["spec"]["template"]["spec"]["containers"]
@@ -62,8 +80,8 @@ def test_a_cell_keeps_its_keys_over_upgrades_and_new_installations(server: ApiSe
     release(server, "uninstall", "p2pkv")
 
 
-def typed(server: ApiServer, folder: Path, script: str) -> None:
-    """Run what a page has people type in a checkout, but for images: there is no registry."""
+def run_script(server: ApiServer, folder: Path, script: str) -> None:
+    """Run shell commands from the docs, except ``docker`` commands, because the tests have no registry."""
     script = "\n".join(line for line in script.splitlines() if not line.startswith("docker "))
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", script],
@@ -73,16 +91,16 @@ def typed(server: ApiServer, folder: Path, script: str) -> None:
     assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
 
 
-def test_the_pages_commands_install_both_and_rotate_the_key(server: ApiServer, tmp_path: Path) -> None:
+def test_documented_install_and_key_rotation(server: ApiServer, tmp_path: Path) -> None:
     program("kubectl")
     for name in ("helm", "examples"):
         (tmp_path / name).symlink_to(ROOT / name)
     install, _, take_key, own_secrets = [b for b in blocks(ROOT / "docs" / "kubernetes.md") if b.language == "console"]
-    typed(server, tmp_path, install.commands())
+    run_script(server, tmp_path, install.commands())
     vllm = server.get("/apis/apps/v1/namespaces/llm/deployments/vllm")["spec"]["template"]["spec"]
     assert vllm["initContainers"][0]["image"].startswith("registry.example.com/p2pkv:")
 
-    typed(server, tmp_path, own_secrets.commands())
+    run_script(server, tmp_path, own_secrets.commands())
     for name in ("keys", "tokens"):
         assert server.get(f"/api/v1/namespaces/llm/secrets/my-{name}")["data"][name]
 
@@ -90,12 +108,12 @@ def test_the_pages_commands_install_both_and_rotate_the_key(server: ApiServer, t
     rotation = (ROOT / "docs" / "keys.md").read_text().partition("{#rotate-in-kubernetes}")[2].partition("\n### ")[0]
     page = tmp_path / "rotation.md"
     page.write_text(rotation)
-    typed(server, tmp_path, "\n".join([take_key.commands(), *(block.commands() for block in blocks(page))]))
+    run_script(server, tmp_path, "\n".join([take_key.commands(), *(block.commands() for block in blocks(page))]))
     after = base64.b64decode(secrets(server)[0]["keys"])
     assert after == (tmp_path / "cell.keys").read_bytes() and len(after.split()) == 1
     assert after.split() != base64.b64decode(before).split()
     release(server, "upgrade", "p2pkv", str(CHART))
     assert base64.b64decode(secrets(server)[0]["keys"]) == after
     release(server, "rollback", "p2pkv", "1")
-    assert base64.b64decode(secrets(server)[0]["keys"]) == after, "a key that was rotated out is back"
+    assert base64.b64decode(secrets(server)[0]["keys"]) == after, "the rollback restored a retired key"
     release(server, "uninstall", "p2pkv")

@@ -1,4 +1,4 @@
-"""Values that change what an agent may do, each tried on an agent that is started by them."""
+"""Start agents with non-default chart values: memory locking, TLS and NIXL."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.gossip.certificates import Authority
 pytestmark = pytest.mark.root
 
 
-def test_memlock_lets_an_agent_lock_its_arena_and_nothing_else_does(cell: Cell) -> None:
+def test_locking_the_arena_requires_memlock(cell: Cell) -> None:
     locks: Object = {"config.store.lock_memory": True}
     refused = cell.alone(locks)
     assert refused.wait() == 2 and "CAP_IPC_LOCK" in refused.log()
@@ -24,7 +24,7 @@ def test_memlock_lets_an_agent_lock_its_arena_and_nothing_else_does(cell: Cell) 
     assert pod.terminate() == 0, pod.log()
 
 
-def test_certificates_of_a_secret_serve_peers_and_http(cell: Cell, tmp_path: Path) -> None:
+def test_tls_secret_serves_peers_and_http(cell: Cell, tmp_path: Path) -> None:
     authority = Authority(tmp_path, "authority")
     certificate, key = authority.issue("p2pkv-peers.llm.svc")
     files = {"tls.crt": certificate, "tls.key": key, "ca.crt": authority.path}

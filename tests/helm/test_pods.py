@@ -1,5 +1,4 @@
-"""Pods of the chart and of the example, started as a kubelet would: agents find one another through the cluster's DNS,
-and engines of other users share blocks through them."""
+"""Run the chart's and the example's pods: agents find each other through DNS, and engines share blocks."""
 
 from __future__ import annotations
 
@@ -33,84 +32,82 @@ with AgentClient() as client:
 """
 
 
-def engine(cell: Cell, node: int, image: Image, what: str, spec: Object | None = None) -> Pod:
-    """The example's pod with a small engine in place of vLLM."""
+def engine(cell: Cell, node: int, image: Image, operation: str, spec: Object | None = None) -> Pod:
+    """Start the example's pod with a minimal client script in place of vLLM."""
     images = {"p2pkv": image, "vllm": ENGINE_IMAGE}
     return cell.start(
-        node, spec or engine_spec(), images=images, instead=[f"{sys.prefix}/bin/python", "-c", ENGINE, what]
+        node, spec or engine_spec(), images=images, instead=[f"{sys.prefix}/bin/python", "-c", ENGINE, operation]
     )
 
 
-def told(agent: Pod) -> Object:
-    """What an agent says of itself and its peers."""
+def get_nodes(agent: Pod) -> Object:
+    """Return the agent's ``/v1/nodes`` response."""
     status, body = agent.http("/v1/nodes", 7840)
     assert status == 200
     found: Object = json.loads(body)
     return found
 
 
-def test_agents_find_one_another_behind_the_headless_service(cell: Cell, agents: list[Pod]) -> None:
+def test_agents_discover_peers_through_headless_service(cell: Cell, agents: list[Pod]) -> None:
     addresses = {f"{node.address}:7841" for node in cell.nodes[:AGENTS]}
     for agent in agents:
 
-        def met(agent: Pod = agent) -> bool:
-            alive = {peer["address"] for peer in told(agent)["peers"] if peer["state"] == "alive"}
+        def sees_all_peers(agent: Pod = agent) -> bool:
+            alive = {peer["address"] for peer in get_nodes(agent)["peers"] if peer["state"] == "alive"}
             return alive == addresses - {f"{agent.node.address}:7841"}
 
-        eventually(met, 30, why=agent.log())
+        eventually(sees_all_peers, 30, why=agent.log())
         assert agent.probe("livenessProbe") and agent.probe("startupProbe")
 
 
-def test_an_agent_has_the_rights_that_its_pod_names_and_keeps_to_its_memory(cell: Cell, agents: list[Pod]) -> None:
+def test_agent_is_unprivileged_and_within_memory_limit(cell: Cell, agents: list[Pod]) -> None:
     process = Path(f"/proc/{agents[0].pid}")
     lines = (line.partition(":") for line in (process / "status").read_text().splitlines())
     status = {name: value.split() for name, _, value in lines}
     assert set(status["Uid"] + status["Gid"] + status["Groups"]) == {"7841"}
     assert int(status["CapEff"][0], 16) == int(status["CapBnd"][0], 16) == 0 and status["NoNewPrivs"] == ["1"]
     (arena,) = [file for file in (process / "fd").iterdir() if "memfd:p2pkv-arena" in os.readlink(file)][:1]
-    eventually(lambda: arena.stat().st_blocks * 512 >= CAPACITY_BYTES, why="the arena's pages are made")
+    eventually(lambda: arena.stat().st_blocks * 512 >= CAPACITY_BYTES, why="the arena is prefaulted")
     (container,) = cell.spec["containers"]
     own = (process / "smaps_rollup").read_text().partition("\nPss_Anon:")[2].split()[0]
     limit = int(container["resources"]["limits"]["memory"])
     assert CAPACITY_BYTES + (int(own) << 10) < limit
 
 
-def test_an_agent_that_has_its_arena_and_some_memory_left_is_well(cell: Cell, agents: list[Pod]) -> None:
+def test_agent_near_memory_limit_is_healthy(cell: Cell, agents: list[Pod]) -> None:
     (container,) = cell.spec["containers"]
     limit = int(container["resources"]["limits"]["memory"])
     agents[0].use(limit - (limit - CAPACITY_BYTES) // 16)
     status, doctor = (agents[0].run("p2pkv", command) for command in ("status", "doctor"))
-    assert "of memory are left" not in status.stdout
+    assert "of memory are available" not in status.stdout
     assert doctor.returncode == 0, doctor.stdout + doctor.stderr
 
 
 def test_engines_of_another_user_share_blocks_through_agents(cell: Cell, agents: list[Pod], agent_image: Image) -> None:
-    for node, what in ((0, "put"), (1, "get"), (2, "get")):
-        pod = engine(cell, node, agent_image, what)
+    for node, operation in ((0, "put"), (1, "get"), (2, "get")):
+        pod = engine(cell, node, agent_image, operation)
         assert pod.wait() == 0, pod.log()
 
 
-def test_an_engine_without_the_group_is_not_let_in(cell: Cell, agents: list[Pod], agent_image: Image) -> None:
+def test_engine_without_group_is_rejected(cell: Cell, agents: list[Pod], agent_image: Image) -> None:
     pod = engine(cell, 0, agent_image, "get", engine_spec(supplementalGroups=[]))
     assert pod.wait() != 0 and "engine.socket_group" in pod.log()
 
 
-def test_commands_in_an_agents_container_find_it_and_its_peers(agents: list[Pod]) -> None:
+def test_cli_works_in_agent_container(agents: list[Pod]) -> None:
     status = agents[0].run("p2pkv", "status")
     assert status.returncode == 0, status.stdout + status.stderr
     cluster = agents[0].run("p2pkv", "doctor", "--cluster")
     assert all(agent.node.address in cluster.stdout for agent in agents[1:]), cluster.stdout + cluster.stderr
 
 
-def test_a_restarted_pod_is_the_same_node_and_engines_find_it(
-    cell: Cell, agents: list[Pod], agent_image: Image
-) -> None:
-    before = told(agents[2])["self"]["node"]
+def test_restarted_pod_keeps_node_id_and_serves_engines(cell: Cell, agents: list[Pod], agent_image: Image) -> None:
+    before = get_nodes(agents[2])["self"]["node"]
     assert agents[2].terminate() == 0, agents[2].log()
-    of_others = cell.nodes[2].disk / "var/lib/p2pkv/of-others"
-    of_others.touch()
+    unrelated = cell.nodes[2].disk / "var/lib/p2pkv/of-others"
+    unrelated.touch()
     agents[2] = cell.start(2).ready()
-    assert told(agents[2])["self"]["node"] == before
-    assert of_others.stat().st_uid == os.getuid(), "the host's own files stay its own"
+    assert get_nodes(agents[2])["self"]["node"] == before
+    assert unrelated.stat().st_uid == os.getuid(), "the init container changed the owner of an unrelated file"
     pod = engine(cell, 2, agent_image, "get")
     assert pod.wait() == 0, pod.log()

@@ -1,4 +1,4 @@
-"""Real vLLM as the example's Deployment starts it, by another user than the agents': two replicas share a prompt."""
+"""Run two real vLLM replicas from the example, as a different user than the agents, and share a prompt."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.netns import inside
+from p2pkv.bench.harness.netns import inside
 from p2pkv.demo.cluster import (
     CHUNK_TOKENS,
     REPLICA_S,
@@ -26,12 +26,8 @@ from tests.helm.pods import Image, Pod
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.root, pytest.mark.timeout(900)]
 
 CHUNKS = 4
-HERE = {
-    "Qwen/Qwen3-8B": "/model",
-    '"TieringOffloadingSpec"': '"CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"',
-    "8589934592": "536870912",
-}
-"""What a machine without a GPU, a network and much memory takes in place of the example's own."""
+REPLACEMENTS = {"Qwen/Qwen3-8B": "/model"}
+"""Replacements in the example's command for a machine with no GPU, no network and little memory."""
 SMALL = ["--served-model-name=demo", "--dtype=float32", "--enforce-eager", "--max-model-len=4096", "--max-num-seqs=4"]
 
 
@@ -46,13 +42,13 @@ def python() -> Path:
 
 
 def vllm_spec() -> Object:
-    """The example's pod, made to fit."""
+    """Return the example's pod spec, adapted to a tiny model on the CPU."""
     spec = engine_spec()
     (container,) = spec["containers"]
     command = container["command"] + container["args"]
-    for shown, here in HERE.items():
-        assert any(shown in word for word in command), shown
-        command = [word.replace(shown, here) for word in command]
+    for original, replacement in REPLACEMENTS.items():
+        assert any(original in word for word in command), original
+        command = [word.replace(original, replacement) for word in command]
     environment = engine_environment() | cpu_environment(1) | {"HOME": "/tmp"}
     added = [{"name": name, "value": value} for name, value in environment.items()]
     return spec | {

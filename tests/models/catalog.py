@@ -13,7 +13,7 @@ from safetensors.numpy import save_file
 
 @dataclass(frozen=True)
 class Model:
-    """``config``: what differs from the defaults of transformers for its ``model_type``. ``flags``: for vLLM."""
+    """A model to test. ``config`` overrides transformers' defaults for its type, and ``flags`` are for vLLM."""
 
     name: str
     config: dict[str, Any]

@@ -44,7 +44,7 @@ from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
 from vllm.v1.worker.utils import allocate_kv_cache
 from vllm.v1.worker.worker_base import WorkerBase
 
-from p2pkv.connectors._vllm_workers import examine
+from p2pkv.connectors.vllm.common.workers import inspect_worker
 from tests.models import h200
 
 MAP_NORESERVE: Final = 0x4000
@@ -148,8 +148,8 @@ class Executor:
     set_mamba_block_size = set_kv_cache_layout = compile_or_warm_up_model = _ignore
 
     def collective_rpc(self, method: Any, args: Sequence[Any] = ()) -> list[Any]:
-        if method is examine or isinstance(method, str):
-            return [(examine(None, False)[0], "weights")] * self._ranks
+        if method is inspect_worker or isinstance(method, str):
+            return [(inspect_worker(None, False)[0], "weights")] * self._ranks
         answers = []
         for worker in self.workers:
             with patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", worker):

@@ -1,4 +1,4 @@
-"""The matrix stands for the documentation only if that shows one command line per connector."""
+"""Checks that the docs show one command line per connector, which the model matrix then tests."""
 
 from __future__ import annotations
 

@@ -24,7 +24,6 @@ from unittest.mock import patch
 import pytest
 
 from p2pkv.client import AgentClient
-from p2pkv.errors import ConfigError
 from tests.cluster.agents import COMMAND, Cluster, eventually
 from tests.unit.docs.transfer_configs import ROOT, transfer_configs
 
@@ -86,12 +85,15 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return build
 
 
+def start_agent(cluster: Cluster) -> str:
+    return cluster.launch(capacity="1536MiB", program=COMMAND, settings={"store.eviction": "lru"}).ready().socket
+
+
 @pytest.fixture(scope="module")
-def sockets() -> Iterator[list[str]]:
-    """Of two agents: one refuses a model's scaled layout while it still counts the real one as open."""
+def real() -> Iterator[str]:
+    """The socket of the agent for models at their real size. It would refuse their scaled layouts beside those."""
     with Cluster() as cluster:
-        agents = [cluster.launch(capacity="1536MiB", program=COMMAND, settings={"store.eviction": "lru"}) for _ in "ab"]
-        yield [agent.ready().socket for agent in agents]
+        yield start_agent(cluster)
 
 
 def documented_line(connector: str) -> list[str]:
@@ -135,19 +137,18 @@ def wait_until_saved(replica: Replica, socket: str) -> None:
 
 @pytest.mark.parametrize("connector", [OFFLOADING, PAGES])
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
-def test_the_documented_line_shares_a_128k_prompt_or_is_refused_with_an_alternative(
-    model: Model, connector: str, built: Any, rows: dict[str, Row], sockets: list[str], monkeypatch: pytest.MonkeyPatch
+def test_the_documented_line_shares_a_128k_prompt(
+    model: Model,
+    connector: str,
+    built: Any,
+    rows: dict[str, Row],
+    real: str,
+    cluster: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     row, line = rows[model.name], documented_line(connector)
-    real, scaled = sockets
     config = built(model.name).config(*line)
     monkeypatch.setenv("P2PKV_SOCKET", real)
-    if connector == PAGES and config.model_config.is_hybrid:
-        with pytest.raises(ConfigError, match="recurrent state") as refusal:
-            start_at_real_size(config)
-        assert OFFLOADING in refusal.value.hint
-        row.results[connector] = "refused: recurrent state"
-        return
     with start_at_real_size(config) as replica:
         kinds = kinds_of(replica)
         groups = replica.model_executor.cache.kv_cache_groups
@@ -155,7 +156,9 @@ def test_the_documented_line_shares_a_128k_prompt_or_is_refused_with_an_alternat
         if connector == OFFLOADING:
             describe_pool(replica, row, config.model_config.max_model_len)
 
-    monkeypatch.setenv("P2PKV_SOCKET", scaled)
+    # An empty arena: blocks of another size yield memory only once they have been idle twice as long as this prompt's,
+    # so after a slow prefill the previous test's blocks would stay and part of this prompt would be evicted.
+    monkeypatch.setenv("P2PKV_SOCKET", scaled := start_agent(cluster))
     monkeypatch.setattr(TieringOffloadingSpec, "get_worker", CpuTieringOffloadingSpec.get_worker)  # memcpy for DMA
     shorter = [*line, "--max-model-len", "131072"]
     with Replica(built(model.name).config(*shorter), (3 << 30) // model.ranks, layers) as first:
@@ -164,8 +167,12 @@ def test_the_documented_line_shares_a_128k_prompt_or_is_refused_with_an_alternat
         if connector == PAGES:
             wait_until_saved(first, scaled)
     with Replica(built(model.name).config(*shorter), (4 << 30) // model.ranks, layers) as second:  # more memory
-        scanned, lookup = set(), P2PKVTier.lookup
-        monkeypatch.setattr(P2PKVTier, "lookup", lambda tier, key, it: scanned.add(key) or lookup(tier, key, it))
+        scanned = set()
+        for name in ("lookup", "peek"):
+            call = getattr(P2PKVTier, name)
+            monkeypatch.setattr(
+                P2PKVTier, name, lambda tier, key, it, call=call: scanned.add(key) or call(tier, key, it)
+            )
         computed = second.prefill(PROMPT)
     assert len(scanned) < 8_192, "the scheduler stalls: it scans windowed groups whose lookup is pending"
     assert computed <= max(256, *(size for _, size in kinds))

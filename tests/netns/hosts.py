@@ -1,10 +1,10 @@
-"""Agents on hosts of a :class:`~p2pkv.bench.netns.Network`, and what happens to them.
+"""Agents on hosts of a :class:`~p2pkv.bench.harness.netns.Network`, with fault injection.
 
 with Hosts(8) as hosts:
     hosts.start_all()
-    hosts.all_right()
+    hosts.wait_converged()
     hosts.kill(2)
-    hosts.stop(4); hosts.go_on(4)
+    hosts.stop(4); hosts.resume(4)
     hosts.restart(2)
     hosts.wipe(3)                      # restarted without its state directory
 """
@@ -19,11 +19,11 @@ import sys
 import time
 from typing import Any
 
-from p2pkv.bench.netns import Network, inside
+from p2pkv.bench.harness.netns import Network, inside
 from p2pkv.client import Layout
 from p2pkv.client.cache import Cache
-from p2pkv.gossip import keyfile
-from p2pkv.gossip.keyring import KEY_BYTES, Key, Keyring
+from p2pkv.gossip.auth import keyfile
+from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 
 PORT = 7841
@@ -31,7 +31,7 @@ BLOCK_BYTES = 4_096
 
 
 class HostedAgent(AgentProcess):
-    """An agent in a namespace."""
+    """An agent process that runs in a network namespace."""
 
     def __init__(self, namespace: str, *arguments: Any, **options: Any) -> None:
         self._namespace = namespace
@@ -43,7 +43,7 @@ class HostedAgent(AgentProcess):
 
 
 class Hosts:
-    """So many hosts with an agent each, of one cell with a key. A context manager."""
+    """A context manager for ``count`` hosts, each with one agent, that form an authenticated cell."""
 
     def __init__(self, count: int, transport: str = "tcp", **settings: object) -> None:
         self.network = Network(count)
@@ -66,10 +66,10 @@ class Hosts:
         self.cluster.__exit__(*error)
         self.network.__exit__()
 
-    # --- the language
+    # --- actions
 
     def start(self, host: int, **settings: object) -> None:
-        """Bring a host's agent up, and do not wait for it."""
+        """Start a host's agent without waiting for it to become ready."""
         state = self.cluster.directory / f"state-{host}"
         pairs = {
             "state_dir": state, "peer.host": self.network.address(host), "peer.port": PORT, "peer.keys": self._keys,
@@ -94,93 +94,93 @@ class Hosts:
         self.stored[host] = []
 
     def ready(self, host: int) -> None:
-        """Wait until it is up, and open a cache of it."""
+        """Wait until a host's agent is ready, and open a cache on it."""
         self.agent(host).ready()
         self.caches[host] = self.agent(host).open(self.layout)
 
     def start_all(self) -> None:
-        """All of them at once."""
+        """Start all agents concurrently and wait until they are ready."""
         for host in range(len(self.agents)):
             self.start(host)
         for host in range(len(self.agents)):
             self.ready(host)
 
     def agent(self, host: int) -> HostedAgent:
-        """The agent that runs there."""
+        """Return the agent that runs on a host."""
         agent = self.agents[host]
         assert agent is not None, f"nothing runs on host {host}"
         return agent
 
     def cache(self, host: int) -> Cache:
-        """A cache of the agent that runs there."""
+        """Return the open cache of a host's agent."""
         cache = self.caches[host]
         assert cache is not None
         return cache
 
     def kill(self, host: int) -> None:
-        """kill -9."""
+        """Kill a host's agent with SIGKILL."""
         self.agent(host).end()
         self.agents[host] = self.caches[host] = None
 
     def leave(self, host: int) -> None:
-        """SIGTERM."""
+        """Stop a host's agent with SIGTERM and assert that it exits cleanly."""
         agent = self.agent(host)
         self.agents[host] = self.caches[host] = None
         assert agent.terminate() == 0
         agent.end()
 
     def stop(self, host: int) -> None:
-        """SIGSTOP."""
+        """Suspend a host's agent with SIGSTOP."""
         self.agent(host).stop_tree()
 
-    def go_on(self, host: int) -> None:
-        """SIGCONT."""
+    def resume(self, host: int) -> None:
+        """Resume a host's agent with SIGCONT."""
         self.agent(host).continue_tree()
 
     def restart(self, host: int, **settings: object) -> None:
-        """As a rolling upgrade does it."""
+        """Restart a host's agent gracefully, as a rolling upgrade does."""
         self.leave(host)
         self.start(host, **settings)
         self.ready(host)
 
     def keys(self, *arguments: str) -> dict[str, Any]:
-        """``p2pkv keys`` on the file that all of them watch; waits until they have read it."""
+        """Run ``p2pkv keys`` on the shared key file and wait until all agents have reloaded it."""
         command = [sys.executable, "-m", "p2pkv.cli", "keys", *arguments, "--file", str(self._keys), "--json"]
         done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
         answer: dict[str, Any] = json.loads(done.stdout)
         keys = ", ".join(f"Key({key})" for key in answer["installed"])
-        ring = f"is now ({keys}{',' if len(answer['installed']) == 1 else ''})"
+        ring = f" to ({keys}{',' if len(answer['installed']) == 1 else ''})"
         for host in self.up:
             eventually(lambda h=host: ring in self.agent(h).log(), why=f"host {host} has read the keys")  # type: ignore[misc]
         return answer
 
     def wipe(self, host: int) -> None:
-        """Killed, and back without what it knew of itself."""
+        """Kill a host's agent and restart it without its state directory."""
         self.kill(host)
         shutil.rmtree(self.cluster.directory / f"state-{host}")
         self.start(host)
         self.ready(host)
 
     def put(self, host: int, blocks: int = 1) -> list[bytes]:
-        """New blocks there; their keys."""
+        """Store new blocks on a host and return their keys."""
         keys = [secrets.token_bytes(16) for _ in range(blocks)]
         self.cache(host).put(keys, [bytes(BLOCK_BYTES)] * blocks)
         self.stored[host] += keys
         return keys
 
-    # --- what is seen
+    # --- observations
 
     @property
     def up(self) -> list[int]:
-        """Hosts whose agents run."""
+        """The hosts whose agents are running."""
         return [host for host, agent in enumerate(self.agents) if agent is not None]
 
     def others(self, host: int) -> dict[str, dict[str, Any]]:
-        """What an agent says of the others, by node."""
+        """Return the peers that a host's agent reports, by node id."""
         return {peer["node"]: peer for peer in self.agent(host).nodes()["peers"]}
 
-    def right(self) -> bool:
-        """Every agent shows exactly the others, each with exactly as many entries as it has blocks."""
+    def converged(self) -> bool:
+        """Return whether every agent lists exactly the other running agents, each with its true block count."""
         nodes = {self.agent(host).node: len(self.stored[host]) for host in self.up}
         for host in self.up:
             shown = {n: p["entries"] for n, p in self.others(host).items() if p["state"] == "alive"}
@@ -189,10 +189,10 @@ class Hosts:
                 return False
         return True
 
-    def all_right(self, deadline_s: float = 30.0) -> float:
-        """Wait for that; every block is then found from everywhere. Returns the seconds that it took."""
+    def wait_converged(self, deadline_s: float = 30.0) -> float:
+        """Wait for all views to converge, check that all agents find stored blocks, and return the wait in seconds."""
         began = time.monotonic()
-        eventually(self.right, deadline_s, why="every view is right")
+        eventually(self.converged, deadline_s, why="all views converge")
         took = time.monotonic() - began
         for owner in self.up:
             for reader in self.up:
@@ -200,26 +200,26 @@ class Hosts:
                 assert self.cache(reader).match(keys).anywhere == len(keys)
         return took
 
-    def hidden_everywhere(self, node: str, deadline_s: float = 20.0) -> float:
-        """Wait until nobody shows a node; the seconds that it took."""
+    def wait_unreachable(self, node: str, deadline_s: float = 20.0) -> float:
+        """Wait until no agent reports a node as alive, and return the wait in seconds."""
         began = time.monotonic()
         left = list(self.up)
         while left:
             left = [host for host in left if self.others(host).get(node, {}).get("state") == "alive"]
-            assert time.monotonic() - began < deadline_s, f"{len(left)} agents still show it"
+            assert time.monotonic() - began < deadline_s, f"{len(left)} agents still report the node as alive"
         return time.monotonic() - began
 
-    def seen_everywhere(self, owner: int, keys: list[bytes], deadline_s: float = 10.0) -> float:
-        """Wait until all others find these blocks; the seconds that it took."""
+    def wait_visible(self, owner: int, keys: list[bytes], deadline_s: float = 10.0) -> float:
+        """Wait until all other agents find the owner's blocks, and return the wait in seconds."""
         began = time.monotonic()
         left = [host for host in self.up if host != owner]
         while left:
             left = [host for host in left if self.cache(host).match(keys).anywhere < len(keys)]
-            assert time.monotonic() - began < deadline_s, f"{len(left)} agents do not find it"
+            assert time.monotonic() - began < deadline_s, f"{len(left)} agents do not find the blocks"
         return time.monotonic() - began
 
     def counts(self, host: int) -> dict[str, float]:
-        """Counters of an agent's gossip."""
+        """Return the gossip event counters of a host's agent."""
         _, body = self.agent(host).http("/metrics")
         found = {}
         for line in body.decode().splitlines():
@@ -229,5 +229,5 @@ class Hosts:
         return found
 
     def describe(self) -> str:
-        """For a failed test."""
+        """Return every agent's view of its peers as JSON, for failure messages."""
         return json.dumps({host: self.others(host) for host in self.up}, indent=1, default=str)

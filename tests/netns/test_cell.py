@@ -1,5 +1,4 @@
-"""Eight real agents on hosts of their own, a tenth of all packets lost: what the protocol promises, and the simulator
-says."""
+"""Check the gossip protocol's guarantees and the simulator's predictions on eight hosts with 10% packet loss."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.bench.netns import missing
+from p2pkv.bench.harness.netns import unavailable_reason
 from p2pkv.gossip._gossip import Simulation
 from tests.netns.hosts import Hosts
 
@@ -19,13 +18,13 @@ pytestmark = [pytest.mark.root, pytest.mark.cluster, pytest.mark.timeout(280)]
 HOSTS = 8
 LOSS = 0.1
 PUTS = 400
-"""The mean of 150 varies by 8 ms, of which the tolerance is three and what reality adds to the simulation is two."""
+"""Number of samples. With only 150, the mean varies by 8 ms, too much for the tolerance left after real overhead."""
 DEATHS = 4
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _namespaces() -> None:
-    if why := missing():
+    if why := unavailable_reason():
         pytest.skip(f"NO NETWORK NAMESPACES ({why}): real agents are not tested with loss and partitions")
 
 
@@ -34,19 +33,19 @@ def _cell() -> Iterator[Hosts]:
     with Hosts(HOSTS) as made:
         made.network.loss(LOSS)
         made.start_all()
-        made.all_right(60.0)
+        made.wait_converged(60.0)
         yield made
 
 
 @pytest.fixture
 def hosts(_cell: Hosts, request: pytest.FixtureRequest) -> Hosts:
-    """Eight agents that the tests share: all up and right, before and after."""
+    """Return the shared eight-agent cell. Each test must leave it running and converged."""
     request.node.clusters = [_cell.cluster]
     return _cell
 
 
 def simulated_ms(seed: int) -> list[float]:
-    """When a change is visible at all of as many simulated nodes."""
+    """Return the simulated delays, in milliseconds, until a change is visible on all nodes."""
     cell = Simulation(HOSTS, seed, loss=LOSS, latency_s=0.0001, whole_sets=True, seeds=2)
     rng = random.Random(seed)
     for node in range(HOSTS):
@@ -61,7 +60,7 @@ def simulated_ms(seed: int) -> list[float]:
 
 
 def simulated_deaths_s(seed: int) -> list[float]:
-    """How long as many simulated nodes show a dead one."""
+    """Return the simulated delays, in seconds, until all nodes detect a crash."""
     found = []
     for turn in range(8):
         cell = Simulation(HOSTS, seed + turn, loss=LOSS, latency_s=0.0001, whole_sets=True, seeds=2)
@@ -74,46 +73,46 @@ def simulated_deaths_s(seed: int) -> list[float]:
     return found
 
 
-def test_changes_are_visible_when_the_simulator_says(hosts: Hosts) -> None:
+def test_propagation_delay_matches_simulator(hosts: Hosts) -> None:
     rng = random.Random(5)
     seen = []
     for _ in range(PUTS):
         owner = rng.randrange(HOSTS)
         began = time.monotonic()
         keys = hosts.put(owner)
-        hosts.seen_everywhere(owner, keys)
+        hosts.wait_visible(owner, keys)
         seen.append((time.monotonic() - began) * 1e3)
-        time.sleep(rng.uniform(0.0, 0.1))  # another phase of everybody's timers
+        time.sleep(rng.uniform(0.0, 0.1))  # vary the phase relative to the agents' timers
     expected = [ms for seed in range(8) for ms in simulated_ms(seed)]
     print(f"visible at all {HOSTS}, ms: mean {statistics.mean(seen):.0f} (simulated {statistics.mean(expected):.0f}), "
           f"p90 {statistics.quantiles(seen, n=10)[-1]:.0f} ({statistics.quantiles(expected, n=10)[-1]:.0f}), "
           f"slowest {max(seen):.0f} ({max(expected):.0f})")  # fmt: skip
     assert statistics.mean(seen) == pytest.approx(statistics.mean(expected), rel=0.2)
-    hosts.all_right()
+    hosts.wait_converged()
 
 
-def test_a_death_is_known_when_the_simulator_says(hosts: Hosts) -> None:
+def test_failure_detection_time_matches_simulator(hosts: Hosts) -> None:
     took = []
     for turn in range(DEATHS):
         victim = 2 + turn
         node = hosts.agent(victim).node
         hosts.kill(victim)
-        took.append(hosts.hidden_everywhere(node))
+        took.append(hosts.wait_unreachable(node))
         assert all(
             peer["state"] == "alive" or other == node
             for host in hosts.up for other, peer in hosts.others(host).items()
         ), hosts.describe()  # fmt: skip
         hosts.start(victim)
         hosts.ready(victim)
-        hosts.all_right()
+        hosts.wait_converged()
     expected = simulated_deaths_s(1)
     real, virtual = ([round(s, 2) for s in some] for some in (took, expected))
-    print(f"a death is known everywhere after {real} s, simulated {virtual}")
-    # Where a connection breaks with the process, its other end need not wait for the silence.
+    print(f"all nodes detected the crash after {real} s, simulated {virtual}")
+    # Real detection can be faster: a broken connection is noticed before the silence timeout.
     assert statistics.mean(took) <= 1.2 * statistics.mean(expected) and max(took) < 3.5
 
 
-def test_a_stopped_process_is_hidden_and_shown_when_it_goes_on(hosts: Hosts) -> None:
+def test_stopped_agent_is_unreachable_until_resumed(hosts: Hosts) -> None:
     node = hosts.agent(4).node
     before = {host: hosts.counts(host).get("hidden", 0) for host in hosts.up if host != 4}
     own = hosts.counts(4).get("silent", 0)
@@ -122,15 +121,15 @@ def test_a_stopped_process_is_hidden_and_shown_when_it_goes_on(hosts: Hosts) -> 
     for host in before:
         while hosts.others(host)[node]["state"] == "alive":
             assert time.monotonic() - began < 6.0
-    hosts.go_on(4)
-    hosts.all_right()
-    assert hosts.counts(4).get("silent", 0) == own, "it blames itself, and nobody else"
+    hosts.resume(4)
+    hosts.wait_converged()
+    assert hosts.counts(4).get("silent", 0) == own, "the resumed agent must not suspect its peers"
     assert {host: hosts.counts(host)["hidden"] - count for host, count in before.items()} == dict.fromkeys(before, 1)
 
 
-def test_halves_that_do_not_reach_each_other_go_on_and_come_together_again(hosts: Hosts) -> None:
+def test_partitioned_halves_keep_working_and_rejoin(hosts: Hosts) -> None:
     left, right = [0, 2, 4, 6], [1, 3, 5, 7]
-    hosts.network.apart(left, right)
+    hosts.network.partition(left, right)
     nodes = {host: hosts.agent(host).node for host in hosts.up}
     began = time.monotonic()
     for host in hosts.up:
@@ -142,33 +141,33 @@ def test_halves_that_do_not_reach_each_other_go_on_and_come_together_again(hosts
         assert hosts.cache(half[1]).match(hosts.stored[half[2]][:8]).anywhere == len(hosts.stored[half[2]][:8])
         hosts.put(host, 20)
     hosts.network.heal()
-    took = hosts.all_right(10.0)
+    took = hosts.wait_converged(10.0)
     print(f"a partition healed in {took:.1f} s")
 
 
-def test_one_way_is_enough_to_be_hidden_and_nobody_else_is_told(hosts: Hosts) -> None:
-    hosts.network.cut(5, 6)  # host 6 does not hear host 5
-    deaf, mute = hosts.agent(6).node, hosts.agent(5).node
+def test_one_way_cut_marks_peer_unreachable_only_at_the_receiver(hosts: Hosts) -> None:
+    hosts.network.cut(5, 6)  # host 6 receives nothing from host 5
+    receiver, sender = hosts.agent(6).node, hosts.agent(5).node
     began = time.monotonic()
-    while hosts.others(6)[mute]["state"] == "alive":
+    while hosts.others(6)[sender]["state"] == "alive":
         assert time.monotonic() - began < 6.0
     for host in hosts.up:
         if host != 6:
-            assert hosts.others(host)[mute]["state"] == "alive" if host != 5 else True
-    assert hosts.others(5)[deaf]["state"] == "alive", "it hears what it does not reach"
+            assert hosts.others(host)[sender]["state"] == "alive" if host != 5 else True
+    assert hosts.others(5)[receiver]["state"] == "alive", "host 5 still receives from host 6"
     hosts.network.heal()
-    hosts.all_right(10.0)
+    hosts.wait_converged(10.0)
 
 
 def test_all_agents_are_restarted_one_after_another(hosts: Hosts) -> None:
     for host in range(HOSTS):
         hosts.restart(host)
         hosts.put(host, 5)
-    took = hosts.all_right()
-    print(f"right {took:.1f} s after the last of {HOSTS} restarts")
+    took = hosts.wait_converged()
+    print(f"converged {took:.1f} s after the last of {HOSTS} restarts")
 
 
-def test_keys_rotate_under_load_and_no_frame_is_lost_to_it(hosts: Hosts) -> None:
+def test_key_rotation_under_load_loses_no_frames(hosts: Hosts) -> None:
     refused = ("frames_unknown_key", "frames_forged", "frames_malformed")
     before = {host: hosts.counts(host) for host in hosts.up}
     installed = hosts.keys("install")
@@ -179,16 +178,16 @@ def test_keys_rotate_under_load_and_no_frame_is_lost_to_it(hosts: Hosts) -> None
         hosts.keys(*step)
     for host in hosts.up:
         hosts.put(host, 10)
-    hosts.all_right()
+    hosts.wait_converged()
     for host in hosts.up:
         after = hosts.counts(host)
         assert {name: after.get(name, 0) - before[host].get(name, 0) for name in refused} == dict.fromkeys(refused, 0)
         assert after.get("hidden", 0) == before[host].get("hidden", 0)
 
 
-def test_a_node_that_lost_its_state_comes_back_as_another_one(hosts: Hosts) -> None:
+def test_node_without_state_rejoins_with_new_id(hosts: Hosts) -> None:
     before = hosts.agent(7).node
     hosts.wipe(7)
     hosts.put(7, 3)
     assert hosts.agent(7).node != before
-    hosts.all_right()
+    hosts.wait_converged()

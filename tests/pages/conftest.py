@@ -1,4 +1,4 @@
-"""Real agents, and engines that have pages."""
+"""Fixtures for tests with real agents and minimal engines that have KV pages."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.pages.engine import Engine
 
 @pytest.fixture
 def start(cluster):
-    """Starts an engine beside an agent."""
+    """Yield a function that starts an engine attached to an agent."""
     engines = []
 
     def start(agent, kind=Engine, **options):

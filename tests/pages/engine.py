@@ -1,4 +1,4 @@
-"""The least engine that has KV pages: numpy arrays, a pool, and a worker for each rank."""
+"""A minimal engine with KV pages: NumPy arrays, a page pool and one worker per rank."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ import uuid
 
 import numpy as np
 
-from p2pkv.connectors.pages.device import Host
+from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
-from p2pkv.wire.pages import Part, WorkerPages
+from p2pkv.wire.pages import PagePart, WorkerPages
 from tests.cluster.agents import eventually, make_layout, state_of
 
 LAYERS, HEADS, HEAD_BYTES = 3, 4, 4096
@@ -29,12 +29,12 @@ def block_of(key: bytes) -> np.ndarray:
 
 class Engine:
     def __init__(self, socket: str, *, ranks: int = 1, pages: int = 64, save: bool = False, direct: bool = True):
-        self.device = Host()
+        self.device = HostDevice()
         self.memory = np.zeros((ranks, LAYERS, pages, HEADS // ranks, HEAD_BYTES), np.uint8)
         names, size = [uuid.uuid4().hex for _ in range(ranks)], HEADS // ranks * HEAD_BYTES
         self.workers = []
         for rank, (name, own) in enumerate(zip(names, self.memory, strict=True)):
-            parts = [[Part((n * ranks + rank) * size, size, own[n].ctypes.data, size) for n in range(LAYERS)]]
+            parts = [[PagePart((n * ranks + rank) * size, size, own[n].ctypes.data, size) for n in range(LAYERS)]]
             told = WorkerPages(name, rank, pages, "DRAM", 0, parts)
             allocations = [(own.ctypes.data, own.nbytes)] * direct
             self.workers.append(PageWorker(socket, "worker", self.device, told, saved=parts, allocations=allocations))
@@ -47,7 +47,7 @@ class Engine:
         self.pool.fill((page, 0, key) for key, page in zip(keys, pages, strict=True))
 
     def load(self, keys: list[bytes], pages, within_s: float = PATIENCE_S) -> bool:
-        """Fails the test if it is told that pages hold their blocks, and they do not."""
+        """Load blocks into pages and return whether that succeeded. On success, verify every byte."""
         loaded = all(worker.load(LAYOUT, keys, list(pages), time.monotonic() + within_s) for worker in self.workers)
         for key, page in zip(keys, pages, strict=True) if loaded else ():
             assert np.array_equal(np.concatenate(self.memory[:, :, page], axis=1), block_of(key)), "WRONG KV"
@@ -59,7 +59,7 @@ class Engine:
 
 
 class EngineProcess:
-    """An :class:`Engine` that can be killed and stopped."""
+    """An :class:`Engine` in a subprocess, so that it can be killed or suspended."""
 
     def __init__(self, socket: str, **options):
         self.process = subprocess.Popen([sys.executable, "-m", __name__], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -71,7 +71,7 @@ class EngineProcess:
     def stop(self) -> None:
         self.process.send_signal(signal.SIGSTOP)
         threads = [int(thread) for thread in os.listdir(f"/proc/{self.process.pid}/task")]
-        eventually(lambda: all(state_of(thread) == "T" for thread in threads), why="it stops")
+        eventually(lambda: all(state_of(thread) == "T" for thread in threads), why="the engine process is suspended")
 
     def go_on(self) -> None:
         self.process.send_signal(signal.SIGCONT)

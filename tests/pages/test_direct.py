@@ -1,4 +1,4 @@
-"""What a worker asks of NIXL."""
+"""Tests for a page worker's NIXL calls, using a mock NIXL agent."""
 
 import os
 import time
@@ -9,10 +9,10 @@ import pytest
 
 from p2pkv.connectors.pages import direct
 from p2pkv.errors import PeerUnavailable
-from p2pkv.wire.pages import Part, WorkerPages
+from p2pkv.wire.pages import PagePart, WorkerPages
 
 PAGE = 8192
-PARTS = [[Part(layer * PAGE, PAGE, (layer + 1) << 32, PAGE) for layer in range(80)]]
+PARTS = [[PagePart(layer * PAGE, PAGE, (layer + 1) << 32, PAGE) for layer in range(80)]]
 
 
 @pytest.fixture
@@ -34,16 +34,16 @@ def read_scattered_pages(reader):
 
 
 @pytest.mark.parametrize(("memory", "transports"), [("VRAM", "rc,cuda_copy"), ("DRAM", "rc")])
-def test_the_agents_transports_do_not_take_cuda_from_a_worker(nixl, memory, transports):
+def test_gpu_worker_adds_cuda_to_the_agents_ucx_transports(nixl, memory, transports):
     seen = []
     nixl.create_backend.side_effect = lambda *_: seen.append(os.environ["UCX_TLS"])
-    direct.Direct(worker(memory), [(1 << 32, PAGE)], {"UCX_TLS": "rc"})
+    direct.DirectReader(worker(memory), [(1 << 32, PAGE)], {"UCX_TLS": "rc"})
     assert seen == [transports]
     assert "UCX_TLS" not in os.environ
 
 
 def test_other_threads_can_progress_while_a_long_read_is_posted(nixl):
-    reader, ended = direct.Direct(worker(), [(1 << 32, PAGE)], {}), []
+    reader, ended = direct.DirectReader(worker(), [(1 << 32, PAGE)], {}), []
 
     def descriptors(rows, memory):
         assert not reader._lock.locked()
@@ -62,5 +62,5 @@ def test_a_read_fails_with_any_of_its_batches(nixl, monkeypatch):
     monkeypatch.setattr(direct, "SETTLE_S", 0.0)
     nixl.transfer.side_effect = ["DONE", "DONE", "ERR"]
     with pytest.raises(PeerUnavailable, match="no reason"):
-        read_scattered_pages(direct.Direct(worker(), [(1 << 32, PAGE)], {}))
+        read_scattered_pages(direct.DirectReader(worker(), [(1 << 32, PAGE)], {}))
     assert nixl.transfer.call_count == 3

@@ -1,4 +1,4 @@
-"""Whatever happens to a holder in mid read, pages that count hold their blocks. ``Engine.load`` checks every byte."""
+"""A successful load has correct bytes whatever happens to the holder mid-read. ``Engine.load`` checks every byte."""
 
 import os
 import random
@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from p2pkv.connectors.pages import direct
-from p2pkv.connectors.pages.attached import soon
+from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.errors import InvalidArgument
 from p2pkv.wire.engine import Ok
 from p2pkv.wire.pages import AttachPool, AttachWorker, FilledPage, PagesChanged, WorkerPages
@@ -32,13 +32,13 @@ def once_before(monkeypatch, owner, name, event):
 
 
 def in_mid_read(monkeypatch, event):
-    """The reader has its lease and has heard from the holder's worker."""
+    """Run ``event`` once the reader has its lease and has reached the holder's worker."""
     once_before(monkeypatch, direct, "runs_of", event)
 
 
 @pytest.fixture
 def pair(cluster, start, kind):
-    """A holder of eight blocks in a process of its own, a reader, and the keys."""
+    """Return a holder of eight blocks in a subprocess, a reader, and the blocks' keys."""
     a, b = cluster.start(2, **options(kind))
     holder = start(a, EngineProcess)
     holder.compute(keys := new_keys(8), range(8))
@@ -47,7 +47,7 @@ def pair(cluster, start, kind):
 
 
 @pytest.mark.parametrize("kind", [NIXL])
-def test_a_page_that_is_reused_in_mid_read_does_not_count(cluster, pair, monkeypatch):
+def test_page_reused_mid_read_fails_the_load(cluster, pair, monkeypatch):
     holder, reader, keys = pair
     in_mid_read(monkeypatch, lambda: holder.compute(new_keys(1), [5]))
     assert not reader.load(keys, range(8))
@@ -55,7 +55,7 @@ def test_a_page_that_is_reused_in_mid_read_does_not_count(cluster, pair, monkeyp
     assert reader.load(keys[:5], range(5))
 
 
-def test_a_page_that_holds_the_same_block_again_after_a_save_does_not_count(cluster, start, monkeypatch):
+def test_page_rewritten_with_same_block_during_save_is_rejected(cluster, start, monkeypatch):
     (a,) = cluster.start()
     holder, keys = start(a), new_keys(1)
     holder.compute(keys, [0])
@@ -81,12 +81,12 @@ def test_a_holder_that_is_killed_in_mid_read_is_a_miss(cluster, start, pair, mon
     start(a).compute(keys := new_keys(8), range(8))
     visible(b.open(LAYOUT), keys)
     assert reader.load(keys, range(8))
-    assert b.metric("p2pkv_blocks") == 0, "its successor is read page to page"
+    assert b.metric("p2pkv_blocks") == 0, "the new holder is read page to page"
 
 
 @pytest.mark.parametrize("kind", [NIXL_TCP])
 @pytest.mark.parametrize("wakes_up", [True, False])
-def test_pages_of_a_stalled_read_are_unsafe_until_nothing_can_land(cluster, pair, monkeypatch, wakes_up):
+def test_pages_of_stalled_read_are_unsafe_until_it_ends(cluster, pair, monkeypatch, wakes_up):
     holder, reader, keys = pair
     assert reader.load(keys, range(8, 16))
     in_mid_read(monkeypatch, holder.stop)
@@ -105,7 +105,7 @@ def test_pages_of_a_stalled_read_are_unsafe_until_nothing_can_land(cluster, pair
 
 
 @pytest.mark.parametrize("kind", [NIXL_TCP])
-def test_a_holder_that_does_not_answer_costs_no_pages_and_its_arena_is_read(cluster, pair, monkeypatch):
+def test_unresponsive_holder_falls_back_to_its_arena(cluster, pair, monkeypatch):
     holder, reader, keys = pair
     monkeypatch.setattr(direct, "PROBE_S", 0.2)
     assert all(cluster.agents[0].open(LAYOUT).prefetch(keys))
@@ -143,7 +143,7 @@ def test_no_load_is_wrong_while_the_holder_reuses_its_pages(cluster, start, kind
         thread.join()
 
 
-def test_files_and_pages_that_cannot_be_are_refused(cluster, start):
+def test_invalid_descriptors_and_pages_are_rejected(cluster, start):
     (a,) = cluster.start()
     client, fd = a.client(), os.memfd_create("unsealed")
     os.ftruncate(fd, 4096)
@@ -152,8 +152,10 @@ def test_files_and_pages_that_cannot_be_are_refused(cluster, start):
         AttachPool([LAYOUT.namespace], ["w"], 8, 1, True),
         AttachWorker(WorkerPages("w", 0, 1, "DRAM", 0, [])),
     ):
-        with pytest.raises(InvalidArgument, match="cannot be"):
-            client.live.request(message, Ok, deadline=soon(), fds=(fd,))
+        with pytest.raises(InvalidArgument, match=r"cannot be|cannot map"):
+            client.live.request(message, Ok, deadline=request_deadline(), fds=(fd,))
     os.close(fd)
     with pytest.raises(InvalidArgument, match="no such page"):
-        start(a).pool.connection.request(PagesChanged([], [FilledPage(64, 1, 0, bytes(8))]), Ok, deadline=soon())
+        start(a).pool.connection.request(
+            PagesChanged([], [FilledPage(64, 1, 0, bytes(8))]), Ok, deadline=request_deadline()
+        )

@@ -3,21 +3,21 @@
 from types import SimpleNamespace
 
 from p2pkv.agent.hbm.leases import LEASES_MAX, PageLeases
-from p2pkv.agent.hbm.pools import Found
+from p2pkv.agent.hbm.pools import LocatedPages
 from p2pkv.wire.pages import AttachPool, LeasePages, ReleasePages
 
 
 class OnePool:
-    """Holds every block in page 0, and has no workers to wake."""
+    """A fake pool that holds every block in page 0 and has no workers."""
 
-    told = AttachPool([1], ["w"], 1, 1, False)
+    spec = AttachPool([1], ["w"], 1, 1, False)
     generations = (1,)
 
-    def still_there(self):
+    def is_connected(self):
         return True
 
     def find(self, namespace, keys):
-        return [Found(self, [], [0], [0], [1])]
+        return [LocatedPages(self, [], [0], [0], [1])]
 
 
 def test_reads_beyond_the_limit_are_refused_counted_and_logged_once(caplog):

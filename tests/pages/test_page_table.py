@@ -1,4 +1,4 @@
-"""The native page table, against a dict."""
+"""Compare the native page table with a dict-based model."""
 
 import random
 from array import array
@@ -7,7 +7,7 @@ import pytest
 
 from p2pkv._native import PageTable
 from p2pkv.index.hashing import index_keys, pack_keys
-from p2pkv.types import SPACE_OF_DIGESTS
+from p2pkv.types import DIGEST_NAMESPACE_BIT
 from p2pkv.wire.pages import FilledPage
 
 NAMESPACES, PAGES = [11, 12], 200
@@ -18,7 +18,7 @@ def indexed(namespace, keys):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_it_agrees_with_a_dict_under_churn(seed):
+def test_page_table_matches_model_under_churn(seed):
     rng, table = random.Random(seed), PageTable()
     keys = [rng.randbytes(rng.choice([8, 32, 64])) for _ in range(300)]
     generations = [array("Q", bytes(8 * PAGES)) for _ in range(3)]
@@ -45,11 +45,11 @@ def test_it_agrees_with_a_dict_under_churn(seed):
         assert table.filled_pages(pool) == sorted(page for owner, page in model if owner == pool)
         assert table.filled_count(pool) == len(table.filled_pages(pool))
         for group, namespace in enumerate(NAMESPACES):
-            now, (new, came, gone, gone_hashes) = held(group), changes.get(group, ([], b"", b"", []))
+            now, (new, added, removed, removed_hashes) = held(group), changes.get(group, ([], b"", b"", []))
             assert new == [each.key for each in filled if each.group == group]
-            assert sorted(array("Q", came)) == indexed(namespace, now - before[group])
-            assert sorted(gone_hashes) == sorted(before[group] - now)
-            assert gone == index_keys(namespace, gone_hashes)
+            assert sorted(array("Q", added)) == indexed(namespace, now - before[group])
+            assert sorted(removed_hashes) == sorted(before[group] - now)
+            assert removed == index_keys(namespace, removed_hashes)
             absent = [key for key in keys if key not in now]
             assert table.without(index_keys(namespace, keys)) == index_keys(namespace, absent)
             asked, expected, found = rng.sample(pools, 2), {}, {}
@@ -57,15 +57,15 @@ def test_it_agrees_with_a_dict_under_churn(seed):
                 if owner in asked and each.group == group and generations[owner][page]:
                     expected[each.key] = min(owner, expected.get(each.key, owner), key=asked.index)
             for owner, *columns in table.find(asked, namespace, keys):
-                for at, page, told in zip(*columns, strict=True):
-                    assert model[owner, page] == FilledPage(page, told, group, keys[at])
-                    assert generations[owner][page] == told
+                for at, page, found_generation in zip(*columns, strict=True):
+                    assert model[owner, page] == FilledPage(page, found_generation, group, keys[at])
+                    assert generations[owner][page] == found_generation
                     found[keys[at]] = owner
             assert found == expected
 
 
 def test_a_block_with_the_same_index_key_is_not_taken_for_another():
-    table, namespace = PageTable(), SPACE_OF_DIGESTS | 1
+    table, namespace = PageTable(), DIGEST_NAMESPACE_BIT | 1
     ours, other = b"a" * 24 + b"same end", b"b" * 24 + b"same end"
     assert index_keys(namespace, [ours]) == index_keys(namespace, [other])
     pool = table.add_pool([namespace], array("Q", [1]))

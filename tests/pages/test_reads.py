@@ -1,4 +1,4 @@
-"""Blocks go from engines' pages to engines' pages, and into the arena."""
+"""Transfers of blocks between engines' pages, and from pages to the arena."""
 
 import json
 import time
@@ -43,7 +43,7 @@ def test_a_holder_without_nixl_is_read_through_the_arenas(cluster, start, kind):
     assert a.metric('p2pkv_hbm_workers{way="staged"}') == 1
 
 
-def test_what_is_evicted_from_the_pages_comes_back_from_the_arena(cluster, start):
+def test_evicted_pages_are_reloaded_from_arena(cluster, start):
     (a,) = cluster.start()
     engine, cache = start(a, ranks=2, save=True), a.open(LAYOUT)
     engine.compute(keys := new_keys(8), range(8))
@@ -78,7 +78,7 @@ def test_a_prompt_may_be_larger_than_the_arenas(cluster, start):
     assert start(b, pages=600).load(keys, range(600))
 
 
-def test_blocks_go_with_their_engine_and_outlive_its_agent(cluster, start):
+def test_blocks_survive_agent_restart_but_not_engine_exit(cluster, start):
     b, a = cluster.start(2)
     holder, cache = start(a), b.open(LAYOUT)
     holder.compute(keys := new_keys(4), range(4))
@@ -91,7 +91,7 @@ def test_blocks_go_with_their_engine_and_outlive_its_agent(cluster, start):
     eventually(lambda: cache.match(keys).anywhere == 2)
 
 
-def test_a_peer_follows_a_pool_that_is_rewritten_as_fast_as_it_can_be(cluster, start):
+def test_peer_index_keeps_up_with_rapid_pool_rewrites(cluster, start):
     a, b = cluster.start(2)
     pool, cache = start(a, pages=12_500).pool, b.open(LAYOUT)
     began = time.monotonic()
@@ -103,7 +103,7 @@ def test_a_peer_follows_a_pool_that_is_rewritten_as_fast_as_it_can_be(cluster, s
     eventually(lambda: b.nodes()["peers"][0]["entries"] == 12_500)
 
 
-def test_an_agent_that_keeps_tenants_apart_lets_no_engine_write_into_its_arena(cluster, start):
+def test_multi_tenant_agent_rejects_page_connector(cluster, start):
     (a,) = cluster.start(settings={"engine.tenants": "12345=other"})
     with pytest.raises(InvalidArgument, match="P2PKVOffloadingConnector"):
         start(a)

@@ -1,4 +1,4 @@
-"""Runs of bytes, against a byte-by-byte model."""
+"""Compare the computed copy ranges (runs) with a byte-by-byte model."""
 
 import pytest
 from hypothesis import given
@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from p2pkv.connectors.pages.runs import overlaps, runs_of
 from p2pkv.errors import LayoutMismatch
-from p2pkv.wire.pages import Part
+from p2pkv.wire.pages import PagePart
 
 LAYERS, LAYER_BYTES, PAGES = 2, 12, 6
 shapes = st.tuples(st.sampled_from([1, 2, 3, 4]), st.booleans())
@@ -16,11 +16,11 @@ pages = st.permutations(range(PAGES))
 def parts(ranks, by_layer, rank):
     size = LAYER_BYTES // ranks
     apart, stride = (PAGES * size, size) if by_layer else (size, LAYERS * size)
-    return [Part(n * LAYER_BYTES + rank * size, size, n * apart, stride) for n in range(LAYERS)]
+    return [PagePart(n * LAYER_BYTES + rank * size, size, n * apart, stride) for n in range(LAYERS)]
 
 
 def memory(some, pages):
-    """By address, which byte of which block lies there."""
+    """Map each address to the (block, offset) that it holds."""
     return {
         part.address + page * part.stride + at: (block, part.offset + at)
         for part in some
@@ -30,7 +30,7 @@ def memory(some, pages):
 
 
 @given(shapes, shapes, pages, pages, st.integers(1, PAGES), st.integers(0, 3))
-def test_every_byte_of_ours_is_read_once_from_where_it_lies(ours, theirs, here, there, count, rank):
+def test_each_local_byte_is_read_once_from_the_right_address(ours, theirs, here, there, count, rank):
     own, others = parts(*ours, rank % ours[0]), [parts(*theirs, n) for n in range(theirs[0])]
     read = [
         (to + at, memory(others[n], there)[source + at])
@@ -42,7 +42,7 @@ def test_every_byte_of_ours_is_read_once_from_where_it_lies(ours, theirs, here, 
 
 
 @pytest.mark.parametrize(("by_layer", "runs"), [(True, 4), (False, 2)])
-def test_what_is_adjacent_on_both_sides_is_one_run(by_layer, runs):
+def test_ranges_adjacent_on_both_sides_are_merged(by_layer, runs):
     own = parts(1, by_layer, 0)
     assert len(runs_of(overlaps(own, [own], 0)[0], [2, 1, 3], [1, 0, 4])) == runs
 

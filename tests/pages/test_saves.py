@@ -1,4 +1,4 @@
-"""Background saves: their cost in orders and calls, and the accounting of those that fail."""
+"""Background saves from HBM to the arena: their cost in copy orders and Python calls, and failure accounting."""
 
 import asyncio
 import contextlib
@@ -15,21 +15,23 @@ import pytest
 from p2pkv import config
 from p2pkv._native import PageTable
 from p2pkv.agent.daemon import Agent  # noqa: TID251
-from p2pkv.agent.hbm.pools import Found, Pool
+from p2pkv.agent.hbm.pools import LocatedPages, Pool
+from p2pkv.agent.hbm.save_queue import ATTEMPTS_MAX
 from p2pkv.agent.hbm.saves import split_into_orders
-from p2pkv.agent.hbm.workers import Worker
+from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.bench import saves
-from p2pkv.bench.progress import Progress
+from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.saves_replica import Model, Replica
-from p2pkv.connectors.pages.attached import soon
-from p2pkv.connectors.pages.device import Host
+from p2pkv.connectors.pages.attached import request_deadline
+from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.errors import InvalidArgument
 from p2pkv.wire.engine import Matched, MatchKeys
-from p2pkv.wire.pages import AttachPool, Part, WorkerPages
+from p2pkv.wire.pages import AttachPool, PagePart, WorkerPages
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
+from tests.cluster.test_peer_faults import Read, put
 from tests.pages.engine import LAYOUT, PATIENCE_S
 
 pytestmark = pytest.mark.cluster
@@ -78,9 +80,11 @@ def test_an_order_is_sized_by_what_one_rank_copies(rank_bytes, sizes):
         with generations(1500) as fd, contextlib.ExitStack() as exits:
             pool = Pool(AttachPool([1], ["w"], 1500, 5 << 20, True), fd, lambda: True, PageTable())
             ours, _ = map(exits.enter_context, socket.socketpair())
-            worker = Worker(WorkerPages("w", 0, 1500, "DRAM", 0, [[Part(0, rank_bytes, 0, 0)]]), ours, fd, print)
+            worker = WorkerConnection(
+                WorkerPages("w", 0, 1500, "DRAM", 0, [[PagePart(0, rank_bytes, 0, 0)]]), ours, fd, print
+            )
             exits.callback(worker.close)
-            return split_into_orders(Found(pool, [worker], *[list(range(1500))] * 3), 0)
+            return split_into_orders(LocatedPages(pool, [worker], *[list(range(1500))] * 3), 0)
 
     orders = asyncio.run(split())
     assert [len(each.pages) for each in orders] == sizes
@@ -112,12 +116,12 @@ def test_a_prefill_step_is_one_order_and_no_python_call_per_block():
         try:
             for _ in range(9):
                 await asyncio.to_thread(step, replica)
-            evicted, orders = agent.store.stats().evictions_total, replica.device.orders
+            evicted, orders = agent.plane.store.stats().evictions_total, replica.device.orders
             sys.setprofile(count)
             for _ in range(4):
                 await asyncio.to_thread(step, replica)
             sys.setprofile(None)
-            assert agent.store.stats().evictions_total - evicted == 4 * 512
+            assert agent.plane.store.stats().evictions_total - evicted == 4 * 512
             assert replica.device.orders - orders == 4 * SMALL.ranks
         finally:
             sys.setprofile(None)
@@ -172,17 +176,46 @@ def test_a_stalled_worker_gets_no_more_orders_and_delays_no_other_engine(cluster
     stalled, healthy = start(a, save=True), start(a, save=True)
     gate = Gate(monkeypatch, stalled.device)
     stalled.compute(new_keys(4), range(4))
-    eventually(lambda: a.metric(dropped("timeout")) == 4, PATIENCE_S)
-    assert "did not copy them in time" in a.log()
+    eventually(lambda: "it will be retried" in a.log(), PATIENCE_S)
     free = a.metric(FREE)
     stalled.compute(new_keys(8), range(4, 12))
-    eventually(lambda: a.metric(BACKLOG) == 8)
+    eventually(lambda: a.metric(BACKLOG) == 12)
     assert a.metric(FREE) == free
     healthy.compute(new_keys(2), range(2))
     eventually(lambda: a.metric("p2pkv_blocks") == 2)
     assert a.metric("p2pkv_quarantines_total") == 4
     gate.opened.set()
-    saved(a, 10)
+    saved(a, 14)
+    assert a.metric(dropped("timeout")) == 0
+
+
+def test_a_save_that_times_out_repeatedly_is_dropped_and_counted(cluster, start, monkeypatch):
+    (a,) = cluster.start()
+    engine, orders = start(a, save=True), []
+
+    def always_late(runs):
+        orders.append(runs)
+        eventually(lambda: a.metric("p2pkv_quarantines_total") == 4 * len(orders), PATIENCE_S)
+
+    monkeypatch.setattr(engine.device, "copy", always_late)
+    engine.compute(new_keys(4), range(4))
+    eventually(lambda: a.metric(dropped("timeout")) == 4 and not a.metric(BACKLOG), 2 * PATIENCE_S)
+    assert len(orders) == ATTEMPTS_MAX
+    assert "did not copy them in time" in a.log()
+
+
+def test_a_block_is_saved_after_a_concurrent_load_of_it_has_failed(cluster, start):
+    a, holder = cluster.start(2, settings={"peer.silence_ms": 60_000})
+    engine, cache = start(a, save=True), a.open(LAYOUT)
+    visible(cache, loaded := put(holder, LAYOUT, 1))
+    holder.stop_tree()
+    load = Read(cache, loaded, 60_000)
+    eventually(lambda: a.metric("p2pkv_pulls_in_flight_blocks"))
+    engine.compute([*loaded, *new_keys(3)], range(4))
+    eventually(lambda: a.metric(saves.SAVED) == 3, PATIENCE_S)
+    holder.kill()
+    load.end()
+    saved(a, 4)
 
 
 def test_the_rest_of_a_slow_save_is_queued_again(cluster, start, monkeypatch):
@@ -209,7 +242,7 @@ def test_blocks_wait_for_workers_that_attach_after_their_scheduler(cluster):
         pool.fill((page, 0, key) for page, key in enumerate(new_keys(8)))
         eventually(lambda: a.metric(BACKLOG) == 8)
         own = WorkerPages("late", 0, 8, "DRAM", 0, [[]])
-        with contextlib.closing(PageWorker(a.socket, "worker", Host(), own, saved=[[]], allocations=())):
+        with contextlib.closing(PageWorker(a.socket, "worker", HostDevice(), own, saved=[[]], allocations=())):
             saved(a, 8)
 
 
@@ -223,7 +256,7 @@ def test_the_tail_of_a_chain_is_evicted_first_and_saved_again_after_a_hit(cluste
     kept = cache.match(keys).local
     assert 0 < kept == a.metric("p2pkv_blocks") - 40 < 60
     hit = MatchKeys(LAYOUT.namespace, new_keys(1), False, first=61, before=[*keys, *new_keys(1)])
-    engine.pool.connection.request(hit, Matched, deadline=soon())
+    engine.pool.connection.request(hit, Matched, deadline=request_deadline())
     eventually(lambda: cache.match(keys).local == 60 and not a.metric(BACKLOG))
     assert a.metric(dropped("page_reused")) == 0
 
@@ -235,4 +268,4 @@ def test_the_benchmark_measures_a_full_arena(case, monkeypatch):
     row = saves.measure(case._replace(model=SMALL), scale, Progress())
     assert row.blocks == row.evicted == 512
     assert row.loop_us_per_block > 0
-    assert [claim.value for claim in saves.claims_of([row])] == [row.loop_share]
+    assert [claim.value for claim in saves.check_targets([row])] == [row.loop_share]

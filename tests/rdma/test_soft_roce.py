@@ -1,4 +1,4 @@
-"""Blocks over RDMA verbs, counted by the kernel's devices. ``make test-rdma`` runs this in a virtual machine."""
+"""Block transfers over RDMA, verified by kernel packet counters. ``make test-rdma`` runs them in a virtual machine."""
 
 import contextlib
 import json
@@ -25,7 +25,7 @@ SETTINGS = {
     "peer.host": HOST,
     "peer.insecure": "true",
     "transport.nixl_tls": "rc_v",  # or UCX would copy between the processes of this one host
-    **dict.fromkeys(("peer.silence_ms", "transport.stall_ms", "store.lease_ttl_ms"), PATIENCE_MS),  # it is emulated
+    **dict.fromkeys(("peer.silence_ms", "transport.stall_ms", "store.lease_ttl_ms"), PATIENCE_MS),  # emulation is slow
 }
 
 
@@ -35,7 +35,7 @@ def packets():
 
 @contextlib.contextmanager
 def over_rdma(size):
-    """Fails unless the devices send so many bytes meanwhile. Gives the packets of each afterwards."""
+    """Assert that the RDMA devices send ``size`` bytes in the block. Yield a list that gets their packet counts."""
     before, sent = packets(), []
     yield sent
     sent += [now - then for now, then in zip(packets(), before, strict=True)]
@@ -71,7 +71,7 @@ def offered(reader, *holders):
     keys, cache = new_keys(8), reader.open(MIB)
     for holder in holders:
         assert all(holder.open(MIB).put(keys, blocks_of(keys, MIB.block_bytes), deadline_ms=PATIENCE_MS))
-        agents.known_of(cache, keys, holder)
+        agents.wait_for_holder(cache, keys, holder)
     return cache, keys
 
 
@@ -114,7 +114,7 @@ def test_engines_read_each_others_pages(cell):
     assert a.metric('p2pkv_hbm_served_pages_total{result="intact"}') == 32
 
 
-def test_a_holder_that_is_killed_in_mid_pull_gives_no_wrong_byte_and_others_serve(cell):
+def test_holder_killed_mid_pull_causes_no_corruption(cell):
     a, b, other = cell
     cache, keys = offered(b, a)
     out, before = [bytearray(MIB.block_bytes) for _ in keys], sum(packets())
@@ -124,5 +124,5 @@ def test_a_holder_that_is_killed_in_mid_pull_gives_no_wrong_byte_and_others_serv
         a.kill()
     for came, block, right in zip(getting.result(), out, blocks_of(keys, MIB.block_bytes), strict=True):
         assert not came or block == right
-    print(f"{sum(getting.result())} of 8 blocks came before the holder died")
+    print(f"{sum(getting.result())} of 8 blocks arrived before the holder died")
     pull(*offered(b, other))

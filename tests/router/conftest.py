@@ -31,7 +31,7 @@ def _router() -> Iterator[Running]:
 
 @pytest.fixture
 def router(_router: Running) -> Running:
-    """With engines that are idle and well."""
+    """Return the shared router, with its engines reset to idle and healthy."""
     for engine in _router.engines:
         engine.reset()
     eventually(lambda: total(scrape(_router.url), "p2pkv_router_engine_up") == 2)

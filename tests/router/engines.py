@@ -1,4 +1,4 @@
-"""Small servers that answer as an engine does: its metrics, models and tokens, and who it is."""
+"""Stand-ins for an engine's HTTP server, whose faults a test can set. Responses name the engine that gave them."""
 
 from __future__ import annotations
 
@@ -7,29 +7,38 @@ import json
 import socket
 import threading
 import time
+import uuid
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 TOKEN_S = 0.02
 ORIGIN = "https://chat.example"
-"""Whose pages may use an engine."""
+"""The origin that the fake engines allow in CORS responses."""
+
+
+def tokens_of(body: dict[str, Any]) -> list[int]:
+    """Return one token for every four characters of the prompt."""
+    text = str(body.get("prompt") or body.get("messages") or body.get("input") or "").encode(errors="replace")
+    return [sum(text[at : at + 4]) for at in range(0, len(text), 4)]
 
 
 class Engine:
-    """A context manager."""
+    """A fake engine with an HTTP server in a thread. Use it as a context manager."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.waiting: int
         self.status: int
         self.holds: bool
-        """It answers nothing, and counts who hangs up."""
+        """If set, the engine never responds, and counts the clients that disconnect."""
         self.hung_up = 0
         self.dead: bool
-        """It takes connections, and breaks them off."""
-        self.tells = threading.Event()
-        """Cleared, it says nothing of itself."""
+        """If set, the engine accepts connections and drops them."""
+        self.answers_probes = threading.Event()
+        """While this event is cleared, the engine does not answer probes."""
+        self.prefilled = threading.Event()
+        """While this event is cleared, streams pause after their headers."""
         self.asked: list[dict[str, Any]] = []
         self.reset()
         engine = self
@@ -45,13 +54,32 @@ class Engine:
                 return not engine.dead and super().parse_request()
 
             def do_GET(self) -> None:
-                engine.tells.wait(30)
-                if self.path != "/metrics":
-                    self.answer_guarded({"data": [{"id": name, "root": name} for name in engine.models]})
+                engine.answers_probes.wait(30)
+                if self.path == "/v1/models":
+                    common = {"owned_by": engine.kind, "max_model_len": engine.context_tokens}
+                    base, *adapters = engine.models
+                    listed = [{"id": base, "root": base} | common, *({"id": each, "parent": base} for each in adapters)]
+                    self.answer_guarded({"data": listed})
+                elif self.path.startswith("/v1/responses/"):
+                    self.answer_guarded({"by": engine.name}, 200 if self.path.split("/")[3] in engine.stored else 404)
+                elif self.headers["upgrade"] == "websocket":
+                    self.wfile.write(
+                        b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n"
+                    )
+                    while line := self.rfile.readline():  # an echo, without WebSocket's framing
+                        self.wfile.write(line)
+                elif self.path == "/is_paused" and engine.paused is not None:
+                    self.answer_guarded({"is_paused": engine.paused})
+                elif self.path == "/moved/":
+                    self.answer(b"", 307, location=f"http://{self.headers['host']}/moved")
+                elif self.path != "/metrics":
+                    self.answer_guarded({"by": engine.name, "method": self.command, "path": self.path})
                 elif engine.metrics is None:
                     self.answer(b"", 404)
                 else:
                     self.answer(f"vllm:num_requests_waiting{{}} {engine.waiting}\n{engine.metrics}\n".encode())
+
+            do_DELETE = do_GET
 
             def do_OPTIONS(self) -> None:
                 allowed = self.headers["origin"] == ORIGIN and "access-control-request-method" in self.headers
@@ -68,13 +96,20 @@ class Engine:
 
             def do_POST(self) -> None:
                 data = b"".join(self.parts())
-                body = {"prompt": data} if "/audio/" in self.path else json.loads(data)
+                try:
+                    body = {"prompt": data} if "/audio/" in self.path else dict(json.loads(data))
+                except (ValueError, TypeError, RecursionError):
+                    self.answer_guarded({"by": engine.name, "error": "bad JSON"}, 400)
+                    return
                 if self.path.endswith("/render"):
                     self.answer(b"{}", 403)
                     return
+                if engine.kind == "vllm" and body.get("model", "m") not in engine.models + engine.loads_on_demand:
+                    self.answer_guarded({"by": engine.name, "error": "no such model"}, 404)
+                    return
                 if self.path == "/tokenize":
                     engine.tokenized.append(body)
-                    self.answer(json.dumps({"tokens": list(range(len(data) // 4))}).encode())
+                    self.answer(json.dumps({"tokens": tokens_of(body)}).encode(), 200 if engine.tokenizes else 404)
                     return
                 engine.asked.append(body)
                 if len(engine.asked) <= engine.drops:
@@ -84,14 +119,27 @@ class Engine:
                     engine.hung_up += not self.rfile.read(1)
                     self.close_connection = True
                     return
-                if body.get("stream"):
+                self.generate(body)
+
+            def generate(self, body: dict[str, Any]) -> None:
+                result = {"by": engine.name, "got": len(body.get("prompt", ""))}
+                tokens = len(tokens_of(body)) + engine.template_tokens
+                earlier = self.path.split("/")[3] if self.path.endswith("/cancel") else body.get("previous_response_id")
+                if earlier and earlier not in engine.stored:
+                    self.answer_guarded(result, 404)
+                elif engine.context_tokens and tokens + body.get("max_tokens", 0) > engine.context_tokens:
+                    self.answer_guarded(result, 400)
+                elif body.get("stream"):
                     self.stream(int(body["max_tokens"]))
-                    return
-                self.answer_guarded({"by": engine.name, "got": len(body.get("prompt", ""))}, engine.status)
+                elif self.path == "/v1/responses":
+                    engine.stored.append(f"resp_{uuid.uuid4().hex}")
+                    self.answer_guarded({"id": engine.stored[-1], **result})
+                else:
+                    self.answer_guarded(result | {"usage": {"prompt_tokens": tokens}}, engine.status)
 
             def parts(self) -> Iterator[bytes]:
-                if "content-length" in self.headers:
-                    yield self.rfile.read(int(self.headers["content-length"]))
+                if "transfer-encoding" not in self.headers:
+                    yield self.rfile.read(int(self.headers.get("content-length", 0)))
                     return
                 while length := int(self.rfile.readline(), 16):
                     yield self.rfile.read(length)
@@ -99,40 +147,57 @@ class Engine:
                 self.rfile.readline()
 
             def stream(self, tokens: int) -> None:
-                """One every 20 ms."""
+                """Stream one token every 20 ms."""
                 self.send_response(200)
                 self.send_header("content-type", "text/event-stream")
                 self.send_header("transfer-encoding", "chunked")
                 self.end_headers()
-                for line in [*(f"data: {i}" for i in range(tokens)), "data: [DONE]"]:
+                engine.prefilled.wait(60)
+                if engine.stream_events == []:
+                    self.close_connection = True
+                    return
+                for line in engine.stream_events or [*(f"data: {i}" for i in range(tokens)), "data: [DONE]"]:
                     time.sleep(TOKEN_S)
                     self.wfile.write(f"{len(line) + 2:x}\r\n{line}\n\n\r\n".encode())
                 self.wfile.write(b"0\r\n\r\n")
 
-            def answer(self, data: bytes, status: int = 200) -> None:
+            def answer(self, data: bytes, status: int = 200, **headers: str) -> None:
                 self.send_response(status)
+                for name, value in headers.items():
+                    self.send_header(name, value)
                 self.send_header("content-length", str(len(data)))
                 self.end_headers()
-                with contextlib.suppress(BrokenPipeError):  # who asked has not waited
+                with contextlib.suppress(BrokenPipeError):  # the client has disconnected
                     self.wfile.write(data)
 
             def log_message(self, *_: object) -> None: ...
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self._server.handle_error = lambda *_: None  # the router hangs up on responses that it does not use
         self.address = f"127.0.0.1:{self._server.server_port}"
         self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.01})
 
     def reset(self) -> None:
-        """Idle and well."""
+        """Make the engine idle and healthy."""
         self.waiting, self.status, self.dead, self.holds, self.hung_up = 0, 200, False, False, 0
+        self.paused: bool | None = None
         self.drops = 0
-        """It closes the connections of so many first requests."""
-        self.tells.set()
+        """The number of upcoming requests whose connection the engine closes."""
+        self.answers_probes.set()
         self.asked.clear()
         self.models, self.key = ["m"], ""
         self.metrics: str | None = ""
-        """More lines of them; None: it has none."""
+        """Extra lines for ``/metrics``, or None if the engine has no metrics."""
         self.tokenized: list[dict[str, Any]] = []
+        self.kind, self.tokenizes = "vllm", True
+        self.context_tokens: int | None = None
+        self.template_tokens = 0
+        """The number of tokens that inference adds to a prompt and ``/tokenize`` does not."""
+        self.loads_on_demand: list[str] = []
+        self.stored: list[str] = []
+        self.stream_events: list[str] | None = None
+        """Events that streams send instead of tokens. If empty, streams break off."""
+        self.prefilled.set()
 
     def __enter__(self) -> Engine:
         self._thread.start()

@@ -1,4 +1,4 @@
-"""A real Envoy in front of engines, which asks a router where requests go."""
+"""Runs a real Envoy in front of engines, with the router as its endpoint picker."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import subprocess
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -19,14 +20,19 @@ ENVOY = Path(__file__).parents[2] / os.environ.get("VENV_ENVOY", ".venv-envoy") 
 TYPE = "type.googleapis.com/envoy"
 DESTINATION = "x-gateway-destination-endpoint"
 BODY_MODES = ("FULL_DUPLEX_STREAMED", "BUFFERED")
+ORIGINAL_DST = {
+    "name": "engines", "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "connect_timeout": "2s",
+    "original_dst_lb_config": {"use_http_header": True, "http_header_name": DESTINATION},
+}  # fmt: skip
+"""The kind of cluster with which Envoy AI Gateway and llm-d follow the endpoint picker."""
 
 
 class EnvoyProcess:
-    """A context manager. It has two ports: behind ``url`` the router picks, behind ``plain`` Envoy itself does.
+    """An Envoy process, as a context manager. The router picks the engine at ``url``, and Envoy does at ``plain``.
 
     Args:
-        pickers: ports of routers' external processors.
-        engines: ``host:port`` each.
+        pickers: the ports of the routers' external processors.
+        engines: the engines' addresses, as ``host:port``.
     """
 
     def __init__(
@@ -37,6 +43,7 @@ class EnvoyProcess:
         *,
         tls: bool = False,
         fail_open: bool = False,
+        original_dst: bool = False,
     ) -> None:
         if not ENVOY.exists():
             pytest.skip(f"NOT TESTED: no {ENVOY} here (make test)")
@@ -44,7 +51,10 @@ class EnvoyProcess:
         self.url, self.plain = (f"http://127.0.0.1:{port}" for port in ports)
         self._directory = tempfile.TemporaryDirectory(prefix="p2pkv-test-")
         path = Path(self._directory.name) / "envoy.yaml"
-        path.write_text(yaml.safe_dump(configuration(pickers, engines, ports, body_mode, tls, fail_open)))
+        config: Any = configuration(pickers, engines, ports, body_mode, tls, fail_open)
+        if original_dst:
+            config["static_resources"]["clusters"][-1] = ORIGINAL_DST
+        path.write_text(yaml.safe_dump(config))
         self._command = [
             str(ENVOY), "--config-path", str(path), "--disable-hot-restart", "--concurrency", "1",
             "--log-level", "error",
@@ -90,6 +100,7 @@ def listener(port: int, *filters: dict[str, object]) -> dict[str, object]:
     manager = {
         "@type": f"{TYPE}.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
         "stat_prefix": f"in_{port}",
+        "upgrade_configs": [{"upgrade_type": "websocket"}],
         "http_filters": [*filters, {"name": "envoy.filters.http.router", "typed_config": router}],
         "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
     }

@@ -1,4 +1,4 @@
-"""A router's process, and questions to it."""
+"""Runs a router process, and sends requests to it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any
 
+from p2pkv.demo.measure import scrape, total
 from tests.cluster.agents import eventually
 
 
 class RouterProcess:
-    """One that runs from the start to the end of a context, and may be started again at the same port.
+    """A router process, as a context manager. It can be restarted on the same port.
 
     Args:
         endpoints: engines' URLs.
@@ -27,7 +28,7 @@ class RouterProcess:
     def __init__(self, endpoints: Iterable[str], *settings: str) -> None:
         self._arguments = [argument for url in endpoints for argument in ("--endpoint", url)]
         self._arguments += [argument for each in settings for argument in ("--set", each)]
-        self.port = self.ext_proc = 0
+        self.port = self.ext_proc = self.health = 0
         self.process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -42,17 +43,17 @@ class RouterProcess:
             return False
 
     def start(self) -> None:
-        """Until it listens."""
+        """Start the router, and wait until it listens."""
         told, fd = os.pipe()
         command = [sys.executable, "-m", "p2pkv.cli", "router", "--port", str(self.port), "--ready-fd", str(fd)]
         self.process = subprocess.Popen([*command, *self._arguments], pass_fds=[fd])
         os.close(fd)
         with os.fdopen(told) as line:
             ready = json.loads(line.readline())
-        self.port, self.ext_proc = ready["port"], ready["ext_proc"]
+        self.port, self.ext_proc, self.health = ready["port"], ready["ext_proc"], ready["health"]
 
     def end(self, number: int = signal.SIGTERM) -> int:
-        """Its exit status."""
+        """Send a signal to the router, and return its exit status."""
         assert self.process is not None
         self.process.send_signal(number)
         return self.process.wait(60)
@@ -64,16 +65,29 @@ class RouterProcess:
 
     def __exit__(self, *_: object) -> None:
         if self.process is not None and self.process.poll() is None:
-            self.process.send_signal(signal.SIGINT)  # without the time that others need to learn of it
+            self.process.send_signal(signal.SIGINT)  # skips the router.leave_s delay
             assert self.process.wait(60) == 0
 
 
-def ask(url: str, body: Any = None, headers: Mapping[str, str] = MappingProxyType({})) -> tuple[int, Any, Any]:
-    """Status, answer, headers."""
+def ask(
+    url: str, body: Any = None, headers: Mapping[str, str] = MappingProxyType({}), method: str | None = None
+) -> tuple[int, Any, Any]:
+    """Send a request, and return the response's status, body and headers."""
     data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-    request = urllib.request.Request(url, data, {"content-type": "application/json", **headers})
+    request = urllib.request.Request(url, data, {"content-type": "application/json", **headers}, method=method)
     try:
-        with urllib.request.urlopen(request, timeout=30) as answer:
+        with urllib.request.urlopen(request, timeout=240) as answer:  # vLLM compiles some samplers on first use
             return answer.status, answer.read(), answer.headers
     except urllib.error.HTTPError as error:
         return error.code, error.read(), error.headers
+
+
+def by(answer: tuple[int, bytes, object]) -> str:
+    """Return the name of the fake engine that gave a successful response."""
+    assert answer[0] == 200, answer
+    return str(json.loads(answer[1])["by"])
+
+
+def fallbacks(router_url: str, cause: str) -> float:
+    """Return the number of requests that a router could not route by the index, for one cause."""
+    return total(scrape(router_url), "p2pkv_router_fallbacks_total", cause=cause)

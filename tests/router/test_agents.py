@@ -1,4 +1,4 @@
-"""What a router learns of real agents."""
+"""Tests of the stats that a router gets from real agents."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import json
 import pytest
 
 from p2pkv.demo.measure import scrape, total
-from p2pkv.scheduler.reads import UNKNOWN
-from tests.cluster.agents import Cluster, eventually, known_of, make_layout
+from p2pkv.scheduler.engines.read_rates import UNKNOWN
+from tests.cluster.agents import Cluster, eventually, make_layout, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess, ask
@@ -19,7 +19,7 @@ BLOCK = 1 << 20
 TOKEN = 40 * "t"
 
 
-def test_a_router_hears_how_fast_an_agent_pulls_and_that_it_is_drained(cluster: Cluster) -> None:
+def test_router_learns_an_agents_pull_rate_and_drain_state(cluster: Cluster) -> None:
     tokens = cluster.directory / "tokens"
     tokens.write_text(f"operator test {TOKEN}\n")
     tokens.chmod(0o600)
@@ -27,7 +27,7 @@ def test_a_router_hears_how_fast_an_agent_pulls_and_that_it_is_drained(cluster: 
     cluster.connected()
     keys, cache = new_keys(8), reader.open(make_layout(BLOCK))
     assert all(owner.open(make_layout(BLOCK)).put(keys, blocks_of(keys, BLOCK), deadline_ms=10_000))
-    known_of(cache, keys, owner)
+    wait_for_holder(cache, keys, owner)
     assert all(cache.get_into(keys, [bytearray(BLOCK) for _ in keys], deadline_ms=10_000))
     with (
         Engine("a") as a,
@@ -37,16 +37,18 @@ def test_a_router_hears_how_fast_an_agent_pulls_and_that_it_is_drained(cluster: 
         ) as router,
     ):
 
-        def pace(engine: Engine) -> float:
+        def pull_rate(engine: Engine) -> float:
             return total(scrape(router.url), "p2pkv_router_pull_bytes_per_second", endpoint=f"http://{engine.address}")
 
-        def went() -> set[str]:
+        def engines_reached() -> set[str]:
             answers = [ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x"}) for _ in range(8)]
             return {json.loads(data)["by"] for _, data, _ in answers}
 
-        eventually(lambda: pace(a) not in (pace(b), UNKNOWN.bytes_per_s), 30.0, why="measured, and not its link's")
+        eventually(
+            lambda: pull_rate(a) not in (pull_rate(b), UNKNOWN.bytes_per_s), 30.0, why="measured, and not its link's"
+        )
         b.waiting = 50
-        eventually(lambda: went() == {"a"})
+        eventually(lambda: engines_reached() == {"a"})
         drain = ask(f"http://127.0.0.1:{reader.http_port}/v1/drain", {}, {"authorization": f"Bearer {TOKEN}"})
         assert drain[0] < 300, drain
-        eventually(lambda: went() == {"b"}, 30.0)
+        eventually(lambda: engines_reached() == {"b"}, 30.0)

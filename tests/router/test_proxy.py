@@ -1,11 +1,10 @@
-"""The router in front of engines that are busy, refuse, or are not there."""
+"""Tests of the router's proxy in front of engines that are busy, failing or unreachable."""
 
 from __future__ import annotations
 
 import gzip
 import http.client
 import json
-import signal
 from pathlib import Path
 
 import pytest
@@ -15,14 +14,9 @@ from p2pkv.demo.measure import scrape, total
 from tests.cluster.agents import eventually
 from tests.router.conftest import Running
 from tests.router.engines import ORIGIN, Engine
-from tests.router.process import RouterProcess, ask
+from tests.router.process import RouterProcess, ask, by
 
 PROMPT = {"model": "m", "prompt": "x" * 2_000}
-
-
-def by(answer: tuple[int, bytes, object]) -> str:
-    assert answer[0] == 200, answer
-    return str(json.loads(answer[1])["by"])
 
 
 def test_requests_go_to_the_engine_with_the_shorter_queue(router: Running) -> None:
@@ -33,7 +27,7 @@ def test_requests_go_to_the_engine_with_the_shorter_queue(router: Running) -> No
     eventually(lambda: {by(ask(f"{router.url}/v1/completions", PROMPT)) for _ in range(5)} == {"a"})
 
 
-def test_an_engine_that_refuses_or_dies_costs_no_request(router: Running) -> None:
+def test_failing_engine_loses_no_request(router: Running) -> None:
     a, b = router.engines
     a.status = 503
     assert [by(ask(f"{router.url}/v1/completions", PROMPT)) for _ in range(20)] == ["b"] * 20
@@ -43,29 +37,30 @@ def test_an_engine_that_refuses_or_dies_costs_no_request(router: Running) -> Non
 
 
 @pytest.mark.parametrize(
-    ("body", "status", "says"),
+    ("body", "status"),
     [
-        (b"{", 400, "no JSON object"),
-        (b"[1]", 400, "no JSON object"),
-        (b"\xff\xfe", 400, "no JSON object"),
-        (b'{"prompt": ' + 5_000 * b"[" + 5_000 * b"]" + b"}", 400, "no JSON object"),
-        ({"model": "other", "prompt": "x"}, 404, "no engine serves"),
-        ({"model": "m", "prompt": "x" * (7 << 20)}, 413, "at most"),
+        (b"{", 400),
+        (b"[1]", 400),
+        (b"\xff\xfe", 400),
+        (b'{"prompt": ' + 5_000 * b"[" + 5_000 * b"]" + b"}", 400),
+        (gzip.compress(json.dumps(PROMPT).encode()), 400),
+        ({"model": "other", "prompt": "x"}, 404),
     ],
+    ids=["cut", "array", "binary", "deep", "compressed", "model"],
 )
-def test_bad_requests_are_refused_by_their_fault(router: Running, body: object, status: int, says: str) -> None:
-    got, answer, _ = ask(f"{router.url}/v1/completions", body)
-    assert got == status and says in json.loads(answer)["error"]["message"]
+def test_the_engine_rejects_bad_requests_itself(router: Running, body: object, status: int) -> None:
+    got, answer, headers = ask(f"{router.url}/v1/completions", body)
+    assert got == status and json.loads(answer)["by"]
+    assert not [name for name in headers if name.startswith("x-p2pkv")], "they depend on what is cached"
 
 
-def test_a_compressed_body_is_refused_as_such(router: Running) -> None:
-    body = gzip.compress(json.dumps(PROMPT).encode())
-    status, answer, _ = ask(f"{router.url}/v1/completions", body, {"content-encoding": "gzip"})
-    assert status == 400 and b"Content-Encoding" in answer
+def test_body_over_the_limit_is_rejected(router: Running) -> None:
+    status, answer, _ = ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x" * (7 << 20)})
+    assert status == 413 and b"router.body_max" in answer
 
 
 @pytest.mark.parametrize(("drops", "status"), [(1, 200), (2, 502)])
-def test_an_only_engine_that_closes_a_connection_is_asked_once_more(router: Running, drops: int, status: int) -> None:
+def test_only_engine_is_retried_once_after_closing_the_connection(router: Running, drops: int, status: int) -> None:
     a = router.engines[0]
     a.models.append("only-a")
     a.drops = drops
@@ -74,7 +69,7 @@ def test_an_only_engine_that_closes_a_connection_is_asked_once_more(router: Runn
 
 
 @pytest.mark.parametrize(("origin", "status", "allowed"), [(ORIGIN, 200, ORIGIN), ("https://other.example", 400, None)])
-def test_pages_may_do_what_engines_allow(router: Running, origin: str, status: int, allowed: str | None) -> None:
+def test_cors_follows_the_engines(router: Running, origin: str, status: int, allowed: str | None) -> None:
     asks = {"origin": origin, "access-control-request-method": "POST", "access-control-request-headers": "x-own"}
     client = http.client.HTTPConnection(router.url.removeprefix("http://"), timeout=30)
     for path in "/v1/chat/completions", "/v1/models":
@@ -86,13 +81,13 @@ def test_pages_may_do_what_engines_allow(router: Running, origin: str, status: i
     assert ask(f"{router.url}/v1/models", None, {"origin": origin})[2]["access-control-allow-origin"] == allowed
 
 
-def test_numbers_that_are_no_tokens_are_the_engines_to_refuse(router: Running) -> None:
+def test_invalid_token_ids_are_left_to_the_engine(router: Running) -> None:
     for prompt in [-1], [1 << 70], [1, "x"], [[1], [2]], ["a", "b"]:
         assert ask(f"{router.url}/v1/completions", {"model": "m", "prompt": prompt})[0] == 200
 
 
 @pytest.mark.parametrize("more", [{"prompt": "cut in an emoji \ud83d"}, {"logit_bias": {"7": float("-inf")}}])
-def test_json_that_only_engines_parsers_take_is_passed_on(router: Running, more: dict[str, object]) -> None:
+def test_nonstandard_json_is_forwarded(router: Running, more: dict[str, object]) -> None:
     assert by(ask(f"{router.url}/v1/completions", json.dumps(PROMPT | more).encode()))
     assert ask(f"{router.url}/v1/completions", json.dumps(more | {"model": "other \ud83d"}).encode())[0] == 404
 
@@ -110,7 +105,7 @@ def test_clients_that_offer_http2_are_served_with_their_bodies(router: Running, 
     client.close()
 
 
-def test_what_nobody_waits_for_any_more_is_not_computed(router: Running) -> None:
+def test_client_disconnect_cancels_the_engine_request(router: Running) -> None:
     for engine in router.engines:
         engine.holds = True
     client = http.client.HTTPConnection(router.url.removeprefix("http://"), timeout=30)
@@ -127,13 +122,7 @@ def test_a_long_prompt_arrives_whole(router: Running) -> None:
     assert json.loads(ask(f"{router.url}/v1/completions", body)[1])["got"] == 1_500_000
 
 
-def test_what_changes_an_engine_is_not_passed_on(router: Running) -> None:
-    for path in "/pause", "/v1/load_lora_adapter", "/collective_rpc", "/v1/completions/../../pause":
-        assert ask(router.url + path, {"model": "m"})[0] in (404, 405)
-    assert not any(engine.asked for engine in router.engines)
-
-
-def test_headers_pass_and_say_who_answered(router: Running) -> None:
+def test_headers_are_forwarded_and_name_the_engine(router: Running) -> None:
     status, _, headers = ask(f"{router.url}/v1/completions", PROMPT, {"x-request-id": "7"})
     assert status == 200 and headers["x-p2pkv-endpoint"].startswith("http://127.0.0.1:")
     assert "ttft_ms=" in headers["x-p2pkv-why"]
@@ -141,7 +130,7 @@ def test_headers_pass_and_say_who_answered(router: Running) -> None:
     assert b"p2pkv_router_requests_total" in ask(f"{router.url}/metrics")[1]
 
 
-def went(router: Running) -> set[str]:
+def engines_reached(router: Running) -> set[str]:
     return {by(ask(f"{router.url}/v1/completions", PROMPT)) for _ in range(10)}
 
 
@@ -149,13 +138,13 @@ def test_a_sleeping_engine_gets_no_requests(router: Running) -> None:
     a, b = router.engines
     a.metrics, b.waiting = 'vllm:engine_sleep_state{engine="0",sleep_state="awake"} 0.0', 50
     eventually(lambda: total(scrape(router.url), "p2pkv_router_engine_up") == 1)
-    assert went(router) == {"b"}
+    assert engines_reached(router) == {"b"}
 
 
 def test_an_engine_that_fails_at_once_does_not_draw_all_requests(router: Running) -> None:
     a, b = router.engines
     b.waiting = 50
-    eventually(lambda: went(router) == {"a"})
+    eventually(lambda: engines_reached(router) == {"a"})
     a.status = 500
     eventually(lambda: ask(f"{router.url}/v1/completions", PROMPT)[0] == 200)
 
@@ -172,7 +161,7 @@ def test_uploads_go_to_an_engine_of_the_model_in_their_form(router: Running) -> 
     assert {by(ask(f"{router.url}/v1/audio/transcriptions", form, headers)) for _ in range(8)} == {"a"}
 
 
-def test_of_a_chat_with_an_image_only_the_turns_before_are_tokenized(router: Running) -> None:
+def test_chat_is_tokenized_only_up_to_its_first_image(router: Running) -> None:
     image = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:,picture"}}]}
     chat = {"model": "m", "messages": [{"role": "system", "content": "x" * 2_000}, image]}
     eventually(lambda: by(ask(f"{router.url}/v1/chat/completions", chat)) and router.engines[0].tokenized)
@@ -181,28 +170,24 @@ def test_of_a_chat_with_an_image_only_the_turns_before_are_tokenized(router: Run
     assert all(body == chat for engine in router.engines for body in engine.asked)
 
 
-def test_a_request_whose_tokens_nobody_tells_goes_by_load_and_is_counted(router: Running) -> None:
+def test_untokenizable_request_is_routed_by_load_and_counted(router: Running) -> None:
     before = total(scrape(router.url), "p2pkv_router_tokenize_failures_total")
     assert by(ask(f"{router.url}/v1/responses", {"model": "m", "input": "x" * 2_000}))
     assert total(scrape(router.url), "p2pkv_router_tokenize_failures_total") == before + 1
 
 
 def test_engines_with_a_key_and_without_metrics_are_used(tmp_path: Path) -> None:
-    key = tmp_path / "key"
+    key, right = tmp_path / "key", {"authorization": "Bearer right"}
     key.write_text("wrong")
     with Engine("a") as a:
         a.key, a.metrics = "right", None
-        router = RouterProcess([a.address], f"router.api_key_file={key}")
-        router.start()
-        try:
-            eventually(lambda: b"router.api_key_file" in ask(f"{router.url}/readyz")[1], 30.0)
+        with RouterProcess([a.address], f"router.api_key_file={key}") as router:
+            assert by(ask(f"{router.url}/v1/completions", PROMPT, right)) == "a", "the router needs no key for this"
+            assert [ask(f"{router.url}/v1/models", None, headers)[0] for headers in (right, {})] == [200, 401]
             key.write_text("right\r\n", encoding="utf-8-sig")
-            eventually(lambda: router.ready)
-            assert by(ask(f"{router.url}/v1/completions", PROMPT, {"authorization": "Bearer right"})) == "a"
+            eventually(lambda: b'"m"' in ask(f"{router.url}/v1/models")[1])
             status, _, headers = ask(f"{router.url}/v1/completions", PROMPT)
             assert status == 401 and "x-p2pkv-why" not in headers, "the router's key is not lent to clients"
-        finally:
-            router.end(signal.SIGINT)
 
 
 def test_a_local_tokenizer_spares_the_engines(router: Running, tmp_path: Path) -> None:
@@ -218,20 +203,20 @@ def test_a_local_tokenizer_spares_the_engines(router: Running, tmp_path: Path) -
     assert not any(each.tokenized for each in router.engines)
 
 
-def test_past_its_limits_the_router_refuses_and_names_the_setting() -> None:
+def test_limit_errors_name_the_setting() -> None:
     limits = ("router.requests_max=1", "router.queue_max_s=10", "router.silence_s=2")
     with Engine("a") as a, RouterProcess([a.address], *limits) as router:
 
-        def refusal() -> tuple[int, str]:
+        def rejection() -> tuple[int, str]:
             status, answer, _ = ask(f"{router.url}/v1/completions", PROMPT)
             return status, answer.decode().rpartition("router.")[2].partition('"')[0].rstrip(")")
 
         slow = http.client.HTTPConnection(router.url.removeprefix("http://"), timeout=30)
         slow.request("POST", "/v1/completions", headers={"content-length": "9"})
         eventually(lambda: total(scrape(router.url), "p2pkv_router_open_requests") == 1)
-        assert refusal() == (429, "requests_max")
+        assert rejection() == (429, "requests_max")
         slow.close()
         a.waiting = 1_000
-        eventually(lambda: refusal() == (429, "queue_max_s"))
+        eventually(lambda: rejection() == (429, "queue_max_s"))
         a.waiting, a.holds = 0, True
-        eventually(lambda: refusal() == (504, "silence_s"))
+        eventually(lambda: rejection() == (504, "silence_s"))

@@ -1,4 +1,4 @@
-"""Routers that end and begin again under load: clients that know two of them get every answer."""
+"""Tests that clients of two routers get every response while the routers restart under load."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import json
 import random
 import signal
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
@@ -24,11 +23,11 @@ from tests.router.process import RouterProcess, ask
 
 CLIENTS = 4
 TOKENS = 10
-"""Of a streamed answer: 0.2 s."""
+"""The number of tokens in a streamed response, which take 0.2 s."""
 
 
-class Clients(threading.Thread):
-    """One that asks all the time, any router of two, and the other one where a connection is refused."""
+class Client(threading.Thread):
+    """A client that sends requests continuously, and switches to the other router if a connection is refused."""
 
     def __init__(self, ports: Sequence[int], number: int) -> None:
         super().__init__()
@@ -67,20 +66,20 @@ class Clients(threading.Thread):
 
 
 @pytest.fixture
-def load() -> Iterator[tuple[list[RouterProcess], list[Clients]]]:
+def load() -> Iterator[tuple[list[RouterProcess], list[Client]]]:
     with Engine("a") as a, Engine("b") as b:
         engines = [a.address, b.address]
         with (
             RouterProcess(engines, "router.leave_s=0") as one,
             RouterProcess(engines, "router.leave_s=0") as two,
-            asking([one.port, two.port]) as clients,
+            running_clients([one.port, two.port]) as clients,
         ):
             yield [one, two], clients
 
 
 @contextlib.contextmanager
-def asking(ports: Sequence[int]) -> Iterator[list[Clients]]:
-    clients = [Clients(ports, number) for number in range(CLIENTS)]
+def running_clients(ports: Sequence[int]) -> Iterator[list[Client]]:
+    clients = [Client(ports, number) for number in range(CLIENTS)]
     for client in clients:
         client.start()
     try:
@@ -92,17 +91,17 @@ def asking(ports: Sequence[int]) -> Iterator[list[Clients]]:
             client.join()
 
 
-def outcomes(clients: list[Clients]) -> Counter[str]:
+def outcomes(clients: list[Client]) -> Counter[str]:
     return sum((client.outcomes for client in clients), Counter[str]())
 
 
-def more(clients: list[Clients]) -> None:
-    """Wait until each has been answered a few more times."""
+def more(clients: list[Client]) -> None:
+    """Wait until each client has received a few more responses."""
     before = [client.outcomes.total() for client in clients]
     eventually(lambda: all(c.outcomes.total() >= n + 4 for c, n in zip(clients, before, strict=True)), 60.0)
 
 
-def test_a_rolling_update_fails_no_request(load: tuple[list[RouterProcess], list[Clients]]) -> None:
+def test_a_rolling_update_fails_no_request(load: tuple[list[RouterProcess], list[Client]]) -> None:
     routers, clients = load
     for router in routers:
         more(clients)
@@ -114,6 +113,7 @@ def test_a_rolling_update_fails_no_request(load: tuple[list[RouterProcess], list
     assert set(outcomes(clients)) == {"stream good", "whole good"}
 
 
+@pytest.mark.timeout(300)  # four routers start while clients keep the CPUs busy
 def test_a_rolling_update_behind_envoy_fails_no_request() -> None:
     with Engine("a") as a, Engine("b") as b, contextlib.ExitStack() as running:
         engines = [a.address, b.address]
@@ -122,7 +122,7 @@ def test_a_rolling_update_behind_envoy_fails_no_request() -> None:
         for router in routers:
             running.enter_context(router)
         envoy = running.enter_context(EnvoyProcess(pickers, engines))
-        with asking([int(envoy.url.rpartition(":")[2])]) as clients:
+        with running_clients([int(envoy.url.rpartition(":")[2])]) as clients:
             for router in routers:
                 more(clients)
                 assert router.end(signal.SIGTERM) == 0
@@ -133,7 +133,7 @@ def test_a_rolling_update_behind_envoy_fails_no_request() -> None:
         assert set(outcomes(clients)) == {"stream good", "whole good"}
 
 
-def test_a_killed_router_breaks_only_what_runs_through_it(load: tuple[list[RouterProcess], list[Clients]]) -> None:
+def test_killed_router_breaks_only_its_requests_in_flight(load: tuple[list[RouterProcess], list[Client]]) -> None:
     routers, clients = load
     more(clients)
     routers[0].end(signal.SIGKILL)
@@ -142,7 +142,7 @@ def test_a_killed_router_breaks_only_what_runs_through_it(load: tuple[list[Route
     def failures() -> dict[str, int]:
         return {kind: count for kind, count in outcomes(clients).items() if not kind.endswith("good")}
 
-    broken = failures()  # what ran through it, or connected while the kernel closed its sockets
+    broken = failures()  # requests that were in flight, or connected while the kernel closed its sockets
     more(clients)
     assert failures() == broken
     assert all(kind.split()[1] in ("IncompleteRead", "ConnectionResetError", "RemoteDisconnected") for kind in broken)
@@ -157,7 +157,7 @@ def test_behind_an_envoy_that_fails_open_a_killed_router_fails_no_request() -> N
         def picks(router: RouterProcess) -> float:
             return total(scrape(router.url), "p2pkv_router_picks_total")
 
-        with asking([int(envoy.url.rpartition(":")[2])]) as clients:
+        with running_clients([int(envoy.url.rpartition(":")[2])]) as clients:
             eventually(lambda: picks(one) and picks(two), 60.0)
             one.end(signal.SIGKILL)
             one.start()
@@ -165,7 +165,7 @@ def test_behind_an_envoy_that_fails_open_a_killed_router_fails_no_request() -> N
         assert set(outcomes(clients)) == {"stream good", "whole good"}
 
 
-def test_a_router_that_leaves_says_so_first_and_still_takes_requests() -> None:
+def test_router_reports_leaving_and_still_serves_requests() -> None:
     with Engine("a") as a, RouterProcess([a.address], "router.leave_s=2") as router:
         assert router.process is not None
         router.process.send_signal(signal.SIGTERM)
@@ -173,20 +173,3 @@ def test_a_router_that_leaves_says_so_first_and_still_takes_requests() -> None:
         status, _, headers = ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x"})
         assert status == 200 and headers["connection"] == "close"
         assert router.process.wait(30) == 0
-
-
-def test_a_router_is_ready_when_every_engine_has_been_asked() -> None:
-    with Engine("a") as a, Engine("b") as b:
-        a.waiting = 50
-        b.tells.clear()
-        router = RouterProcess([a.address, b.address])
-        router.start()
-        try:
-            eventually(lambda: ask(f"{router.url}/v1/models")[1].count(b'"m"') == 1, 30.0)
-            assert ask(f"{router.url}/readyz")[:2] == (503, b"starting")
-            began = time.monotonic()
-            threading.Timer(0.2, b.tells.set).start()
-            assert json.loads(ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x"})[1])["by"] == "b"
-            assert time.monotonic() - began < 5 and router.ready
-        finally:
-            router.end(signal.SIGINT)

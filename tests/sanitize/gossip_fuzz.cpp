@@ -1,8 +1,8 @@
-// libFuzzer target: the fuzzer's bytes are what members, strangers and twins say to a node's protocol core, and how much
-// time passes in between. With -DMAIN it is a program that runs the files named, and mutations of them.
+// libFuzzer target for the gossip core. The input is a sequence of (sender, kind, length, bytes) records: frames and
+// messages from members, unknown nodes and duplicate identities, and clock advances. With -DMAIN it builds a program that
+// runs the given files and mutations of them.
 //
-// What must hold: no rule of the language is broken (sanitizers), every frame that goes out fits, and nothing grows past
-// its bound. Input: a sequence of (who, kind, length, bytes).
+// It checks for undefined behavior (with sanitizers), oversized outgoing frames, and tables that exceed their bounds.
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
@@ -24,7 +24,7 @@ constexpr std::size_t kMessagesMax = 400;
 
 void require(bool good, const char* what) {
   if (good) return;
-  std::fprintf(stderr, "broken: %s\n", what);
+  std::fprintf(stderr, "invariant violated: %s\n", what);
   std::abort();
 }
 
@@ -38,7 +38,7 @@ void run(const std::uint8_t* data, std::size_t size) {
   core.start(now, "10.0.0.1:1");
   core.set_card(now, 1, std::string(40, 'c'));
   core.on_seeds(now, 0, {"10.0.0.2:1", "10.0.0.3:1"});
-  Hello hello;  // two of them are members to begin with
+  Hello hello;  // admit the first two incarnations as members
   hello.echo = kOwn.instance;
   hello.known = true;
   hello.card_number = 1;
@@ -68,14 +68,14 @@ void run(const std::uint8_t* data, std::size_t size) {
     core.frames.clear();
     core.messages.clear();
     core.events.clear();
-    require(core.slots().size() <= settings.members_max, "more members than there is room for");
-    require(core.contacts() <= 2 * settings.members_max + 64, "more contacts than there is room for");
+    require(core.slots().size() <= settings.members_max, "the member table exceeds its limit");
+    require(core.contacts() <= 2 * settings.members_max + 64, "the contact table exceeds its limit");
     for (const std::uint32_t slot : core.slots()) {
       const Member& member = *core.member_at(slot);
-      require(entries.count(slot) <= settings.entries_per_owner_max, "more entries than one may have");
-      require(entries.hidden(slot) == member.hidden, "hidden in one place only");
-      require(member.hidden == (member.state != State::kAlive), "shown, and not alive");
-      require(member.hidden || member.replica.proven(), "shown, and not proven");
+      require(entries.count(slot) <= settings.entries_per_owner_max, "a member exceeds the entry limit");
+      require(entries.hidden(slot) == member.hidden, "the member table and the index disagree on visibility");
+      require(member.hidden == (member.state != State::kAlive), "a member's visibility does not match its state");
+      require(member.hidden || member.replica.verified(), "a visible replica is not verified");
     }
   }
 }

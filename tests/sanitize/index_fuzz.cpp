@@ -1,4 +1,4 @@
-// libFuzzer target: the fuzzer's bytes choose what is done to the core of the prefix index and to maps; all answers are compared.
+// libFuzzer target: the input selects operations on the index core and on reference maps, whose results are compared.
 #include "index_side_by_side.hpp"
 
 namespace {
@@ -9,7 +9,7 @@ class Bytes {
  public:
   Bytes(const std::uint8_t* data, std::size_t size) : data_(data), left_(size) {}
   bool over() const { return left_ == 0; }
-  /// Two bytes; zeros once there are no more.
+  /// Returns the next two input bytes, or zero once the input is exhausted.
   std::size_t operator()() {
     std::size_t value = 0;
     for (int i = 0; i < 2 && left_ != 0; ++i, ++data_, --left_) value = value << 8U | *data_;

@@ -1,7 +1,7 @@
-// Random changes to the core of the prefix index and to maps, for a sanitizer to look at. With "threads", readers ask without
-// a pause meanwhile, and look only at what must hold of any answer.
+// Applies random changes to the index core and to reference maps, for sanitizer builds. With "threads", concurrent
+// readers query the index continuously and check the invariants of each result.
 //
-// Arguments: seed, steps, "threads" or "alone". Ends with 0, or says what differed and aborts.
+// Arguments: seed, steps, "threads" or "alone". Exits with 0, or prints the difference and aborts.
 #include "index_side_by_side.hpp"
 
 #include <atomic>
@@ -12,19 +12,19 @@ namespace {
 
 using namespace side_by_side;
 
-void ask(const PrefixIndex& index, const std::vector<Chain>& chains, const std::atomic<bool>& over, unsigned seed) {
+void query_until_stopped(const PrefixIndex& index, const std::vector<Chain>& chains, const std::atomic<bool>& stopped, unsigned seed) {
   std::mt19937_64 random(seed);
-  while (!over) {
+  while (!stopped) {
     const Chain& chain = chains[random() % chains.size()];
     for (const Row& row : index.match(view(chain), (random() & 1U) != 0)) {
       std::uint32_t sum = 0;
       for (const std::uint32_t blocks : row.by_tier) sum += blocks;
-      check(sum == row.depth && row.held >= row.depth && row.held <= chain.size(), "an answer beside a writer");
+      check(sum == row.depth && row.held >= row.depth && row.held <= chain.size(), "match() during writes");
     }
     std::vector<unsigned char> any(chain.size());
     index.contains_any(view(chain), any.data());
-    check(index.reach(view(chain)) <= chain.size(), "a reach beside a writer");
-    check(index.holders(view(chain), 4, 3).size() > chain.size(), "holders beside a writer");
+    check(index.reach(view(chain)) <= chain.size(), "reach() during writes");
+    check(index.holders(view(chain), 4, 3).size() > chain.size(), "holders() during writes");
     index.count(1);
     index.stats();
   }
@@ -38,15 +38,15 @@ int main(int argc, char** argv) {
   const int steps = std::atoi(argv[2]);
   const bool threads = std::string(argv[3]) == "threads";
   SideBySide both(std::mt19937_64(seed), seed, !threads && seed % 3 == 0 ? kLimit : kNoLimit);
-  std::atomic<bool> over{false};
+  std::atomic<bool> stopped{false};
   std::vector<std::thread> readers;
   for (unsigned i = 0; threads && i < 3; ++i)
-    readers.emplace_back([&, i] { ask(both.index(), both.chains(), over, i); });
+    readers.emplace_back([&, i] { query_until_stopped(both.index(), both.chains(), stopped, i); });
   for (int number = 0; number < steps; ++number) {
     both.step(number);
     if (number % 50 == 0) both.compare();
   }
-  over = true;
+  stopped = true;
   for (std::thread& reader : readers) reader.join();
   both.empty();
 }

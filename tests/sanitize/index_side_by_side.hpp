@@ -1,5 +1,5 @@
-// The core of the prefix index and maps side by side: changes to both, and every answer compared. What changes comes from a
-// Source: random numbers, or the bytes of a fuzzer.
+// Applies the same changes to the index core and to reference maps, and compares all results. A Source selects the
+// changes: either a random generator or a fuzzer's input.
 #pragma once
 
 #include <algorithm>
@@ -21,7 +21,7 @@ using Chain = std::vector<Key>;
 
 constexpr std::uint32_t kNodes = 9;
 constexpr std::size_t kChains = 10;
-constexpr std::size_t kLimit = 3'000;  // entries, where a run has a bound that it meets
+constexpr std::size_t kLimit = 3'000;  // an entry limit that a run reaches
 constexpr std::size_t kNoLimit = std::size_t{1} << 28U;
 
 inline void check(bool holds, const char* what) {
@@ -32,7 +32,7 @@ inline void check(bool holds, const char* what) {
 
 inline Keys view(const Chain& chain) { return {chain.data(), chain.size()}; }
 
-/// Source: operator() gives the next number.
+/// Source::operator() returns the next number.
 template <typename Source>
 class SideBySide {
  public:
@@ -59,16 +59,16 @@ class SideBySide {
     } else if (below(30) == 0) {
       replace(node, some_keys());
     } else {
-      // Every other 500 steps mostly take away: pages are gathered and freed, buckets are joined.
-      const bool away = number / 500 % 2 == 1 && below(3) != 0;
-      apply(node, some_keys(), away ? 0 : static_cast<std::uint32_t>(below(kTierMax + 1)));
+      // Alternate phases of 500 steps mostly remove keys, so that pages are compacted and freed and buckets merge.
+      const bool removing = number / 500 % 2 == 1 && below(3) != 0;
+      apply(node, some_keys(), removing ? 0 : static_cast<std::uint32_t>(below(kTierMax + 1)));
     }
   }
 
   void empty() {
     for (std::uint32_t node = 0; node < kNodes; ++node) index_.remove_node(node);
     const Stats stats = index_.stats();
-    check(stats.keys == 0 && stats.entries == 0 && stats.pages == 0, "an index that everybody has left");
+    check(stats.keys == 0 && stats.entries == 0 && stats.pages == 0, "the stats after removing all nodes");
   }
 
   void compare() {
@@ -129,7 +129,7 @@ class SideBySide {
   void apply(std::uint32_t node, const Chain& keys, std::uint32_t tier) {
     Held& held = held_[node];
     std::size_t changed = 0;
-    bool full = false, refused = false;
+    bool full = false, rejected = false;
     for (const Key key : keys) {
       const auto it = held.find(key);
       if (tier == 0) {
@@ -146,9 +146,9 @@ class SideBySide {
     try {
       got = index_.apply(node, view(keys), tier);
     } catch (const IndexFull&) {
-      refused = true;
+      rejected = true;
     }
-    check(refused == full && (full || got == changed), "what apply changed");
+    check(rejected == full && (full || got == changed), "what apply changed");
   }
 
   void replace(std::uint32_t node, const Chain& keys) {

@@ -1,7 +1,7 @@
-// Random keys in and out of the table of positions, and of a map, for a sanitizer to look at: the table grows and shrinks,
-// buckets overflow, and in the end all memory is back.
+// Inserts, moves and erases random keys in the key table and a reference map, for sanitizer builds. The table grows
+// and shrinks, buckets overflow, and all memory must be released at the end.
 //
-// Arguments: seed, steps (ignored), "alone". Ends with 0, or says what differed and aborts.
+// Arguments: seed, steps (ignored), "alone". Exits with 0, or prints the difference and aborts.
 #include "key_table.hpp"
 
 #include <cstdio>
@@ -20,9 +20,9 @@ void check(bool right, const char* what) {
   std::abort();
 }
 
-class Both {
+class TableAndMap {
  public:
-  explicit Both(unsigned seed) : random_(seed), table_(pages_, random_()), first_bytes_(table_.bytes()) {}
+  explicit TableAndMap(unsigned seed) : random_(seed), table_(pages_, random_()), first_bytes_(table_.bytes()) {}
 
   void add() {
     table_.reserve(1);
@@ -77,13 +77,13 @@ class Both {
   }
 
   double bytes_per_key() const { return static_cast<double>(table_.bytes()) / static_cast<double>(keys_.size()); }
-  void all_back() const { check(table_.bytes() == first_bytes_, "memory when nothing is left"); }
+  void check_memory_released() const { check(table_.bytes() == first_bytes_, "memory when nothing is left"); }
 
  private:
   Position place() {
     if (free_.empty()) {
       pages_.reserve(1);
-      const PageId page = pages_.take();
+      const PageId page = pages_.allocate();
       for (unsigned i = 0; i < kPageKeys; ++i) free_.push_back(make_position(page, i));
     }
     const Position position = free_.back();
@@ -104,9 +104,9 @@ class Both {
 
 int main(int argc, char** argv) {
   if (argc != 4) return 2;
-  Both both(static_cast<unsigned>(std::strtoul(argv[1], nullptr, 10)));
+  TableAndMap both(static_cast<unsigned>(std::strtoul(argv[1], nullptr, 10)));
   for (const std::size_t most : {3'000UL, 100'000UL, 9'000UL, 60'000UL}) {
-    // Compared at sizes that are not those of the table's steps.
+    // Compare at sizes that do not coincide with the table's growth steps.
     for (std::size_t size = 50; size < most; size = size * 5 / 4 + 7) {
       both.grow(size);
       both.compare();
@@ -118,5 +118,5 @@ int main(int argc, char** argv) {
     }
   }
   both.shrink(0);
-  both.all_back();
+  both.check_memory_released();
 }

@@ -1,10 +1,10 @@
-// Several threads on one store at once, each looking after its own slots, for a sanitizer to look at.
+// A multi-threaded stress test of the store, to be run under sanitizers.
 //
-// Each reserves, writes, commits, aborts, parks, pins, reads, releases and deletes at random. "Writing" leaves the
-// generation in a word per page that the store knows nothing of, so two writers in one slot, or a writer under a lease,
-// are seen. The books are checked at the end, and that the events add up to what is there.
+// Each thread randomly reserves, writes, commits, aborts, parks, pins, reads, releases and deletes. A "write" stores the
+// block's generation in a shadow word per page, which reveals two writers in one slot or a write under a lease. At the
+// end, the test checks the store's consistency, and that replaying the events yields the stored blocks.
 //
-// Arguments: seed, rounds of each thread, "hold" or "ignore" (leases). Ends with 0, or says what went wrong.
+// Arguments: seed, rounds per thread, and "hold" or "ignore" (leases). Exits with 0, or prints the failure.
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
@@ -25,7 +25,7 @@ constexpr uint64_t kKeys = 24;
 constexpr size_t kParkedMax = 4;
 constexpr double kTick = 0.001;  // seconds that pass with every event of any thread
 
-// The arena as its users see it: who wrote each page last, and whether somebody is at it.
+// A shadow of the arena: for each page, the generation that last wrote it, and whether a write is in progress.
 class Pages {
   public:
     explicit Pages(uint64_t bytes) : words_(bytes / kPageBytes) {}
@@ -55,9 +55,9 @@ class Pages {
 
 struct Report {
     uint64_t puts = 0;
-    uint64_t leases = 0;   // that were in force all along
-    uint64_t refused = 0;  // reservations: there already, being written, or no space
-    std::string problem;   // what went wrong first; empty: nothing
+    uint64_t leases = 0;   // leases that were still valid when released
+    uint64_t refused = 0;  // reservations that returned exists, busy or no_space
+    std::string problem;   // the first failure, if any
 };
 
 struct Shared {
@@ -67,10 +67,10 @@ struct Shared {
     std::atomic<uint64_t> clock{0};
 };
 
-// One thread: as a transport that receives blocks and serves them.
-class Hand {
+// One test thread, which acts like a transport that receives and serves blocks.
+class Worker {
   public:
-    Hand(Shared& shared, uint64_t id, uint64_t seed) : shared_(shared), store_(shared.store), id_(id), state_(seed) {}
+    Worker(Shared& shared, uint64_t id, uint64_t seed) : shared_(shared), store_(shared.store), id_(id), state_(seed) {}
 
     void run(uint64_t rounds) {
         for (uint64_t round = 0; round < rounds && report.problem.empty(); ++round) step();
@@ -134,7 +134,7 @@ class Hand {
         bool same = all_there(pinned);
         if (draw(2) == 0) std::this_thread::yield();
         same = all_there(pinned) && same;
-        if (!store_.release(pinned.lease, now(), id_)) return;  // it ran out: what was read does not count
+        if (!store_.release(pinned.lease, now(), id_)) return;  // the lease expired, so the read does not count
         ++report.leases;
         if (!same) report.problem = "a slot changed under a lease";
     }
@@ -161,12 +161,12 @@ std::string replay(const Events& events, const Store& store) {
     std::unordered_set<uint64_t> here;
     for (size_t i = 0; i < events.keys.size(); ++i) {
         const bool gone = events.tiers[i] == Tier::gone;
-        if (gone ? here.erase(events.keys[i]) == 0 : !here.insert(events.keys[i]).second) return "an event said twice";
+        if (gone ? here.erase(events.keys[i]) == 0 : !here.insert(events.keys[i]).second) return "a duplicate event";
     }
     const auto keys = store.index_keys();
     for (const uint64_t key : keys)
-        if (here.count(key) == 0) return "a block that no event told of";
-    return keys.size() == here.size() ? std::string() : "a block that is gone, and no event said so";
+        if (here.count(key) == 0) return "a stored block has no event";
+    return keys.size() == here.size() ? std::string() : "a removed block has no event";
 }
 
 }  // namespace
@@ -185,13 +185,13 @@ int main(int argc, char** argv) {
     for (const uint64_t pages : spaces) store.open(pages, pages * kPageBytes, pages * kPageBytes);
 
     Shared shared{store, spaces, Pages(options.capacity_bytes)};
-    std::vector<std::unique_ptr<Hand>> hands;
+    std::vector<std::unique_ptr<Worker>> workers;
     std::vector<std::thread> running;
     std::atomic<unsigned> left{kThreads};
     for (unsigned i = 0; i < kThreads; ++i) {
-        hands.push_back(std::make_unique<Hand>(shared, i + 1, mix64(seed) + (uint64_t{i} << 40)));
-        running.emplace_back([&, hand = hands.back().get()] {
-            hand->run(rounds);
+        workers.push_back(std::make_unique<Worker>(shared, i + 1, mix64(seed) + (uint64_t{i} << 40)));
+        running.emplace_back([&, worker = workers.back().get()] {
+            worker->run(rounds);
             --left;
         });
     }
@@ -209,11 +209,11 @@ int main(int argc, char** argv) {
     listen();
 
     Report all;
-    for (const auto& hand : hands) {
-        all.puts += hand->report.puts;
-        all.leases += hand->report.leases;
-        all.refused += hand->report.refused;
-        if (all.problem.empty()) all.problem = hand->report.problem;
+    for (const auto& worker : workers) {
+        all.puts += worker->report.puts;
+        all.leases += worker->report.leases;
+        all.refused += worker->report.refused;
+        if (all.problem.empty()) all.problem = worker->report.problem;
     }
     if (all.problem.empty()) all.problem = store.problem();
     if (all.problem.empty()) all.problem = replay(events, store);

@@ -1,4 +1,4 @@
-"""The gossip's protocol core under sanitizers: what is kept in the corpus, and thousands of mutations of it.
+"""Runs the gossip core under sanitizers on the fuzzing corpus and on thousands of mutations of it.
 
 `make fuzz-gossip` searches further, with libFuzzer.
 """
@@ -39,7 +39,7 @@ def fuzzed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("file", CORPUS, ids=lambda path: path.name)
-def test_nothing_that_is_said_breaks_the_core(fuzzed: Path, file: Path) -> None:
+def test_fuzzed_input_does_not_break_the_core(fuzzed: Path, file: Path) -> None:
     command = [str(fuzzed), str(ROUNDS), str(file)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
     assert ended.returncode == 0, ended.stderr[-4_000:]

@@ -1,4 +1,4 @@
-"""The store's C++ core, used by several threads at once: under sanitizers, and with the hold of leases taken out."""
+"""Multi-threaded stress tests of the store's C++ core under sanitizers, with and without the lease guard."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ ROUNDS = 10_000
 
 @pytest.fixture(scope="module", params=SANITIZERS)
 def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The driver, built with one of the sanitizers."""
+    """Build the stress test with one of the sanitizers."""
     compiler = shutil.which(os.environ.get("CXX", "g++"))
     if compiler is None:
-        pytest.skip("NO C++ COMPILER: the store's core is not tested by itself")
+        pytest.skip("NO C++ COMPILER: the store core's sanitizer tests did not run")
     flags = [
         "-std=c++20",
         "-O1",
@@ -46,15 +46,15 @@ def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 def run(program: Path, seed: int, leases: str = "hold") -> str:
-    """What went wrong; empty when nothing did."""
+    """Run the stress test. Return its failure output, or an empty string on success."""
     command = [str(program), str(seed), str(ROUNDS), leases]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
     return "" if ended.returncode == 0 else ended.stderr[-4000:] or f"it ended with {ended.returncode}"
 
 
-def test_threads_never_meet_in_one_slot_and_the_books_agree(program: Path) -> None:
+def test_store_stays_consistent_under_concurrent_use(program: Path) -> None:
     assert [run(program, seed) for seed in range(3)] == [""] * 3
 
 
-def test_threads_notice_when_leases_hold_nothing(program: Path) -> None:
+def test_stress_test_detects_missing_lease_guard(program: Path) -> None:
     assert run(program, 0, "ignore") == "a slot changed under a lease"

@@ -1,4 +1,5 @@
-// chaos_main FIRST COUNT: that many seeds of small cells under chaos; ends with 1, and says why, if any rule was broken.
+// Usage: chaos_main FIRST COUNT. Simulates small cells with random faults for COUNT seeds, starting at FIRST.
+// Prints the first violated invariant and exits with 1 if there is one.
 #include <cstdio>
 #include <cstdlib>
 
@@ -19,7 +20,7 @@ int main(int argc, char** argv) {
     std::fprintf(stderr, "seed %llu: %s\n", static_cast<unsigned long long>(seed), broken.c_str());
     return 1;
   }
-  std::printf("%llu seeds, %llu checks, nothing broken\n", static_cast<unsigned long long>(count),
+  std::printf("%llu seeds, %llu checks, no violations\n", static_cast<unsigned long long>(count),
               static_cast<unsigned long long>(checks));
   return 0;
 }

@@ -1,4 +1,4 @@
-"""The protocol core under chaos, a thousand seeds; and with each of its guards taken out, which some seed notices."""
+"""Simulates the gossip core under random faults, and checks that removing any safeguard violates an invariant."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.sanitize.once import once
 
-pytestmark = [pytest.mark.deep, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]  # CI runs these at the lowest priority
 
 HERE = Path(__file__).parent
 GOSSIP = HERE.parents[1] / "p2pkv" / "gossip"
@@ -38,69 +38,70 @@ MUTANTS: dict[str, list[tuple[str, str, str]]] = {
             "return slot;",
         ),
     ],
-    "what others say of a death is believed": [
+    "second-hand failure reports are trusted": [
         (
             "repair.cpp",
-            "if (entry.seq > std::max(replica.seq(), replica.said())) heard_of(now, slot, entry.seq);",
-            'if (entry.age_ms > 3000 && !members_[slot]->hidden) hide(now, slot, "so they say");',
+            "if (entry.seq > std::max(replica.seq(), replica.announced_seq())) on_hint(now, slot, entry.seq);",
+            'if (entry.age_ms > 3000 && !members_[slot]->hidden) hide(now, slot, "reported dead by a peer");',
         ),
     ],
     "STALE is dropped": [
         (
             "hellos.cpp",
-            "if (now - renewed_at_ < kRenewAgainS) return;",
+            "if (now - renewed_at_ < kRenewIntervalS) return;",
             "return;",
         ),
     ],
-    "a replayed frame is as good as a new one": [
+    "replayed frames are accepted": [
         (
             "counters.hpp",
             "return next_ - counter <= kFrames && !seen_[counter % kFrames];",
             "return true;",
         ),
     ],
-    "what others repeat is shown without the owner's word": [
+    "relayed deltas are used without the owner's confirmation": [
         (
             "replica.cpp",
-            "if (item.direct || seq == said_seq_) until = seq;",
+            "if (item.direct || seq == announced_seq_) until = seq;",
             "until = seq;",
         ),
         (
             "repair.cpp",
-            "} else if (!member.hidden && !member.replica.proven()) {",
+            "} else if (!member.hidden && !member.replica.verified()) {",
             "} else if (false) {",
         ),
     ],
-    "an incarnation is a member without having repeated our instance": [
+    "a member is admitted without echoing this node's instance": [
         (
             "hellos.cpp",
             "if (hello.echo == incarnation_.instance && !leaving_) {",
             "if (!leaving_) {",
         ),
     ],
-    "a snapshot is not held against its checksum": [
+    "snapshot checksums are not verified": [
         (
             "replica.cpp",
-            "if (whole->sum != whole->checksum || (whole->seq == said_seq_ && whole->checksum != said_checksum_)) {",
+            "if (whole->sum != whole->checksum || "
+            "(whole->seq == announced_seq_ && whole->checksum != announced_checksum_)) {",
             "if (false) {",
         ),
     ],
-    "a member is shown before its card is here": [
+    "a member becomes visible before its metadata arrives": [
         (
             "members.cpp",
             "return member.hidden && member.has_card && ",
             "return member.hidden && ",
         ),
     ],
-    "a node that stood still judges the others at once": [
+    "failure detection does not pause after a local stall": [
         (
             "gossip.cpp",
-            "judge_from_ = now + kGraceS;\n",
+            "detect_from_ = now + kGraceS;\n",
             "\n",
         ),
     ],
 }
-"""File, what stands there, and what stands there instead. Where two guards stand behind each other, both go."""
+"""Mutations as (file, original text, replacement). Where one safeguard backs up another, both are removed."""
 
 
 @pytest.fixture(scope="module")
@@ -112,11 +113,11 @@ def compiler() -> str:
 
 
 def compile_one(compiler: str, source: Path, directory: Path, tree: Path = GOSSIP) -> Path:
-    """The object file, in ``directory``, of ``tree``'s copy of a source."""
+    """Compile ``tree``'s copy of a source file, and return the object file in ``directory``."""
     made = directory / object_name(source)
     source = tree / source.relative_to(GOSSIP) if source.is_relative_to(GOSSIP) else source
     flags = ["-std=c++20", "-O1", f"-I{tree / 'simulator'}", f"-I{tree / 'core'}"]
-    subprocess.run([compiler, *flags, "-c", str(source), "-o", str(made)], check=True, timeout=200)
+    subprocess.run([compiler, *flags, "-c", str(source), "-o", str(made)], check=True, timeout=600)
     return made
 
 
@@ -126,7 +127,7 @@ def object_name(source: Path) -> str:
 
 @pytest.fixture(scope="module")
 def objects(compiler: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of the unchanged sources' object files: a mutant compiles only what it changes."""
+    """Return a directory with the unmodified object files, so that each mutant compiles only what it changes."""
 
     def make(directory: Path) -> None:
         for source in SOURCES:
@@ -136,25 +137,23 @@ def objects(compiler: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def chaos(program: Path, first: int, count: int) -> str:
-    """What it says was broken; empty when nothing was."""
+    """Run the simulator on a range of seeds and return its error output, or "" if no invariant was violated."""
     ended = subprocess.run(
-        [str(program), str(first), str(count)], capture_output=True, text=True, timeout=250, check=False
+        [str(program), str(first), str(count)], capture_output=True, text=True, timeout=600, check=False
     )
     return "" if ended.returncode == 0 else ended.stderr[-4000:] or f"it ended with {ended.returncode}"
 
 
-def test_no_rule_is_broken_and_none_of_the_language(compiler: str, tmp_path: Path) -> None:
+def test_no_invariant_violation_or_undefined_behavior(compiler: str, tmp_path: Path) -> None:
     program = tmp_path / "chaos"
     flags = ["-std=c++20", "-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     include = [f"-I{GOSSIP / 'simulator'}", f"-I{GOSSIP / 'core'}"]
-    subprocess.run([compiler, *flags, *include, *map(str, SOURCES), "-o", str(program)], check=True, timeout=280)
+    subprocess.run([compiler, *flags, *include, *map(str, SOURCES), "-o", str(program)], check=True, timeout=600)
     assert chaos(program, 1, SEEDS) == ""
 
 
 @pytest.mark.parametrize("what", MUTANTS)
-def test_a_core_without_one_of_its_guards_breaks_a_rule(
-    compiler: str, objects: Path, what: str, tmp_path: Path
-) -> None:
+def test_removing_a_safeguard_violates_an_invariant(compiler: str, objects: Path, what: str, tmp_path: Path) -> None:
     shutil.copytree(GOSSIP.parent / "index" / "core", tmp_path / "index" / "core")
     tree = tmp_path / "gossip"
     shutil.copytree(GOSSIP, tree, ignore=shutil.ignore_patterns("*.py", "*.so", "__pycache__"))
@@ -171,5 +170,5 @@ def test_a_core_without_one_of_its_guards_breaks_a_rule(
         compile_one(compiler, source, tmp_path, tree) if source in changed else objects / object_name(source)
         for source in SOURCES
     ]
-    subprocess.run([compiler, *map(str, linked), "-o", str(program)], check=True, timeout=280)
-    assert chaos(program, 1, SEEDS_OF_MUTANTS), f"nobody notices that {what}"
+    subprocess.run([compiler, *map(str, linked), "-o", str(program)], check=True, timeout=600)
+    assert chaos(program, 1, SEEDS_OF_MUTANTS), f"no seed detected that {what}"

@@ -1,8 +1,8 @@
-"""What the soak runs: three agents with all tiers, two routers, two engines, and a synthetic client at each agent.
+"""The deployment under soak test: three agents with all tiers, two routers, two engines and one client per agent.
 
-Agent 0, router 0, replica A and the clients live through the whole run, so that their memory can be judged. Replica A
-is at an agent that gets killed, and replica B, which gets killed, at agent 0: each survivor sees its other end die.
-Processes are started by the main thread alone, because they end with the thread that started them.
+Agent 0, router 0, replica A and the clients are never killed, so that their memory growth can be measured. Replica A
+uses an agent that gets killed, and replica B, which gets killed, uses agent 0, so both kinds of survivor see the other
+side die. Only the main thread starts processes, because a child exits with the thread that started it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pkv.demo.cluster import AGENT_S, Cluster, find_vllm_python, kv_transfer_config, make_model
-from p2pkv.demo.processes import Child, ProcessFailed, answers, free_ports
+from p2pkv.demo.processes import Child, ProcessFailed, free_ports, responds_ok
 from p2pkv.demo.progress import Progress
 from p2pkv.demo.run import warm
 from tests.router.engines import Engine
@@ -30,18 +30,18 @@ ROOT = Path(__file__).resolve().parents[2]
 MODEL = ROOT / ".cache" / "demo-model"
 MIB = 1 << 20
 SPARE_BYTES = 64 * MIB
-"""Of a volume, beyond the tier on it."""
+"""Extra space on each volume beyond the capacity of its tier."""
 CLONE_NEWNS = 0x20000  # linux/sched.h
 DISK_WRITES = ("all", "through", "reused")
 SHARED_WRITES = ("all", "through", "all")
-"""By agent."""
+"""Write policy of the shared tier, indexed by agent."""
 ENGINE_FLAGS = ("--num-gpu-blocks-override", "24", "--max-model-len", "2048", "--max-num-batched-tokens", "2048")
 ENGINE_TIER_BYTES = 64 * MIB
-"""With these an engine keeps some six prompts by itself, and needs its agent for all others."""
+"""With these limits an engine caches about six prompts itself and needs its agent for the rest."""
 
 
 class Sizes(NamedTuple):
-    """Of the tiers, in bytes: so small that each turns over within minutes."""
+    """Tier capacities in bytes, small enough that each tier's contents turn over within minutes."""
 
     memory: int
     disk: int
@@ -53,14 +53,17 @@ WITHOUT_ENGINES = Sizes(48 * MIB, 96 * MIB, 256 * MIB)
 
 
 def own_mounts() -> bool:
-    """Whether this process may mount. Its mounts then go away with it, however it ends. Call it before any thread."""
+    """Enter a private mount namespace and return whether that succeeded. Call this before starting any thread.
+
+    Mounts in the namespace disappear when the process exits, even if it crashes.
+    """
     if ctypes.CDLL(None).unshare(CLONE_NEWNS):
         return False
     return subprocess.run(["mount", "--make-rprivate", "/"], check=False).returncode == 0
 
 
 class Cell(Cluster):
-    """A context manager; :meth:`start` starts everything. ``logs`` stays, all other files go."""
+    """A context manager for the deployment. :meth:`start` launches it, and on exit only ``logs`` is kept."""
 
     def __init__(self, *, engines: bool, transport: str, may_mount: bool, logs: Path, progress: Progress) -> None:
         python = find_vllm_python() if engines else Path()
@@ -72,22 +75,22 @@ class Cell(Cluster):
         self.shared_volume = self.directory / "storage"
         self.share = self.shared_volume / "share"
         self.running: dict[str, Child] = {}
-        """The latest process of each name."""
+        """The most recently started process for each name."""
         self.routers: dict[str, str] = {}
-        """URLs by name."""
+        """Router URLs by name."""
         self.broken_until: dict[str, float] = {}
-        """When a router was back, or an engine dead: requests that began earlier may have failed by it."""
+        """When each router came back or each engine was killed. Requests that began earlier are allowed to fail."""
         self._commands: dict[str, tuple[Sequence[str], Mapping[str, str], float]] = {}
         self._exits = ExitStack()
-        self._exits.callback(shutil.rmtree, self.directory, ignore_errors=True)  # last: what was mounted on
+        self._exits.callback(shutil.rmtree, self.directory, ignore_errors=True)  # runs last, after unmounting
 
     @property
     def survivors(self) -> list[str]:
-        """Names of the processes that no fault ends."""
+        """The names of the processes that no fault terminates."""
         return [name for name in self.running if name in ("agent 0", "router 0", "replica A") or "client" in name]
 
     def start(self, seed: int) -> None:
-        """Until all of it serves."""
+        """Start the agents, engines and routers, wait until they are ready, and then start the clients."""
         self.log_directory.mkdir(parents=True, exist_ok=True)
         self._make_volume(self.disk_volume, self.sizes.disk + SPARE_BYTES)
         self._make_volume(self.shared_volume, self.sizes.shared + SPARE_BYTES)
@@ -109,22 +112,22 @@ class Cell(Cluster):
             self._start(f"client {i}", command, {"PYTHONPATH": str(ROOT)})
 
     def start_again(self, name: str) -> Child:
-        """A process that has ended, as it was started before. Does not wait."""
+        """Restart an exited process with its original command, without waiting for it."""
         self._children.remove(self.running[name])
         return self._start(name, *self._commands[name])
 
     def wait_for_router(self, name: str) -> None:
-        self.running[name].wait_until(lambda: answers(f"{self.routers[name]}/readyz"), AGENT_S)
+        self.running[name].wait_until(lambda: responds_ok(f"{self.routers[name]}/readyz"), AGENT_S)
 
     def may_have_failed(self, router: str, began: float) -> bool:
-        """Whether a fault explains the failure of a request through this router."""
+        """Return whether an injected fault explains the failure of a request through this router."""
         return any(began <= self.broken_until.get(name, -math.inf) for name in (router, "replica B"))
 
     def check_alive(self) -> None:
-        """Raise ProcessFailed if a process has ended by itself."""
+        """Raise ProcessFailed if a process exited unexpectedly."""
         for name, child in self.running.items():
             if not child.alive:
-                raise ProcessFailed(f"{name} has ended by itself with code {child.wait(0)}:\n{child.tail()}")
+                raise ProcessFailed(f"{name} exited unexpectedly with code {child.wait(0)}:\n{child.tail()}")
 
     def close(self) -> None:
         with self._exits:
@@ -151,7 +154,7 @@ class Cell(Cluster):
         return [f"http://{engine.address}" for engine in engines]
 
     def _settings(self, i: int) -> list[str]:
-        """Of an agent. The last one is a new node at each start, the others keep their identity."""
+        """Return the arguments of agent ``i``. Only the last agent gets a new node id on every start."""
         node = self.directory / f"node{i}"
         settings = {
             "state_dir": ":memory:" if i == len(DISK_WRITES) - 1 else node / "state",
@@ -174,7 +177,7 @@ class Cell(Cluster):
     ) -> Child:
         log = self.log_directory / (name.replace(" ", "-") + ".log")
         if name not in self.running:
-            log.unlink(missing_ok=True)  # an earlier run's
+            log.unlink(missing_ok=True)  # left by an earlier run
         self._commands[name] = command, env, timer_slack_s
         kind, _, number = name.partition(" ")
         settings = self._settings(int(number)) if kind == "agent" else []
@@ -185,7 +188,7 @@ class Cell(Cluster):
 
 
 class StandIn(Engine):
-    """What the routers send their requests to in a run without engines."""
+    """A mock engine that the routers use when the soak test runs without vLLM."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)

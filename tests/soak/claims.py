@@ -1,4 +1,4 @@
-"""What was seen, judged. Pure. What was not seen at all fails its claim."""
+"""Pure functions that evaluate the soak test's measurements. A claim without a measurement fails."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
-from p2pkv.bench.report import Claim, Row, at_least, at_most, rounded
+from p2pkv.bench.harness.report import Row, Target, at_least, at_most, rounded
 from tests.soak.client import HUNG_S, LATE_S
 
 GROWTH_MIB = {"agent": 16, "router": 16, "client": 8, "replica": 256}
-"""Tables that are bounded still fill during the first hours; most of a replica's memory is vLLM's."""
+"""Allowed memory growth in MiB. Bounded tables still fill in the first hours; a replica's memory is mostly vLLM's."""
 GROWTH = {"descriptors": 8, "threads": 16, "mappings": 4}
-"""Pools vary by so much. One left behind by each restart of an agent is some twenty in an hour's run."""
+"""Allowed growth, which covers variation in pool sizes. A leak of one per agent restart adds about 20 per hour."""
 LOG_KIB_PER_MINUTE = 32
 AT_EACH_AGENT = (
     "memory_hits", "disk_hits", "peer_memory_hits", "shared_hits", "evictions", "disk_writes", "shared_writes",
 )  # fmt: skip
 
 
-class Held(NamedTuple):
-    """By one process and its children. ``memory_mib``: its own; ``mappings``: of shared memory."""
+class ResourceUsage(NamedTuple):
+    """Resources used by a process and its children: private memory, descriptors, threads and shared mappings."""
 
     memory_mib: float
     descriptors: float
@@ -32,16 +32,16 @@ class Held(NamedTuple):
     mappings: float
 
 
-class Look(NamedTuple):
-    """The cell at one time. ``counts``: by process, since the run began; "requests": of those through the routers."""
+class Snapshot(NamedTuple):
+    """A snapshot of the cell. ``counts`` has cumulative counters per process, plus "requests" for router traffic."""
 
     counts: Mapping[str, Counter[str]]
-    held: Mapping[str, Held]
+    held: Mapping[str, ResourceUsage]
     shared_bytes: int
 
-    def total(self, kind: str, *whats: str) -> int:
-        """Over all processes of a kind."""
-        return sum(counts[what] for name, counts in self.counts.items() if name.startswith(kind) for what in whats)
+    def total(self, kind: str, *counters: str) -> int:
+        """Sum the named counters over all processes of one kind."""
+        return sum(counts[what] for name, counts in self.counts.items() if name.startswith(kind) for what in counters)
 
 
 class Log(Row, frozen=True, kw_only=True):
@@ -51,13 +51,13 @@ class Log(Row, frozen=True, kw_only=True):
     tracebacks: int
 
 
-class Counted(Row, frozen=True, kw_only=True):
+class CountsRow(Row, frozen=True, kw_only=True):
     process: str
     counts: dict[str, float | None]
 
 
-class Grown(Row, frozen=True, kw_only=True):
-    """Medians of the run's second quarter, and of its last."""
+class GrowthRow(Row, frozen=True, kw_only=True):
+    """A process's median resource use in the second quarter (``early``) and last quarter (``late``) of the run."""
 
     process: str
     early: dict[str, float | None]
@@ -66,89 +66,89 @@ class Grown(Row, frozen=True, kw_only=True):
 
 @dataclass
 class Record:
-    """Of a run, as far as it came.
+    """The measurements of a soak run, which may be incomplete.
 
     Args:
-        looks: one before each fault.
-        calm: when the last fault had been undone, and some time later.
-        last: after the load had ended.
+        snapshots: one snapshot before each fault.
+        calm: snapshots right after the last fault was undone and some time later.
+        last: a snapshot after the load has stopped.
     """
 
     planned_s: float
     shared_capacity_bytes: int
     faults: Counter[str] = field(default_factory=Counter)
-    looks: list[Look] = field(default_factory=list)
-    calm: tuple[Look, Look] | None = None
-    last: Look | None = None
-    under_way: float = math.nan
+    snapshots: list[Snapshot] = field(default_factory=list)
+    calm: tuple[Snapshot, Snapshot] | None = None
+    last: Snapshot | None = None
+    in_flight: float = math.nan
     logs: list[Log] = field(default_factory=list)
     seconds: float = 0.0
 
 
 def rows_of(record: Record) -> list[Row]:
-    last = record.last or (record.looks[-1] if record.looks else Look({}, {}, 0))
+    last = record.last or (record.snapshots[-1] if record.snapshots else Snapshot({}, {}, 0))
     counts = {"faults": record.faults, **last.counts}
-    rows: list[Row] = [Counted(process=name, counts=dict(each)) for name, each in counts.items()]
-    for name, (early, late) in growth(record.looks).items():
+    rows: list[Row] = [CountsRow(process=name, counts=dict(each)) for name, each in counts.items()]
+    for name, (early, late) in growth(record.snapshots).items():
         shown = [{what: rounded(value) for what, value in held._asdict().items()} for held in (early, late)]
-        rows.append(Grown(process=name, early=shown[0], late=shown[1]))
+        rows.append(GrowthRow(process=name, early=shown[0], late=shown[1]))
     return [*rows, *record.logs]
 
 
-def claims_of(record: Record) -> list[Claim]:
+def claims_of(record: Record) -> list[Target]:
     finished_s = record.seconds if record.last else math.nan
     return [
-        at_least("soak.minutes", finished_s / 60, rounded(record.planned_s / 60) or 0, "minutes", "run to its end"),
+        at_least("soak.minutes", finished_s / 60, rounded(record.planned_s / 60) or 0, "minutes", "run completed"),
         at_least("soak.faults", min(record.faults.values(), default=0), 1, "times", "the rarest kind of fault"),
         *_calls(record),
-        *_flat(record.looks),
+        *_flat(record.snapshots),
         *_left(record),
-        *after_faults(*record.calm or (Look({}, {}, 0),) * 2),
+        *after_faults(*record.calm or (Snapshot({}, {}, 0),) * 2),
     ]
 
 
-def _calls(record: Record) -> Iterator[Claim]:
-    last = record.last or (record.looks[-1] if record.looks else None)
+def _calls(record: Record) -> Iterator[Target]:
+    last = record.last or (record.snapshots[-1] if record.snapshots else None)
 
-    def total(kind: str, *whats: str) -> float:
-        return last.total(kind, *whats) if last else math.nan
+    def total(kind: str, *counters: str) -> float:
+        return last.total(kind, *counters) if last else math.nan
 
-    yield at_most("soak.wrong_blocks", total("client", "wrong"), 0, "blocks", "given with other bytes than stored")
-    yield at_most("soak.wrong_answers", total("requests", "wrong"), 0, "answers", "unlike the prompt's first")
-    what = f"back over {LATE_S:g} s after their deadline"
+    yield at_most("soak.wrong_blocks", total("client", "wrong"), 0, "blocks", "returned with wrong bytes")
+    yield at_most("soak.wrong_answers", total("requests", "wrong"), 0, "answers", "differ from the first answer")
+    what = f"returned more than {LATE_S:g} s after their deadline"
     yield at_most("soak.late_calls", total("client", "late"), 0, "calls", what)
     hung = total("client", "hung") + total("requests", "hung")
-    yield at_most("soak.hung_calls", hung, 0, "calls", f"over {HUNG_S:g} s after it or never, and hung requests")
-    what = "though neither their router nor an engine was killed"
+    yield at_most("soak.hung_calls", hung, 0, "calls", f"over {HUNG_S:g} s late, or never returned")
+    what = "not explained by a killed router or engine"
     yield at_most("soak.failed_requests", total("requests", "failed"), 0, "requests", what)
     idle = sum(
         not all(after.counts[name][what] > counts[what] for what in ("stored", "got", "loaded"))
-        for before, after in pairwise(record.looks)
+        for before, after in pairwise(record.snapshots)
         for name, counts in before.counts.items()
         if name.startswith("client")
     )
-    yield at_most("soak.outages", idle, 0, "times", "a client stored, got or loaded nothing from one fault to the next")
+    yield at_most("soak.outages", idle, 0, "times", "a client made no progress between two faults")
     yield at_least("soak.peer_disk_hits", total("agent", "peer_disk_hits"), 1, "blocks", "from another node's disk")
-    yield at_least("soak.shared_errors", total("agent", "shared_errors"), 1, "errors", "its faults were felt")
+    yield at_least("soak.shared_errors", total("agent", "shared_errors"), 1, "errors", "storage faults took effect")
     if "fill_disk" in record.faults:
-        yield at_least("soak.disk_errors", total("agent", "disk_errors"), 1, "errors", "the full disk was felt")
+        yield at_least("soak.disk_errors", total("agent", "disk_errors"), 1, "errors", "disk faults took effect")
 
 
-def growth(looks: Sequence[Look]) -> dict[str, tuple[Held, Held]]:
-    """What each survivor held in the second quarter of the run, and in the last. The first is for warming up."""
-    quarter = len(looks) // 4
+def growth(snapshots: Sequence[Snapshot]) -> dict[str, tuple[ResourceUsage, ResourceUsage]]:
+    """Return each surviving process's median resource use in the second and last quarters. The first is warm-up."""
+    quarter = len(snapshots) // 4
     if not quarter:
         return {}
 
-    def median(name: str, some: Sequence[Look]) -> Held:
-        return Held(*map(statistics.median, zip(*(look.held[name] for look in some), strict=True)))
+    def median(name: str, some: Sequence[Snapshot]) -> ResourceUsage:
+        return ResourceUsage(*map(statistics.median, zip(*(snapshot.held[name] for snapshot in some), strict=True)))
 
-    early, late = looks[quarter : 2 * quarter], looks[-quarter:]
-    return {name: (median(name, early), median(name, late)) for name in looks[-1].held}
+    early, late = snapshots[quarter : 2 * quarter], snapshots[-quarter:]
+    return {name: (median(name, early), median(name, late)) for name in snapshots[-1].held}
 
 
-def _flat(looks: Sequence[Look]) -> Iterator[Claim]:
-    grown = growth(looks)
+def _flat(snapshots: Sequence[Snapshot]) -> Iterator[Target]:
+    grown = growth(snapshots)
     for name, (early, late) in grown.items():
         kind, more_mib = name.split()[0], late.memory_mib - early.memory_mib
         what = f"growth from {early.memory_mib:.0f} MiB"
@@ -159,21 +159,23 @@ def _flat(looks: Sequence[Look]) -> Iterator[Claim]:
         yield at_most(f"soak.{what}", more.get(worst, math.nan), limit, what, f"largest growth: {worst}")
 
 
-def _left(record: Record) -> Iterator[Claim]:
-    yield at_most("soak.left_over", record.under_way, 0, "", "leases, requests and pulls after the load has ended")
-    fullest = max((look.shared_bytes for look in record.looks), default=math.nan) / record.shared_capacity_bytes
-    yield at_most("soak.shared_used", 100 * fullest, 100, "%", "of shared.capacity, at most")
+def _left(record: Record) -> Iterator[Target]:
+    yield at_most("soak.left_over", record.in_flight, 0, "", "leases, requests and pulls left after the load stopped")
+    fullest = (
+        max((snapshot.shared_bytes for snapshot in record.snapshots), default=math.nan) / record.shared_capacity_bytes
+    )
+    yield at_most("soak.shared_used", 100 * fullest, 100, "%", "peak use of shared.capacity")
     tracebacks = sum(log.tracebacks for log in record.logs) if record.logs else math.nan
-    yield at_most("soak.tracebacks", tracebacks, 0, "", "in all logs; in an engine's, frames of p2pkv")
+    yield at_most("soak.tracebacks", tracebacks, 0, "", "in all logs (engine logs: p2pkv frames only)")
     longest = max((log.size_bytes for log in record.logs), default=math.nan)
     pace = longest / 1024 / max(1.0, record.seconds / 60)
-    yield at_most("soak.log", pace, LOG_KIB_PER_MINUTE, "KiB/minute", "of the process that logs most")
+    yield at_most("soak.log", pace, LOG_KIB_PER_MINUTE, "KiB/minute", "highest log rate of any process")
 
 
-def after_faults(before: Look, after: Look) -> list[Claim]:
-    """Between these two looks every part has done all of its work."""
+def after_faults(before: Snapshot, after: Snapshot) -> list[Target]:
+    """Return claims that every component did each kind of work between the two snapshots."""
 
-    def claim(kind: str, what: str, unit: str) -> Claim:
+    def claim(kind: str, what: str, unit: str) -> Target:
         more = {name: each[what] - before.counts[name][what] for name, each in after.counts.items() if kind in name}
         worst = min(more, key=more.__getitem__, default="nobody")
         id_ = f"soak.after.{what.replace(' ', '_')}"

@@ -1,8 +1,8 @@
-"""A synthetic engine, a process of its own: stores and reads blocks whose bytes follow from their keys, and times it.
+"""A synthetic engine process that stores and reads blocks, verifies their bytes and times each call.
 
-Every client stores chains by the clock, so each knows the keys of all without being told. It reads chains of any age:
-young ones are in memory, older ones on disks, the oldest in shared storage or nowhere. What it has seen is in a file,
-which it writes anew twice a second, and once more after SIGTERM.
+A block's bytes are derived from its key, and keys from the clock, so every client knows all clients' keys without
+communication. Clients read chains of every age: recent ones are in memory, older ones on disk, and the oldest in shared
+storage or evicted. Counters are written to a file twice a second and once more after SIGTERM.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ from tests.cluster.agents import make_layout
 from tests.cluster.blocks import block_of, blocks_of
 
 SHAPES = ((20_000, 8), (128 << 10, 4), (1 << 20, 1))
-"""Bytes of a block, and blocks of a chain."""
+"""Pairs of block size in bytes and blocks per chain."""
 CHAINS_PER_S = 2
 AGES_S = (0.5, 240.0)
 PAUSE_S = 0.06
-"""Between two calls of a thread: engines need the processors, too."""
-VISITS = 0.02
-"""Share of the blocking reads that come over a connection of their own."""
+"""Mean pause in seconds between a thread's calls, which leaves CPU time for the engines."""
+NEW_CONNECTION_SHARE = 0.02
+"""Fraction of blocking reads that use a new connection."""
 DEADLINES_MS = (20, 200, 2_000, 2_000)
 LATE_S = 1.0
-"""A call that returns so long after its deadline is late. Less may be the wait for a processor."""
+"""Seconds past its deadline after which a call counts as late. Smaller overruns may be CPU scheduling delay."""
 HUNG_S = 10.0
 START_MS = 30_000
 BLANK = b"\xa5"
 NO_ANSWER = (AgentUnavailable, Busy, DeadlineExceeded)
-"""What calls may raise while an agent is away. Anything else ends the client, and the soak with it."""
+"""Errors expected while an agent is down. Any other error terminates the client and fails the soak test."""
 
 
-class Seen(msgspec.Struct):
-    """What came of a client's calls."""
+class ClientCounters(msgspec.Struct):
+    """Counters for the outcomes of a client's calls."""
 
     calls: int = 0
     stored: int = 0
@@ -60,27 +60,27 @@ class Seen(msgspec.Struct):
     overdue_s_max: float = 0.0
 
 
-def seen_file(directory: Path, number: int) -> Path:
+def counters_file(directory: Path, number: int) -> Path:
     return directory / f"client{number}.json"
 
 
 def continued_file(directory: Path, number: int) -> Path:
-    """Says when a stopped agent last went on, by the monotonic clock; infinity while it stands."""
+    """Return the file with the monotonic time at which a stopped agent resumed, or infinity while it is stopped."""
     return directory / f"agent{number}.continued"
 
 
 def replace(path: Path, content: bytes) -> None:
-    """So that no reader finds a part of it."""
+    """Replace a file's contents atomically."""
     new = path.with_suffix(".new")
     new.write_bytes(content)
     new.replace(path)
 
 
 class Judge:
-    """Counts what calls give and how long they take. Thread-safe."""
+    """Verifies and counts the results and latencies of client calls. Thread-safe."""
 
     def __init__(self, continued: Path) -> None:
-        self.seen = Seen()
+        self.seen = ClientCounters()
         self._continued = continued
         self._lock = threading.Lock()
 
@@ -91,7 +91,7 @@ class Judge:
 
     @contextlib.contextmanager
     def call(self, name: str, deadline_ms: int) -> Iterator[None]:
-        """Time one. A job waits for a stopped agent by design: its time counts from when that went on."""
+        """Time a call. Jobs wait for a stopped agent by design, so they are timed from when the agent resumed."""
         began = time.monotonic()
         with contextlib.suppress(*NO_ANSWER):
             yield
@@ -103,25 +103,25 @@ class Judge:
         with self._lock:
             self.seen.overdue_s_max = max(self.seen.overdue_s_max, overdue_s)
         if overdue_s > LATE_S:
-            complain(f"{name} returned {overdue_s:.2f} s after its deadline of {deadline_ms} ms")
+            log_problem(f"{name} returned {overdue_s:.2f} s after its deadline of {deadline_ms} ms")
 
     def blocks(self, name: str, keys: Sequence[bytes], blocks: Sequence[memoryview], ok: Sequence[bool]) -> None:
-        """Compare every byte of those that are said to be there."""
+        """Verify every byte of the blocks that the call reported as hits."""
         for key, block, there in zip(keys, blocks, ok, strict=True):
             if there and bytes(block) != block_of(key, len(block)):
                 self.count(wrong=1)
-                complain(f"{name} gave wrong bytes for block {key.hex()} of {len(block)} bytes")
+                log_problem(f"{name} gave wrong bytes for block {key.hex()} of {len(block)} bytes")
         self.count(asked=len(keys), **{"loaded" if name == "load" else "got": sum(ok)})
 
     def untouched(self, blocks: Sequence[memoryview]) -> None:
-        """Slots that were blanked after their job's result are still blank."""
+        """Check that slots blanked after their job completed have not been written to since."""
         for block in blocks:
             if bytes(block) != BLANK * len(block):
                 self.count(wrong=1)
-                complain(f"a slot of {len(block)} bytes was written to after its job's result")
+                log_problem(f"a slot of {len(block)} bytes was written to after its job's result")
 
 
-def complain(text: str) -> None:
+def log_problem(text: str) -> None:
     print(time.strftime("%H:%M:%S", time.gmtime()), text, flush=True)
 
 
@@ -131,7 +131,7 @@ def blank(blocks: Sequence[memoryview]) -> None:
 
 
 class Shape:
-    """The cache for one size of blocks, with buffers for a chain, and a region for one."""
+    """The cache for one block size, with buffers and a shared region that each hold one chain."""
 
     def __init__(self, client: AgentClient, block_bytes: int, blocks: int) -> None:
         self.block_bytes = block_bytes
@@ -152,11 +152,11 @@ class Chain(NamedTuple):
 
 
 class Client:
-    """Two threads on one connection: one makes blocking calls, the other submits jobs.
+    """A client with two threads on one connection: one makes blocking calls and the other submits jobs.
 
     Args:
-        number, clients: which one this is, and of how many.
-        began: when all clients' chain 0 was due, by the monotonic clock.
+        number, clients: this client's index and the total number of clients.
+        began: the monotonic time at which chain 0 of every client was due.
     """
 
     def __init__(self, directory: Path, number: int, clients: int, seed: int, began: float) -> None:
@@ -168,7 +168,7 @@ class Client:
         self._stopping = False
 
     def run(self) -> int:
-        """Until SIGTERM; the exit status."""
+        """Run until SIGTERM and return the exit status."""
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "_stopping", True))
         ways = [(0, self._put, self._get), (1, self._store, self._load)]
         threads = [threading.Thread(target=self._work, args=way, daemon=True) for way in ways]
@@ -177,17 +177,17 @@ class Client:
         while not self._stopping:
             if not all(thread.is_alive() for thread in threads) and not self._stopping:
                 return 1
-            self._tell()
+            self._write_counters()
             time.sleep(0.5)
         until = time.monotonic() + max(DEADLINES_MS) / 1000 + HUNG_S
         for thread in threads:
             thread.join(max(0.0, until - time.monotonic()))
         self._judge.count(hung=sum(thread.is_alive() for thread in threads))
-        self._tell()
+        self._write_counters()
         return 0
 
-    def _tell(self) -> None:
-        replace(seen_file(self._directory, self._number), msgspec.json.encode(self._judge.seen))
+    def _write_counters(self) -> None:
+        replace(counters_file(self._directory, self._number), msgspec.json.encode(self._judge.seen))
 
     def _work(self, parity: int, write: Callable[[Chain], None], read: Callable[[Chain, random.Random], None]) -> None:
         """Write every second chain when it is due, and read in between."""
@@ -199,7 +199,7 @@ class Client:
                 write(self._chain(self._number, mine))
                 written = mine
             youngest, oldest = AGES_S[0] * CHAINS_PER_S, min(AGES_S[1] * CHAINS_PER_S, due + 1)
-            age = int(youngest * (oldest / youngest) ** rng.random())  # as many of each order of magnitude
+            age = int(youngest * (oldest / youngest) ** rng.random())  # log-uniform distribution
             read(self._chain(rng.randrange(self._clients), due - age), rng)
             time.sleep(rng.uniform(0.0, 2 * PAUSE_S))
 
@@ -215,7 +215,7 @@ class Client:
 
     def _get(self, chain: Chain, rng: random.Random) -> None:
         deadline_ms = rng.choice(DEADLINES_MS)
-        if rng.random() >= VISITS:
+        if rng.random() >= NEW_CONNECTION_SHARE:
             self._get_from(chain.shape.cache, chain, deadline_ms)
             return
         with AgentClient(self._socket, name="visitor") as visitor:
@@ -241,7 +241,7 @@ class Client:
         with self._judge.call("store", max(DEADLINES_MS)):
             job = shape.cache.store(keys, shape.region, range(len(keys)), deadline_ms=max(DEADLINES_MS))
             self._judge.count(stored=sum(self._result(job).ok))
-        blank(shape.slots)  # an agent that still copied and published them would show as wrong bytes
+        blank(shape.slots)  # a late copy by the agent would now show up as wrong bytes
 
     def _load(self, chain: Chain, rng: random.Random) -> None:
         shape, keys = chain
@@ -254,7 +254,7 @@ class Client:
         blank(shape.slots)
 
     def _result(self, job: int) -> JobResult:
-        """Of the one job that is under way. One that never comes keeps this thread, which counts as a hung call."""
+        """Wait for the only job in flight. If it never completes, the blocked thread counts as a hung call."""
         while not (results := self._client.poll(1_000)):
             time.sleep(0.001)
         assert [result.job_id for result in results] == [job], results

@@ -1,4 +1,4 @@
-"""What is done to the cell, one fault at a time. Each is undone before the next; only an engine starts meanwhile."""
+"""Fault injection for the soak test. Each fault is undone before the next, but an engine may still be starting."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from p2pkv.demo.processes import ProcessFailed
 from tests.soak.cell import MIB, Cell
 from tests.soak.client import continued_file, replace
 
-LASTS = (0.1, 0.5)
-"""Share of the time between two faults. Of half a minute: from `peer.silence_ms` to more than a lease lasts."""
+DURATION_RANGE = (0.1, 0.5)
+"""Range of fault durations as fractions of the interval. At 30 s: from ``peer.silence_ms`` to longer than a lease."""
 ENGINE_ROUNDS = 3
-"""An engine is killed in one of so many rounds: its start takes minutes."""
+"""An engine is killed only once in this many rounds, because it takes minutes to start."""
 
 Fault = Callable[[float], None]
-"""Takes how long it is to last, in seconds."""
+"""A function that injects a fault for the given number of seconds."""
 
 
 class Faults:
-    """All that this cell can suffer, in rounds whose order follows from the seed."""
+    """Injects every fault that applies to a cell, in rounds whose order is determined by the seed."""
 
     def __init__(self, cell: Cell, seed: int, every_s: float) -> None:
         self._cell, self._every_s = cell, every_s
@@ -39,13 +39,13 @@ class Faults:
         self.done = Counter({fault.__name__: 0 for fault in self._round + self._seldom})
 
     def next(self) -> None:
-        """Cause one, and undo it.
+        """Inject the next fault and undo it.
 
         Raises:
-            ProcessFailed: a process does not end or come back as it should.
+            ProcessFailed: a process did not exit or restart as expected.
         """
         fault = next(self._order)
-        fault(self._rng.uniform(*LASTS) * self._every_s)
+        fault(self._rng.uniform(*DURATION_RANGE) * self._every_s)
         self.done[fault.__name__] += 1
 
     def _rounds(self) -> Iterator[Fault]:
@@ -54,17 +54,17 @@ class Faults:
             yield from self._rng.sample(faults, len(faults))
 
     def kill_agent(self, seconds: float) -> None:
-        agent = self._mortal_agent()
-        self._cell.progress(f"SIGKILL to {agent.child.name}, which starts again after {seconds:.1f} s")
+        agent = self._killable_agent()
+        self._cell.progress(f"SIGKILL to {agent.child.name}, which restarts after {seconds:.1f} s")
         agent.child.kill()
         time.sleep(seconds)
         self._cell.restart_agent(agent)
 
     def restart_agent(self, _: float) -> None:
-        agent = self._mortal_agent()
-        self._cell.progress(f"SIGTERM to {agent.child.name}, which starts again at once")
+        agent = self._killable_agent()
+        self._cell.progress(f"SIGTERM to {agent.child.name}, which restarts immediately")
         if code := agent.child.stop():
-            raise ProcessFailed(f"{agent.child.name} ended with code {code} after SIGTERM:\n{agent.child.tail()}")
+            raise ProcessFailed(f"{agent.child.name} exited with code {code} after SIGTERM:\n{agent.child.tail()}")
         self._cell.restart_agent(agent)
 
     def stop_agent(self, seconds: float) -> None:
@@ -72,7 +72,7 @@ class Faults:
         child = self._cell.agents[number].child
         self._cell.progress(f"SIGSTOP to {child.name} for {seconds:.1f} s")
         continued = continued_file(self._cell.directory, number)
-        replace(continued, b"inf")  # a client gives up a store after some seconds, while the agent still stands
+        replace(continued, b"inf")  # a client's store can time out while the agent is still stopped
         child.signal(signal.SIGSTOP)
         try:
             time.sleep(seconds)
@@ -82,7 +82,7 @@ class Faults:
 
     def kill_router(self, seconds: float) -> None:
         name = "router 1"
-        self._cell.progress(f"SIGKILL to {name}, which starts again after {seconds:.1f} s")
+        self._cell.progress(f"SIGKILL to {name}, which restarts after {seconds:.1f} s")
         self._cell.broken_until[name] = math.inf
         self._cell.running[name].kill()
         time.sleep(seconds)
@@ -94,14 +94,14 @@ class Faults:
         replica = self._cell.replicas[1]
         name = replica.child.name
         self._cell.wait_for(replica)
-        self._cell.progress(f"SIGKILL to {name}, which starts again at once")
+        self._cell.progress(f"SIGKILL to {name}, which restarts immediately")
         self._cell.broken_until[name] = math.inf
         replica.child.kill()
         self._cell.broken_until[name] = time.monotonic()
         replica.child = self._cell.start_again(name)
 
     def take_shared_away(self, seconds: float) -> None:
-        self._cell.progress(f"the shared storage is away for {seconds:.1f} s")
+        self._cell.progress(f"the shared storage is unavailable for {seconds:.1f} s")
         away = self._cell.share.rename(self._cell.share.with_name("away"))
         time.sleep(seconds)
         away.rename(self._cell.share)
@@ -114,13 +114,13 @@ class Faults:
         self._cell.progress(f"the shared storage is full for {seconds:.1f} s")
         _keep_full(self._cell.shared_volume, seconds)
 
-    def _mortal_agent(self) -> AgentNode:
+    def _killable_agent(self) -> AgentNode:
         return self._rng.choice(self._cell.agents[1:])
 
 
 def _keep_full(volume: Path, seconds: float) -> None:
-    """Take all room on a volume, also what is freed meanwhile."""
-    assert volume.is_mount(), "only a volume of the soak's own is filled"
+    """Keep a volume full for ``seconds``, also consuming any space that is freed in that time."""
+    assert volume.is_mount(), "refusing to fill a volume that the soak test did not mount"
     ballast, until = volume / "ballast", time.monotonic() + seconds
     with ballast.open("wb", buffering=0) as file:
         while True:

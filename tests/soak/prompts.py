@@ -1,4 +1,4 @@
-"""Requests through the routers, all the time. An answer is right if it equals the one that was computed first."""
+"""Continuous request load through the routers. An answer is correct if it equals the prompt's first answer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collections import Counter, deque
 from p2pkv.demo.cluster import CHUNK_TOKENS
 from p2pkv.demo.measure import complete, prompt_of
 from p2pkv.demo.processes import ProcessFailed
-from p2pkv.demo.run import QUESTION_TOKENS
+from p2pkv.demo.run import SUFFIX_TOKENS
 from tests.e2e.test_router import ask as ask_engine
 from tests.router.process import ask
 from tests.soak.cell import Cell
@@ -21,19 +21,19 @@ from tests.soak.cell import Cell
 THREADS = 2
 PAUSE_S = 0.2
 KNOWN = 20
-"""Prompts that are asked again: more than the engines keep by themselves, fewer than the tiers hold."""
+"""Number of prompts that are repeated: more than the engines cache themselves, fewer than the tiers hold."""
 NEW = 0.1
 CHUNKS_MAX = 4
 ANSWER_TOKENS = 8
 HUNG_S = 120.0
-"""Two prompts take an engine some 20 s at worst, and a stopped agent holds them for 15 more."""
+"""Seconds after which a request counts as hung. Two prompts take up to 20 s, and a stopped agent adds 15 s."""
 TIE = 1e-3
-"""Log probabilities as close as this may swap between two batches by rounding alone."""
+"""Tokens whose log probabilities differ by less than this can swap order between batches due to rounding."""
 FAILURES = (OSError, http.client.HTTPException, ProcessFailed, ValueError)
 
 
 class Prompts:
-    """Asks from :meth:`start` to :meth:`stop`."""
+    """Sends requests from background threads between :meth:`start` and :meth:`stop`."""
 
     def __init__(self, cell: Cell, seed: int) -> None:
         self._cell = cell
@@ -45,7 +45,7 @@ class Prompts:
         self._threads = [threading.Thread(target=self._work, args=(rng,), daemon=True) for rng in rngs]
 
     def counts(self) -> Counter[str]:
-        """Requests by what came of them; answers also by their router."""
+        """Return request counts by outcome, and answer counts by router."""
         with self._lock:
             return self._counts.copy()
 
@@ -54,13 +54,13 @@ class Prompts:
             thread.start()
 
     def stop(self, wait_s: float = HUNG_S) -> None:
-        """A request that does not end in this time has hung."""
+        """Stop sending requests. A request that does not finish within ``wait_s`` counts as hung."""
         self._stopping.set()
         until = time.monotonic() + wait_s
         for thread in self._threads:
             thread.join(max(0.0, until - time.monotonic()))
             if wait_s and thread.is_alive():
-                self._count("hung", "a request does not end")
+                self._count("hung", "a request did not finish")
 
     def _count(self, what: str, complaint: str = "") -> None:
         with self._lock:
@@ -76,7 +76,7 @@ class Prompts:
             try:
                 request(url, rng)
                 self._count(f"answers of {name}")
-            except Exception as error:  # whatever it is: a thread that ended would ask no more, and fail nothing
+            except Exception as error:  # count every error: a dead thread would stop the load without failing the run
                 if isinstance(error, FAILURES) and self._cell.may_have_failed(name, began):
                     self._count("broken off")
                 else:
@@ -91,7 +91,7 @@ class Prompts:
             raise ProcessFailed(f"the router answered {status}: {body!r}")
         self._count("compared")
         if json.loads(body)["got"] != len(prompt):
-            self._count("wrong", f"the answer to another request: {body!r}")
+            self._count("wrong", f"received the response to another request: {body!r}")
 
     def _ask_engine(self, url: str, rng: random.Random) -> None:
         with self._lock:
@@ -99,9 +99,9 @@ class Prompts:
             prompt, right = (_new_prompt(rng), []) if is_new else rng.choice(self._known)
         answer = complete(url, prompt, max_tokens=ANSWER_TOKENS)
         if len(answer.tokens) != ANSWER_TOKENS or not answer.prompt_tokens:
-            raise ProcessFailed(f"the answer broke off after {len(answer.tokens)} tokens")
+            raise ProcessFailed(f"the answer was truncated after {len(answer.tokens)} tokens")
         if is_new:
-            if not answer.cached_tokens:  # else the router has asked twice, and it may have come out of a cache
+            if not answer.cached_tokens:  # otherwise the router retried, and the answer may be from a cache
                 with self._lock:
                     self._known.append((prompt, answer.tokens))
             return
@@ -109,24 +109,24 @@ class Prompts:
         if answer.tokens == right:
             return
         at = next(i for i in range(ANSWER_TOKENS) if answer.tokens[i] != right[i])
-        told = f"{answer.tokens} instead of {right}, {answer.cached_tokens} of {len(prompt)} tokens cached"
+        detail = f"{answer.tokens} instead of {right}, {answer.cached_tokens} of {len(prompt)} tokens cached"
         if self._is_tie(prompt + right[:at], right[at], answer.tokens[at]):
-            self._count("ties", f"two tokens are equally likely: {told}")
+            self._count("ties", f"two tokens are equally likely: {detail}")
         else:
-            self._count("wrong", f"WRONG ANSWER: {told}")
+            self._count("wrong", f"WRONG ANSWER: {detail}")
 
     def _is_tie(self, prompt: list[int], one: int, other: int) -> bool:
-        """Whether these are both the likeliest next token, for an engine that computes all of the prompt anew."""
+        """Return whether two tokens tie as the most likely next token when the prompt is fully recomputed."""
         body = {"prompt": prompt, "max_tokens": 1, "logprobs": 2, "return_tokens_as_token_ids": True}
         try:
             answer, _, _ = ask_engine(self._cell.routers["router 0"], body | {"cache_salt": secrets.token_hex(8)})
             likeliest = answer["choices"][0]["logprobs"]["top_logprobs"][0]
-            self._cell.progress(f"computed anew, the likeliest tokens are {likeliest}")
+            self._cell.progress(f"after recomputing, the most likely tokens are {likeliest}")
             return abs(likeliest[f"token_id:{one}"] - likeliest[f"token_id:{other}"]) < TIE
         except (*FAILURES, LookupError, TypeError) as error:
-            self._cell.progress(f"no tie was found: {error!r}")
+            self._cell.progress(f"cannot check for a tie: {error!r}")
             return False
 
 
 def _new_prompt(rng: random.Random) -> list[int]:
-    return prompt_of(rng.getrandbits(64), rng.randint(1, CHUNKS_MAX) * CHUNK_TOKENS + QUESTION_TOKENS)
+    return prompt_of(rng.getrandbits(64), rng.randint(1, CHUNKS_MAX) * CHUNK_TOKENS + SUFFIX_TOKENS)

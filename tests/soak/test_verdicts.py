@@ -1,4 +1,4 @@
-"""The soak fails for each thing that it watches, and for a run in which nothing happened."""
+"""The soak test fails on every condition that it monitors, and on an empty run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.blocks import block_of, new_keys
-from tests.soak.claims import AT_EACH_AGENT, Held, Log, Look, Record, claims_of, rows_of
+from tests.soak.claims import AT_EACH_AGENT, Log, Record, ResourceUsage, Snapshot, claims_of, rows_of
 from tests.soak.client import HUNG_S, Judge, blank
 
 WORK = {
@@ -21,13 +21,15 @@ WORK = {
 }
 
 
-def good_run(held: Callable[[int], Held] = lambda _: Held(80, 50, 20, 10)) -> Record:
-    looks = [
-        Look({name: Counter(dict.fromkeys(whats, i)) for name, whats in WORK.items()}, {"agent 0": held(i)}, 90)
+def good_run(held: Callable[[int], ResourceUsage] = lambda _: ResourceUsage(80, 50, 20, 10)) -> Record:
+    snapshots = [
+        Snapshot(
+            {name: Counter(dict.fromkeys(counters, i)) for name, counters in WORK.items()}, {"agent 0": held(i)}, 90
+        )
         for i in range(43)
     ]
     faults, logs = Counter(kill_agent=1, fill_disk=1), [Log(process="agent 0", lines=1, size_bytes=80, tracebacks=0)]
-    return Record(60, 100, faults, looks[:40], (looks[40], looks[41]), looks[42], 0, logs, seconds=61)
+    return Record(60, 100, faults, snapshots[:40], (snapshots[40], snapshots[41]), snapshots[42], 0, logs, seconds=61)
 
 
 def failed(record: Record) -> set[str]:
@@ -60,7 +62,7 @@ def test_one_bad_call_fails_the_run(process: str, what: str, claim: str) -> None
 @pytest.mark.parametrize(
     ("process", "what"), [("agent 1", "shared_hits"), ("replica A", "engine_loads"), ("client 0", "loaded")]
 )
-def test_work_that_one_process_does_not_take_up_again_fails_the_run(process: str, what: str) -> None:
+def test_process_that_does_not_resume_work_fails_the_run(process: str, what: str) -> None:
     record = good_run()
     before, after = record.calm
     after.counts[process][what] = before.counts[process][what]
@@ -69,14 +71,14 @@ def test_work_that_one_process_does_not_take_up_again_fails_the_run(process: str
 
 def test_a_client_without_hits_between_two_faults_fails_the_run() -> None:
     record = good_run()
-    record.looks[7].counts["client 0"]["got"] -= 1
+    record.snapshots[7].counts["client 0"]["got"] -= 1
     assert failed(record) == {"outages"}
 
 
 def test_steady_growth_fails_the_run_but_warming_up_and_a_peak_do_not() -> None:
-    leaks = good_run(lambda i: Held(80 + i, 50 + i, 20 + i, 10 + i))
+    leaks = good_run(lambda i: ResourceUsage(80 + i, 50 + i, 20 + i, 10 + i))
     assert failed(leaks) == {"memory.agent_0", "descriptors", "threads", "mappings"}
-    assert failed(good_run(lambda i: Held(500 if i == 39 else 10 * min(i, 9), 50, 20, 10))) == set()
+    assert failed(good_run(lambda i: ResourceUsage(500 if i == 39 else 10 * min(i, 9), 50, 20, 10))) == set()
 
 
 def test_a_client_notices_one_wrong_byte_and_a_write_after_the_result(tmp_path: Path) -> None:

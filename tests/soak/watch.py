@@ -1,4 +1,4 @@
-"""Looks at the cell between two faults: what its processes count, and what those that live through the run hold."""
+"""Takes snapshots between faults: every process's counters and the resource use of the surviving processes."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pathlib import Path
 import msgspec
 
 from p2pkv.demo.measure import scrape, total
-from p2pkv.demo.processes import answers, group_of, running
+from p2pkv.demo.processes import group_of, responds_ok, running
 from tests.soak.cell import Cell
-from tests.soak.claims import Held, Log, Look
-from tests.soak.client import Seen, seen_file
+from tests.soak.claims import Log, ResourceUsage, Snapshot
+from tests.soak.client import ClientCounters, counters_file
 from tests.soak.prompts import Prompts
 
-OF_AGENTS = {
+AGENT_METRICS = {
     "memory_hits": ("p2pkv_tier_blocks_total", {"tier": "dram", "result": "hit"}),
     "disk_hits": ("p2pkv_tier_blocks_total", {"tier": "ssd", "result": "hit"}),
     "peer_memory_hits": ("p2pkv_peer_blocks_total", {"tier": "dram"}),
@@ -32,25 +32,32 @@ OF_AGENTS = {
     "shared_bad": ("p2pkv_shared_bad_blocks_total", {}),
     "rejected": ("p2pkv_rejected_blocks_total", {}),
 }
-OF_ENGINES = {"engine_loads": ("vllm:p2pkv_load_blocks_total", {})}
-UNDER_WAY = ("p2pkv_leases", "p2pkv_engine_requests_in_flight", "p2pkv_pulls_in_flight_blocks", "p2pkv_pulls_waiting")
+ENGINE_METRICS = {"engine_loads": ("vllm:p2pkv_load_blocks_total", {})}
+IN_FLIGHT_METRICS = (
+    "p2pkv_leases",
+    "p2pkv_engine_requests_in_flight",
+    "p2pkv_pulls_in_flight_blocks",
+    "p2pkv_pulls_waiting",
+)
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\)")
 _OUR_FRAME = re.compile(r'File "[^"]*/p2pkv/(?:connectors|client)/')
-"""vLLM logs tracebacks of its own."""
+"""Matches p2pkv frames in an engine's log. Other tracebacks there are vLLM's own and are ignored."""
 
 
 class Watch:
-    """Counts go on over a restart; what a process counts between the last look and its end is lost."""
+    """Accumulates counters across restarts. Increments between the last snapshot and a process's exit are lost."""
 
     def __init__(self, cell: Cell, prompts: Prompts) -> None:
         self._cell, self._prompts = cell, prompts
         self._by_life: dict[tuple[str, int], Counter[str]] = {}
 
-    def look(self) -> Look:
-        """At the processes as they are; none may be stopped."""
+    def snapshot(self) -> Snapshot:
+        """Take a snapshot of the cell. No process may be suspended."""
         cell = self._cell
-        served = [(agent.child, agent.http, OF_AGENTS) for agent in cell.agents]
-        served += [(each.child, each.url, OF_ENGINES) for each in cell.replicas if answers(f"{each.url}/health")]
+        served = [(agent.child, agent.http, AGENT_METRICS) for agent in cell.agents]
+        served += [
+            (each.child, each.url, ENGINE_METRICS) for each in cell.replicas if responds_ok(f"{each.url}/health")
+        ]
         for child, url, metrics in served:
             samples = scrape(url)
             found = {what: round(total(samples, name, **labels)) for what, (name, labels) in metrics.items()}
@@ -59,20 +66,20 @@ class Watch:
         for (name, _), found in self._by_life.items():
             counts[name].update(found)
         for i in range(len(cell.agents)):
-            with contextlib.suppress(FileNotFoundError):  # it is still starting
-                seen = msgspec.json.decode(seen_file(cell.directory, i).read_bytes(), type=Seen)
+            with contextlib.suppress(FileNotFoundError):  # the client is still starting
+                seen = msgspec.json.decode(counters_file(cell.directory, i).read_bytes(), type=ClientCounters)
                 counts[f"client {i}"].update(msgspec.structs.asdict(seen))
         counts["requests"] = self._prompts.counts()
-        held = {name: held_by(cell.running[name].pid) for name in cell.survivors if cell.running[name].alive}
-        return Look(counts, held, bytes_in(cell.share))
+        held = {name: resource_usage(cell.running[name].pid) for name in cell.survivors if cell.running[name].alive}
+        return Snapshot(counts, held, bytes_in(cell.share))
 
-    def under_way(self) -> int:
-        """Leases, requests and pulls that the agents have now."""
+    def in_flight(self) -> int:
+        """Return the number of leases, requests and pulls in flight on all agents."""
         samples = [scrape(agent.http) for agent in self._cell.agents]
-        return round(sum(total(each, name) for each in samples for name in UNDER_WAY))
+        return round(sum(total(each, name) for each in samples for name in IN_FLIGHT_METRICS))
 
     def logs(self) -> list[Log]:
-        """Of each process, over all its lives."""
+        """Return log statistics for each process, covering all of its restarts."""
         logs = []
         for name, child in self._cell.running.items():
             text = child.log.read_text(errors="replace")
@@ -81,15 +88,15 @@ class Watch:
         return logs
 
 
-def held_by(group: int) -> Held:
-    """A process and all that it has started.
+def resource_usage(group: int) -> ResourceUsage:
+    """Return the resources used by a process group.
 
-    Shared memory is counted by its mappings: how much of an arena is resident says only what was touched lately.
+    Shared memory is counted in mappings, because an arena's resident size only reflects recent accesses.
     """
     memory_kib = descriptors = threads = mappings = 0
     for pid in running():
         if group_of(pid) == group:
-            with contextlib.suppress(OSError, KeyError):  # it may end meanwhile
+            with contextlib.suppress(OSError, KeyError):  # the process may have exited
                 lines = Path(f"/proc/{pid}/status").read_text().splitlines()
                 status = {name: value.split() for name, _, value in (line.partition(":") for line in lines)}
                 memory_kib += int(status["RssAnon"][0]) + int(status["VmSwap"][0])
@@ -97,7 +104,7 @@ def held_by(group: int) -> Held:
                 descriptors += len(os.listdir(f"/proc/{pid}/fd"))
                 maps = Path(f"/proc/{pid}/maps").read_text().splitlines()
                 mappings += sum(line.split()[1].endswith("s") for line in maps)
-    return Held(memory_kib / 1024, descriptors, threads, mappings)
+    return ResourceUsage(memory_kib / 1024, descriptors, threads, mappings)
 
 
 def bytes_in(directory: Path) -> int:

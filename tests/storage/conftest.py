@@ -1,4 +1,4 @@
-"""Every kind of shared storage, empty."""
+"""Fixtures that provide an empty shared storage of each supported kind."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 
 @pytest.fixture(params=["directory", "s3", "redis"])
 def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Of a storage that nobody else uses."""
+    """Return the URL of an empty storage for this test."""
     if request.param == "directory":
         return str(tmp_path / "kv")
     if request.param == "s3":

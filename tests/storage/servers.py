@@ -1,4 +1,4 @@
-"""Real servers for shared storage, on ports of their own: one that speaks S3, and Redis."""
+"""Local S3 (moto) and Redis servers for the shared storage tests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ sys.stdin.read()
 
 @contextmanager
 def s3_server(port: int = 0) -> Iterator[dict[str, str]]:
-    """A server with an empty bucket; the environment in which clients find it."""
+    """Start an S3 server with an empty bucket, and yield the environment variables for connecting to it."""
     if not S3_PYTHON.exists():
         pytest.skip(f"NOT TESTED: no {S3_PYTHON} here (make test)")
     server = subprocess.Popen(
@@ -57,7 +57,7 @@ def redis_program() -> str:
 
 
 class RedisServer:
-    """A context manager; its URL is a socket in ``directory``."""
+    """A context manager for a Redis server that listens on a Unix socket in ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self.socket = directory / "redis.sock"
@@ -84,7 +84,7 @@ class RedisServer:
         eventually(self.socket.exists)
 
     def stop(self) -> None:
-        """What was in it is lost."""
+        """Stop the server, discarding its data."""
         if self._process is not None:
             self._process.terminate()
             self._process.wait(30)

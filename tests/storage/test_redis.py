@@ -1,4 +1,4 @@
-"""Redis as people run it: in a cluster, behind sentinels, and full."""
+"""Shared storage on Redis: cluster mode, Sentinel, failover, restricted users and full servers."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import redis
 
 from p2pkv.demo.processes import free_ports
 from p2pkv.store.backoff import ERRORS_IN_A_ROW
-from p2pkv.store.shared.blocks import SharedStore, name_of
+from p2pkv.store.shared.blocks import SharedStore, object_name
 from p2pkv.store.shared.redis import PREFIX
-from p2pkv.store.shared.urls import open_objects
+from p2pkv.store.shared.urls import open_backend
 from tests.cluster.agents import eventually
 from tests.storage.servers import redis_program
 from tests.storage.test_shared_store import SIZE, SPACE, get, key, put
@@ -25,7 +25,7 @@ FEW_RIGHTS = "user kv on >secret ~p2pkv:* +@all -@dangerous -@admin"
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Starts a server with these lines of configuration, and returns its port."""
+    """Yield a function that starts a server with the given configuration lines and returns its port."""
     with ExitStack() as servers:
 
         def server(*lines: str) -> int:
@@ -45,7 +45,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 def check_storage(url: str) -> None:
     names, head, body = [f"block-{i}" for i in range(20)], bytearray(2), bytearray(4)
-    with closing(open_objects(url)) as objects:
+    with closing(open_backend(url)) as objects:
         assert all(objects.write(name, b"he", memoryview(b"body"), lambda: True) for name in names)
         assert all(objects.read(name, memoryview(head), memoryview(body)) for name in names) and body == b"body"
         objects.delete(names[:10])
@@ -53,29 +53,29 @@ def check_storage(url: str) -> None:
 
 
 def age(server: redis.Redis, i: int, idle_s: int) -> None:
-    """Make it a block that was not used for so long."""
-    name = PREFIX + name_of(SPACE, key(i))
+    """Set the Redis idle time of block ``i`` to ``idle_s`` seconds."""
+    name = PREFIX + object_name(SPACE, key(i))
     server.restore(name, 0, server.dump(name), replace=True, idletime=idle_s)
 
 
-def test_looking_is_no_use_so_old_blocks_are_evicted(start: Start) -> None:
+def test_listing_does_not_refresh_idle_time(start: Start) -> None:
     port = start()
-    with closing(open_objects(f"redis://127.0.0.1:{port}")) as objects, redis.Redis("127.0.0.1", port) as server:
+    with closing(open_backend(f"redis://127.0.0.1:{port}")) as objects, redis.Redis("127.0.0.1", port) as server:
         store = SharedStore(objects, block_bytes=lambda namespace: SIZE)
         for i in range(10):
             assert put(store, i)
             age(server, i, 1_000 * i)
-        assert store.look(0, 0).blocks == 10
-        assert store.look(0, 7_500).blocks == 8
-        left = store.look(5 * SIZE, 0).blocks
+        assert store.list_and_evict(0, 0).blocks == 10
+        assert store.list_and_evict(0, 7_500).blocks == 8
+        left = store.list_and_evict(5 * SIZE, 0).blocks
         assert 3 <= left <= 5 and [i for i in range(10) if get(store, i)] == list(range(left))
 
 
-def test_a_server_that_does_not_tell_its_memory_is_listed(start: Start) -> None:
+def test_listing_works_without_memory_and_object_commands(start: Start) -> None:
     check_storage(f"redis://127.0.0.1:{start('user default on nopass ~* +@all -memory -object')}")
 
 
-def test_any_node_of_a_cluster_stands_for_all_also_for_a_user_with_few_rights(start: Start) -> None:
+def test_cluster_works_through_one_node_with_restricted_user(start: Start) -> None:
     ports = [start("cluster-enabled yes", FEW_RIGHTS) for _ in range(2)]
     with redis.Redis("127.0.0.1", ports[0]) as one, redis.Redis("127.0.0.1", ports[1]) as two:
         one.execute_command("CLUSTER ADDSLOTSRANGE", 0, 8191)
@@ -87,14 +87,14 @@ def test_any_node_of_a_cluster_stands_for_all_also_for_a_user_with_few_rights(st
         check_storage(f"redis://kv:secret@127.0.0.1:{ports[0]}/0")
 
 
-def test_a_single_server_takes_a_user_with_few_rights(start: Start) -> None:
+def test_single_server_accepts_restricted_user(start: Start) -> None:
     check_storage(f"redis://kv:secret@127.0.0.1:{start(FEW_RIGHTS)}")
 
 
 def test_writes_follow_the_name_to_the_new_primary_after_a_failover(start: Start, tmp_path: Path) -> None:
     old, new = start("unixsocket old"), start("unixsocket new")
-    (name := tmp_path / "primary").symlink_to("old")  # as a record in the DNS
-    with closing(open_objects(f"unix://{name}")) as objects, redis.Redis("127.0.0.1", old) as server:
+    (name := tmp_path / "primary").symlink_to("old")  # stands in for a DNS record
+    with closing(open_backend(f"unix://{name}")) as objects, redis.Redis("127.0.0.1", old) as server:
         store = SharedStore(objects, block_bytes=lambda namespace: SIZE)
         assert put(store, 0)
         name.unlink()
@@ -103,7 +103,7 @@ def test_writes_follow_the_name_to_the_new_primary_after_a_failover(start: Start
         assert put(store, 1) and get(store, 1) and not store.backoff.errors
 
 
-def test_sentinels_name_the_server_also_when_the_first_of_them_knows_none(start: Start) -> None:
+def test_sentinel_discovery_skips_sentinel_without_the_primary(start: Start) -> None:
     primary = start("requirepass p@ss")
     first, second = (
         start(f"sentinel monitor {name} 127.0.0.1 {primary} 1", f"sentinel auth-pass {name} p@ss", "requirepass own")
@@ -114,7 +114,7 @@ def test_sentinels_name_the_server_also_when_the_first_of_them_knows_none(start:
 
 def test_a_full_server_is_still_read(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     port = start()
-    with closing(open_objects(f"redis://127.0.0.1:{port}")) as objects, redis.Redis("127.0.0.1", port) as server:
+    with closing(open_backend(f"redis://127.0.0.1:{port}")) as objects, redis.Redis("127.0.0.1", port) as server:
         store = SharedStore(objects, block_bytes=lambda namespace: SIZE)
         assert put(store, 0)
         server.config_set("maxmemory", 1)
@@ -122,13 +122,13 @@ def test_a_full_server_is_still_read(start: Start, caplog: pytest.LogCaptureFixt
         assert store.full and not store.paused and get(store, 0) and "maxmemory" in caplog.text
 
 
-def test_the_keeper_finds_the_blocks_of_a_read_only_server(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_leader_lists_a_read_only_server(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     port = start()
-    with closing(open_objects(f"redis://127.0.0.1:{port}")) as objects, redis.Redis("127.0.0.1", port) as server:
+    with closing(open_backend(f"redis://127.0.0.1:{port}")) as objects, redis.Redis("127.0.0.1", port) as server:
         store = SharedStore(objects, block_bytes=lambda namespace: SIZE)
         assert put(store, 0) and put(store, 1)
         age(server, 0, 5_000)
         server.execute_command("ACL SETUSER", "default", "-@write")
-        assert [store.look(SIZE, 1_000).blocks for _ in range(3)] == [2, 2, 2]
+        assert [store.list_and_evict(SIZE, 1_000).blocks for _ in range(3)] == [2, 2, 2]
         assert not store.paused and get(store, 0) and store.backoff.errors == 6
-        assert caplog.text.count("cannot delete from") == caplog.text.count("cannot write to") == 1
+        assert caplog.text.count("cannot ") == 1, "an outage is logged once"

@@ -1,4 +1,4 @@
-"""A real S3 server behind a front that fails: every fault is a miss, and soon over."""
+"""An S3 server behind a fault-injecting proxy: every fault becomes a miss after a bounded number of retries."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 from p2pkv.store.shared import cloud
-from p2pkv.store.shared.blocks import name_of
+from p2pkv.store.shared.blocks import object_name
 from tests.storage.servers import BUCKET
-from tests.storage.test_shared_store import SPACE, get, key, made, put
+from tests.storage.test_shared_store import SPACE, get, key, open_store, put
 from tests.unit.gossip.certificates import Authority
 
 
 @pytest.fixture
 def faults(s3: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int | str]]:
-    """What the next requests meet: a status, "silent", or "cut" in the middle of their bytes."""
+    """Yield the queue of faults for upcoming requests: an HTTP status, "silent" (no reply) or "cut" (truncated)."""
     coming: list[int | str] = []
 
     class Front(BaseHTTPRequestHandler):
@@ -61,8 +61,8 @@ def faults(s3: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[list
         front.shutdown()
 
 
-def test_a_short_throttling_is_waited_out(faults: list[int | str], tmp_path: Path) -> None:
-    store = made(f"s3://{BUCKET}/{tmp_path.name}")
+def test_brief_throttling_is_retried(faults: list[int | str], tmp_path: Path) -> None:
+    store = open_store(f"s3://{BUCKET}/{tmp_path.name}")
     faults += [503, 500]
     assert put(store, 1)
     faults += [503, 429]
@@ -70,13 +70,13 @@ def test_a_short_throttling_is_waited_out(faults: list[int | str], tmp_path: Pat
 
 
 @pytest.mark.parametrize("fault", [500, 503, "silent", "cut"])
-def test_a_lasting_fault_is_a_miss_after_few_tries_and_spoils_nothing(
+def test_persistent_fault_is_a_miss_after_bounded_retries(
     faults: list[int | str], fault: int | str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    patient = made(f"s3://{BUCKET}/{tmp_path.name}")
+    patient = open_store(f"s3://{BUCKET}/{tmp_path.name}")
     assert put(patient, 1)
     monkeypatch.setattr(cloud, "TIMEOUT_S", 0.3)
-    store = made(f"s3://{BUCKET}/{tmp_path.name}")
+    store = open_store(f"s3://{BUCKET}/{tmp_path.name}")
     faults += [fault] * 100
     assert get(store, 1) is None and not put(store, 2) and store.backoff.errors == 2
     assert 100 - len(faults) <= 3 * (1 + cloud.RETRIES)
@@ -85,10 +85,10 @@ def test_a_lasting_fault_is_a_miss_after_few_tries_and_spoils_nothing(
 
 
 def test_a_server_without_bulk_deletion_is_asked_for_each_object(faults: list[int | str], tmp_path: Path) -> None:
-    store = made(f"s3://{BUCKET}/{tmp_path.name}")
+    store = open_store(f"s3://{BUCKET}/{tmp_path.name}")
     assert put(store, 1) and put(store, 2) and put(store, 3)
     faults.append(405)
-    store.objects.delete([name_of(SPACE, key(1)), name_of(SPACE, key(2))])
+    store.objects.delete([object_name(SPACE, key(1)), object_name(SPACE, key(2))])
     assert not faults and store.keys(SPACE) == [key(3)]
 
 
@@ -107,7 +107,7 @@ def test_errors_say_why_no_connection_was_made(
         server.bind(("127.0.0.1", 0))
         for name, value in (s3 | {"AWS_ENDPOINT_URL": f"https://127.0.0.1:{server.getsockname()[1]}"}).items():
             monkeypatch.setenv(name, value)
-        objects = made(f"s3://{BUCKET}/kv").objects
+        objects = open_store(f"s3://{BUCKET}/kv").objects
         with pytest.raises(OSError, match="Connection refused"):
             objects.exists("block")
         server.listen()

@@ -1,4 +1,4 @@
-"""Many agents write to one storage and evict from it: it stays below its mark, and readers get the right blocks."""
+"""With concurrent writers and evictors, shared storage stays within capacity and readers get correct blocks."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ import pytest
 SIZE = 1 << 20
 CAPACITY = int(os.environ.get("SHARED_CAPACITY_MB", "256")) << 20
 TIMES = int(os.environ.get("SHARED_TIMES", "2"))
-"""So often its capacity is written."""
+"""Total amount of data written, as a multiple of the capacity."""
 
 _WORK = """
 import mmap, os, random, sys
 import xxhash
 from p2pkv.store.shared.blocks import SharedStore
-from p2pkv.store.shared.urls import open_objects
+from p2pkv.store.shared.urls import open_backend
 
 role, url = sys.argv[1:3]
 size, capacity, times, seed = map(int, sys.argv[3:])
-store = SharedStore(open_objects(url), block_bytes=lambda namespace: size, bounded=True)
+store = SharedStore(open_backend(url), block_bytes=lambda namespace: size, bounded=True)
 rng, ended = random.Random(seed), os.path.join(os.path.dirname(url), "ended")
 pages = memoryview(mmap.mmap(-1, size))
 hits = wrong = 0
 while hits * size < times * capacity // 4 if role == "write" else not os.path.exists(ended):
     if role == "evict":
-        store.look(capacity, 0, nodes=4)
+        store.list_and_evict(capacity, 0, nodes=4)
         continue
     name = rng.randrange(4 * capacity // size)
     key, data = random.Random(name).randbytes(16), random.Random(-name).randbytes(1 << 12) * (size >> 12)
@@ -46,7 +46,7 @@ print(hits, wrong)
 
 
 @pytest.mark.timeout(300)
-def test_a_storage_stays_below_its_mark_with_many_writers_and_evictors(tmp_path: Path) -> None:
+def test_storage_stays_within_capacity_with_many_writers_and_evictors(tmp_path: Path) -> None:
     def begin(role: str, seed: int) -> subprocess.Popen[str]:
         arguments = [role, str(tmp_path / "kv"), str(SIZE), str(CAPACITY), str(TIMES), str(seed)]
         return subprocess.Popen([sys.executable, "-c", _WORK, *arguments], stdout=subprocess.PIPE, text=True)
@@ -58,10 +58,10 @@ def test_a_storage_stays_below_its_mark_with_many_writers_and_evictors(tmp_path:
         most = max(most, used(tmp_path / "kv"))
         time.sleep(0.02)
     (tmp_path / "ended").touch()
-    told = [each.communicate()[0].split() for each in running]
+    outputs = [each.communicate()[0].split() for each in running]
     assert all(each.returncode == 0 for each in running)
-    read, wrong = (sum(int(each[i]) for each in told[-2:]) for i in (0, 1))
-    print(f"{read} read, {wrong} wrong, at most {most / CAPACITY:.3f} of the capacity taken")
+    read, wrong = (sum(int(each[i]) for each in outputs[-2:]) for i in (0, 1))
+    print(f"{read} read, {wrong} wrong, peak use {most / CAPACITY:.3f} of the capacity")
     assert read > 20 and wrong == 0
     assert most <= CAPACITY
     assert used(tmp_path / "kv") > CAPACITY // 2

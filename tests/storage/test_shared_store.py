@@ -1,8 +1,9 @@
-"""Blocks in shared storage, of every kind: whole and the right one, or a miss."""
+"""On every kind of shared storage, a read returns either the complete, correct block or a miss."""
 
 from __future__ import annotations
 
 import errno
+import http.client
 import mmap
 import os
 import random
@@ -11,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,9 +20,9 @@ import xxhash
 
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedStore, name_of
+from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedStore, object_name
 from p2pkv.store.shared.objects import WrongLength
-from p2pkv.store.shared.urls import open_objects
+from p2pkv.store.shared.urls import open_backend
 from tests.cluster.agents import eventually
 
 SIZE = 100_000
@@ -42,13 +44,13 @@ def memory(content: bytes) -> memoryview:
     return pages
 
 
-def made(url: str, size: int = SIZE) -> SharedStore:
-    return SharedStore(open_objects(url), block_bytes=lambda namespace: size)
+def open_store(url: str, size: int = SIZE) -> SharedStore:
+    return SharedStore(open_backend(url), block_bytes=lambda namespace: size)
 
 
 @pytest.fixture
 def store(url: str) -> Iterator[SharedStore]:
-    store = made(url)
+    store = open_store(url)
     yield store
     store.objects.close()
 
@@ -59,7 +61,7 @@ def put(store: SharedStore, i: int, space: int = SPACE) -> bool:
 
 
 def get(store: SharedStore, i: int, space: int = SPACE) -> bytes | None:
-    """What a reader makes of it."""
+    """Read block ``i``. Return its bytes, or None on a miss or checksum mismatch."""
     [block] = store.pin(space, [key(i)], 1.0).blocks
     assert block is not None
     pages = memory(bytes(block.length))
@@ -68,17 +70,17 @@ def get(store: SharedStore, i: int, space: int = SPACE) -> bytes | None:
     return data if checksum and xxhash.xxh3_128_digest(data) == checksum else None
 
 
-def test_a_block_comes_back_on_every_node(url: str, store: SharedStore) -> None:
-    assert put(store, 1) and not put(store, 1), "it is there already"
-    other = made(url)
+def test_block_is_readable_from_another_node(url: str, store: SharedStore) -> None:
+    assert put(store, 1) and not put(store, 1), "the second write is skipped"
+    other = open_store(url)
     assert get(other, 1) == content(1)
     assert get(other, 2) is None
     assert get(other, 1, SPACE + 1) is None
     assert not other.paused and other.backoff.errors == 0 and other.counters.read_blocks == 1
 
 
-def test_a_large_block_comes_back(url: str) -> None:
-    store, data = made(url, 9 * MIB + 5), content(3, 9 * MIB + 5)
+def test_large_block_round_trips(url: str) -> None:
+    store, data = open_store(url, 9 * MIB + 5), content(3, 9 * MIB + 5)
     assert store.write(SPACE, key(3), memory(data), xxhash.xxh3_128_digest(data), lambda: True)
     [block] = store.pin(SPACE, [key(3)], 1.0).blocks
     assert block is not None
@@ -86,18 +88,18 @@ def test_a_large_block_comes_back(url: str) -> None:
     assert store.read(block, pages) == xxhash.xxh3_128_digest(data) and pages[: len(data)] == data
 
 
-def test_a_block_that_goes_while_it_is_written_is_not_there(store: SharedStore) -> None:
+def test_block_invalidated_during_write_is_not_stored(store: SharedStore) -> None:
     assert not store.write(SPACE, key(1), memory(content(1)), bytes(16), lambda: False)
-    assert get(store, 1) is None and not store.objects.exists(name_of(SPACE, key(1)))
+    assert get(store, 1) is None and not store.objects.exists(object_name(SPACE, key(1)))
 
 
 def test_an_object_under_another_name_is_deleted_and_never_served(store: SharedStore) -> None:
     put(store, 1)
     head, body = memoryview(bytearray(HEAD_BYTES)), memory(bytes(SIZE))[:SIZE]
-    assert store.objects.read(name_of(SPACE, key(1)), head, body)
-    store.objects.write(name_of(SPACE, key(2)), bytes(head), body, lambda: True)
+    assert store.objects.read(object_name(SPACE, key(1)), head, body)
+    store.objects.write(object_name(SPACE, key(2)), bytes(head), body, lambda: True)
     assert get(store, 2) is None and store.counters.bad_blocks == 1
-    assert not store.objects.exists(name_of(SPACE, key(2))) and get(store, 1) == content(1)
+    assert not store.objects.exists(object_name(SPACE, key(2))) and get(store, 1) == content(1)
 
 
 @pytest.mark.parametrize("length", [0, 5, 2 * SIZE])
@@ -105,117 +107,117 @@ def test_an_object_of_another_length_is_deleted_and_can_be_written_again(
     store: SharedStore, length: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.store.shared.cloud.RANGE_BYTES", SIZE // 2)
-    store.objects.write(name_of(SPACE, key(1)), b"", memoryview(bytes(length)), lambda: True)
+    store.objects.write(object_name(SPACE, key(1)), b"", memoryview(bytes(length)), lambda: True)
     assert get(store, 1) is None and (store.counters.bad_blocks, store.backoff.errors) == (1, 0)
     assert put(store, 1) and get(store, 1) == content(1)
 
 
 def test_blocks_of_a_layout_that_is_not_known_here_are_not_read(tmp_path: Path) -> None:
-    """They would seem to have another length, and be deleted."""
-    assert made(str(tmp_path), 0).pin(SPACE, [key(1)], 1.0).blocks == [None]
+    """With an unknown block size they would appear to have the wrong length and be deleted."""
+    assert open_store(str(tmp_path), 0).pin(SPACE, [key(1)], 1.0).blocks == [None]
 
 
 def test_a_note_of_another_length_is_replaced(store: SharedStore) -> None:
     store.objects.write(NOTE, b"", memoryview(b"{"), lambda: True)
-    assert store.look(10 * SIZE, 0).each
+    assert store.list_and_evict(10 * SIZE, 0).allowance_bytes
 
 
-def test_looking_finds_all_blocks_and_nothing_else(url: str, store: SharedStore) -> None:
+def test_listing_finds_only_blocks(url: str, store: SharedStore) -> None:
     for i in range(5):
         put(store, i)
     store.objects.write("notes.txt", b"", memoryview(b"somebody's"), lambda: True)
-    found = store.look(0, 0)
+    found = store.list_and_evict(0, 0)
     assert sorted(unpack_keys(found.keys)) == sorted(unpack_keys(index_keys(SPACE, [key(i) for i in range(5)])))
     size = 5 * (SIZE + HEAD_BYTES) + 10
     assert found.blocks == 5 and size <= found.bytes <= (1.4 * size if url.startswith("unix") else size)
     assert sorted(store.keys(SPACE)) == sorted(key(i) for i in range(5))
-    assert store.delete(SPACE, [key(0), key(9)]) == [key(0)] and store.look(0, 0).blocks == 4
+    assert store.delete(SPACE, [key(0), key(9)]) == [key(0)] and store.list_and_evict(0, 0).blocks == 4
 
 
-def test_a_full_storage_loses_what_was_not_used_for_longest(tmp_path: Path) -> None:
-    store = made(str(tmp_path / "kv"))
+def test_full_storage_evicts_least_recently_used(tmp_path: Path) -> None:
+    store = open_store(str(tmp_path / "kv"))
     for i in range(20):
         put(store, i)
-        os.utime(tmp_path / "kv" / name_of(SPACE, key(i)), (0, time.time() - 1000 + i))
-    assert get(store, 0) == content(0), "which renews it"
-    found = store.look(10 * SIZE, 0)
+        os.utime(tmp_path / "kv" / object_name(SPACE, key(i)), (0, time.time() - 1000 + i))
+    assert get(store, 0) == content(0), "the read also refreshes the block's last use"
+    found = store.list_and_evict(10 * SIZE, 0)
     assert found.bytes <= 9 * (SIZE + HEAD_BYTES) and found.blocks == 8
     assert [i for i in range(20) if get(store, i)] == [0, *range(13, 20)]
 
 
-def test_of_more_blocks_than_peers_take_those_used_last_are_named(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("p2pkv.store.shared.blocks.NAMED_MAX", 3)
-    store = made(str(tmp_path / "kv"))
+def test_only_most_recent_blocks_are_announced_beyond_the_limit(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("p2pkv.store.shared.blocks.ANNOUNCED_BLOCKS_MAX", 3)
+    store = open_store(str(tmp_path / "kv"))
     for i in range(8):
         put(store, i)
-        os.utime(tmp_path / "kv" / name_of(SPACE, key(i)), (0, time.time() - 1000 + i))
-    found = store.look(0, 0)
+        os.utime(tmp_path / "kv" / object_name(SPACE, key(i)), (0, time.time() - 1000 + i))
+    found = store.list_and_evict(0, 0)
     assert found.blocks == 8
     assert set(unpack_keys(found.keys)) == set(unpack_keys(index_keys(SPACE, [key(5), key(6), key(7)])))
 
 
-def test_nodes_write_only_what_there_is_room_for(url: str) -> None:
+def test_nodes_write_within_their_allowance(url: str) -> None:
     size = SIZE + HEAD_BYTES
-    nodes = [SharedStore(open_objects(url), block_bytes=lambda namespace: SIZE, bounded=True) for _ in range(2)]
-    assert not put(nodes[0], 0) and nodes[0].full, "nobody has looked yet"
+    nodes = [SharedStore(open_backend(url), block_bytes=lambda namespace: SIZE, bounded=True) for _ in range(2)]
+    assert not put(nodes[0], 0) and nodes[0].full, "there is no allowance before the first listing"
     came = []
     for look in range(6):
-        assert made(url).look(40 * size, 0, nodes=2).bytes <= 36 * size
+        assert open_store(url).list_and_evict(40 * size, 0, nodes=2).bytes <= 36 * size
         came.append([sum(put(node, 1000 * look + 100 * n + i) for i in range(30)) for n, node in enumerate(nodes)])
-        assert made(url).look(0, 0).bytes <= 40 * size
-    assert came[0] == [10, 10], "half of what is free, which is all"
-    assert min(map(sum, zip(*came[2:], strict=True))) >= 5, "both can go on"
+        assert open_store(url).list_and_evict(0, 0).bytes <= 40 * size
+    assert came[0] == [10, 10], "the nodes share half of the free space"
+    assert min(map(sum, zip(*came[2:], strict=True))) >= 5, "both nodes keep writing"
 
 
-def test_what_was_not_used_for_too_long_goes(tmp_path: Path) -> None:
-    store = made(str(tmp_path / "kv"))
+def test_unused_blocks_expire(tmp_path: Path) -> None:
+    store = open_store(str(tmp_path / "kv"))
     for i in range(5):
         put(store, i)
-        os.utime(tmp_path / "kv" / name_of(SPACE, key(i)), (0, time.time() - 1000 * i))
-    assert store.look(0, 2500).blocks == 3 and [i for i in range(5) if get(store, i)] == [0, 1, 2]
+        os.utime(tmp_path / "kv" / object_name(SPACE, key(i)), (0, time.time() - 1000 * i))
+    assert store.list_and_evict(0, 2500).blocks == 3 and [i for i in range(5) if get(store, i)] == [0, 1, 2]
 
 
-def test_unfinished_files_are_no_blocks_and_go_in_the_end(tmp_path: Path) -> None:
-    store = made(str(tmp_path / "kv"))
+def test_unfinished_files_are_ignored_and_eventually_deleted(tmp_path: Path) -> None:
+    store = open_store(str(tmp_path / "kv"))
     put(store, 1)
-    place = (tmp_path / "kv" / name_of(SPACE, key(1))).parent
+    place = (tmp_path / "kv" / object_name(SPACE, key(1))).parent
     for name, age_s in ("new", 0), ("old", 10_000):
         (place / f".new-{name}").write_bytes(b"half")
         os.utime(place / f".new-{name}", (0, time.time() - age_s))
-    assert store.look(0, 0).blocks == 1
+    assert store.list_and_evict(0, 0).blocks == 1
     assert sorted(file.name for file in place.iterdir() if file.name.startswith(".")) == [".new-new"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="NOT TESTED: only root can be two users")
 def test_agents_of_two_users_share_a_directory(tmp_path: Path) -> None:
     for each in (tmp_path, *tmp_path.parents):
-        if "pytest" in str(each):  # they are this user's alone
+        if "pytest" in str(each):  # pytest's directories are private to this user
             each.chmod(0o755)
     root = tmp_path / "kv"
     root.mkdir()
     root.chmod(0o777)
-    put(made(str(root)), 1)
+    put(open_store(str(root)), 1)
     child = os.fork()
     if not child:
         os.setuid(65534)
-        other = made(str(root))
-        ours = [i for i in range(2, 600) if name_of(SPACE, key(i))[:20] == name_of(SPACE, key(1))[:20]]
+        other = open_store(str(root))
+        ours = [i for i in range(2, 600) if object_name(SPACE, key(i))[:20] == object_name(SPACE, key(1))[:20]]
         os._exit(0 if get(other, 1) == content(1) and put(other, ours[0]) and put(other, 1000) else 1)
     assert os.waitpid(child, 0)[1] == 0
-    assert get(made(str(root)), 1000) == content(1000)
+    assert get(open_store(str(root)), 1000) == content(1000)
 
 
-def test_a_volume_s_own_directories_are_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_skips_snapshot_and_lost_found_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tmp_path.chmod(0o755)
-    put(made(str(tmp_path)), 1)
+    put(open_store(str(tmp_path)), 1)
     shutil.copytree(tmp_path / "v1", tmp_path / ".snapshot" / "hourly" / "v1")
     (tmp_path / "lost+found").mkdir(0)
     monkeypatch.chdir(tmp_path)
     if not (child := os.fork()):
         try:
-            if os.geteuid() == 0:  # who reads everything
+            if os.geteuid() == 0:  # root bypasses permissions
                 os.setuid(65534)
-            os._exit(0 if made(".").look(0, 0)[1:3] == (1, SIZE + HEAD_BYTES) else 1)
+            os._exit(0 if open_store(".").list_and_evict(0, 0)[1:3] == (1, SIZE + HEAD_BYTES) else 1)
         finally:
             os._exit(2)
     status = os.waitpid(child, 0)[1]
@@ -224,10 +226,10 @@ def test_a_volume_s_own_directories_are_passed_over(tmp_path: Path, monkeypatch:
 
 
 def test_a_directory_that_is_mounted_read_only_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = made(str(tmp_path))
+    store = open_store(str(tmp_path))
     put(store, 1)
     (unfinished := tmp_path / ".new-old").touch()
-    for file in unfinished, tmp_path / name_of(SPACE, key(1)):
+    for file in unfinished, tmp_path / object_name(SPACE, key(1)):
         os.utime(file, (0, 1))
 
     def refuse(*args: object) -> None:
@@ -235,12 +237,12 @@ def test_a_directory_that_is_mounted_read_only_is_read(tmp_path: Path, monkeypat
 
     monkeypatch.setattr(os, "utime", refuse)
     monkeypatch.setattr(os, "unlink", refuse)
-    assert store.look(0, 0).blocks == 1 and get(store, 1) == content(1)
+    assert store.list_and_evict(0, 0).blocks == 1 and get(store, 1) == content(1)
 
 
-def test_what_another_node_has_deleted_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """NFS says ESTALE instead of ENOENT."""
-    store = made(str(tmp_path / "kv"))
+def test_block_deleted_by_another_node_is_not_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """NFS reports ESTALE instead of ENOENT."""
+    store = open_store(str(tmp_path / "kv"))
     put(store, 1)
 
     def stale(*args: object) -> int:
@@ -251,43 +253,43 @@ def test_what_another_node_has_deleted_is_no_error(tmp_path: Path, monkeypatch: 
 
 
 def test_a_storage_of_format_1_opens(url: str) -> None:
-    """Written down byte for byte, as the first version that had it wrote it."""
+    """The object is spelled out byte for byte, as the first release with shared storage wrote it."""
     name = "v1/1122334455667788/a0/a0a1a2a3a4a5a6a7"
     head = bytes.fromhex(
         "7032706b760000018877665544332211050000000000000"  # magic, namespace, length
         "0"
-        "b5e9c1ad071b3e7fc779cfaa5e523818"  # of the bytes
+        "b5e9c1ad071b3e7fc779cfaa5e523818"  # checksum of the body
         "08a0a1a2a3a4a5a6a7"
     ).ljust(120, b"\0")
-    objects = open_objects(url)
+    objects = open_backend(url)
     objects.write(name, head + xxhash.xxh3_64_digest(head), memoryview(b"hello"), lambda: True)
-    store = made(url, 5)
+    store = open_store(url, 5)
     [block] = store.pin(SPACE, [bytes.fromhex("a0a1a2a3a4a5a6a7")], 1.0).blocks
     assert block is not None
     pages = memory(bytes(5))
     assert store.read(block, pages) == xxhash.xxh3_128_digest(b"hello") and pages[:5] == b"hello"
-    assert store.look(0, 0).blocks == 1
+    assert store.list_and_evict(0, 0).blocks == 1
 
 
-def test_a_block_that_is_in_use_stays_young(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where only writing makes it so."""
-    store = made(url)
+def test_read_refreshes_last_use_time(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This includes backends where only a write updates an object's timestamp."""
+    store = open_store(url)
     put(store, 1)
     [(_, _, before)] = store.objects.entries()
     if "redis" not in url:
         monkeypatch.setattr(store.objects, "renew_s", -1e9)
-    time.sleep(1.1)  # the clocks of object stores count whole seconds
+    time.sleep(1.1)  # object stores have timestamps with one-second resolution
     assert get(store, 1) == content(1)
-    eventually(lambda: next(iter(made(url).objects.entries())).used_at > before + 0.5)
+    eventually(lambda: next(iter(open_store(url).objects.entries())).used_at > before + 0.5)
     store.objects.close()
-    assert get(made(url), 1) == content(1)
+    assert get(open_store(url), 1) == content(1)
 
 
 @pytest.mark.parametrize("size", [1_000, 1_001, 3_000, 3_500])
 @pytest.mark.parametrize("url", ["s3"], indirect=True)
 def test_an_object_that_is_read_in_ranges_is_whole(url: str, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pkv.store.shared.cloud.RANGE_BYTES", 1_000)
-    objects, data = open_objects(url), random.Random(size).randbytes(size)
+    objects, data = open_backend(url), random.Random(size).randbytes(size)
     head, body = memoryview(bytearray(4)), memoryview(bytearray(size))
     assert objects.read("ranges", head, body) is None
     assert objects.write("ranges", b"head", memoryview(data), lambda: True)
@@ -298,7 +300,7 @@ def test_an_object_that_is_read_in_ranges_is_whole(url: str, size: int, monkeypa
 
 @pytest.mark.parametrize("url", ["s3"], indirect=True)
 def test_a_bucket_never_holds_the_bytes_of_a_reused_slot(store: SharedStore) -> None:
-    name, slot, seen = name_of(SPACE, key(1)), memory(content(1)), []
+    name, slot, seen = object_name(SPACE, key(1)), memory(content(1)), []
 
     def reused() -> bool:
         seen.append(store.objects.exists(name))
@@ -309,7 +311,7 @@ def test_a_bucket_never_holds_the_bytes_of_a_reused_slot(store: SharedStore) -> 
 
 @pytest.mark.parametrize("url", ["s3"], indirect=True)
 def test_a_block_that_is_deleted_during_its_upload_does_not_stay(store: SharedStore) -> None:
-    name = name_of(SPACE, key(1))
+    name = object_name(SPACE, key(1))
     assert not store.write(SPACE, key(1), memory(content(1)), bytes(16), lambda: not store.objects.exists(name))
     assert not store.objects.exists(name)
 
@@ -333,9 +335,60 @@ def test_renewing_restores_neither_a_deleted_block_nor_a_bad_one(store: SharedSt
 
 def test_a_directory_interns_no_names_of_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python 3.12 never frees an interned string: an agent would grow with every block that it has seen."""
-    store, interned = made(str(tmp_path)), []
+    store, interned = open_store(str(tmp_path)), []
     store.objects.renew_s = -1.0
     monkeypatch.setattr(sys, "intern", lambda text: interned.append(text) or text)
     assert put(store, 1) and get(store, 1) == content(1)
     assert store.keys(SPACE) == store.delete(SPACE, [key(1)]) == [key(1)]
     assert [text for text in interned if text == key(1).hex() or text.startswith(".new-")] == []
+
+
+def test_objects_that_only_resemble_blocks_are_never_announced_or_deleted(store: SharedStore) -> None:
+    put(store, 1)
+    name = object_name(SPACE, key(2))
+    folder, _, file = name.rpartition("/")
+    strays = [f"{name}.bak", f"{name}~", f"{folder}/.nfs0001", f"{folder}/{file[:2]}", f"{name}{'00' * 40}"]
+    strays += [f"v1/{SPACE:016x}/backup/{file}", f"v1/-1/{file[:2]}/{file}", f"{folder}/{file.upper()}", ".DS_Store"]
+    for stray in strays:
+        store.objects.write(stray, b"", memoryview(b"mine"), lambda: True)
+    assert store.list_and_evict(0, 0).blocks == 1
+    assert store.list_and_evict(1_000, 0).blocks == 0, "every block is evicted"
+    assert all(map(store.objects.exists, strays))
+
+
+def test_only_p2pkv_s_own_unfinished_files_are_deleted(tmp_path: Path) -> None:
+    (stray := tmp_path / ".new-plans").touch()
+    os.utime(stray, (0, 1))
+    open_store(str(tmp_path)).list_and_evict(0, 0)
+    assert stray.exists()
+
+
+@pytest.mark.parametrize("stray", ["", "v1/", "v1_$folder$", "/x", "v1//x", "a/../b"])
+@pytest.mark.parametrize("url", ["s3"], indirect=True)
+def test_folder_markers_and_odd_names_do_not_break_a_listing(url: str, store: SharedStore, stray: str) -> None:
+    put(store, 1)
+    with closing(http.client.HTTPConnection(os.environ["AWS_ENDPOINT_URL"].removeprefix("http://"))) as server:
+        server.request("PUT", f"{url.removeprefix('s3:/')}/{stray}", b"")
+        assert server.getresponse().status == 200
+    assert store.list_and_evict(0, 0).blocks == 1
+
+
+def test_a_bad_object_that_cannot_be_deleted_is_overwritten(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = SharedStore(open_backend(url), block_bytes=lambda namespace: SIZE, present=lambda namespace, keys: b"\1")
+    store.objects.write(object_name(SPACE, key(1)), b"", memoryview(b"junk"), lambda: True)
+
+    def refuse(names: object) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr(store.objects, "delete", refuse)
+    assert get(store, 1) is None and store.present(SPACE, [key(1)]) == b"\0"
+    assert put(store, 1) and store.present(SPACE, [key(1)]) == b"\1" and get(store, 1) == content(1)
+
+
+def test_a_write_that_hangs_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.store.backoff.HUNG_S", 0.0)
+    store = open_store(str(tmp_path))
+    store.write(SPACE, key(1), memory(content(1)), bytes(16), lambda: store.backoff.check_hangs() or False)
+    store.backoff.check_hangs()
+    failure = store.backoff.health.writes
+    assert failure is not None and failure.errors == 1 and "no response" in failure.last_error

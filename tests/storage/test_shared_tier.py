@@ -1,4 +1,4 @@
-"""Real agents with shared storage: a block is there for nodes that never saw it, whoever is alive."""
+"""Real agents with shared storage: any node can read a stored block, even after its writer has exited."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from p2pkv.client import Cache
 from p2pkv.store.shared.blocks import NOTE
 from p2pkv.store.shared.room import read_note
-from p2pkv.store.shared.urls import open_objects
+from p2pkv.store.shared.urls import open_backend
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
@@ -32,15 +32,15 @@ def cluster() -> Iterator[Cluster]:
 
 
 def start(cluster: Cluster, url: str, *seeds: str, **settings: object) -> AgentProcess:
-    """An agent that may write: somebody has looked how much room there is."""
+    """Start an agent and wait for the capacity note, which allows it to write."""
     shared = {"shared.url": url, "shared.write": "all"}
     agent = cluster.launch(capacity="32MiB", seeds=seeds, settings=shared | settings).ready()
-    eventually(lambda: open_objects(url).exists(NOTE))
+    eventually(lambda: open_backend(url).exists(NOTE))
     return agent
 
 
 def read(cache: Cache, keys: list[bytes]) -> int:
-    """How many of them come; all that do are right."""
+    """Read blocks, verify their bytes and return the number of hits."""
     out = [bytearray(BLOCK) for _ in keys]
     statuses = cache.get_statuses(keys, out, 10_000)
     for key, block, status in zip(keys, out, statuses, strict=True):
@@ -49,7 +49,7 @@ def read(cache: Cache, keys: list[bytes]) -> int:
 
 
 def written(agent: AgentProcess, blocks: int) -> None:
-    """Wait until what has to go next is in the storage, so many blocks at least."""
+    """Wait until the agent has written at least ``blocks`` blocks to shared storage and has none queued."""
     eventually(lambda: agent.metric("p2pkv_shared_written_blocks_total") >= blocks, 20.0)
     eventually(lambda: agent.metric("p2pkv_shared_waiting_blocks") == 0, 20.0)
 
@@ -57,29 +57,29 @@ def written(agent: AgentProcess, blocks: int) -> None:
 def test_a_fresh_cell_has_what_an_earlier_one_wrote(cluster: Cluster, url: str) -> None:
     agent = start(cluster, url)
     keys = new_keys(12)
-    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
-    assert agent.terminate() == 0, "it writes what is in memory before it goes"
+    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
+    assert agent.terminate() == 0, "the agent flushes its memory to storage on shutdown"
     first = start(cluster, url)
     second = start(cluster, url, first.address)
-    for agent in first, second:  # one of them has looked, the other one was told
+    for agent in first, second:  # one lists the storage, the other learns through gossip
         cache = agent.open(LAYOUT)
         visible(cache, keys)
         assert cache.match(keys).local == 0 and read(cache, keys) == 12
     eventually(lambda: first.metric("p2pkv_shared_keeper") + second.metric("p2pkv_shared_keeper") == 1)
-    assert first.metric("p2pkv_shared_read_blocks_total") == 12, "and the other one has them from its memory"
+    assert first.metric("p2pkv_shared_read_blocks_total") == 12, "the second agent reads from the first one's memory"
 
 
 def test_a_storage_that_was_emptied_takes_blocks_again_at_once(cluster: Cluster, tmp_path: Path) -> None:
-    objects, looks = open_objects(url := str(tmp_path / "kv")), set()
+    objects, looks = open_backend(url := str(tmp_path / "kv")), set()
     agent = start(cluster, url, **{"shared.write": "through"})
-    eventually(lambda: looks.add(read_note(objects, NOTE)) or len(looks) > 1, 30.0, why="the next look is in a minute")
+    eventually(lambda: looks.add(read_note(objects, NOTE)) or len(looks) > 1, 30.0, why="the startup listings are done")
     shutil.rmtree(tmp_path / "kv" / "v1")
     keys = new_keys(2)
-    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     written(agent, 2)
 
 
-def test_what_left_memory_is_served_from_the_shared_storage(cluster: Cluster, url: str) -> None:
+def test_blocks_evicted_from_memory_are_served_from_shared_storage(cluster: Cluster, url: str) -> None:
     agent = start(cluster, url)
     cache, keys = agent.open(LAYOUT), new_keys(60)
     for i, key in enumerate(keys):
@@ -87,7 +87,7 @@ def test_what_left_memory_is_served_from_the_shared_storage(cluster: Cluster, ur
         written(agent, i - 30)
     eventually(lambda: cache.match(keys).anywhere == len(keys))
     for first in range(0, 60, 5):
-        eventually(lambda: agent.metric("p2pkv_shared_waiting_blocks") == 0)  # what has to go for these is written
+        eventually(lambda: agent.metric("p2pkv_shared_waiting_blocks") == 0)  # eviction candidates are written
         assert read(cache, keys[first : first + 5]) == 5
 
 
@@ -102,12 +102,10 @@ def test_evicted_blocks_are_gone_from_the_shared_storage(cluster: Cluster, tmp_p
     ended = command("evict", "--model", "shared", "--json", agent=agent, P2PKV_HTTP_TOKENS=str(tokens))
     assert json.loads(ended.stdout)["blocks"] == 40, ended.stderr
     eventually(lambda: cache.match(keys).anywhere == 0)
-    assert sorted(file.name for file in kv.rglob("*") if file.is_file()) == ["layout.json", "used.json"]
+    assert {file.name for file in kv.rglob("*") if file.is_file()} - {"changed"} == {"layout.json", "used.json"}
 
 
-def test_a_full_storage_makes_room_for_what_comes_and_never_holds_more_than_it_may(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_full_storage_evicts_and_stays_within_capacity(cluster: Cluster, tmp_path: Path) -> None:
     kv = tmp_path / "kv"
     agent = start(cluster, str(kv), **{"shared.capacity": "40MiB"})
     cache = agent.open(LAYOUT)
@@ -125,9 +123,9 @@ def test_a_full_storage_makes_room_for_what_comes_and_never_holds_more_than_it_m
 
 @pytest.mark.parametrize("url", ["s3"], indirect=True)
 def test_a_block_that_is_written_through_is_uploaded_once(cluster: Cluster, url: str) -> None:
-    """Although it is also among the next to go."""
+    """The block is also an eviction candidate, which must not cause a second upload."""
     agent = start(cluster, url, **{"shared.write": "through"})
     keys = new_keys(8)
-    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK)))
+    assert all(agent.open(LAYOUT).put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
     written(agent, 8)
     assert agent.metric("p2pkv_shared_written_blocks_total") == 8

@@ -1,7 +1,7 @@
-"""An engine as programs of every version could be written: SOCKET SOCKET, of two agents.
+"""A minimal engine that works with every client version. Arguments: the sockets of two agents.
 
-Puts blocks at the first and reads them at the second, by every way, until its input ends. Prints a line for each round:
-"hit" if all came, else "miss". Ends with an error if a byte is wrong.
+Until stdin closes, it puts blocks on the first agent and reads them from the second with both ``get_into`` and
+``load``. Each round prints "hit" if all blocks arrived and "miss" otherwise. A wrong byte fails the process.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""Prints what programs may lean on in the p2pkv that this interpreter imports, a line each. Runs in every version."""
+"""Print the public interface of the importable p2pkv, one item per line. Must run under every released version."""
 
 import importlib.util
 import inspect
@@ -51,7 +51,8 @@ def client():
 
 
 def tier_options():
-    path = Path(p2pkv.__file__).with_name("connectors") / "_vllm_options.py"
+    connectors = Path(p2pkv.__file__).with_name("connectors")
+    [path] = [*connectors.glob("_vllm_options.py"), *connectors.glob("vllm/common/options.py")]  # released, current
     spec = importlib.util.spec_from_file_location("options", path)
     module = sys.modules["options"] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)

@@ -1,8 +1,9 @@
-"""This version beside each released one, built from its commit: what is promised in ``docs/compatibility.md``."""
+"""Test the guarantees in ``docs/compatibility.md`` against each released version, built from its commit."""
 
 import contextlib
 import json
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -10,33 +11,52 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Cluster, eventually
+from tests.cluster.agents import Cluster, eventually, visible
+from tests.cluster.blocks import new_keys
+from tests.pages.engine import LAYOUT, Engine
+from tests.upgrade import declared, stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
-RELEASED = {"0.1.0": "b46ba25"}
+RELEASED = {"0.1.0": "b46ba25", "1.0.0": "80344df"}
+since_1_0 = pytest.mark.parametrize("source", [name for name in RELEASED if name != "0.1.0"], indirect=True)
+"""0.1.0 had no disk tier, no shared storage and no page connector, and shares no blocks with later agents."""
 OLD = {"store.prefault": None}
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 INTERNAL = re.compile(r"client \w+\.(load_here|loads_here|wake|forget|memory|FIELDS|DEFAULTS)\b")
-"""Without an underscore, and in no page of the client's manual: calls between the client's own classes."""
+"""Undocumented client members that lack a leading underscore but are only used between the client's own classes."""
 
 
 @pytest.fixture(scope="module", params=RELEASED)
-def released(request):
-    """The directory that the release is installed in; built once."""
-    home = ROOT / ".cache" / "released" / request.param
-    if not (home / "site").exists():
-        (home / "source").mkdir(parents=True, exist_ok=True)
-        archive = subprocess.run(["git", "archive", RELEASED[request.param]], cwd=ROOT, capture_output=True, check=True)
-        subprocess.run(["tar", "x"], cwd=home / "source", input=archive.stdout, check=True)
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", home / "site"]
-        subprocess.run([*install, home / "source"], check=True)
-    return home / "site"
+def source(request):
+    """The release's source tree, extracted once."""
+    version, commit = request.param, RELEASED[request.param]
+    tree = ROOT / ".cache" / "released" / version / "source"
+    if not tree.exists():
+        archive = shutil.which("git") and subprocess.run(
+            ["git", "archive", commit], cwd=ROOT, capture_output=True, check=False
+        )
+        if not archive or archive.returncode:
+            pytest.skip(f"NOT TESTED: {version} is built from commit {commit}, which needs git and a full clone")
+        (partial := tree.with_suffix(".partial")).mkdir(parents=True, exist_ok=True)
+        subprocess.run(["tar", "x"], cwd=partial, input=archive.stdout, check=True)
+        partial.rename(tree)
+    return tree
+
+
+@pytest.fixture
+def released(source):
+    """The directory that the release is installed in, built once."""
+    site = source.with_name("site")
+    if not site.exists():
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", site, source]
+        subprocess.run(install, check=True)
+    return site
 
 
 def running_in(site, code):
-    """Arguments of an interpreter that imports the p2pkv in ``site``. With its site hooks it would import this one."""
+    """Return interpreter arguments that run ``code`` with the p2pkv in ``site``. Site hooks would import this tree."""
     paths = [str(site), sysconfig.get_path("purelib")]
     check = f"import p2pkv; assert p2pkv.__file__.startswith({str(site / 'p2pkv')!r})"
     return ["-S", "-c", f"import runpy, sys; sys.path = {paths!r} + sys.path[1:]; {check}; {code}"]
@@ -52,7 +72,7 @@ def agent_of(site):
 
 @contextlib.contextmanager
 def engine(site, writer, reader, log):
-    """Runs ``engine.py``; gives what waits for a round that begins from now on and has all its blocks."""
+    """Run ``engine.py``. Yield a function that waits for a new round in which every block is a hit."""
 
     def hits():
         before = len(log.read_text().split()) + 1
@@ -77,8 +97,21 @@ def test_every_command_flag_setting_option_and_call_is_still_there(released):
         set(subprocess.check_output(script_in(site, "surface.py"), text=True).splitlines()) for site in (released, ROOT)
     )
     assert {line.split()[0] for line in then} == {"command", "flag", "setting", "client", "error", "option"}
-    assert "command p2pkv router" in now - then, "two versions were asked"
     assert sorted(line for line in then - now if not INTERNAL.match(line)) == []
+
+
+def test_every_documented_import_path_and_entry_point_is_still_there(source):
+    then = declared.documented_imports(source)
+    assert "p2pkv.connectors.vllm:P2PKVTier" in then
+    assert sorted(then - set(declared.importable(ROOT, with_imported=True))) == []
+    assert sorted(declared.entry_points(source) - declared.entry_points(ROOT)) == []
+
+
+@since_1_0
+@pytest.mark.parametrize("names", [declared.chart_values, declared.metrics])
+def test_every_chart_value_and_documented_metric_is_still_there(source, names):
+    assert len(then := names(source)) > 50
+    assert sorted(then - names(ROOT)) == []
 
 
 def test_every_route_and_metric_is_still_there(released, tmp_path):
@@ -98,14 +131,14 @@ def test_every_route_and_metric_is_still_there(released, tmp_path):
     assert sorted(then - offered(ROOT)) == []
 
 
-def test_a_cell_is_upgraded_under_a_released_engine_and_goes_back(released, tmp_path):
+def test_cell_upgrades_and_rolls_back_under_a_released_engine(released, tmp_path):
     def become(agent, site):
         node = agent.node
         assert agent.terminate() == 0
         agent.program = agent_of(site)
         agent.arguments += ["--seed", (b if agent is a else a).address]
         agent.launch()
-        assert agent.ready().node == node, "the state directory is understood"
+        assert agent.ready().node == node, "the node id must be restored from the state directory"
         cluster.connected()
 
     with Cluster() as cluster:
@@ -124,3 +157,53 @@ def test_a_cell_is_upgraded_under_a_released_engine_and_goes_back(released, tmp_
             become(a, released)
             hits()
         assert not any("Traceback" in agent.log_path.read_text() for agent in (a, b))
+
+
+@since_1_0
+def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released, tmp_path):
+    with Cluster() as cluster:
+        [old] = cluster.start(program=agent_of(released))
+        [new] = cluster.start(seeds=(old.address,))
+        cluster.connected()
+        for writer, reader in ((old, new), (new, old)):
+            with engine(released, writer, reader, tmp_path / "rounds") as hits:
+                hits()
+        assert not any("Traceback" in agent.log_path.read_text() for agent in (old, new))
+
+
+@since_1_0
+def test_a_released_engine_shares_its_pages_through_this_agent(source, released, cluster):
+    """The release's own test engine fills pages. The agent saves them, and an engine of this version loads them."""
+    [agent], keys = cluster.start(), new_keys(8)
+    code = f"sys.path.insert(1, {str(source)!r}); runpy.run_module('tests.pages.engine', run_name='__main__')"
+    with subprocess.Popen([sys.executable, *running_in(released, code)], stdin=subprocess.PIPE, text=True) as old:
+        print((agent.socket, {"ranks": 2, "save": True}), (keys, list(range(8))), sep="\n", file=old.stdin, flush=True)
+        visible(cache := agent.open(LAYOUT), keys, 60)
+        eventually(lambda: cache.match(keys).local == len(keys), 60, why="its pages are saved")
+    with contextlib.closing(Engine(agent.socket)) as new:
+        assert new.load(keys, range(8))
+
+
+@since_1_0
+@pytest.mark.parametrize(("tier", "location"), [("disk", "path"), ("shared", "url")])
+@pytest.mark.parametrize("created_by", ["release", "this version"])
+def test_stored_blocks_survive_an_upgrade_and_a_rollback(released, tmp_path, tier, location, created_by):
+    """The two versions take turns on one directory. Each reads all that was written before, and adds a batch."""
+    settings = {f"{tier}.{location}": tmp_path / tier, f"{tier}.capacity": "256MiB", f"{tier}.write": "through"}
+    settings |= {"state_dir": tmp_path / "state"}
+    (tmp_path / tier).mkdir()
+    batches = []
+    for site in (released, ROOT, released) if created_by == "release" else (ROOT, released, ROOT):
+        with Cluster() as cluster:
+            [agent] = cluster.start(program=agent_of(site), settings=settings)
+            client = [*script_in(site, "stored.py"), agent.socket]
+            if batches:
+                assert subprocess.run([*client, "check", *batches], check=False).returncode == 0, agent.log()
+            if tier == "shared":  # an agent writes nothing until the storage's free space is known
+                eventually((tmp_path / tier / "v1" / "used.json").exists, 60)
+            batches.append(f"batch {len(batches)}")
+            subprocess.run([*client, "put", batches[-1]], check=True)
+            written = f"p2pkv_{tier}_written_blocks_total"
+            eventually(lambda a=agent, name=written: a.metric(name) >= stored.BLOCKS, 60, why="the batch is written")
+            assert agent.terminate() == 0
+            assert "Traceback" not in agent.log()

@@ -5,7 +5,7 @@
         keys = keys_of(prompt=1, chunks=3)
         engine.store(engine.request("a", keys), keys, [11, 12, 13])
 
-All of it is real but the model's class, which nobody runs, and the worker: the test writes into the primary tier's
+Everything is real except the model's class, which never runs, and the worker: the test writes into the primary tier's
 chunks what a worker would have copied there. PYTHONPATH decides which vLLM that is, so a process has one version;
 ``make test-vllm-versions`` runs these tests once for each of .vllm-sources.
 """
@@ -44,15 +44,15 @@ LAYERS: Final = 2
 KV_HEADS: Final = 2
 HEAD_SIZE: Final = 16
 CHUNK_BYTES: Final = CHUNK_TOKENS * LAYERS * 2 * KV_HEADS * HEAD_SIZE * 4
-"""Keys and values in float32: 32 KiB."""
+"""The size of one chunk of keys and values in float32: 32 KiB."""
 
 KV_CACHE_LAYOUT: Final = "LBNHC"
 
 CHUNKS: Final = 64
-"""In the primary tier."""
+"""The number of chunks in the primary tier."""
 
 PATIENCE_MS: Final = 20_000
-"""Of engines with their agents: these share the machine with all other tests."""
+"""The engines' lookup timeout. It is generous because other tests share the machine."""
 
 ARCHITECTURE: Final = "TestForCausalLM"
 MODEL: Final = {
@@ -64,7 +64,7 @@ MODEL: Final = {
 
 
 class _Model(torch.nn.Module):
-    """What vLLM wants to see of a model that generates text. A real one costs ten seconds of imports."""
+    """The minimal interface of a text generation model. Importing a real one takes ten seconds."""
 
     def __init__(self, *, vllm_config: VllmConfig, prefix: str = "") -> None:
         raise NotImplementedError
@@ -83,7 +83,7 @@ ModelRegistry.register_model(ARCHITECTURE, _Model)
 
 
 def make_model(folder: Path, name: str = "model", *, seed: int = 0, **config: Any) -> Path:
-    """A model's folder: ``config`` over :data:`MODEL`, and weights that follow from ``seed``."""
+    """Write a model directory: ``config`` overrides :data:`MODEL`, and ``seed`` determines the weights."""
     path = folder / name
     path.mkdir(parents=True, exist_ok=True)
     (path / "config.json").write_text(json.dumps(MODEL | config))
@@ -183,7 +183,7 @@ class Engine:
         return np.asarray(self.manager.primary_tier.get_kv_memoryview()).view(np.uint8)
 
     def request(self, name: str, keys: Sequence[bytes], **fields: Any) -> ReqContext:
-        """A new request whose chunks have these keys."""
+        """Create a request whose chunks have these keys."""
         context = ReqContext(req_id=name, **fields)
         for number, key in enumerate(keys):
             context.set_offload_key_position(key, CHUNK_TOKENS * (number + 1))
@@ -191,17 +191,17 @@ class Engine:
         return context
 
     def found(self, request: ReqContext, keys: Sequence[bytes]) -> list[LookupResult]:
-        """The lookups of a step that is not over yet."""
+        """Look up chunks without ending the step."""
         return [self.manager.lookup(key, request) for key in keys]
 
     def lookup(self, request: ReqContext, keys: Sequence[bytes]) -> list[LookupResult]:
-        """One step that asks for these chunks."""
+        """Look up chunks in one complete step."""
         found = self.found(request, keys)
         self.step()
         return found
 
     def step(self, *, new: Iterable[str] = (), preempted: Iterable[str] = ()) -> None:
-        """The end of a step."""
+        """End the current step."""
         self.manager.on_schedule_end(ScheduleEndContext(list(new), list(preempted)))
 
     def settled(self, request: ReqContext, keys: Sequence[bytes]) -> list[LookupResult]:
@@ -217,7 +217,7 @@ class Engine:
         return found
 
     def store(self, request: ReqContext, keys: Sequence[bytes], blocks: Sequence[int]) -> None:
-        """Chunks that were computed: they get a slot each, filled with one value each, and go to the tiers."""
+        """Store computed chunks: give each a slot, fill it with one value, and offer it to the tiers."""
         trigger = {"trigger": offload.StoreTrigger.ON_COMPUTE} if hasattr(offload, "StoreTrigger") else {}
         prepared = self.manager.prepare_store(keys, request, **trigger)
         assert prepared is not None
@@ -227,7 +227,7 @@ class Engine:
         self.manager.complete_store(keys, request, **trigger)
 
     def idle(self) -> None:
-        """Step until no transfer is under way."""
+        """Step until no transfer is in flight."""
 
         def steps() -> bool:
             self.step()
@@ -236,7 +236,7 @@ class Engine:
         eventually(steps, why="transfers end")
 
     def contents(self, request: ReqContext, keys: Sequence[bytes]) -> list[int]:
-        """What the chunks of a request hold, as the worker would read it."""
+        """Return the contents of a request's chunks, as the worker would read them."""
         spec = self.manager.prepare_load(keys, request)
         values = [set(self.memory[slot].tolist()) for slot in spec.chunk_ids]
         self.manager.complete_load(keys, request)
@@ -244,17 +244,17 @@ class Engine:
         return [value.pop() for value in values]
 
     def finish(self, request: ReqContext) -> None:
-        """The request is over."""
+        """Finish a request."""
         self.manager.on_request_finished(request)
 
     def reset(self) -> None:
-        """Forget the whole cache, as vLLM does to sleep and for new weights; no worker has anything in flight here."""
+        """Reset the cache, as vLLM does for sleep and for new weights. No worker has transfers in flight."""
         self.manager.reset_cache()
         if hasattr(self.manager, "on_reset_flushed"):
             self.manager.on_reset_flushed()
 
     def close(self) -> None:
-        """The engine ends. Idempotent."""
+        """Shut down the engine. Idempotent."""
         if not self._closed:
             self._closed = True
             self.manager.shutdown()
@@ -267,5 +267,5 @@ class Engine:
 
 
 def keys_of(prompt: int, chunks: int, *, group: int = 0) -> list[bytes]:
-    """Keys of a prompt's chunks."""
+    """Return the keys of a prompt's chunks."""
     return [make_offload_key(bytes([prompt, n]) * 16, group) for n in range(chunks)]

@@ -27,7 +27,7 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
 
-from p2pkv.connectors._vllm_workers import examine
+from p2pkv.connectors.vllm.common.workers import inspect_worker
 from tests.cuda import standin
 from tests.cuda.gpu_cache import GpuCache
 from tests.vllm.engine import BLOCK_TOKENS, HEAD_SIZE, KV_HEADS, LAYERS, PATIENCE_MS, make_config, make_kv_cache
@@ -77,6 +77,7 @@ class Executor:
         shape = (ranks, LAYERS, cache.num_blocks, KV_HEADS // ranks, BLOCK_TOKENS, 2 * HEAD_SIZE)
         self.kv = (GpuCache if standin.ACTIVE else HostCache)(shape, by_heads)
         self.workers, self.runners, self._aggregator = [], [], KVOutputAggregator(ranks)
+        self.processes = [None] * ranks  # vLLM's worker objects, which only engines with several shards need
         for rank, own in enumerate(self.kv.ranks):
             config.parallel_config.rank = rank
             layers = {name: own[n] for group in cache.kv_cache_groups for n, name in enumerate(group.layer_names)}
@@ -86,12 +87,12 @@ class Executor:
                     self.runners.append(ActiveKVConnector(config, layers))
 
     def collective_rpc(self, method, args=()):
-        if method is examine or isinstance(method, str):
-            return [(examine(None, False)[0], str(self.weights))] * len(self.workers)
+        if method is inspect_worker or isinstance(method, str):
+            return [(inspect_worker(None, False)[0], str(self.weights))] * len(self.workers)
         answers = []
-        for worker in self.workers:
-            with patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", worker):
-                answers.append(method(None, *args))
+        for rank, worker in enumerate(self.workers):
+            with self.kv.on(rank), patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", worker):
+                answers.append(method(self.processes[rank], *args))
         return answers
 
     def execute_model(self, planned, scheduler, wait):
@@ -117,7 +118,7 @@ class Executor:
         return self._aggregator.aggregate(self.on_each_rank(post_forward))
 
     def while_device_runs(self, runner):
-        """For tests to replace."""
+        """Do nothing. Tests replace this to act while the device runs a step."""
 
     def on_each_rank(self, call):
         results = []
@@ -155,14 +156,17 @@ class PagedEngine:
         config.cache_config.num_gpu_blocks = blocks
         cache = make_kv_cache(windows, blocks=blocks)
         self.model_executor = Executor(config, cache, windows, by_heads)
+        self._start_scheduler(config, cache, BLOCK_TOKENS, BLOCK_TOKENS)
+
+    def _start_scheduler(self, config, cache, block_tokens, hash_tokens):
         try:
-            self.scheduler = Scheduler(config, cache, StructuredOutputManager(config), BLOCK_TOKENS, BLOCK_TOKENS)
+            self.scheduler = Scheduler(config, cache, StructuredOutputManager(config), block_tokens, hash_tokens)
         except BaseException:
             self.close()
             raise
         self.pool = self.scheduler.kv_cache_manager.block_pool
         kv_cache_utils.init_none_hash(algorithm := get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo))
-        self._hasher = kv_cache_utils.get_request_block_hasher(BLOCK_TOKENS, algorithm)
+        self._hasher = kv_cache_utils.get_request_block_hasher(hash_tokens, algorithm)
 
     def add(self, prompt, max_tokens=1, **sampling):
         params = SamplingParams(max_tokens=max_tokens, ignore_eos=True, **sampling)
@@ -177,7 +181,7 @@ class PagedEngine:
             time.sleep(0.001)  # as vLLM's own loop does
 
     def computes(self, *prompts):
-        """Runs until it is idle; how many tokens it had to compute."""
+        """Run until the engine is idle, and return the number of tokens that it computed."""
         before, deadline = self.model_executor.computed, time.monotonic() + 60
         requests = [self.add(prompt) for prompt in prompts]
         while self.scheduler.has_requests():

@@ -16,9 +16,9 @@ with warnings.catch_warnings():
     from tests.vllm.engine import make_model
     from tests.vllm.paged_engine import PagedEngine, connector
 
-from p2pkv.connectors._vllm_pace import PrefillPace
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.errors import ConfigError, LayoutMismatch
 from tests.cluster.agents import Cluster, eventually
 from tests.cluster.transports import HAVE_NIXL
@@ -31,7 +31,7 @@ _seeds = itertools.count()
 
 
 def prompt_of(tokens=165):
-    """By default ten blocks and five tokens."""
+    """Return a prompt, by default of ten blocks and five tokens."""
     return random.Random(next(_seeds)).choices(range(2, 128), k=tokens)
 
 
@@ -42,7 +42,7 @@ def agents():
 
 
 class Fleet:
-    """Engines of a model that no other test has."""
+    """Starts engines of a model that no other test uses."""
 
     def __init__(self, agents, folder):
         self.agents, self.engines, self.name = agents, [], f"model {next(_seeds)}"
@@ -54,7 +54,7 @@ class Fleet:
         return self.engines[-1]
 
     def seen(self, prompt, medium="longest_matched"):
-        """The tokens that B's agent tells routers of."""
+        """Return the number of cached tokens that B's agent reports to routers."""
         _, body = self.agents[B].http("/query", body=json.dumps({"model": self.name, "token_ids": prompt}).encode())
         return max((found[medium] for nodes in json.loads(body).values() for found in nodes.values()), default=0)
 
@@ -80,7 +80,7 @@ def test_a_prefix_in_another_engines_pages_is_not_computed(fleet, there, here):
     assert not DIRECT or fleet.agents[B].metric("p2pkv_blocks") == before
 
 
-def test_pages_that_are_not_whole_heads_are_shared_at_equal_tensor_parallelism_only(fleet):
+def test_non_head_major_pages_require_equal_tensor_parallelism(fleet):
     prompt = fleet.computed_by(fleet.start(A, by_heads=False))
     assert fleet.start(B, by_heads=False).computes(prompt) == 5
     with pytest.raises(LayoutMismatch, match="tp1"):
@@ -88,21 +88,21 @@ def test_pages_that_are_not_whole_heads_are_shared_at_equal_tensor_parallelism_o
 
 
 @pytest.mark.parametrize("windows", [(None, 40), (40, None)])
-def test_of_a_sliding_window_only_the_last_blocks_are_loaded(fleet, windows):
+def test_sliding_window_loads_only_its_last_blocks(fleet, windows):
     a, b = fleet.start(A, windows=windows), fleet.start(B, windows=windows, ranks=2)
     before = fleet.agents[B].metric("p2pkv_pulled_blocks_total")
     assert b.computes(fleet.computed_by(a)) == 5
     assert fleet.agents[B].metric("p2pkv_pulled_blocks_total") - before == 10 + 3
 
 
-def test_only_what_follows_the_engines_own_prefix_is_loaded_and_the_last_token_never(fleet):
+def test_load_skips_the_local_prefix_and_the_last_token(fleet):
     a, b = fleet.start(A), fleet.start(B)
     prompt = fleet.computed_by(a)
     assert b.computes(prompt[:64]) == 16
     assert b.computes(prompt) == 5
 
 
-def test_blocks_made_while_decoding_are_found_by_others(fleet):
+def test_decoded_blocks_are_shared(fleet):
     a, b = fleet.start(A), fleet.start(B)
     request = a.add(prompt_of(10), max_tokens=60)
     a.computes()
@@ -168,7 +168,7 @@ def test_requests_with_the_same_prefix_load_it_once(fleet):
 @pytest.mark.skipif(not DIRECT, reason="NIXL IS NOT INSTALLED, or the pages are on the CUDA stand-in")
 @pytest.mark.parametrize("how", ["evicts", "resets"])
 @pytest.mark.parametrize("windows", [(None,), (None, 40)])
-def test_a_reader_holds_none_of_the_holders_pages(fleet, monkeypatch, how, windows):
+def test_reader_does_not_pin_the_holders_pages(fleet, monkeypatch, how, windows):
     a, b = fleet.start(A, blocks=1 + 11 * len(windows), windows=windows), fleet.start(B, windows=windows)
     prompt, read, done = fleet.computed_by(a), PageWorker._read, []
 
@@ -183,7 +183,7 @@ def test_a_reader_holds_none_of_the_holders_pages(fleet, monkeypatch, how, windo
 
 
 @pytest.mark.parametrize("aborted", [False, True])
-def test_pages_of_a_late_read_are_out_of_use_until_it_ends_and_no_reset_fails(fleet, monkeypatch, aborted):
+def test_late_read_quarantines_its_pages_without_blocking_resets(fleet, monkeypatch, aborted):
     a, b, ended, go = fleet.start(A), fleet.start(B, ranks=2), threading.Event(), threading.Event()
 
     def stalls(*_):
@@ -219,7 +219,7 @@ def test_engines_share_while_they_have_the_same_weights(fleet):
     assert b.computes(fleet.computed_by(a)) == 5
 
 
-def test_crowds_in_too_few_pages_get_right_kv_and_leak_none(fleet):
+def test_memory_pressure_gives_correct_kv_and_leaks_no_pages(fleet):
     engines = [fleet.start(node, {"save": node == A}, blocks=40, windows=(None, 40), ranks=1 + node) for node in (A, B)]
     rng, prompts, requests = random.Random(1), [prompt_of() for _ in range(6)], []
     before = sum(agent.metric("p2pkv_saved_prefill_tokens_total") for agent in fleet.agents)
@@ -239,7 +239,7 @@ def test_crowds_in_too_few_pages_get_right_kv_and_leak_none(fleet):
     assert sum(agent.metric("p2pkv_saved_prefill_tokens_total") for agent in fleet.agents) > before
 
 
-def test_it_works_as_a_child_of_a_multi_connector_and_leaves_prefilled_requests_to_others(fleet):
+def test_multi_connector_child_skips_remotely_prefilled_requests(fleet):
     def multi(transfer):
         return transfer | {
             "kv_connector": "MultiConnector",
@@ -273,7 +273,7 @@ def test_an_engine_works_without_its_agent(fleet):
         ({"enable_prefix_caching": False}, "--no-enable-prefix-caching"),
     ],
 )
-def test_what_cannot_work_is_refused_at_the_start_with_what_to_do(fleet, arguments, words):
+def test_unsupported_settings_are_rejected_at_startup(fleet, arguments, words):
     with pytest.raises(ConfigError, match=words):
         fleet.start(A, **arguments)
 

@@ -1,4 +1,4 @@
-"""What people copy to attach vLLM, read by vLLM's own command line."""
+"""Parses every documented ``--kv-transfer-config`` with vLLM's own command line."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 
 @pytest.mark.parametrize(("place", "text"), transfer_configs())
-def test_a_config_that_is_shown_is_one_that_vllm_takes(place: str, text: str) -> None:
+def test_vllm_accepts_every_documented_config(place: str, text: str) -> None:
     parser = EngineArgs.add_cli_args(FlexibleArgumentParser())
     config = parser.parse_args(["--kv-transfer-config", text]).kv_transfer_config
     connector = KVConnectorFactory.get_connector_class(config)

@@ -1,4 +1,4 @@
-"""No setting of vLLM slips past the layouts: who adds support for a version says of each new one what it decides."""
+"""Checks that every vLLM setting is classified by whether it affects KV values."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ with warnings.catch_warnings():
     import vllm.config
     from vllm.config.multimodal import MultiModalConfig
 
-    from p2pkv.connectors import _vllm_fields as module
+    from p2pkv.connectors.vllm.common import config_fields as module
     from tests.vllm.engine import make_config, make_model
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own, of which each version has others
+pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own warnings, which vary by version
 
 
 @pytest.mark.parametrize("kind", list(module.FIELDS))
@@ -31,10 +31,10 @@ def test_every_field_is_classified_once(kind: str) -> None:
     assert {field.name for field in dataclasses.fields(configuration)} - set(rows) == set()
 
 
-def test_a_field_that_nobody_classified_counts_once_it_is_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unclassified_field_affects_the_layout_once_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model = make_model(tmp_path)
     fields = dict(module.FIELDS["ModelConfig"])
     fields[module.OUTPUT] = fields[module.OUTPUT].replace("seed", "")
     monkeypatch.setitem(module.FIELDS, "ModelConfig", fields)
-    assert module.values_of(make_config(model)) == module.values_of(make_config(model, seed=0))
-    assert module.values_of(make_config(model, seed=7))["seed"] == "7"
+    assert module.kv_affecting_settings(make_config(model)) == module.kv_affecting_settings(make_config(model, seed=0))
+    assert module.kv_affecting_settings(make_config(model, seed=7))["seed"] == "7"

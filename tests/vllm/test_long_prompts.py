@@ -1,4 +1,4 @@
-"""Prompts with more blocks than one message holds, at a real agent."""
+"""Tests of prompts with more blocks than fit in one message, against a real agent."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.connectors._vllm_options import ConnectorOptions
-from p2pkv.connectors._vllm_pace import PrefillPace
 from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.wire.limits import KEYS_MAX
 from tests.cluster.agents import COMMAND, eventually, make_layout
 
@@ -19,13 +19,13 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 
-    from p2pkv.connectors.vllm_pages.requests import Requests, keys_of
+    from p2pkv.connectors.vllm.paged.lookup import Requests, keys_of
     from tests.vllm.engine import CHUNK_BYTES, PATIENCE_MS, Engine, make_config, make_model
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 DEEPSEEK_V4 = [(256, 0), (64, 128), (8, 128), (4, 8)]
-"""Tokens of each group's block, and of its window."""
+"""Each group's block size and window, in tokens."""
 
 
 def hashes(count):
@@ -69,7 +69,7 @@ def test_the_connector_offers_all_of_a_long_prompt(cluster, groups, tokens, stor
         pool.close()
 
 
-def test_the_connector_counts_a_lookup_that_gets_no_answer(cluster):
+def test_connector_counts_unanswered_lookups(cluster):
     (agent,) = cluster.start(program=COMMAND)
     pool = SharedPool(
         agent.socket, "scheduler", [make_layout(64, block_tokens=16, hash_block_tokens=16)], ["w"], pages=8, save=False

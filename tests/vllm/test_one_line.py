@@ -1,4 +1,4 @@
-"""``P2PKVOffloadingConnector`` with nothing to compute, explicit sizes, and what is refused at startup."""
+"""Tests of ``P2PKVOffloadingConnector``'s configuration: derived sizes, explicit sizes, and startup errors."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def one_line(**options):
 
 
 def qwen3_next(blocks=4):
-    """Its KV cache on one GPU: three groups of recurrent state and one of attention, each 12.75 MiB per block."""
+    """Plan Qwen3-Next's KV cache on one GPU: three state groups and one attention group, 12.75 MiB per block."""
     shape = {"block_size": 544, "num_kv_heads": 2, "head_size": 256, "dtype": torch.bfloat16}
     page = 544 * 2048
     state = {"block_size": 544, "shapes": ((3, 8192), (32, 128, 128)), "dtypes": (torch.bfloat16,) * 2}
@@ -132,11 +132,11 @@ def test_a_hybrid_stores_and_loads_chunks_of_16_blocks(model, agent):
     ("options", "words"),
     [
         ({"blocks_per_chunk": 81}, '"blocks_per_chunk" to at most 80 '),
-        ({"block_size": 256}, 'multiple of.*Leave out "block_size"'),
+        ({"block_size": 256}, 'multiple of.*Remove "block_size"'),
         ({"cpu_bytes_to_use": 4096}, "less than one chunk"),
         ({"cpu_bytes_to_use": "lots"}, "cpu_bytes_to_use is not a size"),
         ({"blocks_per_chunk": 2.5}, "not a positive integer"),
-        ({"save": True}, "Its options are socket"),
+        ({"save": True}, "Valid options are socket"),
         ({"tennant": "t"}, "Did you mean tenant"),
         ({"cost_aware": "perhaps"}, "cost_aware"),
         ({"secondary_tiers": "P2PKVTier"}, "not a list"),
@@ -159,19 +159,11 @@ def test_too_little_shared_memory_is_refused_with_both_sizes(model, role, monkey
 
 
 @ROLES
-@pytest.mark.parametrize("line", [one_line(), connector("unused")], ids=lambda line: line["kv_connector"])
-def test_a_replica_on_several_hosts_is_refused(model, role, line):
-    config = make_config(model, kv_transfer_config=line, enable_prefix_caching=True)
+def test_offloading_from_several_hosts_is_refused(model, role):
+    config = make_config(model, kv_transfer_config=one_line(), enable_prefix_caching=True)
     config.parallel_config.nnodes = 2
-    with pytest.raises(ConfigError, match=r"(?s)several hosts.*one host per"):
+    with pytest.raises(ConfigError, match=r"(?s)several hosts.*Use P2PKVConnector"):
         KVConnectorFactory.create_connector(config, role, make_kv_cache())
-
-
-@ROLES
-def test_the_page_connector_refuses_recurrent_state(model, role):
-    config = make_config(model, kv_transfer_config=connector("unused"), **HYBRID)
-    with pytest.raises(ConfigError, match=r"(?s)recurrent state.*Use P2PKVOffloadingConnector"):
-        KVConnectorFactory.create_connector(config, role, qwen3_next())
 
 
 def test_a_worker_refuses_a_policy_that_fails_requests(model):
@@ -194,8 +186,8 @@ def test_a_second_offloading_connector_in_a_multi_connector_is_refused(model, ro
 
 def test_the_pool_of_a_killed_engine_is_removed_and_no_other(model, tmp_path, monkeypatch):
     (shm := tmp_path / "shm").mkdir()
-    monkeypatch.setattr("p2pkv.connectors._vllm_pool_files.SHM", shm)
-    hold = "import sys, pathlib, p2pkv.connectors._vllm_pool_files as p; p.SHM = pathlib.Path(sys.argv[1]);"
+    monkeypatch.setattr("p2pkv.connectors.vllm.tier.pool_files.SHM", shm)
+    hold = "import sys, pathlib, p2pkv.connectors.vllm.tier.pool_files as p; p.SHM = pathlib.Path(sys.argv[1]);"
     hold += "files = p.PoolFiles(sys.argv[2]); print(flush=True); sys.stdin.read()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with (

@@ -1,4 +1,4 @@
-"""Which engines share their KV cache: those whose blocks are equal, and no others."""
+"""Checks that engines share their KV cache if their blocks are equal, and only then."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ with warnings.catch_warnings():
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
     from vllm.platforms import current_platform
 
-    from p2pkv.connectors._vllm_layout import layouts_of, with_weights
+    from p2pkv.connectors.vllm.common.layout import build_layouts, with_weights
     from tests.vllm.engine import make_config, make_kv_cache, make_model
 
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own, of which each version has others
+pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own warnings, which vary by version
 
 PHI_ROPE = {
     "rope_type": "longrope",
@@ -40,23 +40,23 @@ PHI_ROPE = {
 
 
 def layouts(config: VllmConfig, *windows: int | None, workers: Any = None, **options: Any) -> list[Layout]:
-    """What the tier of an engine with this configuration opens at its agent."""
+    """Return the layouts that the tier opens for an engine with this configuration."""
     cache = make_kv_cache(windows or (None,))
     offloading = build_offloading_config(config, cache)
     spec: Any = SimpleNamespace(config=offloading, replicated_layout=offloading.replicated_layout)
-    return list(layouts_of(spec, config, cache, workers, block_bytes=4096, **options).values())
+    return list(build_layouts(spec, config, cache, workers, block_bytes=4096, **options).values())
 
 
 def share(one: VllmConfig, other: VllmConfig) -> bool:
     return layouts(one)[0].namespace == layouts(other)[0].namespace
 
 
-def test_equal_engines_share_wherever_their_model_lies(tmp_path: Path) -> None:
+def test_equal_engines_share_regardless_of_model_path(tmp_path: Path) -> None:
     one, other = make_model(tmp_path / "a"), make_model(tmp_path / "b")
     assert share(make_config(one), make_config(other))
 
 
-def test_a_fine_tune_of_one_number_in_one_norm_is_another_model(tmp_path: Path) -> None:
+def test_one_changed_norm_value_prevents_sharing(tmp_path: Path) -> None:
     one, other = make_model(tmp_path / "a"), make_model(tmp_path / "b")
     weights = load_file(other / "model.safetensors")
     weights["model.layers.1.input_layernorm.weight"][17] += np.float32(0.01)
@@ -64,7 +64,7 @@ def test_a_fine_tune_of_one_number_in_one_norm_is_another_model(tmp_path: Path) 
     assert not share(make_config(one), make_config(other))
 
 
-def test_equal_weights_in_other_files_are_equal(tmp_path: Path) -> None:
+def test_resharded_weights_share(tmp_path: Path) -> None:
     one, other = make_model(tmp_path / "a"), make_model(tmp_path / "b")
     weights = load_file(other / "model.safetensors")
     (other / "model.safetensors").unlink()
@@ -82,7 +82,7 @@ def hub(cache: Path, commit: str, model: Path) -> None:
 
 
 def from_hub(cache: Path, commit: str, *, revision: str | None) -> VllmConfig:
-    """An engine that was started by the name of a Hub model, online."""
+    """Configure an engine that was started online with the name of a Hub model."""
     config = make_config(cache / "models--org--model" / "snapshots" / commit)
     config.model_config.model, config.model_config.revision = "org/model", revision
     config.load_config.download_dir = str(cache)
@@ -90,7 +90,7 @@ def from_hub(cache: Path, commit: str, *, revision: str | None) -> VllmConfig:
 
 
 @pytest.mark.parametrize("revision", [None, "main"])
-def test_a_branch_is_what_it_was_when_the_engine_started(tmp_path: Path, revision: str | None) -> None:
+def test_branch_resolves_to_its_weights_at_startup(tmp_path: Path, revision: str | None) -> None:
     first, second, cache = "1" * 40, "2" * 40, tmp_path / "hub"
     hub(cache, first, make_model(tmp_path / "before"))
     before = layouts(from_hub(cache, first, revision=revision))
@@ -102,7 +102,7 @@ def test_a_branch_is_what_it_was_when_the_engine_started(tmp_path: Path, revisio
     assert after[0].namespace != before[0].namespace
 
 
-def test_a_branch_that_is_not_in_the_cache_is_refused_and_a_commit_is_not(tmp_path: Path) -> None:
+def test_uncached_branch_is_rejected_but_a_commit_is_accepted(tmp_path: Path) -> None:
     config = make_config(make_model(tmp_path))
     config.model_config.model, config.load_config.download_dir = "org/model", str(tmp_path / "hub")
     with pytest.raises(ConfigError, match="main") as error:
@@ -113,7 +113,7 @@ def test_a_branch_that_is_not_in_the_cache_is_refused_and_a_commit_is_not(tmp_pa
     assert layouts(config, revision="v7")[0].revision == "v7"
 
 
-def test_long_rope_shares_only_between_lengths_that_mean_the_same_positions(tmp_path: Path) -> None:
+def test_longrope_shares_only_between_lengths_with_equal_scaling(tmp_path: Path) -> None:
     model = make_model(tmp_path, rope_parameters=PHI_ROPE, rope_scaling=PHI_ROPE)
     short, shorter, long, longer = (make_config(model, max_model_len=length) for length in (512, 256, 513, 1024))
     assert share(short, shorter)
@@ -129,7 +129,7 @@ def test_other_models_share_between_all_lengths(tmp_path: Path) -> None:
     assert share(make_config(model, max_model_len=256), make_config(model, max_model_len=1024))
 
 
-def test_images_without_names_of_their_own_are_refused(tmp_path: Path) -> None:
+def test_counter_based_image_ids_are_rejected(tmp_path: Path) -> None:
     config = make_config(make_model(tmp_path), enable_prefix_caching=False)
     config.model_config.multimodal_config = MultiModalConfig(mm_processor_cache_gb=1)
     assert layouts(config)
@@ -140,7 +140,7 @@ def test_images_without_names_of_their_own_are_refused(tmp_path: Path) -> None:
     assert layouts(config)
 
 
-def test_gpus_with_another_kind_of_fp8_are_another_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_different_fp8_formats_do_not_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config(make_model(tmp_path))
     before = layouts(config)[0]
     monkeypatch.setattr(current_platform, "fp8_dtype", lambda: torch.float8_e4m3fnuz)
@@ -153,8 +153,8 @@ def test_an_engine_that_ray_may_have_spread_over_hosts_is_refused(tmp_path: Path
     with pytest.raises(ConfigError, match="hosts"):
         layouts(config)
     with pytest.raises(ConfigError, match="hosts"):
-        layouts(config, workers=SimpleNamespace(are_here=lambda count: False))
-    assert layouts(config, workers=SimpleNamespace(are_here=lambda count: count == 1))
+        layouts(config, workers=SimpleNamespace(all_on_this_host=lambda count: False))
+    assert layouts(config, workers=SimpleNamespace(all_on_this_host=lambda count: count == 1))
 
 
 def test_an_engine_over_several_nodes_is_refused(tmp_path: Path) -> None:
@@ -173,19 +173,19 @@ def test_an_engine_over_several_nodes_is_refused(tmp_path: Path) -> None:
         {"hf_overrides": lambda config: setattr(config, "rms_norm_eps", 1e-3) or config},
     ],
 )
-def test_other_settings_that_decide_values_are_another_cache(tmp_path: Path, arguments: dict[str, Any]) -> None:
+def test_settings_that_affect_kv_prevent_sharing(tmp_path: Path, arguments: dict[str, Any]) -> None:
     model = make_model(tmp_path)
     assert not share(make_config(model), make_config(model, **arguments))
 
 
-def test_quantisation_by_environment_is_another_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quantization_by_environment_prevents_sharing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config(make_model(tmp_path))
     before = layouts(config)[0]
     monkeypatch.setenv("VLLM_HUMMING_INPUT_QUANT_CONFIG", '{"dtype": "int8"}')
     assert layouts(config)[0].namespace != before.namespace
 
 
-def test_settings_that_decide_no_values_do_not_keep_engines_apart(tmp_path: Path) -> None:
+def test_settings_that_do_not_affect_kv_allow_sharing(tmp_path: Path) -> None:
     model = make_model(tmp_path)
     other = make_config(model, seed=7, served_model_name="x", max_num_seqs=3, enforce_eager=True)
     other.lora_config = LoRAConfig(max_loras=3, lora_dtype=other.model_config.dtype)
@@ -206,14 +206,14 @@ def test_a_conflict_between_two_engines_names_its_field(tmp_path: Path, change: 
     assert field in one.conflicts(other)
 
 
-def test_another_tenant_is_another_cache_and_no_conflict(tmp_path: Path) -> None:
+def test_tenants_are_separate_without_conflict(tmp_path: Path) -> None:
     config = make_config(make_model(tmp_path))
     one, other = layouts(config)[0], layouts(config, tenant="t")[0]
     assert one.namespace != other.namespace
     assert one.conflicts(other) == ()
 
 
-def test_weights_without_identity_are_refused_unless_they_are_named(tmp_path: Path) -> None:
+def test_dummy_weights_require_a_revision(tmp_path: Path) -> None:
     config = make_config(make_model(tmp_path), load_format="dummy")
     with pytest.raises(ConfigError, match="dummy"):
         layouts(config)
@@ -234,18 +234,18 @@ def test_hashes_that_differ_between_processes_are_refused(tmp_path: Path, monkey
     assert layouts(default)[0].hash_seed not in (unseeded, "7")
 
 
-def test_without_vllms_configuration_nothing_is_guessed(tmp_path: Path) -> None:
+def test_missing_vllm_configuration_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="configuration"):
-        layouts_of(SimpleNamespace(), None, block_bytes=4096)
+        build_layouts(SimpleNamespace(), None, block_bytes=4096)
 
 
-def test_a_layout_tells_how_blocks_are_hashed_and_how_far_each_group_looks_back(tmp_path: Path) -> None:
+def test_layout_records_hash_algorithm_and_windows(tmp_path: Path) -> None:
     sliding, full = layouts(make_config(make_model(tmp_path)), 40, None)
     assert (sliding.window_tokens, full.window_tokens) == (40, 0)
     assert (sliding.hash_block_tokens, sliding.block_tokens, sliding.hash_lookahead_tokens) == (16, 64, 0)
 
 
-def test_a_layout_tells_how_many_tokens_after_a_block_its_hash_covers(tmp_path: Path) -> None:
+def test_layout_records_hash_lookahead(tmp_path: Path) -> None:
     config = make_config(make_model(tmp_path))
     if "num_hash_lookahead_tokens" not in {field.name for field in dataclasses.fields(config)}:
         pytest.skip("with a KV connector, hashes of this vLLM cover their block alone")

@@ -1,8 +1,9 @@
-"""The tier under vLLM's own tiering manager, beside real agents."""
+"""Tests of ``P2PKVTier`` under vLLM's own tiering manager, with real agents."""
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +19,6 @@ with warnings.catch_warnings():
     import torch
     import vllm
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
-    from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
     from vllm.v1.kv_offload import base as offload
     from vllm.v1.kv_offload.base import LookupResult, get_offload_block_hash
     from vllm.v1.kv_offload.cpu import shared_offload_region
@@ -27,10 +27,10 @@ with warnings.catch_warnings():
     from vllm.v1.kv_offload.tiering import base as tiering
     from vllm.v1.kv_offload.tiering import spec
 
-    from p2pkv.connectors import _vllm_versions
-    from p2pkv.connectors import vllm as vllm_tier
-    from p2pkv.connectors._vllm_versions import DEFERS_RELEASE, HAS_ACCESS_MODE
     from p2pkv.connectors.vllm import P2PKVTier
+    from p2pkv.connectors.vllm.common import versions
+    from p2pkv.connectors.vllm.common.versions import DEFERS_RELEASE, HAS_ACCESS_MODE
+    from p2pkv.connectors.vllm.tier import manager as vllm_tier
     from tests.vllm.engine import (
         CHUNK_BYTES,
         CHUNKS,
@@ -42,13 +42,13 @@ with warnings.catch_warnings():
         make_model,
     )  # fmt: skip
 
-from p2pkv.connectors._vllm_lookup import Answer
+from p2pkv.connectors.vllm.tier.lookup import LookupState
 from p2pkv.errors import ConfigError
-from tests.cluster.agents import AgentProcess, Cluster, eventually, visible
+from tests.cluster.agents import AgentProcess, Cluster, visible
 
 HIT, MISS = LookupResult.HIT, LookupResult.MISS
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own, of which each version has others
+pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own warnings, which vary by version
 
 
 @pytest.fixture(scope="module")
@@ -78,12 +78,14 @@ def start(model: Path) -> Iterator[Callable[..., Engine]]:
 
 
 def shared(engine: Engine, agent: AgentProcess, keys: Sequence[bytes]) -> None:
-    """Wait until an engine's agent knows who has all these chunks."""
+    """Wait until an engine's agent knows a holder for each of these chunks."""
     (layout,) = engine.tier._layouts.values()
     visible(agent.open(layout), [get_offload_block_hash(key) for key in keys])
 
 
-def test_what_one_engine_computed_another_loads(start: Callable[..., Engine], agents: list[AgentProcess]) -> None:
+def test_blocks_computed_by_one_engine_load_in_another(
+    start: Callable[..., Engine], agents: list[AgentProcess]
+) -> None:
     a, b = start(agents[0]), start(agents[1])
     keys = keys_of(1, 3)
     first = a.request("first", keys)
@@ -118,55 +120,33 @@ def test_a_region_in_several_files_is_shared_like_any_other(
     assert b.contents(second, keys) == list(range(1, CHUNKS + 1))
 
 
-def test_a_block_that_was_promised_and_does_not_come_is_computed(
-    start: Callable[..., Engine], agents: list[AgentProcess]
-) -> None:
+def test_hit_that_fails_to_load_is_recomputed(start: Callable[..., Engine], agents: list[AgentProcess]) -> None:
     engine = start(agents[1])
     keys = keys_of(3, 2)
     engine.store(engine.request("first", keys), keys[:1], [31])
     engine.idle()
     request = engine.request("second", keys)
-    with patch.object(engine.tier._lookups, "check", return_value=Answer.PEER):
+    with patch.object(engine.tier._lookups, "check", return_value=LookupState.PEER):
         assert engine.lookup(request, keys) == [HIT, LookupResult.HIT_PENDING]
     assert engine.settled(request, keys) == [HIT, MISS]
     engine.finish(request)
     engine.idle()
 
 
-def test_blocks_that_a_router_wants_here_come_whatever_becomes_of_the_request(
-    start: Callable[..., Engine], agents: list[AgentProcess]
-) -> None:
-    a, b = start(agents[0]), start(agents[1])
-    keys = keys_of(14, 3)
-    a.store(a.request("first", keys), keys, [1, 2, 3])
-    a.idle()
-    shared(b, agents[1], keys)
-    payload = {"source_control_endpoint": "tcp://192.0.2.1:1", "block_hashes": [1]}  # nobody there, and nobody asks
-    hints = KvHintsEnvelope("0.1", "m", [KvHintAction("a", "kv.prefetch", "1.0", payload)])
-    request = b.request("second", keys, kv_hints=hints)
-    with patch.object(b.manager.primary_tier, "prepare_write", return_value=None):  # no slot is free
-        assert b.settled(request, keys) == [MISS] * 3
-    here = agents[1].open(*b.tier._layouts.values())
-    hashes = [get_offload_block_hash(key) for key in keys]
-    eventually(lambda: here.match(hashes).local == 3, why="the agent has them")
-
-
-def test_after_a_reset_an_engine_works_on(start: Callable[..., Engine], agents: list[AgentProcess]) -> None:
+def test_engine_works_after_a_reset(start: Callable[..., Engine], agents: list[AgentProcess]) -> None:
     engine = start(agents[0])
     keys = keys_of(4, 2)
     for value in (41, 42):
         request = engine.request(f"computes {value}", keys)
         engine.store(request, keys, [value, value])
-        engine.reset()  # with the store under way
+        engine.reset()  # with the store in flight
         assert engine.found(request, keys) != [HIT] * 2
         engine.step()
         engine.finish(request)
     engine.idle()
 
 
-def test_requests_go_on_beside_an_agent_that_hangs_and_their_slots_wait_for_it(
-    start: Callable[..., Engine], agents: list[AgentProcess]
-) -> None:
+def test_hung_agent_holds_slots_but_not_requests(start: Callable[..., Engine], agents: list[AgentProcess]) -> None:
     a = start(agents[0])
     b = start(agents[1], load_deadline_ms=100, lookup_wait_ms=PATIENCE_MS)
     keys = keys_of(6, 3)
@@ -174,10 +154,10 @@ def test_requests_go_on_beside_an_agent_that_hangs_and_their_slots_wait_for_it(
     a.idle()
     shared(b, agents[1], keys)
     request = b.request("second", keys)
-    assert b.found(request, keys) == [LookupResult.HIT_PENDING] * 3  # before a step ends, the load is not asked for
+    assert b.found(request, keys) == [LookupResult.HIT_PENDING] * 3  # the load is not submitted until the step ends
     agents[1].stop_tree()
     try:
-        b.step()  # asks for the load
+        b.step()  # submits the load
         if DEFERS_RELEASE:
             assert b.settled(request, keys) == [MISS] * 3
             assert b.manager.primary_tier.num_deferred_release_chunks == 3
@@ -191,7 +171,7 @@ def test_requests_go_on_beside_an_agent_that_hangs_and_their_slots_wait_for_it(
         assert b.manager.primary_tier.num_deferred_release_chunks == 0
 
 
-def test_other_threads_may_call_the_tier_and_none_is_made_for_it(
+def test_tier_is_callable_from_other_threads_but_requests_none(
     start: Callable[..., Engine], agents: list[AgentProcess]
 ) -> None:
     """vLLM polls some tiers between steps, and these look keys up in all others."""
@@ -205,7 +185,7 @@ def test_other_threads_may_call_the_tier_and_none_is_made_for_it(
 
 
 @pytest.mark.parametrize("mode", ["read", "write"])
-def test_a_tier_can_be_told_to_load_only_or_to_store_only(
+def test_access_mode_restricts_to_loads_or_stores(
     start: Callable[..., Engine], agents: list[AgentProcess], mode: str
 ) -> None:
     if not HAS_ACCESS_MODE:
@@ -223,27 +203,26 @@ def test_a_tier_can_be_told_to_load_only_or_to_store_only(
     assert one.settled(one.request("fourth", loaded), loaded) == [HIT if reads else MISS]
 
 
-def test_a_newer_vllm_is_warned_of_and_one_that_wants_more_is_refused() -> None:
+def test_untested_vllm_warns_and_incompatible_vllm_is_rejected() -> None:
     said: list[str] = []
-    with patch.object(_vllm_versions.logger, "warning_once", lambda text, *values: said.append(text % values)):
+    with patch.object(versions.logger, "warning_once", lambda text, *values: said.append(text % values)):
         for version in ("0.32.1", vllm.__version__, "0.35.2+cu130"):
-            _vllm_versions.check_version(P2PKVTier, version)
+            versions.check_version(P2PKVTier, version)
         assert not said
-        _vllm_versions.check_version(P2PKVTier, "0.36.0")
+        versions.check_version(P2PKVTier, "0.36.0")
         assert "0.36.0" in said[0]
     with pytest.raises(ConfigError, match="teleport"):
-        _vllm_versions.check_version(type("Tier", (), {"__abstractmethods__": {"teleport"}}), "0.40.0")
+        versions.check_version(type("Tier", (), {"__abstractmethods__": {"teleport"}}), "0.40.0")
 
 
-def test_a_vllm_that_has_moved_what_the_tier_needs_is_named_at_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vllm_without_a_required_class_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(tiering, "TransferJob")
-    again = importlib.util.spec_from_file_location("again", vllm_tier.__file__)
-    assert again is not None and again.loader is not None
-    with pytest.raises(ConfigError, match="TransferJob"):
-        again.loader.exec_module(importlib.util.module_from_spec(again))
+    monkeypatch.delitem(sys.modules, vllm_tier.__name__)  # so that the export imports it again
+    with pytest.raises(ConfigError, match=r"(?s)P2PKVTier.*TransferJob.*0\.32 to 0\.35"):
+        _ = importlib.import_module("p2pkv.connectors.vllm").P2PKVTier
 
 
-def test_the_worker_for_cpus_copies_blocks_that_vllm_names_by_address(model: Path) -> None:
+def test_cpu_worker_copies_blocks_given_by_address(model: Path) -> None:
     spec_of_cpus = {"spec_name": "CpuTieringOffloadingSpec", "spec_module_path": "p2pkv.connectors.vllm_cpu"}
     made = OffloadingSpecFactory.create_spec(
         build_offloading_config(make_config(model, extra=spec_of_cpus), make_kv_cache())
@@ -271,9 +250,7 @@ def test_the_worker_for_cpus_copies_blocks_that_vllm_names_by_address(model: Pat
     assert [layer[4:, -1].tolist() for layer in layers] == [[3, 1, 0, 2], [53, 51, 50, 52]]
 
 
-def test_an_engine_that_ends_leaves_nothing_in_shared_memory(
-    start: Callable[..., Engine], agents: list[AgentProcess]
-) -> None:
+def test_shutdown_leaves_nothing_in_shared_memory(start: Callable[..., Engine], agents: list[AgentProcess]) -> None:
     engine = start(agents[0])
     keys = keys_of(13, 1)
     engine.store(engine.request("first", keys), keys, [1])

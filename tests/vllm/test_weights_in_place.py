@@ -23,7 +23,7 @@ with warnings.catch_warnings():
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
     from vllm.v1.kv_offload.base import LookupResult
 
-    from p2pkv.connectors._vllm_workers import examine
+    from p2pkv.connectors.vllm.common.workers import inspect_worker
     from tests.vllm.engine import Engine, keys_of, make_config, make_model
 
 from tests.cluster.agents import AgentProcess, Cluster, eventually
@@ -31,11 +31,11 @@ from tests.cluster.agents import AgentProcess, Cluster, eventually
 HIT, MISS = LookupResult.HIT, LookupResult.MISS
 STEP: Any = SimpleNamespace(num_scheduled_tokens={"r": 1})
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own, of which each version has others
+pytestmark = pytest.mark.filterwarnings("ignore")  # vLLM's own warnings, which vary by version
 
 
 class Worker:
-    """What vLLM's executor calls; holds the weights."""
+    """A fake vLLM worker that holds the weights."""
 
     def __init__(self, *, readable: bool = True) -> None:
         self.model = torch.nn.Module()
@@ -55,7 +55,7 @@ class Worker:
 
 
 class Core:
-    """An engine as vLLM's core holds it: the executor, and the scheduler with the tier that is made after it."""
+    """A fake engine core: the executor, and the scheduler with the tier that is created after it."""
 
     def __init__(self, config: Any, **worker: Any) -> None:
         self.model_executor = UniProcExecutor.__new__(UniProcExecutor)
@@ -68,7 +68,7 @@ class Core:
         self.model_executor.collective_rpc("update_weights", args=(value,))
 
     def reset(self, *, reset_successful: bool = True) -> None:
-        """What vLLM's scheduler does for pause, sleep and on request. Its variable says how the first part went."""
+        """Reset caches as vLLM's scheduler does. The tier reads ``reset_successful`` from this frame."""
         self.engine.manager.reset_cache()
         if hasattr(self.engine.manager, "on_reset_flushed"):  # since 0.33: the workers' last transfers have ended
             self.engine.manager.on_reset_flushed()
@@ -79,7 +79,7 @@ class Core:
         self.model_executor.wake_up()
 
     def found(self, prompt: int) -> bool:
-        """A request for a prompt: was its cache there? If not, it is computed, and offered to the others."""
+        """Return whether a prompt was cached. If it was not, compute and store it."""
         self.requests += 1
         keys = keys_of(prompt, 2)
         request = self.engine.request(f"r{self.requests}", keys)
@@ -97,7 +97,7 @@ class Core:
 
 @pytest.fixture(scope="module")
 def agent() -> Iterator[AgentProcess]:
-    """Both engines' own: what they share shows at once, and what not, too."""
+    """Start one agent for both engines, so that hits and misses show immediately."""
     with Cluster() as cluster:
         yield cluster.launch().ready()
 
@@ -129,7 +129,7 @@ def test_after_pause_sleep_and_wake_engines_still_share(start: Callable[..., Cor
     assert a.found(2)
 
 
-def test_blocks_of_other_weights_are_never_loaded_however_often_each_engine_was_reset(
+def test_blocks_of_other_weights_are_never_loaded_after_resets(
     start: Callable[..., Core],
 ) -> None:
     a, b = start(), start()
@@ -153,7 +153,7 @@ def test_engines_with_the_same_new_weights_share_again(start: Callable[..., Core
     assert b.found(1)
 
 
-def test_weights_that_cannot_be_read_are_shared_with_nobody(start: Callable[..., Core]) -> None:
+def test_unreadable_weights_stop_sharing(start: Callable[..., Core]) -> None:
     a, b = start(readable=False), start(readable=False)
     for core in (a, b):
         core.reset()
@@ -166,7 +166,7 @@ def test_weights_that_cannot_be_read_are_shared_with_nobody(start: Callable[...,
     assert not b.found(1)
 
 
-def test_blocks_that_outlive_their_weights_are_shared_with_nobody_until_a_reset(start: Callable[..., Core]) -> None:
+def test_stale_cached_blocks_stop_sharing_until_a_reset(start: Callable[..., Core]) -> None:
     a, b = start(), start()
     for core in (a, b):
         assert not core.found(1 if core is a else 2)
@@ -186,13 +186,13 @@ def test_blocks_that_outlive_their_weights_are_shared_with_nobody_until_a_reset(
     assert b.found(5)
 
 
-def test_a_worker_without_p2pkv_can_be_asked(tmp_path: Path) -> None:
-    """As on another host: a worker that could not unpack the question would answer with an error, which ends vLLM."""
+def test_worker_without_p2pkv_can_be_inspected(tmp_path: Path) -> None:
+    """A worker on another host that could not unpickle the function would return an error, which stops vLLM."""
     program = (
         "import sys, cloudpickle as c; print(c.load(sys.stdin.buffer)(None), [m for m in sys.modules if 'p2pkv' in m])"
     )
-    question = cloudpickle.dumps(examine)
+    question = cloudpickle.dumps(inspect_worker)
     answer = subprocess.run(
         [sys.executable, "-c", program], input=question, capture_output=True, cwd=tmp_path, check=True
     )
-    assert answer.stdout.decode().strip() == f"{examine(None)} []"
+    assert answer.stdout.decode().strip() == f"{inspect_worker(None)} []"

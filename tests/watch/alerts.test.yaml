@@ -17,11 +17,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: cell, instance: b }
             exp_annotations:
-              summary: The p2pkv agent b does not answer.
-              description: Its engines compute every prefix themselves, and peers have lost the blocks that it held.
+              summary: The p2pkv agent b is down.
+              description: Its engines recompute every prefix, and peers cannot fetch its blocks.
               runbook_url: docs/runbook.md#p2pkv-agent-down
 
-  - name: states that last
+  - name: persistent conditions
     interval: 1m
     input_series:
       - { series: 'p2pkv_ready{instance="a"}', values: "0x90" }
@@ -52,7 +52,7 @@ tests:
           - { labels: '{alertname="P2pkvMemoryShort"}', value: 2 }
           - { labels: '{alertname="P2pkvSeedsRefused"}', value: 1 }
 
-  - name: a peer falls silent, and is forgotten after a minute
+  - name: a peer becomes unreachable, and is removed after a minute
     interval: 30s
     input_series:
       - { series: 'p2pkv_peers{instance="a", state="unreachable"}', values: "0x19 1x1 0x60" }
@@ -66,7 +66,7 @@ tests:
       - expr: ALERTS{alertname="P2pkvPeersHidden"}
         eval_time: 25m
 
-  - name: blocks that are wrong, do not come, or do not stay
+  - name: corrupt blocks, failed pulls and early evictions
     interval: 1m
     input_series:
       - { series: 'p2pkv_discarded_blocks_total{instance="a", reason="checksum"}', values: "0x30 1x60" }
@@ -91,3 +91,30 @@ tests:
           - { labels: '{alertname="P2pkvBlocksRejected", instance="a"}', value: 1 }
           - { labels: '{alertname="P2pkvPullsFailing", instance="a"}', value: 1 }
           - { labels: '{alertname="P2pkvArenaFull", instance="a"}', value: 1 }
+
+  - name: tiers that fail or fall behind, and engines that cannot share
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_disk_errors_total{instance="failing"}', values: "0+6x90" }
+      - { series: 'p2pkv_disk_errors_total{instance="one error"}', values: "0x55 1x35" }
+      - { series: 'p2pkv_disk_bad_blocks_total{instance="corrupt"}', values: "0+1x90" }
+      - { series: 'p2pkv_shared_errors_total{instance="failing"}', values: "0+6x90" }
+      - { series: 'p2pkv_shared_errors_total{instance="recovered"}', values: "0+6x30 180x60" }
+      - { series: 'p2pkv_disk_missed_blocks_total{instance="behind"}', values: "0+50x90" }
+      - { series: 'p2pkv_disk_written_blocks_total{instance="behind"}', values: "0+10x90" }
+      - { series: 'p2pkv_shared_missed_blocks_total{instance="keeps up"}', values: "0+1x90" }
+      - { series: 'p2pkv_shared_written_blocks_total{instance="keeps up"}', values: "0+10x90" }
+      - { series: 'p2pkv_layout_mismatches{job="cell", instance="a"}', values: "1x90" }
+      - { series: 'p2pkv_layout_mismatches{job="cell", instance="b"}', values: "1x90" }
+      - { series: 'p2pkv_engine_caches_refused_total{instance="a"}', values: "0x60 1x30" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 68m
+        exp_samples:
+          - { labels: '{alertname="P2pkvDiskFailing"}', value: 2 }
+          - { labels: '{alertname="P2pkvSharedStorageFailing"}', value: 1 }
+          - { labels: '{alertname="P2pkvTierNotWritten"}', value: 1 }
+          - { labels: '{alertname="P2pkvLayoutsDiffer"}', value: 1 }
+          - { labels: '{alertname="P2pkvEngineRefused"}', value: 1 }

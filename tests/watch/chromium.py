@@ -24,7 +24,7 @@ OPTIONS = (
 
 
 def chromium() -> str:
-    """Its path; without it the test is skipped."""
+    """Return the path of Chromium, or skip the test."""
     path = shutil.which("chromium")
     if path is None:
         pytest.skip("NOT TESTED: no chromium here (apt-get install chromium)")
@@ -32,17 +32,18 @@ def chromium() -> str:
 
 
 class Browser:
-    """One page. A context manager.
+    """A context manager for one browser page.
 
     Attributes:
         complaints: what the page has written to its console, errors that it threw, and files that did not load.
     """
 
     def __init__(self) -> None:
+        program = chromium()  # first, because a skip would leak whatever has been created
         self._directory = tempfile.TemporaryDirectory(prefix="p2pkv-chromium-", ignore_cleanup_errors=True)
         to_read, self._to = os.pipe()
         self._from, to_write = os.pipe()
-        command = [chromium(), *OPTIONS, f"--user-data-dir={self._directory.name}", "about:blank"]
+        command = [program, *OPTIONS, f"--user-data-dir={self._directory.name}", "about:blank"]
         if os.geteuid() == 0:
             command.insert(1, "--no-sandbox")  # it does not start as root otherwise
         with open(Path(self._directory.name) / "log", "wb") as log:
@@ -76,7 +77,7 @@ class Browser:
         self._directory.cleanup()
 
     def call(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """One command, and its result."""
+        """Send a DevTools command, and return its result."""
         self._last += 1
         message = {"id": self._last, "method": method, "params": parameters}
         if self._session:
@@ -91,7 +92,7 @@ class Browser:
                 return result
 
     def open(self, url: str, *, width: int = 1280, height: int = 900, dark: bool = False, phone: bool = False) -> None:
-        """Go there."""
+        """Navigate to a page, and wait until it has loaded."""
         scale = 2 if phone else 1
         self.call(
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=scale, mobile=phone
@@ -99,9 +100,10 @@ class Browser:
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.call("Emulation.setEmulatedMedia", features=[scheme])
         self.call("Page.navigate", url=url)
+        self.until("document.readyState === 'complete'")
 
     def ask(self, expression: str) -> Any:
-        """What an expression is in the page; promises are waited for."""
+        """Evaluate a JavaScript expression in the page, awaiting any promise."""
         answer = self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
@@ -115,7 +117,7 @@ class Browser:
         return found
 
     def picture(self, file: Path) -> None:
-        """The whole page as PNG."""
+        """Capture the whole page as a PNG."""
         size = self.call("Page.getLayoutMetrics")["cssContentSize"]
         clip = {"x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1}
         shot = self.call("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)

@@ -1,4 +1,4 @@
-"""Metrics as docs/metrics.md has them, and as an agent shows them."""
+"""Parses metrics from docs/metrics.md and from a scrape, for comparison."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ROW = re.compile(r"\| `(p2pkv_\w+)` \| (\w+) \| (.*?) \| (.*) \|")
 
 
 class Shown(NamedTuple):
-    """One metric. ``labels``: as the page has them; None: it has no samples yet."""
+    """One metric's type, labels (formatted as in the docs; None without samples) and help text."""
 
     kind: str
     labels: str | None
@@ -21,14 +21,14 @@ class Shown(NamedTuple):
 
 
 def documented() -> dict[str, Shown]:
-    """The tables of the page, by the name that queries use."""
+    """Return the metrics in docs/metrics.md, keyed by the name that queries use."""
     rows = _ROW.findall(PAGE.read_text())
-    assert len({name for name, *_ in rows}) == len(rows), "a metric stands there twice"
+    assert len({name for name, *_ in rows}) == len(rows), "a metric is documented twice"
     return {name: Shown(kind, labels.strip(), text) for name, kind, labels, text in rows}
 
 
 def exposed(text: bytes) -> dict[str, Shown]:
-    """What ``/metrics`` shows, likewise."""
+    """Return the metrics in a scrape of ``/metrics``, keyed by the name that queries use."""
     found = {}
     for family in text_string_to_metric_families(text.decode()):
         labels = None

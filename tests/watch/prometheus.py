@@ -25,7 +25,7 @@ _PORT = re.compile(r"address=127\.0\.0\.1:([1-9]\d*)")
 
 
 def program(name: str) -> str:
-    """Its path; without it the test is skipped."""
+    """Return the path of a program, or skip the test if it is missing."""
     path = shutil.which(name)
     if path is None:
         pytest.skip(f"NOT TESTED: no {name} here (apt-get install prometheus)")
@@ -33,18 +33,18 @@ def program(name: str) -> str:
 
 
 def alerts() -> list[dict[str, Any]]:
-    """Every alert of the chart."""
+    """Return the chart's alerting rules."""
     return [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
 
 
 class Prometheus:
-    """A context manager. ``directory`` is for its data and configuration."""
+    """A context manager that runs Prometheus, with its data and configuration in ``directory``."""
 
     def __init__(self, directory: Path, ports: Iterable[int]) -> None:
         rules = yaml.safe_load(RULES.read_text())
         for group in rules["groups"]:
             for rule in group["rules"]:
-                rule.pop("for", None)  # or a test would take as long as an operator waits
+                rule.pop("for", None)  # fire at once, so that tests need not wait
         (directory / "rules.yaml").write_text(yaml.safe_dump(rules))
         targets = [f"127.0.0.1:{port}" for port in ports]
         configuration = {
@@ -76,11 +76,11 @@ class Prometheus:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._process.kill()  # its data is of no use to anybody
+        self._process.kill()  # its data is disposable
         self._process.wait(20)
 
     def ask(self, path: str, **parameters: str) -> Any:
-        """``data`` of an answer of its API."""
+        """Call the Prometheus API, and return the response's ``data``."""
         url = f"http://127.0.0.1:{self._port}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
         try:
             with urllib.request.urlopen(url, timeout=10) as answer:
@@ -91,12 +91,12 @@ class Prometheus:
             raise AssertionError(f"{parameters}: {error.read().decode()}") from error
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        """What an expression gives now."""
+        """Evaluate an instant query."""
         found: list[dict[str, Any]] = self.ask("query", query=expression).get("result", [])
         return found
 
     def firing(self) -> set[tuple[str, str]]:
-        """(alert, instance) of what fires."""
+        """Return (alert, instance) for each firing alert."""
         return {
             (alert["labels"]["alertname"], alert["labels"].get("instance", ""))
             for alert in self.ask("alerts").get("alerts", [])

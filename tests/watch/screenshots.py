@@ -1,4 +1,4 @@
-"""Pictures of the dashboard, for people to look at: ``python -m tests.watch.screenshots DIRECTORY`` (make screenshots).
+"""Takes screenshots of the dashboard for review: ``python -m tests.watch.screenshots DIRECTORY`` (make screenshots).
 
 Fails where the browser complains, or where the page is wider than the screen.
 """
@@ -25,7 +25,7 @@ WORK_S = 14.0
 
 @contextlib.contextmanager
 def busy(agents: list[AgentProcess]) -> Iterator[list[list[bytes]]]:
-    """Engines that put prompts at one node and get them at another, over and over; the prompts, as block hashes."""
+    """Keep storing prompts on one node and reading them on another. Return the prompts as block hashes."""
     stop, rng, layout = threading.Event(), random.Random(1), make_layout(SIZE, model="demo")
     prompts = [new_keys(BLOCKS) for _ in range(24)]
     for prompt in prompts[1:]:
@@ -54,7 +54,7 @@ def busy(agents: list[AgentProcess]) -> Iterator[list[list[bytes]]]:
 
 
 def main(into: Path) -> int:
-    """Take every picture; how many are not as they should be."""
+    """Take all screenshots, and return how many have problems."""
     into.mkdir(parents=True, exist_ok=True)
     wrong = 0
 
@@ -76,7 +76,7 @@ def main(into: Path) -> int:
         cluster.connected()
         with busy(agents) as prompts:
             browser.until(f"{SHOWN} === {len(agents)}")
-            time.sleep(WORK_S)  # for there to be something in the pictures
+            time.sleep(WORK_S)  # let some traffic accumulate
             hashes = " ".join(key.hex() for key in prompts[0])
             browser.ask(f"document.getElementById('prompt').value = '{hashes}'")
             browser.until("document.getElementById('model').value")
@@ -96,6 +96,11 @@ def main(into: Path) -> int:
             browser.open(url, **options)
             browser.until(f"{SHOWN} === 200")
             take(browser, name)
+    with Browser() as browser, served(simulated_cell(12, racks=2)) as url:
+        for name, options in {"dashboard": {}, "12-nodes-phone": {"width": 390, "height": 844, "phone": True}}.items():
+            browser.open(url, **options)
+            browser.until(f"{SHOWN} === 12")
+            take(browser, name)  # docs/dashboard.png is the upper part of dashboard.png
     return wrong
 
 

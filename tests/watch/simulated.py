@@ -1,4 +1,4 @@
-"""The dashboard of a cell that is larger than a machine can run: its own page and its own answer, of made-up nodes."""
+"""Serves the real dashboard with synthetic nodes, for cells larger than one machine can run."""
 
 from __future__ import annotations
 
@@ -19,55 +19,71 @@ from fastapi import FastAPI
 from fastapi.responses import Response
 
 import p2pkv
-from p2pkv.agent.dashboard.history import Step
 from p2pkv.agent.dashboard.pages import add_pages
-from p2pkv.agent.dashboard.types import CellAnswer, PaceRow, PrefixRow
-from p2pkv.agent.dashboard.view import Gathered, answer
-from p2pkv.agent.dashboard.vitals import Known
-from p2pkv.agent.http_types import Got
-from p2pkv.gossip.views import PeerView, State
+from p2pkv.agent.dashboard.types import CellResponse, PeerEstimateRow, PrefixRow
+from p2pkv.agent.dashboard.view import CellSnapshot, answer
+from p2pkv.agent.diagnostics.history import CounterSample
+from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.monitor.cluster_stats import StatsSample
+from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import Layout, NodeId
-from p2pkv.wire.peer import Address, Card, Vitals
+from p2pkv.wire.peer import Address, NodeMetadata, NodeStats
 
 GIB = 1 << 30
 MODELS = ["meta-llama/Llama-3.1-70B-Instruct", "Qwen/Qwen3-235B-A22B"]
 LAYOUTS = [Layout(model=name, revision="", kv_dtype="", block_tokens=16, block_bytes=1) for name in MODELS]
 
 
-def gathered(count: int, racks: int = 10, seed: int = 1) -> Gathered:
-    """What the first node of a busy cell knows; of every hundred nodes one is not heard."""
+def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
+    """Return the first node's snapshot of a busy cell, in which one node in a hundred is unreachable."""
     rng, now = random.Random(seed), time.monotonic()
     names = [int(hashlib.sha256(str(i).encode()).hexdigest()[:16], 16) for i in range(count)]
 
     def node(i: int) -> PeerView:
         address, lost = Address(f"10.0.{i // 250}.{i % 250 + 1}", 7841), i % 100 == 57
-        card = Card(names[i], 1, address, "", "", LAYOUTS, ["tcp"], rack=f"r{i * racks // count + 1:02}")
+        card = NodeMetadata(
+            names[i],
+            1,
+            address,
+            "",
+            "",
+            LAYOUTS,
+            ["tcp"],
+            rack=f"r{i * racks // count + 1:02}",
+            name=f"gpu-node-{i + 1:02}",
+        )
         return PeerView(
-            node=NodeId(names[i]), epoch=1, address=address, state=State.UNREACHABLE if lost else State.ALIVE,
+            node=NodeId(names[i]), epoch=1, address=address, state=PeerState.UNREACHABLE if lost else PeerState.ALIVE,
             age_ms=9e4 if lost else rng.random() * 300, seq=1, entries=rng.randrange(16_000), card=card,
             rtt_ms=rng.random() if i else None, conflicts=(), slot=i,
         )  # fmt: skip
 
-    def known(i: int) -> Known:
+    def known(i: int) -> StatsSample:
         live = int(512 * GIB * rng.betavariate(5, 2))
         got = rng.randrange(40_000, 60_000), rng.randrange(20_000, 40_000), rng.randrange(20_000), 900
-        vitals = Vitals(p2pkv.__version__, 86_400_000 * (1 + i % 5), 512 * GIB, live, live // (32 << 20), 8, *got, [])
+        vitals = NodeStats(
+            p2pkv.__version__, 86_400_000 * (1 + i % 5), 512 * GIB, live, live // (32 << 20), 8, *got, []
+        )
         sources = rng.sample(names[:i] + names[i + 1 :], min(count - 1, rng.randrange(4)))
-        return Known(vitals, now - 4 * rng.random(), [(source, rng.lognormvariate(21, 1.5)) for source in sources])
+        return StatsSample(
+            vitals, now - 4 * rng.random(), [(source, rng.lognormvariate(21, 1.5)) for source in sources]
+        )
 
-    def pace_of(name: int) -> PaceRow | None:
+    def pace_of(name: int) -> PeerEstimateRow | None:
         i = names.index(name)
-        pace = PaceRow(rng.lognormvariate(23, 0.6), rng.random() * 2, max(0.0, rng.gauss(0, 0.02)), i % 70 != 13)
+        pace = PeerEstimateRow(
+            rng.lognormvariate(23, 0.6), rng.random() * 2, max(0.0, rng.gauss(0, 0.02)), i % 70 != 13
+        )
         return pace if i else None
 
-    history, total = [], Got(0, 0, 0, 0)
+    history, total = [], BlockOutcomes(0, 0, 0, 0)
     for step in range(361):
         day = 0.5 + 0.3 * math.sin(step / 60)
-        total = Got(
+        total = BlockOutcomes(
             total.local + int(400 * day * rng.uniform(0.8, 1.2)), total.peer + int(250 * rng.uniform(0.7, 1.2)),
             total.miss + int(200 * (1 - day) * rng.uniform(0.5, 1.5)), total.recompute + rng.randrange(12),
         )  # fmt: skip
-        history.append(Step(now - 3_600.0 + 10 * step, total, Counter()))
+        history.append(CounterSample(now - 3_600.0 + 10 * step, total, Counter()))
     prefixes = [
         PrefixRow(MODELS[i % 2], "00" * 8, hashlib.sha256(b"%d" % i).hexdigest(), 1 << (9 - i), 16 << (9 - i),
                   900.0 / (i + 1), min(count, 60 // (i + 1)))
@@ -75,22 +91,26 @@ def gathered(count: int, racks: int = 10, seed: int = 1) -> Gathered:
     ]  # fmt: skip
     me, *peers = map(node, range(count))
     heard = {names[i]: known(i) for i in range(count) if i % 100 != 57}
-    return Gathered("production", True, me, peers, heard, pace_of, history, prefixes, now)
+    return CellSnapshot("production", True, me, peers, heard, pace_of, history, prefixes, now)
 
 
-def simulated_cell(count: int, racks: int = 10) -> CellAnswer:
-    """The answer of that node."""
+def simulated_cell(count: int, racks: int = 10) -> CellResponse:
+    """Return the ``/v1/cell`` response for a simulated cell."""
     return asyncio.run(answer(gathered(count, racks)))
 
 
 @contextlib.contextmanager
-def served(cell: CellAnswer) -> Iterator[str]:
-    """The dashboard of this answer; its address."""
+def served(cell: CellResponse) -> Iterator[str]:
+    """Serve the dashboard with this response, and yield its URL."""
     app = FastAPI()
 
     @app.get("/v1/cell")
     async def look() -> Response:
         return Response(msgspec.json.encode(cell), media_type="application/json")
+
+    @app.get("/v1/status")
+    async def status() -> dict[str, list[object]]:
+        return {"findings": []}
 
     add_pages(app)
     server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))

@@ -1,4 +1,4 @@
-"""The dashboard in a real browser: over real agents, and over a cell of 200 nodes."""
+"""Tests of the dashboard in a real browser, against real agents and simulated cells of up to 200 nodes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.agents import AgentProcess, Cluster, eventually, known_of, make_layout
+from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.watch.chromium import Browser
 from tests.watch.simulated import served, simulated_cell
@@ -32,11 +32,11 @@ def browser() -> Iterator[Browser]:
 
 
 def pulled(reader: AgentProcess, owner: AgentProcess, count: int) -> list[bytes]:
-    """Keys of blocks that the reader has got from the owner."""
+    """Store blocks on the owner, fetch them on the reader, and return their keys."""
     keys, layout = new_keys(count), make_layout(SIZE, model=HOSTILE, tenant=TENANT)
-    assert all(owner.open(layout).put(keys, blocks_of(keys, SIZE)))
+    assert all(owner.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
     cache = reader.open(layout)
-    known_of(cache, keys, owner)
+    wait_for_holder(cache, keys, owner)
     for _ in range(2):
         cache.submit_match(keys[1:], first=1)
     assert all(cache.get_into(keys, [bytearray(SIZE) for _ in keys], deadline_ms=10_000))
@@ -44,7 +44,7 @@ def pulled(reader: AgentProcess, owner: AgentProcess, count: int) -> list[bytes]
 
 
 @pytest.mark.cluster
-def test_it_shows_a_cell_and_what_the_index_knows_of_a_prompt(browser: Browser, cluster: Cluster) -> None:
+def test_dashboard_shows_nodes_and_looks_up_a_prompt(browser: Browser, cluster: Cluster) -> None:
     first, second = cluster.start(2)
     cluster.connected()
     browser.open(f"http://127.0.0.1:{first.http_port}/")
@@ -60,13 +60,13 @@ def test_it_shows_a_cell_and_what_the_index_knows_of_a_prompt(browser: Browser, 
     assert browser.ask("document.querySelectorAll('img, main b b').length") == 0, "names are text"
     assert browser.complaints == []
     first.kill()
-    browser.until("document.getElementById('status').textContent.startsWith('No answer from the agent for')")
+    browser.until("document.getElementById('status').textContent.startsWith('Agent unreachable for')")
     browser.open("about:blank")
     browser.complaints.clear()
 
 
 @pytest.mark.cluster
-def test_the_agents_answer_has_every_nodes_vitals_and_what_flows(cluster: Cluster) -> None:
+def test_cell_response_has_all_node_stats_and_transfers(cluster: Cluster) -> None:
     first, second, third = cluster.start(3)
     cluster.connected()
 
@@ -86,7 +86,7 @@ def test_the_agents_answer_has_every_nodes_vitals_and_what_flows(cluster: Cluste
 
 @pytest.mark.parametrize("width", [390, 820, 1280])
 @pytest.mark.parametrize("nodes", [1, 3, 24, 200])
-def test_it_fits_every_screen_and_no_names_overlap(browser: Browser, nodes: int, width: int) -> None:
+def test_dashboard_fits_the_screen_without_overlapping_labels(browser: Browser, nodes: int, width: int) -> None:
     with served(simulated_cell(nodes, racks=min(nodes, 10))) as url:
         browser.open(url, width=width, phone=width < 800)
         browser.until(f"{NODES} === {nodes}")
@@ -96,7 +96,7 @@ def test_it_fits_every_screen_and_no_names_overlap(browser: Browser, nodes: int,
         assert browser.complaints == []
 
 
-def test_pasted_prompts_are_taken_for_what_they_are(browser: Browser) -> None:
+def test_prompt_input_kind_is_detected(browser: Browser) -> None:
     digest = "ab" * 32
     with served(simulated_cell(1)) as url:
         browser.open(url)
@@ -107,24 +107,24 @@ def test_pasted_prompts_are_taken_for_what_they_are(browser: Browser) -> None:
             (f"0x{digest}, '{digest}'", "hashes", json.dumps([digest, digest]).replace(" ", "")),
             ("You are a helpful assistant.", "prompt", '"You are a helpful assistant."'),
         ]:
-            found = browser.ask(f"import('./dashboard/ask.js').then((ask) => ask.understood({json.dumps(pasted)}))")
+            found = browser.ask(f"import('./dashboard/lookup.js').then((m) => m.parsePrompt({json.dumps(pasted)}))")
             assert found == [kind, sent]
         browser.open("about:blank")
 
 
-def test_words_and_sizes_are_for_people(browser: Browser) -> None:
+def test_sizes_and_plans_are_formatted_for_display(browser: Browser) -> None:
     short = {"blocks": 0, "block_tokens": 256, "stop": 0, "runs": []}
     with served(simulated_cell(1)) as url:
         browser.open(url)
         browser.until(f"{NODES} === 1")
         sizes = "[99.7, 9.5, 512].map((size) => dom.bytes(size * 2 ** 30))"
         assert browser.ask(f"import('./dashboard/dom.js').then((dom) => {sizes})") == ["100 GiB", "9.5 GiB", "512 GiB"]
-        plan = f"import('./dashboard/ask.js').then((ask) => ask.planned({json.dumps(short)}).textContent)"
+        plan = f"import('./dashboard/lookup.js').then((m) => m.describePlan({json.dumps(short)}).textContent)"
         assert browser.ask(plan) == "This prompt is shorter than one block of 256 tokens."
         browser.open("about:blank")
 
 
-def test_pointing_at_a_node_shows_its_figures_and_dims_what_it_has_no_part_in(browser: Browser) -> None:
+def test_hover_shows_node_stats_and_dims_other_transfers(browser: Browser) -> None:
     cell = simulated_cell(24, racks=1)
     with served(cell) as url:
         browser.open(url)
@@ -136,10 +136,23 @@ def test_pointing_at_a_node_shows_its_figures_and_dims_what_it_has_no_part_in(br
             browser.call("Input.dispatchMouseEvent", type="mouseMoved", x=x, y=y)
             return browser.ask("!!document.querySelector('#ring .chosen') && !!document.querySelector('#ring .faint')")
 
-        eventually(pointed, 30, why="the node answers; before the first frame is painted the mouse is ignored")
+        eventually(pointed, 30, why="the node reacts; before the first frame is painted the mouse is ignored")
         name = browser.ask("document.querySelector('#node b').textContent.split(' ')[0]")
-        assert name in {node.node for node in cell.nodes if not node.me}
+        assert name in {node.name for node in cell.nodes if not node.me}
         browser.call("Input.dispatchMouseEvent", type="mouseMoved", x=1, y=1)
         browser.until("!document.querySelector('#ring .chosen')")
         browser.open("about:blank")
         assert browser.complaints == []
+
+
+@pytest.mark.cluster
+def test_dashboard_shows_status_findings(browser: Browser, cluster: Cluster) -> None:
+    first, second = cluster.start(2)
+    cluster.connected()
+    first.open(make_layout(SIZE, model=HOSTILE))
+    second.open(make_layout(SIZE, model=HOSTILE, kv_dtype="fp8"))
+    browser.open(f"http://127.0.0.1:{first.http_port}/")
+    browser.until("document.getElementById('problems').innerText.includes('[p2pkv-layouts-differ]')")
+    assert browser.ask("document.querySelectorAll('#problems:not([hidden]) p b').length") == 1, "names are text"
+    assert browser.complaints == []
+    browser.open("about:blank")

@@ -1,4 +1,4 @@
-"""docs/metrics.md against a real agent, and what the metrics say of a pull."""
+"""Checks docs/metrics.md against a real agent, and the metric values after a pull."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pkv.wire.engine_types import Pace
-from tests.cluster.agents import AgentProcess, Cluster, eventually, known_of, make_layout
+from p2pkv.wire.engine_types import PrefillRate
+from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess, ask
@@ -23,35 +23,35 @@ BLOCKS, SIZE = 4, 65_536
 
 @pytest.fixture(scope="module")
 def reader() -> Iterator[AgentProcess]:
-    """An agent that has pulled blocks of a peer for its engine, which has told its pace."""
+    """An agent that has pulled blocks from a peer for an engine that reported its prefill rate."""
     with Cluster() as cluster:
         first, second = cluster.start(2)
         cluster.connected()
         keys = new_keys(BLOCKS)
-        assert all(second.open().put(keys, blocks_of(keys, SIZE)))
+        assert all(second.open().put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
         client = first.client()
         cache = client.open(make_layout(), deadline_ms=10_000)
-        known_of(cache, keys, second)
+        wait_for_holder(cache, keys, second)
         assert "\np2pkv_saved_gpu_seconds_estimated_total " not in first.http("/metrics")[1].decode()
-        cache.submit_match(keys, pace=Pace(block_us=2_000_000, more_ns=1_000_000_000))
+        cache.submit_match(keys, pace=PrefillRate(block_us=2_000_000, more_ns=1_000_000_000))
         assert client.poll(10_000)
         assert all(cache.get_into(keys, [bytearray(SIZE) for _ in keys], deadline_ms=10_000))
         eventually(lambda: first.metric("p2pkv_pulled_blocks_total") == BLOCKS)
         yield first
 
 
-def test_the_page_has_every_metric_and_no_other(reader: AgentProcess) -> None:
+def test_documented_metrics_match_exposed_metrics(reader: AgentProcess) -> None:
     with Engine("a") as engine, RouterProcess([engine.address]) as router:
         page, agent = documented(), exposed(reader.http("/metrics")[1] + ask(f"{router.url}/metrics")[1])
     rows = {name: f"| `{name}` | {shown.kind} | {shown.labels or ''} | {shown.text} |" for name, shown in agent.items()}
     missing = [rows[name] for name in agent.keys() - page.keys()]
     assert not missing, "not in docs/metrics.md:\n" + "\n".join(sorted(missing))
-    assert not page.keys() - agent.keys(), "in docs/metrics.md, and in no agent"
+    assert not page.keys() - agent.keys(), "documented in docs/metrics.md, but not exposed"
     differing = [rows[name] for name, shown in agent.items() if shown != page[name]]
-    assert not differing, "docs/metrics.md says something else of:\n" + "\n".join(differing)
+    assert not differing, "docs/metrics.md differs for:\n" + "\n".join(differing)
 
 
-def test_a_pull_is_counted_by_tier_place_and_promise(reader: AgentProcess) -> None:
+def test_a_pull_is_counted_by_tier_place_and_index_result(reader: AgentProcess) -> None:
     for name, value in {
         'p2pkv_tier_blocks_total{result="miss",tier="dram"}': BLOCKS,
         'p2pkv_tier_blocks_total{result="hit",tier="peer"}': BLOCKS,
@@ -64,12 +64,12 @@ def test_a_pull_is_counted_by_tier_place_and_promise(reader: AgentProcess) -> No
     assert reader.metric('p2pkv_pull_seconds_count{place="host",transport="tcp"}') >= 1
 
 
-def test_saved_prefill_is_counted_in_tokens_and_at_the_pace_of_the_engine(reader: AgentProcess) -> None:
+def test_saved_prefill_is_counted_in_tokens_and_at_the_engine_prefill_rate(reader: AgentProcess) -> None:
     assert reader.metric("p2pkv_saved_prefill_tokens_total") == BLOCKS * make_layout().block_tokens
     assert reader.metric("p2pkv_saved_gpu_seconds_estimated_total") == BLOCKS * 2 + (0 + 1 + 2 + 3)
 
 
-def test_the_page_explains_every_value_of_the_labels_that_it_lists(reader: AgentProcess) -> None:
+def test_all_values_of_listed_labels_are_documented(reader: AgentProcess) -> None:
     page = {
         (metric, label): set(re.findall(r"`(\w+)`", values))
         for label, metric, values in LABEL.findall(PAGE.read_text())

@@ -1,4 +1,4 @@
-"""The chart's alerts and dashboards, with Prometheus' own tools and against real agents."""
+"""Tests of the chart's alerts and dashboards, with promtool and with Prometheus scraping real agents."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Cluster, eventually, known_of
+from tests.cluster.agents import Cluster, eventually, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess
@@ -19,7 +19,7 @@ from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program
 
 DASHBOARDS = sorted((FILES / "dashboards").glob("*.json"))
 RARE = ("p2pkv_evictions_total", "p2pkv_saved_gpu_seconds_estimated_total")
-"""Metrics in queries that give nothing where nothing is evicted, or no engine has told its pace."""
+"""Metrics whose queries are empty without evictions, or until an engine reports its prefill rate."""
 
 
 def queries(dashboard: Path) -> Iterator[str]:
@@ -54,7 +54,7 @@ def test_alerts_and_dashboards_name_only_metrics_that_exist() -> None:
     assert {name for each in used for name in re.findall(r"p2pkv_\w+", each)} <= known.keys() | histograms
 
 
-def test_every_alert_says_what_is_wrong_and_links_to_its_entry_of_the_runbook() -> None:
+def test_every_alert_has_a_summary_and_a_runbook_link() -> None:
     runbook = PAGE.with_name("runbook.md")
     text = runbook.read_text() if runbook.exists() else ""
     anchors = {
@@ -81,9 +81,9 @@ def test_prometheus_scrapes_a_cell_and_an_alert_fires_when_an_agent_is_killed(cl
     ):
         eventually(lambda: len(prometheus.query("p2pkv_ready == 1")) == 3, 30)
         keys = new_keys(2)
-        assert all(second.open().put(keys, blocks_of(keys, 65_536)))
+        assert all(second.open().put(keys, blocks_of(keys, 65_536), deadline_ms=30_000))
         cache = first.open()
-        known_of(cache, keys, second)
+        wait_for_holder(cache, keys, second)
         assert all(cache.get_into(keys, [bytearray(65_536) for _ in keys], deadline_ms=10_000))
         for expression in (each for path in DASHBOARDS for each in queries(path)):
             now = re.sub(r"\$\w+(?=\])", "5s", re.sub(r'"\$\w+"', '".*"', expression))

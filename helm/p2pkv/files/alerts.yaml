@@ -4,21 +4,21 @@ groups:
   - name: p2pkv.agents
     rules:
       - alert: P2pkvAgentDown
-        # Of every job that agents belong to, whatever it is called.
+        # Matches every job that has agents, whatever its name.
         expr: up == 0 and on (job) group by (job) (last_over_time(p2pkv_ready[1d]))
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "The p2pkv agent {{ $labels.instance }} does not answer."
-          description: Its engines compute every prefix themselves, and peers have lost the blocks that it held.
+          summary: "The p2pkv agent {{ $labels.instance }} is down."
+          description: Its engines recompute every prefix, and peers cannot fetch its blocks.
           runbook_url: docs/runbook.md#p2pkv-agent-down
       - alert: P2pkvAgentNotReady
         expr: p2pkv_ready == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The p2pkv agent {{ $labels.instance }} runs and takes no requests."
-          description: It is starting, draining, or cannot tell its peers. /readyz says which.
+          summary: "The p2pkv agent {{ $labels.instance }} is not ready."
+          description: It is starting, draining or failing. /readyz reports the state.
           runbook_url: docs/runbook.md#p2pkv-agent-not-ready
       - alert: P2pkvVersionSkew
         expr: count by (job) (count by (job, version) (p2pkv_agent_info)) > 1
@@ -26,18 +26,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Agents of {{ $labels.job }} have run {{ $value }} versions of p2pkv for an hour."
-          description: An update has stopped half-way. Agents of different versions may not share blocks.
+          description: An upgrade is incomplete. Agents of different versions may not share blocks.
           runbook_url: docs/runbook.md#p2pkv-version-skew
       - alert: P2pkvMemoryShort
-        # Of what there is beside the arena, which is in use from the start. Reserved huge pages are not in a pod's limit.
+        # Relative to the memory outside the preallocated arena. Reserved huge pages do not count toward a pod's limit.
         expr: |
           p2pkv_memory_available_bytes
             / (p2pkv_memory_total_bytes - p2pkv_arena_bytes > 0 or p2pkv_memory_total_bytes > 0) < 0.05
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the memory that {{ $labels.instance }} has beside its arena is left."
-          description: The kernel may end the agent, or an engine. The arena is store.capacity large.
+          summary: "{{ $labels.instance }} has only {{ $value | humanizePercentage }} of its memory outside the arena available."
+          description: The agent or an engine may be OOM-killed. Lower store.capacity, or raise the memory limit.
           runbook_url: docs/runbook.md#p2pkv-memory-short
 
   - name: p2pkv.blocks
@@ -46,45 +46,91 @@ groups:
         expr: sum without (reason) (increase(p2pkv_discarded_blocks_total{reason=~"checksum|bad_in_memory"}[15m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has discarded {{ $value | humanize }} blocks with wrong bytes in 15 minutes."
-          description: No engine got them. Memory or a network card is failing, here or at a peer.
+          summary: "{{ $labels.instance }} has discarded {{ $value | humanize }} corrupt blocks in 15 minutes."
+          description: No engine received them. Memory or a NIC is failing, on this node or a peer.
           runbook_url: docs/runbook.md#p2pkv-blocks-rejected
       - alert: P2pkvPullsFailing
-        # Of what peers were asked for. What they evicted meanwhile, or put off, is no failure.
+        # Relative to the blocks requested from peers. Evicted blocks and busy responses do not count as failures.
         expr: |
           sum without (reason) (rate(p2pkv_peer_failed_blocks_total{reason!~"gone|busy"}[10m]))
             / (sum without (result) (rate(p2pkv_index_promised_blocks_total[10m])) > 0) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the blocks that {{ $labels.instance }} asks peers for do not come."
-          description: p2pkv_peer_failed_blocks_total says why.
+          summary: "{{ $labels.instance }} fails to pull {{ $value | humanizePercentage }} of the blocks that it requests from peers."
+          description: p2pkv_peer_failed_blocks_total gives the reasons.
           runbook_url: docs/runbook.md#p2pkv-pulls-failing
       - alert: P2pkvArenaFull
-        # What is there, over what goes per second: how long a block stays.
+        # Block count divided by eviction rate is the average residence time.
         expr: p2pkv_blocks / (rate(p2pkv_evictions_total[15m]) > 0) < 600
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The arena of {{ $labels.instance }} is full: blocks go after {{ $value | humanizeDuration }}."
-          description: Blocks are evicted before they can be used again. Give the agent more memory (store.capacity).
+          summary: "The arena of {{ $labels.instance }} is full: blocks are evicted after {{ $value | humanizeDuration }}."
+          description: Blocks are evicted before they can be reused. Give the agent more memory (store.capacity).
           runbook_url: docs/runbook.md#p2pkv-arena-full
+
+  - name: p2pkv.tiers
+    rules:
+      - alert: P2pkvDiskFailing
+        # A failing tier is retried every 10 s while there is work for it. A single error does not fire.
+        expr: increase(p2pkv_disk_errors_total[5m]) > 0 or increase(p2pkv_disk_bad_blocks_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A disk of {{ $labels.instance }} keeps failing, or returns corrupt blocks."
+          description: Engines recompute the blocks that it should hold. p2pkv status names the device and the error.
+          runbook_url: docs/runbook.md#p2pkv-disk-failing
+      - alert: P2pkvSharedStorageFailing
+        expr: increase(p2pkv_shared_errors_total[5m]) > 0 or increase(p2pkv_shared_bad_blocks_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The shared storage keeps failing for {{ $labels.instance }}, or returns corrupt blocks."
+          description: Engines recompute the blocks that it should hold. p2pkv status shows the error.
+          runbook_url: docs/runbook.md#p2pkv-shared-storage-failing
+      - alert: P2pkvTierNotWritten
+        expr: |
+          rate(p2pkv_disk_missed_blocks_total[15m]) > rate(p2pkv_disk_written_blocks_total[15m])
+            or rate(p2pkv_shared_missed_blocks_total[15m]) > rate(p2pkv_shared_written_blocks_total[15m])
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} loses most of the blocks that it should write to its disk or to shared storage."
+          description: The tier is too slow, too small, or at its write limit. p2pkv status says which.
+          runbook_url: docs/runbook.md#p2pkv-tier-not-written
 
   - name: p2pkv.cell
     rules:
+      - alert: P2pkvLayoutsDiffer
+        # Every agent sees the same mismatch. It is expected while a model is being updated.
+        expr: max by (job) (p2pkv_layout_mismatches) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Engines of one model in {{ $labels.job }} have not been able to share blocks for an hour."
+          description: p2pkv status names the nodes and the settings that differ.
+          runbook_url: docs/runbook.md#p2pkv-layouts-differ
+      - alert: P2pkvEngineRefused
+        expr: increase(p2pkv_engine_caches_refused_total[15m]) > 0 or increase(p2pkv_engines_refused_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has rejected an engine, which therefore shares no blocks."
+          description: p2pkv status and the agent's log name the cause.
+          runbook_url: docs/runbook.md#p2pkv-engine-refused
       - alert: P2pkvPeersHidden
-        # An agent forgets a silent peer after a minute.
+        # An agent removes an unreachable peer after a minute.
         expr: max_over_time(p2pkv_peers{state="unreachable"}[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has lost {{ $value }} of its peers in the last 10 minutes, and hidden their blocks."
-          description: They are down, or the network between them and this node is broken, perhaps one way only.
+          summary: "{{ $value }} peer(s) were unreachable from {{ $labels.instance }} in the last 10 minutes."
+          description: The peers are down, or the network to them is broken, possibly in one direction only. Their blocks are not used.
           runbook_url: docs/runbook.md#p2pkv-peers-hidden
       - alert: P2pkvSeedsRefused
         expr: p2pkv_seeds_refused{reason!="leaving"} > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} seed(s) do not let {{ $labels.instance }} into the cell: {{ $labels.reason }}."
-          description: The agent's log says what to do about it; so does /v1/nodes, in unmet_seeds.
+          summary: "{{ $labels.instance }} cannot join the cell through {{ $value }} seed(s): {{ $labels.reason }}."
+          description: The agent's log and unmet_seeds in /v1/nodes give the cause and a hint.
           runbook_url: docs/runbook.md#p2pkv-seeds-refused

@@ -1,4 +1,4 @@
-# To try p2pkv on kind, minikube or a node without a GPU.
+# For trying p2pkv on kind, minikube or a node without a GPU.
 config:
   store:
     capacity: 1GiB

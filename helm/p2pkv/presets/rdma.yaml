@@ -1,5 +1,5 @@
-# Blocks over RDMA. Goes with another preset: -f presets/vllm.yaml -f presets/rdma.yaml
-# The resource is that of the RDMA shared device plugin's examples: `kubectl describe node` shows yours.
+# Transfer blocks over RDMA. Use it on top of another preset: -f presets/vllm.yaml -f presets/rdma.yaml
+# The resource name is from the RDMA shared device plugin's examples. `kubectl describe node` shows yours.
 hostNetwork: true
 memlock: true
 rdma:

@@ -1,5 +1,5 @@
-# Nodes with eight GPUs that run SGLang (examples/kubernetes/sglang.yaml). Its pages are a quarter of vLLM's chunks or
-# less, so there are more of them at a time.
+# For nodes with eight GPUs that run SGLang (examples/kubernetes/sglang.yaml). SGLang's pages are at most a quarter the size of
+# vLLM's chunks, so more of them are in flight at once.
 config:
   engine:
     in_flight_max: 1024

@@ -1,5 +1,5 @@
-# Nodes with eight GPUs that run vLLM. Its tier moves chunks of 256 tokens: some 30 MiB each for a model of 8B parameters,
-# and 80 MiB for one of 70B.
+# For nodes with eight GPUs that run vLLM. The offloading tier moves 256-token chunks: about 30 MiB each for an 8B model,
+# and 80 MiB for a 70B model.
 config:
   store:
     capacity: 256GiB

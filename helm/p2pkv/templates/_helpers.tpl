@@ -33,7 +33,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- end }}
 
-{{- /* The headless Service: every agent's address. Short, so that the first entry of a pod's search list finds it. */}}
+{{- /* Name of the headless Service that lists all agents. Unqualified, so that a pod's first DNS search domain resolves it. */}}
 {{- define "p2pkv.peers" -}}
 {{ include "p2pkv.fullname" . }}-peers
 {{- end }}
@@ -46,7 +46,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ default (printf "%s-tokens" (include "p2pkv.fullname" .)) .Values.tokens.secret }}
 {{- end }}
 
-{{- /* The Secret with certificates; empty: none. */}}
+{{- /* Name of the TLS Secret, or empty without TLS. */}}
 {{- define "p2pkv.tls" -}}
 {{- if .Values.tls.secret -}}
 {{ .Values.tls.secret }}
@@ -55,12 +55,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- end }}
 
-{{- /* The agent's user: root where it has to lock memory, because only root's capabilities last. */}}
+{{- /* The agent's UID. Root if it must lock memory, because only root keeps added capabilities. */}}
 {{- define "p2pkv.user" -}}
 {{ .Values.memlock | ternary 0 (int64 .Values.user) }}
 {{- end }}
 
-{{- /* Bytes of a size as the agent reads it: K and KiB are 1024, KB is 1000. */}}
+{{- /* Convert a size to bytes as the agent does: K and KiB are 1024, KB is 1000. */}}
 {{- define "p2pkv.bytes" -}}
 {{- if kindIs "string" . -}}
 {{- $number := regexFind "^[0-9.]+" . -}}
@@ -76,8 +76,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- end }}
 
-{{- /* What a container asks for, given its own resources: the arena counts as its memory, whoever touches a page first. In
-pages of 4 KiB it takes tables of 1/512 of it in each process that maps it: the agent, and the one for NIXL. */}}
+{{- /* Add the agent's memory and RDMA devices to the given resources. The arena is charged to the agent's container. With
+4 KiB pages, page tables take 1/512 of its size in each process that maps it: the agent and the NIXL process. */}}
 {{- define "p2pkv.resources" -}}
 {{- $store := .root.Values.config.store -}}
 {{- $arena := include "p2pkv.bytes" $store.capacity | int64 -}}
@@ -109,13 +109,13 @@ pages of 4 KiB it takes tables of 1/512 of it in each process that maps it: the 
 {{- $peer = merge $peer $tls -}}
 {{- end -}}
 {{- if .Values.tls.http -}}
-{{- if not (include "p2pkv.tls" .) }}{{ fail "tls.http: needs tls.secret or tls.issuer" }}{{ end -}}
+{{- if not (include "p2pkv.tls" .) }}{{ fail "tls.http: requires tls.secret or tls.issuer" }}{{ end -}}
 {{- $http = merge $http $tls -}}
 {{- end -}}
 {{- toYaml (mergeOverwrite $config (dict "state_dir" .Values.stateDirectory "engine" $engine "peer" $peer "http" $http)) -}}
 {{- end }}
 
-{{- /* A request of the kubelet: to the pod's address, or through loopback where an agent of the host's network hides there. */}}
+{{- /* A kubelet HTTP probe. It uses the pod's address, or loopback if a hostNetwork agent listens only there. */}}
 {{- define "p2pkv.probe" -}}
 httpGet:
   path: {{ .path }}
@@ -125,8 +125,18 @@ httpGet:
   {{- end }}
   {{- if has .root.Values.config.http.host (list "127.0.0.1" "localhost" "::1") }}
   {{- if not .root.Values.hostNetwork }}
-  {{- fail "config.http.host: with loopback the kubelet cannot reach the agent, unless hostNetwork is true" }}
+  {{- fail "config.http.host: the kubelet cannot probe an agent on a loopback address unless hostNetwork is true" }}
   {{- end }}
   host: {{ .root.Values.config.http.host | quote }}
   {{- end }}
+{{- end }}
+
+{{- /* The router's ext_proc port; empty if it does not serve Envoy. */}}
+{{- define "p2pkv.extProcPort" -}}
+{{ .Values.router.pool.selector | empty | ternary (dig "router" "ext_proc" "" .Values.config | regexFind "[0-9]+$") "9002" }}
+{{- end }}
+
+{{- /* The Service with the ext_proc port. That port has no authentication, so it is never on an externally exposed Service. */}}
+{{- define "p2pkv.picker" -}}
+{{ include "p2pkv.fullname" . }}-{{ eq (dig "service" "type" "ClusterIP" .Values.router) "ClusterIP" | ternary "router" "picker" }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- if and .Values.tls.issuer.name (not .Values.tls.secret) }}
-# One for all agents: what makes a node a member is the cell's key.
+# All agents share one certificate. Cell membership is established by the cell key.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

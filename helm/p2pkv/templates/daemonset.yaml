@@ -1,15 +1,19 @@
 {{- $user := include "p2pkv.user" . | int64 }}
 {{- $disks := dig "disk" "path" "" .Values.config | join "," | nospace | replace "file://" "" | splitList "," | compact | uniq }}
 {{- if and .Values.diskVolume (gt (len $disks) 1) }}
-{{- fail "diskVolume: is one volume, and config.disk.path names several directories" }}
+{{- fail "diskVolume provides one volume, but config.disk.path lists several directories" }}
 {{- end }}
 {{- $shared := dig "shared" "url" "" .Values.config | trimPrefix "file://" }}
 {{- $writing := add
       ($disks | empty | ternary 0 (dig "disk" "stop_s" 5 .Values.config | float64 | ceil | int64))
       ($shared | empty | ternary 0 (dig "shared" "stop_s" 5 .Values.config | float64 | ceil | int64)) }}
+{{- /* The agent allows 1 s per 2 GB to lock the arena, and again for each RDMA port. 6 s per GiB covers eight ports. An agent
+that fails exits by itself. */}}
+{{- $arenaGiB := div (include "p2pkv.bytes" .Values.config.store.capacity | int64) 1073741824 }}
+{{- $startupSeconds := default (max 1800 (mul 6 $arenaGiB)) .Values.startupSeconds | int64 }}
 {{- $sharedPath := hasPrefix "/" $shared | ternary $shared "" }}
 {{- if and $sharedPath (not .Values.sharedVolume) }}
-{{- fail (printf "config.shared.url: say in sharedVolume which volume lies at %s" $shared) }}
+{{- fail (printf "config.shared.url: set sharedVolume to the volume to mount at %s" $shared) }}
 {{- end }}
 {{- if .Values.prepareDirectories }}
 {{- $own := dict "engines.directory" .Values.engines.directory "stateDirectory" .Values.stateDirectory }}
@@ -18,7 +22,7 @@
 {{- end }}
 {{- range $field, $path := $own }}
 {{- if not (regexMatch "^/[^/]+/.*p2pkv" $path) }}
-{{- fail (printf "%s: %s becomes the agent's: name a directory of its own, with p2pkv in its path, such as /data/p2pkv" $field $path) }}
+{{- fail (printf "%s: the chart would change the owner of %s. Use a dedicated directory with p2pkv in its path, such as /data/p2pkv" $field $path) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -52,7 +56,7 @@ spec:
     spec:
       serviceAccountName: {{ include "p2pkv.fullname" . }}
       automountServiceAccountToken: false
-      # Variables of a Service called p2pkv look like settings of the agent.
+      # The environment variables of a Service named p2pkv would look like agent settings.
       enableServiceLinks: false
       {{- if .Values.hostNetwork }}
       hostNetwork: true
@@ -65,7 +69,7 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      # Reads under way may end, too, and the disk tier gets its time.
+      # Includes time to finish in-flight reads and to flush the storage tiers.
       terminationGracePeriodSeconds: {{ add .Values.drainSeconds 30 $writing }}
       {{- with .Values.nodeSelector }}
       nodeSelector:
@@ -78,7 +82,7 @@ spec:
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms: # any one of them
+            nodeSelectorTerms: # a node must match at least one
               - matchExpressions: [{key: nvidia.com/gpu.present, operator: In, values: ["true"]}]
               - matchExpressions: [{key: feature.node.kubernetes.io/amd-gpu, operator: In, values: ["true"]}]
               - matchExpressions: [{key: cloud.google.com/gke-accelerator, operator: Exists}]
@@ -94,7 +98,7 @@ spec:
         runAsUser: {{ $user }}
         runAsGroup: {{ .Values.user }}
         runAsNonRoot: {{ ne $user 0 }}
-        fsGroup: {{ .Values.user }} # reads the Secrets
+        fsGroup: {{ .Values.user }} # grants read access to the Secrets
         supplementalGroups: [{{ .Values.engines.group }}]
         seccompProfile: {type: RuntimeDefault}
         {{- with .Values.seLinuxOptions }}
@@ -106,7 +110,7 @@ spec:
         - name: directories
           image: {{ include "p2pkv.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          # What the chart and its agents make, and nothing else that may lie there.
+          # Change the owner only of paths that the chart and the agent create, not of other files in these directories.
           command:
             - sh
             - -euc
@@ -138,18 +142,22 @@ spec:
           image: {{ include "p2pkv.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [p2pkv, agent]
-          env: # of every p2pkv command in this container
+          env: # also applies to p2pkv commands run in this container
             - {name: P2PKV_CONFIG, value: /etc/p2pkv/config/p2pkv.yaml}
             {{- if not .Values.config.peer.advertise }}
             - name: P2PKV_PEER_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- end }}
+            {{- if not .Values.config.peer.name }}
+            - name: P2PKV_PEER_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - {name: http, containerPort: {{ .Values.config.http.port }}}
-            - {name: peer, containerPort: {{ .Values.config.peer.port }}} # UDP, too; a port named twice is lost in upgrades
+            - {name: peer, containerPort: {{ .Values.config.peer.port }}} # also UDP; a port listed twice is lost during upgrades
           {{- if .Values.drainSeconds }}
           lifecycle:
             preStop:
@@ -158,8 +166,8 @@ spec:
           startupProbe:
             {{- include "p2pkv.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
             periodSeconds: 2
-            failureThreshold: 900 # to lock or register memory takes 1 s for each 2 GB; an agent that fails ends by itself
-          # Patient: whoever restarts an agent throws its cache away.
+            failureThreshold: {{ div (add $startupSeconds 1) 2 }}
+          # Deliberately tolerant, because a restart discards the agent's cache.
           livenessProbe:
             {{- include "p2pkv.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
             periodSeconds: 10

@@ -22,7 +22,7 @@ spec:
         ca: {secret: {name: {{ include "p2pkv.tls" $ }}, key: ca.crt}}
         serverName: {{ include "p2pkv.peers" $ }}.{{ $.Release.Namespace }}.svc
       {{- end }}
-      relabelings: # an agent is its node, whatever its pod is called today
+      relabelings: # identify an agent by its node, because pod names change
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: node}
 {{- end }}
 {{- end }}

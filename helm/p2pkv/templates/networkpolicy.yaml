@@ -12,7 +12,7 @@ spec:
       {{- include "p2pkv.selector" . | nindent 6 }}
   policyTypes: [Ingress, Egress]
   ingress:
-    - from: # every port: NIXL chooses its own
+    - from: # all ports, because NIXL chooses its own
         - podSelector:
             matchLabels:
               {{- include "p2pkv.selector" . | nindent 14 }}
@@ -34,7 +34,7 @@ spec:
     {{- end }}
     {{- end }}
     {{- if not $ports }}
-    {{- fail "networkPolicy.eventsFrom: needs config.events.publish" }}
+    {{- fail "networkPolicy.eventsFrom: requires config.events.publish" }}
     {{- end }}
     - from:
         {{- toYaml . | nindent 8 }}
@@ -50,7 +50,7 @@ spec:
             matchLabels:
               {{- include "p2pkv.routerSelector" . | nindent 14 }}
         {{- end }}
-    - ports: # wherever the cluster's DNS is; on OpenShift its pods listen on 5353
+    - ports: # DNS at any address; OpenShift's DNS pods listen on 5353
         - {port: 53, protocol: UDP}
         - {port: 53}
         - {port: 5353, protocol: UDP}

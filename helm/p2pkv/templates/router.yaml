@@ -1,11 +1,16 @@
 {{- if .Values.router.replicas }}
 {{- $name := printf "%s-router" (include "p2pkv.fullname" .) }}
 {{- if not .Values.router.engines }}
-{{- fail "router.engines: name the headless Service of your engines and their port, such as vllm.llm.svc:8000" }}
+{{- fail "router.engines: must be set to the engines' headless Service and port, such as vllm.llm.svc:8000" }}
 {{- end }}
 {{- $leaving := add 10
       (dig "router" "leave_s" 5 .Values.config | float64 | ceil | int64)
       (dig "router" "finish_s" 600 .Values.config | float64 | ceil | int64) }}
+{{- $maxReplicas := dig "autoscaling" "maxReplicas" 0 .Values.router | int }}
+{{- if and $maxReplicas (lt $maxReplicas (int .Values.router.replicas)) }}
+{{- fail "router.autoscaling.maxReplicas: must be at least router.replicas" }}
+{{- end }}
+{{- $host := printf (contains ":" .Values.config.peer.host | ternary "[%s]" "%s") .Values.config.peer.host }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -13,7 +18,14 @@ metadata:
   labels:
     {{- include "p2pkv.routerLabels" . | nindent 4 }}
 spec:
+  {{- if not $maxReplicas }}
   replicas: {{ .Values.router.replicas }}
+  {{- end }}
+  {{- with .Values.router.rollingUpdate }}
+  strategy:
+    rollingUpdate:
+      {{- toYaml . | nindent 6 }}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "p2pkv.routerSelector" . | nindent 6 }}
@@ -31,7 +43,13 @@ spec:
         checksum/config: {{ include "p2pkv.config" . | sha256sum }}
         checksum/policy: {{ toYaml .Values.router.policy | sha256sum }}
     spec:
-      # Running answers may end.
+      {{- with .Values.router.serviceAccountName }}
+      serviceAccountName: {{ . | quote }}
+      {{- end }}
+      {{- with .Values.router.priorityClassName }}
+      priorityClassName: {{ . | quote }}
+      {{- end }}
+      # Long enough for responses in flight to finish.
       terminationGracePeriodSeconds: {{ $leaving }}
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -49,14 +67,16 @@ spec:
         - name: router
           image: {{ include "p2pkv.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [p2pkv, router]
+          # A fixed peer port, which network policies can name; the command's default is any free port.
+          command: [p2pkv, router, --set, peer.port={{ .Values.config.peer.port }}]
           env:
             - {name: P2PKV_CONFIG, value: /etc/p2pkv/config/p2pkv.yaml}
             - {name: P2PKV_ROUTER_DNS, value: {{ .Values.router.engines | quote }}}
             - {name: P2PKV_ROUTER_HOST, value: {{ .Values.config.peer.host | quote }}}
             - {name: P2PKV_ROUTER_PORT, value: "7843"}
             {{- if .Values.router.pool.selector }}
-            - {name: P2PKV_ROUTER_EXT_PROC, value: {{ printf (ternary "[%s]:9002" "%s:9002" (contains ":" .Values.config.peer.host)) .Values.config.peer.host | quote }}}
+            - {name: P2PKV_ROUTER_EXT_PROC, value: "{{ $host }}:9002"}
+            - {name: P2PKV_ROUTER_HEALTH, value: "{{ $host }}:9003"}
             - {name: P2PKV_ROUTER_EXT_PROC_TLS, value: "true"}
             {{- end }}
             {{- if .Values.router.policy }}
@@ -72,8 +92,11 @@ spec:
             {{- end }}
           ports:
             - {name: http, containerPort: 7843}
+            {{- with include "p2pkv.extProcPort" . }}
+            - {name: ext-proc, containerPort: {{ . }}}
+            {{- end }}
             {{- if .Values.router.pool.selector }}
-            - {name: ext-proc, containerPort: 9002}
+            - {name: grpc-health, containerPort: 9003} # GKE probes this port of every picker
             {{- end }}
           readinessProbe:
             httpGet: {path: /readyz, port: http}
@@ -108,6 +131,19 @@ spec:
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- with .Values.router.affinity }}
+      affinity:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.router.topologySpreadConstraints }}
+      {{- $routers := dict
+            "labelSelector" (dict "matchLabels" (include "p2pkv.routerSelector" $ | fromYaml))
+            "matchLabelKeys" (list "pod-template-hash") }}
+      topologySpreadConstraints:
+        {{- range . }}
+        - {{ hasKey . "labelSelector" | ternary . (merge (deepCopy .) $routers) | toJson }}
+        {{- end }}
+      {{- end }}
       {{- with .Values.router.tolerations }}
       tolerations:
         {{- toYaml . | nindent 8 }}
@@ -131,61 +167,40 @@ spec:
         - name: tls
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
+{{- with .Values.router.disruptionBudget }}
+{{- if .enabled }}
 ---
-# Where clients of OpenAI's API go: http://{{ $name }}.{{ .Release.Namespace }}.svc/v1
-apiVersion: v1
-kind: Service
+apiVersion: policy/v1
+kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  labels:
-    {{- include "p2pkv.routerLabels" . | nindent 4 }}
-spec:
-  selector:
-    {{- include "p2pkv.routerSelector" . | nindent 4 }}
-  ports:
-    - {name: http, port: 80, targetPort: http}
-    {{- if .Values.router.pool.selector }}
-    - {name: grpc-ext-proc, port: 9002, targetPort: ext-proc}
-    {{- end }}
-{{- if .Values.metrics.serviceMonitor.enabled }}
----
-apiVersion: monitoring.coreos.com/v1
-kind: ServiceMonitor
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "p2pkv.routerLabels" . | nindent 4 }}
-    {{- with .Values.metrics.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-spec:
-  selector:
-    matchLabels:
-      {{- include "p2pkv.routerSelector" . | nindent 6 }}
-  endpoints:
-    - port: http
-      interval: {{ .Values.metrics.serviceMonitor.interval }}
-      honorLabels: true # the operator has a label "endpoint" of its own
-{{- end }}
-{{- with .Values.router.pool }}
-{{- if .selector }}
----
-# Gateways whose HTTPRoutes name it ask the router where each request goes.
-apiVersion: inference.networking.k8s.io/v1
-kind: InferencePool
-metadata:
-  name: {{ include "p2pkv.fullname" $ }}
   labels:
     {{- include "p2pkv.routerLabels" $ | nindent 4 }}
 spec:
+  maxUnavailable: {{ .maxUnavailable }}
+  # Routers are unready while no engine is up. That must not block a node drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
-      {{- toYaml .selector | nindent 6 }}
-  targetPorts: [{number: {{ regexFind "[0-9]+$" $.Values.router.engines }}}]
-  endpointPickerRef:
-    name: {{ $name }}
-    port: {number: 9002}
-    failureMode: FailOpen
+      {{- include "p2pkv.routerSelector" $ | nindent 6 }}
 {{- end }}
+{{- end }}
+{{- if $maxReplicas }}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "p2pkv.routerLabels" . | nindent 4 }}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ $name }}}
+  minReplicas: {{ .Values.router.replicas }}
+  maxReplicas: {{ $maxReplicas }}
+  metrics:
+    - type: Resource
+      resource:
+        name: cpu
+        target: {type: Utilization, averageUtilization: {{ dig "autoscaling" "cpuPercent" 60 .Values.router }}}
 {{- end }}
 {{- end }}

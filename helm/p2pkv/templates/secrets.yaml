@@ -1,5 +1,5 @@
-{{- /* Made where there is none, and never touched again: as a hook it belongs to no revision, so that neither upgrade, rollback
-nor uninstall brings back a key that was rotated out, or takes one away. The delete policy replaces Helm's own, which deletes. */}}
+{{- /* Each Secret is created if missing and never modified. As a hook it belongs to no revision, so upgrade, rollback and
+uninstall cannot restore a retired key or remove the current one. The delete policy overrides Helm's default, which deletes hooks. */}}
 {{- define "p2pkv.kept" -}}
 {{- if not (lookup "v1" "Secret" .root.Release.Namespace .name) }}
 ---

@@ -1,4 +1,4 @@
-# How agents find each other. One that has just started has to find others before it is ready.
+# Peer discovery. Unready agents are included, because an agent must find its peers before it becomes ready.
 apiVersion: v1
 kind: Service
 metadata:

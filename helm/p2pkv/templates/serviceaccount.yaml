@@ -1,4 +1,4 @@
-# The agent never talks to Kubernetes: no token, no role.
+# The agent does not use the Kubernetes API, so it gets no token and no role.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,5 +1,5 @@
-{{- /* Renders nothing. Helm deletes a value that is set to null or left blank, default and all, and the schema does not see it.
-The other templates would take it for 0: the user root, no memory, port 0. */}}
+{{- /* Renders nothing. Helm deletes a null or blank value together with its default, so the schema does not see it.
+The other templates would treat it as 0: the root user, no memory, port 0. */}}
 {{- range $path := list
       "image.repository" "config.store.capacity" "config.peer.host" "config.peer.port" "config.http.host" "config.http.port"
       "engines.directory" "engines.group" "stateDirectory" "user" "memoryOverhead" "memlock" "rdma.count" "gpuNodesOnly" }}
@@ -8,6 +8,6 @@ The other templates would take it for 0: the user root, no memory, port 0. */}}
 {{- $value = index (default dict $value) . }}
 {{- end }}
 {{- if kindIs "invalid" $value }}
-{{- fail (printf "%s: is null or blank. Give it a value, or leave it out for its default" $path) }}
+{{- fail (printf "%s is null or blank. Set a value, or omit it to use the default" $path) }}
 {{- end }}
 {{- end }}

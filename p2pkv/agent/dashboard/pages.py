@@ -1,4 +1,4 @@
-"""The page at ``/`` and its files. Nothing is loaded from elsewhere, and the browser is told to allow nothing else."""
+"""Serves the dashboard's static files. A content security policy blocks all external resources."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HEADERS: Final = {
 
 
 def add_pages(app: FastAPI) -> None:
-    """Serve the page, each file under its own path: none is made from what is asked for."""
+    """Register a fixed route for each static file, so that no file path is derived from a request."""
     for file in sorted(STATIC.iterdir()):
         if file.suffix in TYPES:
             _add(app, "/" if file.name == "index.html" else f"/dashboard/{file.name}", file)

@@ -1,8 +1,8 @@
-"""Which prefixes engines ask for most. Counts fade, so that what is hot is what is hot now.
+"""Tracks the prompt prefixes that engines look up most often, with exponentially decaying counts.
 
-Of every chain that an engine asks for, the blocks at positions 1, 2, 4, 8 ... are counted: their hashes stand for all
-that is before them. A table that is full forgets the half that was asked for least. So a chain costs a dozen steps,
-however many there are.
+Only prefixes of 1, 2, 4, 8, ... KV blocks are counted, so a lookup updates only about a dozen counters. Each prefix is
+identified by the hash of its last block, which also covers all earlier blocks. When the table of counters is full, the
+half with the lowest counts is dropped.
 """
 
 from __future__ import annotations
@@ -13,13 +13,17 @@ from typing import Final, NamedTuple
 
 COUNTED_MAX: Final = 4_096
 HALF_LIFE_S: Final = 300.0
-FORGOTTEN: Final = 0.5
-SAME_SHARE: Final = 0.9
-"""A prefix is not named beside a longer one of itself that was asked for nearly as often."""
+COUNT_MIN: Final = 0.5
+COVERED_FRACTION: Final = 0.9
+"""Threshold for hiding redundant prompt prefixes on the dashboard. A prefix is hidden if a longer prefix extends it and
+``longer_lookups >= COVERED_FRACTION * prefix_lookups``.
+"""
 
 
 class Prefix(NamedTuple):
-    """The first ``blocks`` blocks of chains in a namespace, by the hash of the last one. ``asked``: times, faded."""
+    """A prompt prefix that engines have looked up. ``key`` is the hash of its last KV block, ``blocks`` is its length
+    in blocks, and ``asked`` is its exponentially decayed lookup count.
+    """
 
     namespace: int
     key: bytes
@@ -33,19 +37,23 @@ class _Count:
     def __init__(self, blocks: int) -> None:
         self.asked = 0.0
         self.blocks = blocks
-        self.before = b""  # the key of the next shorter prefix that is counted, once a chain has had both
+        self.before = b""  # key of the next shorter counted prefix, once a lookup has included both
 
 
 class HotPrefixes:
-    """On the event loop's thread."""
+    """Counts prefix lookups for the dashboard. Runs on the event loop's thread."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._counts: dict[tuple[int, bytes], _Count] = {}
-        self._faded_at = clock()
+        self._decayed_at = clock()
 
-    def asked(self, namespace: int, keys: Sequence[bytes], first: int = 0) -> None:
-        """An engine asks for a chain from its block ``first`` on: it has those before."""
+    def on_lookup(self, namespace: int, keys: Sequence[bytes], first: int = 0) -> None:
+        """Record a prefix lookup by an engine.
+
+        ``keys`` holds the prompt's block hashes, starting at block index ``first``. The earlier blocks are omitted
+        because the engine already has them.
+        """
         blocks, before = 1 << first.bit_length(), b""
         while blocks <= first + len(keys):
             key = keys[blocks - first - 1]
@@ -60,18 +68,21 @@ class HotPrefixes:
             self._counts = dict(most[: COUNTED_MAX // 2])
 
     def tick(self) -> None:
-        """Now and then: let counts fade."""
+        """Halve all counts once per ``HALF_LIFE_S``. Call this periodically."""
         now = self._clock()
-        if now - self._faded_at < HALF_LIFE_S:
+        if now - self._decayed_at < HALF_LIFE_S:
             return
-        self._faded_at = now
+        self._decayed_at = now
         for count in self._counts.values():
             count.asked /= 2
-        self._counts = {name: count for name, count in self._counts.items() if count.asked >= FORGOTTEN}
+        self._counts = {name: count for name, count in self._counts.items() if count.asked >= COUNT_MIN}
 
     def hottest(self, most: int) -> list[Prefix]:
-        """Those of which most blocks were asked for, each more than once. Of prefixes of each other that were asked for
-        about as often, the longest."""
+        """Return the top prompt prefixes that were looked up more than once, ranked by ``lookup count * prefix
+        length``. ``most`` is the maximum number of results.
+
+        If several nested prefixes have similar lookup counts, only the longest is returned.
+        """
         covered: dict[tuple[int, bytes], float] = {}
         for (namespace, _), count in self._counts.items():
             if count.before:
@@ -80,6 +91,6 @@ class HotPrefixes:
         found = [
             Prefix(name[0], name[1], count.blocks, count.asked)
             for name, count in self._counts.items()
-            if count.asked > 1.0 and covered.get(name, 0.0) < SAME_SHARE * count.asked
+            if count.asked > 1.0 and covered.get(name, 0.0) < COVERED_FRACTION * count.asked
         ]
         return sorted(found, key=lambda each: (-each.asked * each.blocks, each.key))[:most]

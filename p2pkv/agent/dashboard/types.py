@@ -1,4 +1,4 @@
-"""What ``/v1/cell`` answers."""
+"""Response types of ``/v1/cell``."""
 
 from __future__ import annotations
 
@@ -7,19 +7,21 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, field
 
-from p2pkv.agent.http_types import Got, Node, Seen
+from p2pkv.query.types import BlockOutcomes, MemberRow, Node
 
 
 class FlowRow(msgspec.Struct):
-    """What one node pulls from another now."""
+    """The current throughput of KV block transfers from a source node to a reader node."""
 
     source: Node
     reader: Node
     bytes_per_s: float
 
 
-class VitalsRow(msgspec.Struct):
-    """What a node says of itself, ``said_ms`` ago; its counters are of its last ``uptime_s``."""
+class NodeStatsRow(msgspec.Struct):
+    """The statistics that a node last reported. ``said_ms`` is the age of the report in milliseconds. The counters are
+    totals since the node's agent started, ``uptime_s`` seconds before the report.
+    """
 
     said_ms: float
     uptime_s: float
@@ -29,12 +31,19 @@ class VitalsRow(msgspec.Struct):
     hbm_blocks: int
     blocks: int
     engines: int
-    got: Got
+    got: BlockOutcomes
+    disk_bytes: int
+    disk_live_bytes: int
+    draining: bool
+    failing_tiers: Annotated[list[str], Meta(description="ssd, shared")]
+    lookup_tokens: Annotated[int, Meta(description="Prompt tokens that vLLM engines looked up.")] = 0
+    hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
 
 
-class PaceRow(msgspec.Struct):
-    """What this node expects of a peer, from what it has pulled there. ``failing``: the share of blocks that do not
-    come, or come wrong; ``answers``: it is asked."""
+class PeerEstimateRow(msgspec.Struct):
+    """A peer's estimated transfer performance, measured from this node's pulls. ``failing`` is the fraction of blocks
+    that were not delivered or were corrupt. ``answers`` is false while the peer's circuit breaker is open.
+    """
 
     bytes_per_s: float
     first_byte_ms: float
@@ -42,40 +51,49 @@ class PaceRow(msgspec.Struct):
     answers: bool
 
 
-class NodeRow(Seen, kw_only=True):
-    """A node. ``vitals`` null: it has not said yet how it is; ``pace`` null: nothing was pulled from it. All that it
-    pulls now, and all that others pull from it: ``pulls_bytes_per_s``, ``gives_bytes_per_s``."""
+class NodeRow(MemberRow, kw_only=True):
+    """One node of the cell, as shown on the dashboard.
+
+    ``vitals`` holds the node's statistics, and is null until the node has reported any. ``pace`` holds the node's
+    estimated transfer performance, and is null until the agent serving this response has fetched KV blocks from the
+    node. ``pulls_bytes_per_s`` is the node's total inbound throughput, and ``gives_bytes_per_s`` is its total outbound
+    throughput.
+    """
 
     me: bool = field(name="self")
+    router: Annotated[bool, Meta(description="Whether the node is a router, which stores no blocks.")] = False
     rack: str
     pulls_bytes_per_s: float
     gives_bytes_per_s: float
-    pace: PaceRow | None
-    vitals: VitalsRow | None
+    pace: PeerEstimateRow | None
+    vitals: NodeStatsRow | None
 
 
 class HistoryRow(msgspec.Struct):
-    """The counters of this node's engines, ``ago_s`` ago."""
+    """This node's hit and miss counters as of ``ago_s`` seconds ago."""
 
     ago_s: float
-    got: Got
+    got: BlockOutcomes
 
 
 class PrefixRow(msgspec.Struct):
-    """A prefix that engines of this node ask for often. ``asked``: times; older ones count less. ``holders``: nodes
-    that have its last block."""
+    """A prompt prefix that this node's engines look up often. ``asked`` is the exponentially decayed lookup count.
+    ``holders`` is the number of nodes that have the prefix's last KV block.
+    """
 
     model: str
     namespace: Node
-    hash: Annotated[str, Meta(description="Of its last block.")]
+    hash: Annotated[str, Meta(description="Hash of the prefix's last block.")]
     blocks: int
     tokens: int
     asked: float
     holders: int
 
 
-class CellAnswer(msgspec.Struct):
-    """The cell as seen from one node. ``flows``: the quickest, at most 100; ``flowing_bytes_per_s``: of all."""
+class CellResponse(msgspec.Struct):
+    """Response of ``GET /v1/cell``: the state of the cell as seen from one node. ``flows`` lists the 100 node-to-node
+    transfers with the highest throughput. ``flowing_bytes_per_s`` is the total throughput of all transfers.
+    """
 
     cell: str
     version: str

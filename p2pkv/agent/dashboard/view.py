@@ -1,4 +1,4 @@
-"""The answer of ``/v1/cell``: what the dashboard shows, from the parts that know it."""
+"""Builds the ``/v1/cell`` response, which holds the data that the dashboard shows."""
 
 from __future__ import annotations
 
@@ -9,177 +9,169 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import msgspec
 
 import p2pkv
-from p2pkv.agent.dashboard.history import History, Step
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
 from p2pkv.agent.dashboard.types import (
-    CellAnswer,
+    CellResponse,
     FlowRow,
     HistoryRow,
     NodeRow,
-    PaceRow,
+    NodeStatsRow,
+    PeerEstimateRow,
     PrefixRow,
-    VitalsRow,
 )
-from p2pkv.agent.dashboard.vitals import OLD_S, CellVitals, Known
-from p2pkv.agent.http_types import Got
-from p2pkv.agent.service import CacheService
-from p2pkv.agent.sources import Sources
-from p2pkv.gossip.addresses import at
-from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.gossip.views import PeerView, State
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.bundle import Diagnostics
+from p2pkv.agent.diagnostics.history import CounterSample
+from p2pkv.agent.peers.probes import SourceMonitor
+from p2pkv.fetch.plan import Source
+from p2pkv.gossip.addresses import format_address
+from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.hashing import index_keys
-from p2pkv.store.dram import DramStore
-from p2pkv.transport.plan import Source
+from p2pkv.index.key_recipe import is_recipe
+from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
+from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import NodeId, Tier
-from p2pkv.wire.peer import Card
+from p2pkv.wire.peer import OBSERVER, NodeMetadata
 
 PREFIXES: Final = 10
-STEP: Final = 32
-"""Nodes that are worked on before others have a turn."""
+STEP_NODES: Final = 32
+"""Number of nodes that are added to a dashboard response before yielding to the event loop."""
 MODELS_MAX: Final = 100
 FLOWS_MAX: Final = 100
 FRESH_S: Final = 1.0
-SHARE: Final = 0.05
-"""Of the time answers are made at most so much: who looks costs no more, however many they are."""
+BUILD_TIME_FRACTION: Final = 0.05
+"""Target fraction of the agent's time to spend building dashboard responses. Responses are cached long enough to meet
+this target, regardless of the number of clients.
+"""
 STALE_S: Final = 5.0
-"""No answer is given for longer, however busy the node is."""
-
-
-class Looked(Protocol):
-    """The parts that are looked at."""
-
-    ready: bool
-    network: PeerNetwork
-    store: DramStore
-    service: CacheService
-    sources: Sources
-    vitals: CellVitals
-    history: History
-    prefixes: HotPrefixes
+"""Maximum time in seconds for which a dashboard response is cached, even if the response is expensive to rebuild."""
 
 
 class CellView:
-    """The answer in JSON, made at most once a second, and of a large cell less often."""
+    """Caches the ``/v1/cell`` response. It is rebuilt at most once a second, and less often in a large cell."""
 
-    def __init__(self, agent: Looked) -> None:
-        self._agent = agent
-        self._answer = b""
-        self._good_until = -math.inf
-        self._making = asyncio.Lock()
+    def __init__(self, plane: DataPlane, diagnostics: Diagnostics, prefixes: HotPrefixes) -> None:
+        self._plane = plane
+        self._diagnostics = diagnostics
+        self._prefixes = prefixes
+        self._response = b""
+        self._expires_at = -math.inf
+        self._lock = asyncio.Lock()
 
     async def json(self) -> bytes:
-        """The answer."""
-        async with self._making:
-            if (began := time.monotonic()) >= self._good_until:
-                self._answer = msgspec.json.encode(await cell(self._agent))
+        """Return the encoded ``/v1/cell`` response, rebuilding it if it has expired."""
+        async with self._lock:
+            if (began := time.monotonic()) >= self._expires_at:
+                self._response = msgspec.json.encode(await cell(self._plane, self._diagnostics, self._prefixes))
                 now = time.monotonic()
-                self._good_until = now + min(max(FRESH_S, (now - began) / SHARE), STALE_S)
-            return self._answer
+                self._expires_at = now + min(max(FRESH_S, (now - began) / BUILD_TIME_FRACTION), STALE_S)
+            return self._response
 
 
-class Gathered(NamedTuple):
-    """What an answer is made from.
+class CellSnapshot(NamedTuple):
+    """A snapshot of the data from which a ``/v1/cell`` dashboard response is built.
 
     Attributes:
-        me: this node, as it would see another.
-        known: what nodes say of themselves, by node.
-        pace_of: what is expected of a peer.
-        now: the moment that all this is of.
+        me: a description of this node, of the same type as the entries of ``peers``.
+        known: the latest statistics of each node, by node ID.
+        pace_of: callback that takes a peer's node ID and returns its estimated transfer performance.
+        now: monotonic time of the snapshot.
     """
 
     cell: str
     ready: bool
     me: PeerView
     peers: Sequence[PeerView]
-    known: Mapping[int, Known]
-    pace_of: Callable[[int], PaceRow | None]
-    history: Sequence[Step]
+    known: Mapping[int, StatsSample]
+    pace_of: Callable[[int], PeerEstimateRow | None]
+    history: Sequence[CounterSample]
     prefixes: list[PrefixRow]
     now: float
 
 
-async def cell(agent: Looked) -> CellAnswer:
-    """The answer."""
+async def cell(plane: DataPlane, diagnostics: Diagnostics, prefixes: HotPrefixes) -> CellResponse:
+    """Take a snapshot of the agent's state, and build the ``/v1/cell`` response from it."""
     return await answer(
-        Gathered(
-            cell=agent.network.cell.name,
-            ready=agent.ready,
-            me=_me(agent.network.card, agent.store.stats().blocks_live),
-            peers=agent.network.peers(),
-            known=dict(agent.vitals.now()),
-            pace_of=partial(_pace, agent.sources),
-            history=agent.history.now(),
-            prefixes=_prefixes(agent),
+        CellSnapshot(
+            cell=plane.network.cell.name,
+            ready=plane.state.ready,
+            me=_me(plane.network.card, plane.store.stats().blocks_live),
+            peers=plane.network.peers(),
+            known=dict(diagnostics.cluster_stats.latest()),
+            pace_of=partial(_peer_estimate, plane.transfers.sources),
+            history=diagnostics.history.now(),
+            prefixes=_prefixes(plane, prefixes),
             now=time.monotonic(),
         )
     )
 
 
-async def answer(of: Gathered) -> CellAnswer:
-    """The answer by what was gathered alone. Of a large cell it is made in many small steps: engines are served between
-    them."""
+async def answer(snapshot: CellSnapshot) -> CellResponse:
+    """Build the ``/v1/cell`` response from a snapshot, yielding regularly so that engines are still served."""
     pulls: defaultdict[int, float] = defaultdict(float)
-    gives: defaultdict[int, float] = defaultdict(float)
+    served: defaultdict[int, float] = defaultdict(float)
     flows: list[tuple[float, int, int]] = []
-    for i, (reader, known) in enumerate(of.known.items()):
-        if i % STEP == 0:
+    for i, (reader, known) in enumerate(snapshot.known.items()):
+        if i % STEP_NODES == 0:
             flows = heapq.nlargest(FLOWS_MAX, flows)
             await asyncio.sleep(0)
-        for source, bytes_per_s in known.pulls if of.now - known.at < OLD_S else ():
+        for source, bytes_per_s in known.pulls if snapshot.now - known.at < STATS_MAX_AGE_S else ():
             pulls[reader] += bytes_per_s
-            gives[source] += bytes_per_s
+            served[source] += bytes_per_s
             flows.append((bytes_per_s, source, reader))
     nodes: list[NodeRow] = []
     models: set[str] = set()
-    for i, seen in enumerate([of.me, *of.peers]):
-        if i % STEP == 0:
+    for i, peer in enumerate([snapshot.me, *snapshot.peers]):
+        if i % STEP_NODES == 0:
             await asyncio.sleep(0)
-        if seen.alive:
-            models.update(layout.model for layout in seen.card.layouts)
-        node = int(seen.node)
+        if peer.alive:
+            models.update(layout.model for layout in peer.card.layouts if not is_recipe(layout))
+        node = int(peer.node)
         nodes.append(
             NodeRow(
-                node=str(seen.node),
-                me=seen is of.me,
-                address=at(seen.address),
-                rack=seen.card.rack,
-                state=seen.state.value,
-                age_ms=seen.age_ms,
-                rtt_ms=seen.rtt_ms,
-                entries=seen.entries,
+                node=str(peer.node),
+                name=peer.card.name,
+                me=peer is snapshot.me,
+                address=format_address(peer.address),
+                router=OBSERVER in peer.card.features,
+                rack=peer.card.rack,
+                state=peer.state.value,
+                age_ms=peer.age_ms,
+                rtt_ms=peer.rtt_ms,
+                entries=peer.entries,
                 pulls_bytes_per_s=pulls[node],
-                gives_bytes_per_s=gives[node],
-                pace=of.pace_of(node),
-                vitals=_vitals(of.known.get(node), of.now),
+                gives_bytes_per_s=served[node],
+                pace=snapshot.pace_of(node),
+                vitals=_stats_row(snapshot.known.get(node), snapshot.now),
             )
         )
-    return CellAnswer(
-        cell=of.cell,
+    return CellResponse(
+        cell=snapshot.cell,
         version=p2pkv.__version__,
-        ready=of.ready,
+        ready=snapshot.ready,
         nodes=nodes,
         flows=[
             FlowRow(str(NodeId(source)), str(NodeId(reader)), bytes_per_s)
             for bytes_per_s, source, reader in heapq.nlargest(FLOWS_MAX, flows)
         ],
         flowing_bytes_per_s=sum(pulls.values()),
-        history=[HistoryRow(max(0.0, of.now - step.at), step.got) for step in of.history],
-        prefixes=of.prefixes,
+        history=[HistoryRow(max(0.0, snapshot.now - step.at), step.got) for step in snapshot.history],
+        prefixes=snapshot.prefixes,
         models=sorted(models)[:MODELS_MAX],
     )
 
 
-def _me(card: Card, blocks: int) -> PeerView:
+def _me(card: NodeMetadata, blocks: int) -> PeerView:
     return PeerView(
         node=NodeId(card.node),
         epoch=card.epoch,
         address=card.address,
-        state=State.ALIVE,
+        state=PeerState.ALIVE,
         age_ms=0.0,
         seq=0,
         entries=blocks,
@@ -190,37 +182,45 @@ def _me(card: Card, blocks: int) -> PeerView:
     )
 
 
-def _vitals(known: Known | None, now: float) -> VitalsRow | None:
+def _stats_row(known: StatsSample | None, now: float) -> NodeStatsRow | None:
     if known is None:
         return None
-    said = known.vitals
-    return VitalsRow(
+    stats = known.vitals
+    return NodeStatsRow(
         said_ms=max(0.0, now - known.at) * 1e3,
-        uptime_s=said.uptime_ms / 1e3,
-        version=said.version,
-        arena_bytes=said.capacity_bytes,
-        live_bytes=said.live_bytes,
-        hbm_blocks=said.hbm_blocks,
-        blocks=said.blocks,
-        engines=said.engines,
-        got=Got(said.local, said.peer, said.miss, said.recompute),
+        uptime_s=stats.uptime_ms / 1e3,
+        version=stats.version,
+        arena_bytes=stats.capacity_bytes,
+        live_bytes=stats.live_bytes,
+        hbm_blocks=stats.hbm_blocks,
+        blocks=stats.blocks,
+        engines=stats.engines,
+        got=BlockOutcomes(stats.local, stats.peer, stats.miss, stats.recompute),
+        disk_bytes=stats.disk_bytes,
+        disk_live_bytes=stats.disk_live_bytes,
+        draining=stats.draining,
+        failing_tiers=stats.failing_tiers,
+        lookup_tokens=stats.lookup_tokens,
+        hit_tokens=stats.hit_tokens,
     )
 
 
-def _pace(sources: Sources, node: int) -> PaceRow | None:
-    """Of its quickest tier that anything has come from."""
+def _peer_estimate(sources: SourceMonitor, node: int) -> PeerEstimateRow | None:
+    """Return the performance estimate for the peer's fastest measured storage tier, or None if no tier has been
+    measured.
+    """
     known = [Source(node, tier) for tier in Tier if tier is not Tier.GONE]
     source = next((source for source in known if not math.isinf(sources.peers.age_s(source))), None)
     if source is None:
         return None
     expected = sources.peers.estimate(source)
-    return PaceRow(
+    return PeerEstimateRow(
         expected.bytes_per_s, expected.first_byte_s * 1e3, expected.failing, answers=sources.peers.usable(node)
     )
 
 
-def _prefixes(agent: Looked) -> list[PrefixRow]:
-    layouts = {layout.namespace: layout for layout in agent.store.layouts()}
+def _prefixes(plane: DataPlane, prefixes: HotPrefixes) -> list[PrefixRow]:
+    layouts = {layout.namespace: layout for layout in plane.store.layouts()}
     return [
         PrefixRow(
             model=layout.model,
@@ -229,8 +229,8 @@ def _prefixes(agent: Looked) -> list[PrefixRow]:
             blocks=prefix.blocks,
             tokens=prefix.blocks * layout.block_tokens,
             asked=prefix.asked,
-            holders=len(agent.service.holders.index.presence(index_keys(prefix.namespace, [prefix.key]))),
+            holders=len(plane.index.presence(index_keys(prefix.namespace, [prefix.key]))),
         )
-        for prefix in agent.prefixes.hottest(PREFIXES)
+        for prefix in prefixes.hottest(PREFIXES)
         if (layout := layouts.get(prefix.namespace)) is not None
     ]

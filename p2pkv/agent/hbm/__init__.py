@@ -1,6 +1,7 @@
-"""Tier HBM: blocks in the KV pages of this node's engines (``docs/hbm.md``).
+"""The HBM tier: KV blocks in the GPU KV-cache pages of this node's engines (see ``docs/hbm.md``).
 
-``pools`` tracks which page holds which block, ``workers`` sends orders, ``saves`` has pages copied into the arena,
-``save_queue`` batches the background saves, ``leases`` lets peers read pages, ``reads`` finds peers' pages for local
-workers, and ``tier`` answers engines. Everything runs on the event loop.
+``pools`` tracks which GPU page holds which block. ``workers`` sends copy commands to engine worker processes. ``saves``
+copies pages to the arena, and ``save_queue`` batches those copies. ``leases`` lets peers read local pages, and
+``reads`` lets local workers read peers' pages. ``tier`` handles engines' requests. All of this code runs on the event
+loop.
 """

@@ -1,4 +1,6 @@
-"""The reader's half of a read from page to page: the agent chooses the holders and talks to them, a worker reads."""
+"""The requesting side of a direct GPU-to-GPU read. The agent selects the source peers and leases their GPU pages, and a
+local engine worker reads the pages.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +10,13 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from p2pkv.agent.service import CacheService
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.cache.stats import Counted
 from p2pkv.errors import P2PKVError
+from p2pkv.fetch.estimates import RateSample
+from p2pkv.fetch.plan import Assignment, Source
+from p2pkv.fetch.stats import Pulled
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.transport.counts import Pulled
-from p2pkv.transport.estimates import RateSample
-from p2pkv.transport.plan import Run, Source
 from p2pkv.types import Status, Tier
 from p2pkv.wire.pages import (
     DescribePool,
@@ -25,14 +28,21 @@ from p2pkv.wire.pages import (
     ReleasePages,
 )
 
-ASK_S: Final = 1.0
-"""For a connection, and for an answer. A holder answers from its memory."""
+REQUEST_TIMEOUT_S: Final = 1.0
+"""Timeout in seconds for a GPU page lease request to a peer. It applies separately to connecting and to waiting for the
+response. The peer does no storage I/O to respond.
+"""
 
 A = TypeVar("A", bound=msgspec.Struct)
 
 
 class PageReads:
-    """``over_nixl``: whether a node is read over NIXL. From others, blocks come through both arenas."""
+    """Leases peers' GPU pages so that local engine workers can read them directly.
+
+    Args:
+        over_nixl: callback that takes a peer's node id, and returns whether reads from that peer use NIXL. Direct reads
+            require NIXL. Without it, KV blocks are copied through the peer's arena and the local arena.
+    """
 
     def __init__(self, service: CacheService, network: PeerNetwork, over_nixl: Callable[[int], bool]) -> None:
         self._service = service
@@ -40,55 +50,58 @@ class PageReads:
         self._over_nixl = over_nixl
 
     async def lease(self, message: LeasePages) -> PagesLeased:
-        """Leases on what the plan of this chain takes from peers' HBM."""
-        asked = [
+        """Lease the peers' GPU pages that the fetch plan selects as the source of the requested KV blocks."""
+        requests = [
             self._lease(message, run)
             for run in self._service.plan(message.namespace, message.keys, None).runs
             if run.source.tier is Tier.HBM and run.source.is_peer and self._over_nixl(run.source.node)
         ]
-        return PagesLeased([lease for leases in await asyncio.gather(*asked) for lease in leases])
+        return PagesLeased([lease for leases in await asyncio.gather(*requests) for lease in leases])
 
-    async def _lease(self, message: LeasePages, run: Run) -> list[PageLease]:
+    async def _lease(self, message: LeasePages, run: Assignment) -> list[PageLease]:
         node, keys = run.source.node, [message.keys[at] for at in run.positions]
         try:
-            answer = await self._ask(node, msgspec.structs.replace(message, keys=keys), PagesLeased)
+            response = await self._request(node, msgspec.structs.replace(message, keys=keys), PagesLeased)
         except P2PKVError:
             return []
         return [
             msgspec.structs.replace(lease, node=node, positions=[run.positions[at] for at in lease.positions])
-            for lease in answer.leases
+            for lease in response.leases
             if 0 < len(lease.pages) == len(lease.positions) and max(lease.positions) < len(keys)
         ]
 
     async def describe(self, message: DescribePool) -> PoolDescribed:
-        """What the holder says."""
-        return await self._ask(message.node, message, PoolDescribed)
+        """Forward a request for the memory layout of a GPU page pool to the peer that owns the pool, and return the
+        response.
+        """
+        return await self._request(message.node, message, PoolDescribed)
 
-    async def release(self, message: ReleasePages, *, counted: bool) -> PagesReleased:
-        """What the holder says. ``counted``: this worker's read stands for those of all its engine's ranks."""
-        answer = await self._ask(message.node, message, PagesReleased)
+    async def release(self, message: ReleasePages, *, counted: Counted) -> PagesReleased:
+        """Release a lease on a peer's GPU pages. The response says, for each page, whether the page stayed unchanged
+        during the read.
+        """
+        response = await self._request(message.node, message, PagesReleased)
         if counted and message.took_us:
-            self._count(message, answer.intact)
-        return answer
+            self._count(message, response.intact, counted)
+        return response
 
-    def _count(self, message: ReleasePages, intact: bytes) -> None:
+    def _count(self, message: ReleasePages, intact: bytes, counted: Counted) -> None:
         service, source, took_s = self._service, Source(message.node, Tier.HBM), message.took_us / 1e6
         blocks, fetcher = intact.count(1), service.fetcher
         size = blocks * service.store.block_bytes(message.namespace)
-        service.stats.hits_peer += blocks
-        service.stats.bytes_peer += size
-        service.savings.given(message.namespace, range(blocks))
+        usable = range(blocks if counted is Counted.BLOCKS_AND_SAVINGS else 0)
+        service.stats.record(message.namespace, peer=blocks, usable=usable)
         fetcher.stats.pulls += 1
         fetcher.stats.blocks_pulled += blocks
         fetcher.stats.bytes_pulled += size
         # Ranks read their parts in parallel, so one rank's time is that of the whole blocks, overwritten ones included.
         moved = len(intact) * service.store.block_bytes(message.namespace)
-        fetcher.peers.began(source, moved)
-        fetcher.peers.ended(source, moved, RateSample(0.0, took_s, moved))
+        fetcher.peers.on_pull_started(source, moved)
+        fetcher.peers.on_pull_ended(source, moved, RateSample(0.0, took_s, moved))
         fetcher.on_pulled(Pulled(source, "direct", took_s, blocks, size, [Status.MISS] * intact.count(0)))
 
-    async def _ask(self, node: int, message: msgspec.Struct, kind: type[A]) -> A:
-        link = await self._network.reach(node, ASK_S)
-        answer = await link.request(message, ASK_S)
-        assert isinstance(answer, kind)  # the link has checked it
-        return answer
+    async def _request(self, node: int, message: msgspec.Struct, kind: type[A]) -> A:
+        link = await self._network.reach(node, REQUEST_TIMEOUT_S)
+        response = await link.request(message, REQUEST_TIMEOUT_S)
+        assert isinstance(response, kind)  # the link has checked it
+        return response

@@ -1,8 +1,8 @@
-"""Background saves: the blocks of one engine that wait to be copied from its pages into the arena.
+"""Queues an engine's KV blocks to be saved in the background from its GPU pages to the arena.
 
-Each pool has its own queue with one fetch in flight, so a stalled engine delays only its own saves. A block waits for
-as long as its page holds it. A fetch has a fixed cost of some hundred microseconds on the event loop, so the few blocks
-of consecutive decode steps are saved together.
+Each engine has its own queue with one batch in flight, so a stalled engine delays only its own saves. A block stays
+queued until it is saved or its GPU page is reused. Each batch has a fixed cost of a few hundred microseconds on the
+event loop, so the blocks of consecutive decode steps are saved together.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.hbm.pools import Pool, Pools
-from p2pkv.agent.service import CacheService
-from p2pkv.agent.staging import Stager
+from p2pkv.agent.peers.staging import Stager
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX
@@ -26,40 +26,70 @@ from p2pkv.wire.pages import PAGES_MAX
 log = logging.getLogger(__name__)
 
 BATCH_S: Final = 0.1
-"""The pause after a save, in which more blocks collect: about seven decode steps."""
+"""Seconds to wait between background saves from GPU memory, so that more KV blocks accumulate. This is about seven
+decode steps.
+"""
 BATCH_BLOCKS: Final = 256
-"""This many waiting blocks end the pause early. So does an eighth of the pool, since a small pool is reused soon."""
+"""Number of queued KV blocks that triggers a background save from GPU memory without waiting for the batching interval.
+
+The effective threshold is ``min(BATCH_BLOCKS, engine GPU pages // 8)``. An engine with few pages reuses them quickly,
+so its blocks must be saved sooner.
+"""
 ROUND_BLOCKS: Final = 16_384
-"""Blocks that are marked as used together, so that the tail is evicted first: a prompt of 262,144 tokens."""
+"""Maximum number of KV blocks taken from the queue in one round of background saves from GPU memory. This is enough for
+a 262,144-token prompt.
+
+The LRU order of all blocks in a round is updated in one step, so that a prompt's last blocks are evicted before its
+first blocks.
+"""
 FETCH_BYTES: Final = 4 << 30
 SAVE_S: Final = 10.0
-"""The deadline of one fetch of at most :data:`FETCH_BYTES`. Time in the queue does not count."""
+"""Timeout in seconds for saving one batch of up to :data:`FETCH_BYTES` from GPU memory. Time spent in the queue is not
+included.
+"""
+ATTEMPTS_MAX: Final = 3
+"""Maximum number of consecutive attempts to save KV blocks from GPU memory that may time out without saving any block.
+At this limit, the blocks are dropped from the queue.
+
+A stalled engine worker uses up only one attempt, however long it stalls, because the next attempt does not start until
+the worker responds again.
+"""
 
 CAUSES: Final = {
     "page_reused": "the engine reused their pages first",
-    "timeout": "a worker of the engine did not copy them in time, or disconnected",
+    "timeout": "a worker of the engine repeatedly did not copy them in time",
     "no_space": "the arena had no free or evictable slot; raise store.capacity",
 }
-"""Why a block was not saved: the metric's label, and the text of the log line."""
+"""Reasons why a KV block was not saved from GPU memory, as a map from the metric label to the log message."""
 
 
 class DroppedSaves:
-    """Counts the blocks that were not saved, and logs each cause at most once a minute."""
+    """Counts the KV blocks that could not be saved from GPU memory to the arena, and logs each cause at most once a
+    minute.
+    """
 
     def __init__(self) -> None:
         self.blocks = Counter(dict.fromkeys(CAUSES, 0))
         self._log = LimitedLog(log)
 
     def add(self, cause: str, blocks: int) -> None:
-        """Record ``blocks`` more for one of :data:`CAUSES`."""
+        """Record that ``blocks`` KV blocks were not saved from GPU memory. ``cause`` is a key of :data:`CAUSES`."""
         if blocks:
             self.blocks[cause] += blocks
             text = f"{blocks} blocks were not saved from HBM to the arena: {CAUSES[cause]}"
-            self._log.say(cause, "", text, logging.WARNING)
+            self._log.emit(cause, "", text, logging.WARNING)
+
+    def warn_of_retry(self, blocks: int) -> None:
+        """Log a warning that saving KV blocks from GPU memory timed out and will be retried."""
+        text = f"saving {blocks} blocks from HBM timed out waiting for an engine worker; it will be retried"
+        self._log.emit("retry", "", text, logging.WARNING)
 
 
 class SaveQueue:
-    """The pending saves of one pool. It holds each block once, and at most twice as many as the pool has pages."""
+    """Queue of the KV blocks waiting to be saved from one engine's GPU pages to the arena.
+
+    Blocks are deduplicated, and the queue length is limited to twice the engine's number of GPU pages.
+    """
 
     def __init__(self, pool: Pool, pools: Pools, service: CacheService, stager: Stager, dropped: DroppedSaves) -> None:
         self._pool = pool
@@ -68,42 +98,57 @@ class SaveQueue:
         self._stager = stager
         self._dropped = dropped
         self._waiting: dict[int, dict[bytes, None]] = {}  # by namespace, oldest first
-        self._taken = 0  # of the round in progress, the blocks that are not settled yet
-        self._batch_blocks = max(1, min(BATCH_BLOCKS, pool.told.pages // 8))
+        self._in_progress = 0  # blocks of the current round that have no outcome yet
+        self._timeouts = 0  # consecutive fetches that timed out without saving a block
+        self._batch_blocks = max(1, min(BATCH_BLOCKS, pool.spec.pages // 8))
         self._batch_ready = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     @property
     def backlog(self) -> int:
-        """Blocks that are waiting or being saved."""
-        return self._waiting_blocks() + self._taken
+        """The number of blocks that are queued or being saved."""
+        return self._waiting_blocks() + self._in_progress
 
     def add(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """Queue a chain of the pool's blocks, unless the arena has all of them or the node is draining."""
+        """Queue consecutive KV blocks for saving from GPU memory. Do nothing if all of them are already in the arena,
+        or if the node is draining.
+        """
         if self._needs_saving(namespace, keys):
             self._enqueue(namespace, keys)
 
     def add_hit(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """Like :meth:`add`, for a prefix that the engine hit. Blocks that it has not announced yet are left out."""
+        """Queue the KV blocks of a prompt prefix to be saved to the arena, after the prefix hit in the engine's own GPU
+        prefix cache. Blocks that the engine has not yet reported to the agent are skipped.
+        """
         if self._needs_saving(namespace, keys):
             self._service.store.touch(namespace, keys, time.monotonic())  # or saving the tail would evict the head
             self._enqueue(namespace, self._pool.holding(namespace, keys))
 
     def _needs_saving(self, namespace: int, keys: Sequence[bytes]) -> bool:
-        return not self._service.draining and 0 in self._service.store.present(namespace, keys)
+        return not self._service.state.draining and 0 in self._service.store.present(namespace, keys)
 
     def _enqueue(self, namespace: int, keys: Sequence[bytes]) -> None:
         self._waiting.setdefault(namespace, {}).update(dict.fromkeys(keys))
         waiting = self._waiting_blocks()
-        if waiting > 2 * self._pool.told.pages:
+        if waiting > 2 * self._pool.spec.pages:
             self._drop_reused()
         if waiting >= self._batch_blocks:
             self._batch_ready.set()
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
+    async def wait_until_idle(self, timeout_s: float) -> None:
+        """Wait until all queued blocks are saved or dropped, for at most ``timeout_s``."""
+        if self._task is not None and self.backlog:
+            self._batch_ready.set()
+            await asyncio.wait([self._task], timeout=timeout_s)
+
     def close(self) -> None:
-        """Stop saving. A fetch in flight still commits, releases or quarantines its slots."""
+        """Discard the queued saves from GPU memory, and cancel the background save task.
+
+        A copy that is already in flight still cleans up its reserved arena slots. Each slot is committed, freed, or
+        quarantined until the engine worker can no longer write to it.
+        """
         self._waiting.clear()
         if self._task is not None:
             self._task.cancel()
@@ -134,32 +179,47 @@ class SaveQueue:
     async def _save_round(self, namespace: int, keys: list[bytes]) -> None:
         service = self._service
         block_bytes = service.store.block_bytes(namespace)
-        most = max(1, min(PAGES_MAX, FETCH_BYTES // max(1, block_bytes)))
-        for at in range(0, len(keys), most):
-            self._taken = len(keys) - at
+        fetch_blocks = max(1, min(PAGES_MAX, FETCH_BYTES // max(1, block_bytes)))
+        for at in range(0, len(keys), fetch_blocks):
+            self._in_progress = len(keys) - at
             # After a restart of the agent the scheduler can attach long before its workers do.
             while not self._pools.takes_orders(self._pool):
                 await asyncio.sleep(BATCH_S)
-            if service.draining:
+            if service.state.draining:
                 break
-            results = await self._stager.stage(namespace, keys[at : at + most], SAVE_S, background=True)
+            results = await self._stager.stage(namespace, keys[at : at + fetch_blocks], SAVE_S, background=True)
             saved = results.pop(Status.OK, [])
-            service.stats.stored += len(saved)
-            service.stats.bytes_stored += len(saved) * block_bytes
+            service.stats.record_store(stored=len(saved))
+            service.stats.record_copy(len(saved) * block_bytes)
             service.blocks.stored(namespace, saved)
+            self._in_progress = max(0, self._in_progress - fetch_blocks)
             self._on_failed(namespace, results, progress=bool(saved))
-        self._taken = 0
+            if results and not saved:
+                await asyncio.sleep(BATCH_S)  # a full batch of requeued blocks would be retried without a pause
+        self._in_progress = 0
         service.store.touch(namespace, keys, time.monotonic())  # so that the tail of a chain is evicted first
 
     def _on_failed(self, namespace: int, failed: dict[Status, list[bytes]], *, progress: bool) -> None:
-        """Count the blocks that a fetch did not save. If it was only slow, requeue those still in pages."""
+        """Handle the KV blocks that a background save failed to copy.
+
+        A block that is still in a GPU page is requeued, unless the arena is full or the retry limit is reached. Other
+        blocks are counted as dropped.
+        """
+        timed_out: list[bytes] = []
         for status, keys in failed.items():
             if status is Status.NO_SPACE:
                 self._dropped.add("no_space", len(keys))
-            elif status is not Status.BUSY:  # BUSY: a load is writing the same block into the arena
-                in_pages = self._pool.holding(namespace, keys)
+                continue
+            in_pages = self._pool.holding(namespace, keys)
+            if status is Status.BUSY:  # a load or a put is writing the same block, and may fail before its deadline
+                self._enqueue(namespace, in_pages)
+            else:
                 self._dropped.add("page_reused", len(keys) - len(in_pages))
-                if progress:
-                    self._enqueue(namespace, in_pages)
-                else:
-                    self._dropped.add("timeout", len(in_pages))
+                timed_out += in_pages
+        self._timeouts = 0 if progress else self._timeouts + bool(timed_out)
+        if self._timeouts == ATTEMPTS_MAX:
+            self._timeouts = 0
+            self._dropped.add("timeout", len(timed_out))
+        elif timed_out:
+            self._dropped.warn_of_retry(len(timed_out))
+            self._enqueue(namespace, timed_out)

@@ -1,7 +1,7 @@
-"""Engines' pages as a source of blocks: their workers copy them into slots of the arena.
+"""A transport that reads KV blocks from local engines' GPU pages. The engines' workers copy the pages into arena slots.
 
-Implements the contract of :mod:`p2pkv.transport.base`. A page has no checksum, so a copy is verified by the page's
-generation, and is checksummed afterwards.
+Implements the contract of :mod:`p2pkv.transport.base`. A GPU page has no checksum, so a copy is validated against the
+page's generation counter, and its checksum is computed afterwards.
 """
 
 from __future__ import annotations
@@ -13,56 +13,66 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, cast
 
-from p2pkv.agent.blocks import OwnBlocks
-from p2pkv.agent.hbm.pools import Found, Pools
+from p2pkv.agent.hbm.pools import LocatedPages, Pools
+from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.store.base import Reservation
 from p2pkv.transport.base import PullRequest, PullResult
-from p2pkv.transport.io import IoWorkers, Work
+from p2pkv.transport.io_workers import CopyOperation, IoWorkers
 from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX, SavePages
 
 ORDER_BYTES: Final = 1 << 30
-"""What one rank copies for one order: 20 ms of a GPU's link (280 ms in pages of 4 KiB), during which its worker takes
-no other order. Each order costs the event loop several wake-ups, so a prefill step of 8,192 tokens should be one."""
+"""Maximum number of bytes that one rank copies from GPU memory per copy command.
+
+A command of this size occupies the engine worker for 20 ms, or 280 ms with 4 KiB host pages. Each command also costs
+the agent several event loop wake-ups. To keep the number of commands low, the limit fits the KV data of a prefill step
+of 8,192 tokens.
+"""
 
 
-def split_into_orders(found: Found, group: int) -> list[Found]:
-    """Split blocks of one KV-cache group by the bytes that the busiest rank has to copy."""
+def split_into_orders(found: LocatedPages, group: int) -> list[LocatedPages]:
+    """Split the GPU pages of one KV-cache group into copy commands, so that no rank copies more than
+    :data:`ORDER_BYTES` per command.
+    """
     rank_bytes = max(worker.page_bytes(group) for worker in found.workers)
-    most = max(1, min(PAGES_MAX, ORDER_BYTES // max(1, rank_bytes)))
-    return [found.part(at, at + most) for at in range(0, len(found.pages), most)]
+    order_pages = max(1, min(PAGES_MAX, ORDER_BYTES // max(1, rank_bytes)))
+    return [found.part(at, at + order_pages) for at in range(0, len(found.pages), order_pages)]
 
 
 class PagesTransport:
-    """The transport for this node's own HBM. ``blocks`` counts the copied pages by outcome."""
+    """Transport that copies KV blocks from local GPU pages to the arena. ``blocks`` counts the copied pages by result
+    ("intact" or "overwritten").
+    """
 
     name = "hbm"
 
-    def __init__(self, pools: Pools, own: OwnBlocks, io: IoWorkers) -> None:
-        self._pools = pools
-        self._own = own
+    def __init__(self, pools: Pools, own: LocalBlocks, io: IoWorkers) -> None:
+        self.pools = pools
+        self._local_blocks = own
         self._io = io
         self._tokens = itertools.count(1)
         self.blocks = Counter(intact=0, overwritten=0)
 
     async def pull(self, request: PullRequest) -> PullResult:
-        """Have blocks copied into their slots."""
+        """Have the engine workers copy KV blocks from GPU pages into reserved arena slots, then verify and commit the
+        blocks.
+        """
         began, moved, waited_s, ok = time.monotonic(), 0, 0.0, Status.OK
         statuses = [Status.MISS] * len(request.hashes)
         if not statuses:
             return PullResult([], 0, waited_s=time.monotonic() - began)
         for found in self._orders(request):
-            if request.call_off.called or any(each.busy or not each.still_there() for each in found.workers):
+            if request.cancel.cancelled or any(each.busy or not each.is_connected() for each in found.workers):
                 continue
             slots = cast("list[Reservation]", [request.slots[at] for at in found.positions])
             order = SavePages(found.pool.groups[request.namespace], found.pages, [slot.offset for slot in slots])
             saved = asyncio.gather(*(worker.save(order) for worker in found.workers))
             waiting = asyncio.shield(saved)
-            request.call_off.on_call(waiting.cancel)
+            request.cancel.on_cancel(waiting.cancel)
             await asyncio.wait([waiting], timeout=began + request.deadline_s - time.monotonic())
             if not saved.done():
                 token = self._clear_after(saved)
-                return PullResult(statuses, moved, "a worker is late", frozenset(found.positions), token, waited_s)
+                return PullResult(statuses, moved, "a worker timed out", frozenset(found.positions), token, waited_s)
             if not all(saved.result()):
                 continue
             waited_s = waited_s or time.monotonic() - began
@@ -74,37 +84,41 @@ class PagesTransport:
                 moved += await self._commit(list(itertools.compress(slots, intact)), offsets)
                 for at in good:
                     statuses[at] = ok
-                request.on_news(good, bytes([ok]) * len(good), bytes(len(good)), moved)
+                request.on_progress(good, bytes([ok]) * len(good), bytes(len(good)), moved)
         return PullResult(statuses, moved, waited_s=waited_s or time.monotonic() - began)
 
-    def _orders(self, request: PullRequest) -> Iterator[Found]:
-        for found in self._pools.find(request.namespace, request.hashes):
+    def _orders(self, request: PullRequest) -> Iterator[LocatedPages]:
+        for found in self.pools.find(request.namespace, request.hashes):
             yield from split_into_orders(found, found.pool.groups[request.namespace])
 
     def _clear_after(self, saved: asyncio.Future[list[bool]]) -> int:
         token = next(self._tokens)
-        saved.add_done_callback(lambda _: self._own.clear_quarantine((self.name, token)))
+        saved.add_done_callback(lambda _: self._local_blocks.clear_quarantine((self.name, token)))
         return token
 
     async def _commit(self, slots: list[Reservation], offsets: Iterable[int]) -> int:
-        """Checksum the slots on the copy threads, and commit them. Return their total size."""
-        base, length = self._own.arena.base_address, slots[0].length
-        hashed = await self._io.copy(Work.HASH, [(0, base + offset, length) for offset in offsets])
-        self._own.store.commit_all(slots, hashed.digests, time.monotonic())
+        """Compute the checksums of filled arena slots on the copy threads, and commit the slots. Return their total
+        size in bytes.
+        """
+        base, length = self._local_blocks.arena.base_address, slots[0].length
+        hashed = await self._io.copy(CopyOperation.HASH, [(0, base + offset, length) for offset in offsets])
+        self._local_blocks.store.commit_all(slots, hashed.digests, time.monotonic())
         return len(slots) * length
 
     async def start(self) -> None:
-        """It is ready."""
+        """Do nothing: this transport needs no startup."""
 
     async def stop(self) -> None:
-        """Pulls end when they are called off."""
+        """Do nothing: this transport needs no shutdown. In-flight reads of GPU pages are stopped by cancelling their
+        requests.
+        """
 
     def setup_s(self, node: int) -> float:
-        """It is always ready."""
+        """Return 0: local GPU pages need no connection setup."""
         return 0.0
 
     async def prepare(self, node: int) -> None:
-        """Nothing to prepare."""
+        """Do nothing: local GPU pages need no connection setup."""
 
     def peer_gone(self, node: int) -> None:
-        """Nothing is kept."""
+        """Do nothing: this transport has no per-peer state."""

@@ -1,4 +1,4 @@
-"""Tier HBM of one node, put together; and what one engine's connection asks of it."""
+"""Assemble this node's HBM tier, and handle the requests that engines send about their GPU pages."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Any, Final
 
 import msgspec
 
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.cache.stats import Counted
 from p2pkv.agent.hbm.leases import PageLeases
-from p2pkv.agent.hbm.pools import Pool, Pools
+from p2pkv.agent.hbm.pools import Pool
 from p2pkv.agent.hbm.reads import PageReads
 from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
 from p2pkv.agent.hbm.saves import PagesTransport
-from p2pkv.agent.hbm.workers import Worker
-from p2pkv.agent.service import CacheService
-from p2pkv.agent.staging import Stager
-from p2pkv.agent.transports import Transports
+from p2pkv.agent.hbm.workers import WorkerConnection
+from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.wire.engine import Ok
@@ -41,116 +41,143 @@ PagesRequest = AskFabric | PagesChanged | LeasePages | DescribePool | ReleasePag
 
 
 class HbmTier:
-    """The parts are attributes, for metrics."""
+    """This node's HBM cache tier, which consists of the GPU pages that local engines share with the agent. It manages
+    the engines' page pools, peers' leases on the pages, and background saves to the arena.
+    """
 
-    def __init__(self, service: CacheService, network: PeerNetwork, transports: Transports, stager: Stager) -> None:
+    def __init__(
+        self, service: CacheService, network: PeerNetwork, transfers: Transfers, pages: PagesTransport
+    ) -> None:
+        transports = transfers.transports
         self._service = service
         self._transports = transports
-        self._stager = stager
+        self._stager = transfers.stager
         self.save_queues: dict[Pool, SaveQueue] = {}
         self.dropped_saves = DroppedSaves()
-        self.pools = Pools(service.blocks.pages, service.blocks.on_pages_changed)
-        self.transport = transports.hbm = PagesTransport(self.pools, service.blocks, service.io)
+        self.savings = service.stats.savings
+        self.pools = pages.pools
+        self.transport = pages
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
         self.reads = PageReads(service, network, lambda node: transports.pick(node) is transports.nixl)
 
     @property
     def blocks(self) -> int:
-        """Pages that hold a block."""
+        """The number of shared GPU pages that hold a block."""
         return sum(pool.blocks for pool in self.pools.all)
 
     @property
     def live_bytes(self) -> int:
-        """Of these pages."""
-        return sum(pool.blocks * pool.told.page_bytes for pool in self.pools.all)
+        """The total size of the shared GPU pages that hold a block."""
+        return sum(pool.blocks * pool.spec.page_bytes for pool in self.pools.all)
 
     @property
     def capacity_bytes(self) -> int:
-        """Of all pages."""
-        return sum(pool.told.pages * pool.told.page_bytes for pool in self.pools.all)
+        """The total size of all shared GPU pages."""
+        return sum(pool.spec.pages * pool.spec.page_bytes for pool in self.pools.all)
 
     @property
     def fabric(self) -> Fabric:
-        """Workers run NIXL where the agent does, and as it does."""
+        """The NIXL configuration for engine workers. Workers use NIXL only if the agent uses it, and with the agent's
+        UCX settings.
+        """
         return Fabric(self._transports.nixl is not None, self._transports.ucx)
 
     def add_worker(self, pages: WorkerPages, fd: int) -> None:
-        """``fd``: of its socket; stays the caller's."""
+        """Attach an engine worker process. ``fd`` is the socket on which the worker receives commands. The descriptor
+        is duplicated, and the caller must close the original.
+        """
         workers = self.pools.workers
         if pages.name in workers or len(workers) >= WORKERS_MAX:
-            raise Busy("this worker is attached already, or too many are", limit=WORKERS_MAX)
+            raise Busy("the worker is already attached, or the limit of workers is reached", limit=WORKERS_MAX)
 
-        def on_gone(worker: Worker) -> None:
+        def on_gone(worker: WorkerConnection) -> None:
             del workers[pages.name]
 
-        ours, sock = os.dup(fd), None
+        duplicate, sock = os.dup(fd), None
         try:
-            sock = socket.socket(fileno=ours)
-            workers[pages.name] = Worker(pages, sock, self._service.blocks.arena.fd, on_gone)
+            sock = socket.socket(fileno=duplicate)
+            workers[pages.name] = WorkerConnection(pages, sock, self._service.blocks.arena.fd, on_gone)
         except OSError as error:
-            os.close(ours if sock is None else sock.detach())
+            os.close(duplicate if sock is None else sock.detach())
             raise InvalidArgument("the worker's socket cannot be used", reason=error.strerror) from error
 
     def add_pool(self, pool: Pool) -> None:
-        """Start sharing a pool, and saving its blocks if its engine asks for that."""
+        """Make an engine's GPU page pool available for reads. If the engine has requested it, also start saving the
+        pool's KV blocks to the arena.
+        """
         self.pools.all.append(pool)
-        if pool.told.save:
+        if pool.spec.save:
             self.save_queues[pool] = SaveQueue(pool, self.pools, self._service, self._stager, self.dropped_saves)
 
     def remove_pool(self, pool: Pool) -> None:
-        """Stop reading from a pool. The caller withdraws its blocks."""
+        """Stop reading from an engine's GPU page pool. The caller must remove the pool's KV blocks from the block
+        index.
+        """
         self.pools.all.remove(pool)
         if (queue := self.save_queues.pop(pool, None)) is not None:
             queue.close()
 
     def stop(self) -> None:
-        """Stop saving, and disconnect the workers."""
+        """Stop the background saves from GPU memory, and disconnect all engine workers."""
         for queue in self.save_queues.values():
             queue.close()
         for worker in self.pools.workers.values():
             worker.close()
 
 
+async def _flush(queue: SaveQueue, timeout_s: float) -> Ok:
+    await queue.wait_until_idle(timeout_s)
+    return Ok()
+
+
 class PagesSession:
-    """One connection: a scheduler's, or a worker's. Its methods raise P2PKVError for a request that is refused.
+    """Per-connection state for sharing GPU pages with an engine's scheduler or worker process. Methods raise P2PKVError
+    to reject a request.
 
     Args:
-        check: raises for a namespace that the connection has not opened.
+        check: callback that takes a namespace, and raises an error if the connection has not opened it.
     """
 
-    def __init__(self, tier: HbmTier, check: Callable[[int], object], still_there: Callable[[], bool]) -> None:
+    def __init__(self, tier: HbmTier, check: Callable[[int], object], is_connected: Callable[[], bool]) -> None:
         self._tier = tier
         self._check = check
-        self._still_there = still_there
+        self._still_there = is_connected
         self._pool: Pool | None = None
-        self.counted = True
-        """Every rank of an engine reads the same blocks; those of the first are counted."""
+        self.counted = Counted.BLOCKS_AND_SAVINGS
 
     def attach(self, message: AttachPool | AttachWorker, fd: int) -> None:
-        """The descriptor stays the caller's."""
+        """Attach an engine scheduler's GPU page pool, or an engine worker process. The caller keeps ownership of
+        ``fd``.
+        """
         if isinstance(message, AttachWorker):
             self._tier.add_worker(message.worker, fd)
-            self.counted = message.worker.rank == 0
+            if message.worker.rank:
+                self.counted = Counted.NOTHING
+            elif message.scheduler_counts_hits:
+                self.counted = Counted.BLOCKS
             return
         if self._pool is not None:
-            raise InvalidArgument("this connection has a pool already")
+            raise InvalidArgument("the engine has already attached a page pool on this connection")
         for namespace in message.namespaces:
             self._check(namespace)
         self._pool = Pool(message, fd, self._still_there, self._tier.pools.table)
         self._tier.add_pool(self._pool)
 
-    def answer(self, message: PagesRequest) -> msgspec.Struct | Coroutine[Any, Any, msgspec.Struct]:
-        """The answer to a request."""
+    def handle(self, message: PagesRequest) -> msgspec.Struct | Coroutine[Any, Any, msgspec.Struct]:
+        """Execute a request about GPU pages, and return its response or a coroutine that produces it."""
         match message:
             case AskFabric():
                 return self._tier.fabric
             case PagesChanged():
                 if self._pool is None:
-                    raise InvalidArgument("this connection has no pool")
+                    raise InvalidArgument("the engine has not attached a page pool on this connection")
                 filled = self._tier.pools.apply(self._pool, message)
+                self._tier.savings.record_reported(message.hit_tokens, message.hit_prefill_us / 1e6)
                 if (queue := self._tier.save_queues.get(self._pool)) is not None:
                     for namespace, keys in filled.items():
                         queue.add(namespace, keys)
+                    if message.flush_ms:
+                        return _flush(queue, message.flush_ms / 1000)
                 return Ok()
             case LeasePages():
                 self._check(message.namespace)
@@ -160,13 +187,17 @@ class PagesSession:
             case ReleasePages():
                 return self._tier.reads.release(message, counted=self.counted)
 
-    def used(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """Save again what the engine found in its own pages, if the arena has evicted any of it."""
+    def on_prefix_hit(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Handle a hit in the engine's own GPU prefix cache. If the arena has evicted any KV blocks of the prefix,
+        queue them to be saved again.
+        """
         if keys and self._pool is not None and (queue := self._tier.save_queues.get(self._pool)) is not None:
             queue.add_hit(namespace, keys)
 
     async def close(self) -> None:
-        """Withdraw the blocks of a disconnected engine, in slices so that others are served in between."""
+        """Remove a disconnected engine's GPU pages from the block index, in batches so that the event loop stays
+        responsive.
+        """
         if (pool := self._pool) is None:
             return
         self._pool, pools = None, self._tier.pools

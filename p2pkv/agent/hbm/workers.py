@@ -1,4 +1,6 @@
-"""An engine's worker as the agent sees it: a socket that takes orders, and writes into the arena until it closes."""
+"""The agent's connection to an engine worker process. The worker receives copy commands on a socket, and may write to
+the arena until that socket closes.
+"""
 
 from __future__ import annotations
 
@@ -10,79 +12,92 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from p2pkv.agent.engine_wire import EngineWire
+from p2pkv.agent.framing import EngineWire
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.wire.frame import Frame
-from p2pkv.wire.pages import ORDERS, PagesSaved, SavePages, ServePages, WorkerPages
+from p2pkv.wire.pages import WORKER_CODEC, PagesSaved, SavePages, ServePages, WorkerPages
 
 log = logging.getLogger(__name__)
 
 SETTLE_S: Final = 5.0
-"""The socket of a process that is killed may close before its device has ended the last copy."""
+"""Grace period in seconds before a disconnected worker's pending copies are considered finished. The worker's socket
+may close before the GPU completes its last copy.
+"""
 ORDERS_MAX: Final = 256
-"""Unanswered orders of one worker: one for its engine's saves, and one for each load or peer that reads its pages."""
+"""Maximum number of pending copy commands per engine worker. Background saves have at most one command pending. Each
+load request or peer that reads the worker's GPU pages adds one more command.
+"""
 STALLED_S: Final = 2.0
-"""A worker that spends this long on one order gets no more, because each would leave further slots in quarantine."""
+"""Time in seconds that an engine worker may spend on one copy command before it is considered stalled.
+
+A stalled worker is sent no more commands. The destination arena slots of an unfinished command cannot be reused, so
+further commands would tie up more of the arena.
+"""
 
 
-class Worker:
-    """Takes the socket over, and hands the arena out on it.
+class WorkerConnection:
+    """The connection to one engine worker process. The constructor takes ownership of the socket, and sends the arena's
+    file descriptor to the worker.
 
     Raises:
-        OSError: the worker has gone.
+        OSError: the worker has disconnected.
     """
 
     def __init__(
-        self, pages: WorkerPages, sock: socket.socket, arena_fd: int, on_gone: Callable[[Worker], None]
+        self, pages: WorkerPages, sock: socket.socket, arena_fd: int, on_gone: Callable[[WorkerConnection], None]
     ) -> None:
         self.pages = pages
         self._page_bytes = [sum(part.length for part in parts) for parts in pages.groups]
         self._on_gone = on_gone
         self._ids = itertools.count()
         self._saves: dict[int, asyncio.Future[bool]] = {}
-        self._order_started_at = 0.0  # it carries out orders one at a time
+        self._order_started_at = 0.0  # a worker executes one order at a time
         sock.setblocking(False)
-        self._wire = EngineWire(sock, on_frame=self._on_frame, on_end=self._on_end, on_nonsense=lambda error: None)
+        self._wire = EngineWire(sock, on_frame=self._on_frame, on_end=self._on_end, on_bad_frame=lambda error: None)
         self._wire.send_fds(b"\0", [arena_fd])
         self._wire.start()
-        self.close, self.still_there = self._wire.close, self._wire.still_there
+        self.close, self.is_connected = self._wire.close, self._wire.is_connected
 
     @property
     def busy(self) -> bool:
-        """Whether it must not get another order now: it has too many, or it is stalled."""
+        """Whether the engine worker is stalled or has too many pending copy commands to accept another one."""
         if not self._saves:
             return False
         return len(self._saves) >= ORDERS_MAX or time.monotonic() - self._order_started_at > STALLED_S
 
     def page_bytes(self, group: int) -> int:
-        """Return the size of this worker's share of one page of a KV-cache group."""
+        """Return the size in bytes of this worker rank's shard of one GPU page in the given KV-cache group."""
         return self._page_bytes[group] if group < len(self._page_bytes) else 0
 
     def save(self, order: SavePages) -> asyncio.Future[bool]:
-        """Send an order. The future is done once the worker can no longer write for it: True if it copied all."""
-        number = next(self._ids) & 0xFFFFFFFF
+        """Send the engine worker a command to copy GPU pages into the arena.
+
+        The returned future completes once the worker can no longer write to the destination slots. Its result is True
+        if all pages were copied.
+        """
+        order_id = next(self._ids) & 0xFFFFFFFF
         saved: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if not self._saves:
             self._order_started_at = time.monotonic()
-        self._saves[number] = saved
-        self._wire.send(ORDERS.encode(order, number))
+        self._saves[order_id] = saved
+        self._wire.send(WORKER_CODEC.encode(order, order_id))
         return saved
 
     def serve(self, seconds: float) -> None:
-        """Peers read its pages for so long."""
-        self._wire.send(ORDERS.encode(ServePages(int(seconds * 1000))))
+        """Tell the engine worker to serve peers' reads of its GPU pages for the given number of seconds."""
+        self._wire.send(WORKER_CODEC.encode(ServePages(int(seconds * 1000))))
 
     def _on_frame(self, frame: Frame) -> None:
-        if not isinstance(ORDERS.decode(frame), PagesSaved) or frame.request_id not in self._saves:
-            raise RemoteProtocolError("an answer to no order")
+        if not isinstance(WORKER_CODEC.decode(frame), PagesSaved) or frame.request_id not in self._saves:
+            raise RemoteProtocolError("the engine worker's response matches no pending request")
         self._order_started_at = time.monotonic()
         self._saves.pop(frame.request_id).set_result(True)
 
     def _on_end(self, reason: str) -> None:
         self._wire.close()
         self._on_gone(self)
-        if reason:  # it may still carry its orders out, so their slots stay in quarantine
-            log.warning("worker %s is disconnected: %s", self.pages.name, reason)
+        if reason:  # the worker may still execute its orders, so their slots stay in quarantine
+            log.warning("worker %s was disconnected: %s", self.pages.name, reason)
             return
         for saved in self._saves.values():
             asyncio.get_running_loop().call_later(SETTLE_S, saved.set_result, False)

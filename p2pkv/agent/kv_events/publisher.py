@@ -1,7 +1,15 @@
-"""A PUB socket for KV events, and a ROUTER socket that sends the last ones again, as vLLM's publisher has them.
+"""A ZeroMQ PUB socket for KV events and a ROUTER socket that replays them, compatible with vLLM's publisher.
 
-Nobody is waited for: a consumer that does not read misses messages, sees that in their numbers, and asks for them
-again. For the thread that made it.
+The publisher never waits for a consumer. A slow consumer misses messages, sees the gap in the sequence numbers, and
+requests a replay. Use a publisher only from the thread that created it.
+
+A new consumer requests a replay from sequence number 0. If the first messages are no longer buffered, the consumer gets
+a snapshot of the current state instead. Consumers disagree on how a snapshot must be numbered:
+
+* Dynamo ignores any sequence number that is not above the highest one it has seen, so sequence numbers must never
+  decrease. By default, a snapshot therefore reuses the sequence numbers of the most recent messages.
+* llm-d rejects a replay that has a gap or does not start at the requested number, and treats a decreasing number as a
+  restart. For llm-d topics, the publisher therefore restarts the sequence at 0, beginning with the snapshot.
 """
 
 from __future__ import annotations
@@ -11,10 +19,13 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from p2pkv.agent.kv_events.format import END, SEQUENCE_BYTES
+from p2pkv.agent.engine.server import set_permissions
+from p2pkv.agent.kv_events.format import END, SEQUENCE_BYTES, encode
 from p2pkv.errors import ConfigError
+from p2pkv.extras import install_hint
 
 if TYPE_CHECKING:
     import zmq
@@ -22,42 +33,51 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 KEPT_BATCHES: Final = 10_000
-"""That can be replayed: as many as vLLM's publisher keeps by default."""
+"""Maximum number of messages in the KV event replay buffer (vLLM's default). The limit also applies to a snapshot."""
 KEPT_BYTES: Final = 64 << 20
-"""And no more than this."""
+"""Maximum total payload size of the KV event replay buffer, in bytes. The limit also applies to a snapshot."""
 BEHIND_MAX: Final = 1_000
-"""Messages, most of some KiB, that wait for one consumer; it misses the next ones."""
-TURN: Final = 32
-"""Messages of a replay after which the event loop gets its turn."""
+"""Maximum number of KV event messages queued for one consumer. Further messages to that consumer are dropped."""
+YIELD_EVERY: Final = 32
+"""Number of messages that the KV events thread replays before it yields the GIL to the event loop thread."""
 LINGER_MS: Final = 200
-"""How long what was published last may still be sent when the agent stops."""
-
+"""Milliseconds to spend flushing the last messages when the agent stops."""
+LLM_D_TOPIC: Final = b"kv@"
+"""The prefix of the topics that llm-d subscribes to."""
 
 Everything = Callable[[], Iterable[tuple[str, bytes]]]
 
 
+class _Message(NamedTuple):
+    number: int
+    topic: bytes
+    payload: bytes
+
+
 def context() -> zmq.Context[zmq.Socket[bytes]]:
-    """ZeroMQ, where it is installed.
+    """Create a ZeroMQ context.
 
     Raises:
-        ConfigError: it is not.
+        ConfigError: pyzmq is not installed.
     """
     try:
         import zmq
     except ImportError as error:
-        raise ConfigError("KV events need pyzmq", hint="pip install 'p2pkv[events]'") from error
+        raise ConfigError("KV events need pyzmq", hint=install_hint("events")) from error
     return zmq.Context()
 
 
 class Publisher:
-    """Binds at once.
+    """Publishes KV events over ZeroMQ and serves replay requests. The constructor binds the sockets.
 
     Args:
-        endpoint, replay: ``tcp://host:port`` or ``ipc://path``; port 0: any that is free. ``replay`` may be empty.
-        everything: topics and messages after which somebody who knows nothing knows all that was ever published.
+        endpoint: the address of the PUB socket, as ``tcp://host:port`` or ``ipc://path``. Port 0 selects a free port.
+        replay: the address of the replay socket in the same format, or "" to disable replay.
+        everything: callback that returns a snapshot of the current state as (topic, payload) pairs. Applying the
+            snapshot must be equivalent to applying all messages published so far.
 
     Raises:
-        ConfigError: an address cannot be had.
+        ConfigError: an address cannot be bound.
     """
 
     def __init__(
@@ -68,13 +88,16 @@ class Publisher:
         self._zmq = zmq
         self._everything = everything
         self._next = 0
-        self._kept: deque[tuple[int, bytes, bytes]] = deque()
-        self._kept_bytes = 0
+        self.published = 0
+        """Number of KV event messages published so far."""
+        self._initial: list[_Message] = []  # the snapshot that the sequence was restarted with
+        self._buffer: deque[_Message] = deque()
+        self._buffer_bytes = 0
         self._pub = made.socket(zmq.PUB)
         self._pub.set_hwm(BEHIND_MAX)
         self.replay = made.socket(zmq.ROUTER)
-        """To be polled: :meth:`serve` when it can be read."""
-        self.replay.set_hwm(KEPT_BATCHES + 1)  # one whole replay for each who asks
+        """The replay socket. Poll it, and call :meth:`serve` when it is readable."""
+        self.replay.set_hwm(2 * KEPT_BATCHES + 2)  # one whole replay per consumer: snapshot, buffer and end
         try:
             self.endpoint = _bind(self._pub, endpoint, "events.publish")
             self.replay_endpoint = _bind(self.replay, replay, "events.replay") if replay else ""
@@ -82,66 +105,110 @@ class Publisher:
             self.close()
             raise
 
-    @property
-    def published(self) -> int:
-        """Messages so far."""
-        return self._next
+    def share(self, group: int, mode: int) -> None:
+        """Set the file group and mode of the publish and replay endpoints that are Unix sockets.
+
+        Raises:
+            ConfigError: the agent's user is not a member of the group.
+        """
+        for endpoint in (self.endpoint, self.replay_endpoint):
+            if endpoint.startswith("ipc://") and not endpoint.startswith("ipc://@"):  # abstract sockets have no file
+                set_permissions(endpoint.removeprefix("ipc://"), group, mode)
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send the next message."""
-        frame = topic.encode()
-        number, self._next = self._next, self._next + 1
-        self._pub.send_multipart((frame, number.to_bytes(SEQUENCE_BYTES, "big"), payload))
-        self._kept.append((number, frame, payload))
-        self._kept_bytes += len(payload)
-        while len(self._kept) > KEPT_BATCHES or self._kept_bytes > KEPT_BYTES:
-            self._kept_bytes -= len(self._kept.popleft()[2])
+        """Send the next message and add it to the replay buffer."""
+        message = _Message(self._next, topic.encode(), payload)
+        self._send(message)
+        self._next += 1
+        self.published += 1
+        self._buffer.append(message)
+        self._buffer_bytes += len(payload)
+        while len(self._buffer) > KEPT_BATCHES or self._buffer_bytes > KEPT_BYTES:
+            self._buffer_bytes -= len(self._buffer.popleft().payload)
+            self._initial = []  # no longer contiguous with the buffer
 
     def serve(self) -> None:
-        """Answer the next one who asks for messages again: those from a number on, then one with the number -1."""
+        """Serve one pending KV event replay request: send all messages starting at the requested sequence number,
+        followed by an end marker.
+        """
         try:
             frames = self.replay.recv_multipart(self._zmq.NOBLOCK)
         except self._zmq.Again:
             return
         if len(frames) != 3 or len(frames[2]) != SEQUENCE_BYTES:
-            log.debug("not a request for a replay: %d frames", len(frames))
+            log.debug("ignoring a malformed KV event replay request with %d frames", len(frames))
             return
-        asker, first = frames[0], int.from_bytes(frames[2], "big")
-        for number, topic, payload in self._kept if first else self._summary() or self._kept:
+        consumer, first = frames[0], int.from_bytes(frames[2], "big")
+        for number, topic, payload in self._replayable(first):
             if number >= first:
-                self._answer(asker, topic, number.to_bytes(SEQUENCE_BYTES, "big"), payload)
-                if not number % TURN:
+                self._answer(consumer, topic, number.to_bytes(SEQUENCE_BYTES, "big"), payload)
+                if not number % YIELD_EVERY:
                     time.sleep(0)
-        self._answer(asker, b"", END, b"")
+        self._answer(consumer, b"", END, b"")
 
-    def _summary(self) -> list[tuple[int, bytes, bytes]]:
-        """For who begins now, and too late for the first messages: what they came to, with the numbers of the last.
+    def _replayable(self, first: int) -> Iterable[_Message]:
+        """Return the KV event messages for a replay. A replay from sequence number 0 gets a snapshot of the current
+        state if message 0 is no longer buffered.
+        """
+        if first or not self._buffer or self._buffer[0].number == len(self._initial):
+            return chain(self._initial, self._buffer)
+        if (topic := self._buffer[-1].topic).startswith(LLM_D_TOPIC):
+            self._restart_sequence(topic)
+            return self._initial
+        snapshot = self._snapshot(min(KEPT_BATCHES, self._next))
+        numbered = enumerate(snapshot, self._next - len(snapshot))
+        return [_Message(number, *each) for number, each in numbered] or self._buffer
 
-        Nothing: all messages are still there, or this would be more than can be kept.
+    def _restart_sequence(self, topic: bytes) -> None:
+        """Restart the KV event sequence numbers at 0, beginning with a snapshot, and signal the restart to current
+        subscribers.
+
+        llm-d detects a restart only when a live message has a lower sequence number than the previous live message. A
+        subscriber may not have received any live message yet, so two empty event batches are published. The first
+        continues the old sequence, and the second has number 0. The snapshot itself is sent only in response to a
+        replay request.
+        """
+        empty = encode(time.time(), [])
+        snapshot = [(topic, empty), *self._snapshot(KEPT_BATCHES)]
+        self._initial = [_Message(number, *each) for number, each in enumerate(snapshot)]
+        self._send(_Message(self._next, topic, empty))
+        self._send(self._initial[0])
+        self._next = len(self._initial)
+        self._buffer.clear()
+        self._buffer_bytes = 0
+        log.info("restarted the sequence of KV events at 0 for a new consumer (snapshot: %d messages)", self._next)
+
+    def _snapshot(self, messages_max: int) -> list[tuple[bytes, bytes]]:
+        """Return a snapshot of the published KV blocks as (topic, payload) messages, truncated to ``messages_max``
+        messages and to the replay buffer's size limit.
         """
         found: list[tuple[bytes, bytes]] = []
         size = 0
-        for topic, payload in self._everything() if self._kept and self._kept[0][0] else ():
-            found.append((topic.encode(), payload))
+        for topic, payload in self._everything():
             size += len(payload)
-            if size > KEPT_BYTES or len(found) > self._next:
-                return []
+            if size > KEPT_BYTES or len(found) == messages_max:
+                log.warning("KV event snapshot truncated at %d messages; the consumer will miss blocks", len(found))
+                break
+            found.append((topic.encode(), payload))
             time.sleep(0)
-        return [(number, *each) for number, each in enumerate(found, self._next - len(found))]
+        return found
 
-    def _answer(self, asker: bytes, *frames: bytes) -> None:
-        """What an asker does not take, or who has gone, costs nobody else anything."""
+    def _send(self, message: _Message) -> None:
+        self._pub.send_multipart((message.topic, message.number.to_bytes(SEQUENCE_BYTES, "big"), message.payload))
+
+    def _answer(self, consumer: bytes, *frames: bytes) -> None:
+        """Send one message of a replay, or drop it if the consumer is slow or has disconnected."""
         with contextlib.suppress(self._zmq.Again):
-            self.replay.send_multipart((asker, b"", *frames), self._zmq.NOBLOCK)
+            self.replay.send_multipart((consumer, b"", *frames), self._zmq.NOBLOCK)
 
     def close(self) -> None:
-        """End, and let what was published last still be sent."""
+        """Close the sockets, flushing the last published messages."""
         self._pub.close(linger=LINGER_MS)
         self.replay.close(linger=0)
 
 
 def _bind(socket: zmq.Socket[bytes], endpoint: str, setting: str) -> str:
-    """The address that it has then."""
+    """Bind a socket and return its address."""
     import zmq
 
     try:

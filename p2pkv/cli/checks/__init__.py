@@ -1,5 +1,6 @@
-"""What ``p2pkv doctor`` looks at: small functions that each look at one thing and return a :class:`.base.Check`.
+"""The checks of ``p2pkv doctor``. Each check is a small function that returns a :class:`.base.Check`.
 
-They read the host and change nothing. Where they read it (``/proc``, ``/sys``, resource limits) is a parameter with the
-real place as its default, so that a test can hand them another host.
+The ``needed`` module lists the checks that the agent also runs at startup. The ``host``, ``memory``, ``network``,
+``transport`` and ``gpu`` modules group the checks by subject. The checks take the ``/proc`` and ``/sys`` paths and the
+resource limits as parameters, so that tests can simulate another host.
 """

@@ -1,4 +1,4 @@
-"""The words of a diagnosis: a check's answer, its status, and how checks are run without one stopping the rest."""
+"""The result type of a doctor check, and a runner that isolates the checks from each other's failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pkv.errors import P2PKVError
 
 
 class Status(enum.StrEnum):
-    """OK: nothing to do. WARN: works, but slower or in part. FAIL: an agent so configured does not start."""
+    """A check's outcome. OK: no action needed. WARN: works, but degraded. FAIL: the agent would not start."""
 
     OK = "ok"
     WARN = "warn"
@@ -20,7 +20,7 @@ class Status(enum.StrEnum):
 
 
 class Group(enum.StrEnum):
-    """Headings of the report, in its order."""
+    """The sections of the doctor report, in display order."""
 
     RUNTIME = "runtime"
     MEMORY = "memory"
@@ -32,7 +32,7 @@ class Group(enum.StrEnum):
 
 
 class Check(msgspec.Struct, frozen=True):
-    """One finding. ``value`` is what was seen; ``hint`` says what to do and is empty when there is nothing to do."""
+    """The result of one doctor check. ``value`` is the observation; ``hint`` is the suggested fix, if any."""
 
     name: str
     status: Status
@@ -41,41 +41,41 @@ class Check(msgspec.Struct, frozen=True):
     group: Group = Group.HOST
 
 
-Listed = tuple[Group, str, Callable[[], Check]]
-"""A check before it is run, with the group and the name that its finding gets."""
+PendingCheck = tuple[Group, str, Callable[[], Check]]
+"""A check that has not run yet: its report group, its name, and the function that runs it."""
 
 
 def ok(value: str) -> Check:
-    """Nothing to do."""
+    """Return a passing check result."""
     return Check("", Status.OK, value)
 
 
 def warn(value: str, hint: str) -> Check:
-    """Works, but slower or in part."""
+    """Return a check result for something that works but is slow or limited."""
     return Check("", Status.WARN, value, hint)
 
 
 def fail(value: str, hint: str) -> Check:
-    """An agent does not start."""
+    """Return a failed check result."""
     return Check("", Status.FAIL, value, hint)
 
 
-def run_checks(checks: Iterable[Listed]) -> list[Check]:
-    """Run every check, in order. One that breaks is a failed check that says how, and never stops the others."""
+def run_checks(checks: Iterable[PendingCheck]) -> list[Check]:
+    """Run all checks in order. A check that raises an exception is reported as failed, and the rest still run."""
     found = []
-    for group, name, look in checks:
+    for group, name, run in checks:
         try:
-            check = look()
+            check = run()
         except P2PKVError as error:
             check = fail(error.problem, error.hint)
-        except Exception as error:  # a doctor must not die of what it examines
-            check = fail(f"{type(error).__name__}: {error}", "This check itself broke: please report it.")
+        except Exception as error:  # one broken check must not hide the other results
+            check = fail(f"{type(error).__name__}: {error}", "The check raised an unexpected error. Please report it.")
         found.append(msgspec.structs.replace(check, name=name, group=group))
     return found
 
 
 def read_text(path: Path) -> str:
-    """A small file of ``/proc`` or ``/sys``, stripped; "" when it is not there or may not be read."""
+    """Return the stripped content of a ``/proc`` or ``/sys`` file, or "" if it is missing or unreadable."""
     try:
         return path.read_text(encoding="utf-8", errors="replace").strip()
     except OSError:
@@ -83,7 +83,7 @@ def read_text(path: Path) -> str:
 
 
 def size(count: int) -> str:
-    """Bytes as a person reads them: ``1.5 GiB``."""
+    """Format a byte count with binary units, such as ``1.5 GiB``."""
     amount = float(count)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if amount < 1024:

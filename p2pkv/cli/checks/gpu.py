@@ -1,4 +1,4 @@
-"""The findings of ``p2pkv doctor --gpu``: what the self-test's measurements mean, and what to do about them."""
+"""Converts the measurements of the GPU self-test to check results for ``p2pkv doctor --gpu``."""
 
 from __future__ import annotations
 
@@ -11,13 +11,21 @@ from p2pkv.cli.checks.base import Check, Group, fail, ok, size, warn
 from p2pkv.selftest.run import AgentInfo, Results, Transfer
 
 STALL_S_MAX: Final = 0.1
-"""Several decode steps. The connector aims at half of this."""
+"""Maximum acceptable time, in seconds, for which registering the arena's host memory with CUDA may block other CUDA
+calls.
+
+The limit corresponds to several decode steps. The engine connector is designed to stay below half of this limit.
+"""
 SCATTER_SHARE_MIN: Final = 0.25
-"""Of the plain copy's rate. One DMA transfer for each page of 8 KiB reaches about a tenth."""
+"""Minimum acceptable throughput for copying KV data into scattered GPU pages, as a fraction of the throughput of one
+contiguous copy. For comparison, a separate DMA transfer per 8 KiB page reaches a fraction of only 0.1.
+"""
 
 
 def findings(results: Results, *, rdma: bool) -> list[Check]:
-    """Return the checks for the report. ``rdma``: this host has an active RDMA port."""
+    """Convert the GPU self-test's measurements to doctor check results. ``rdma`` indicates whether this host has an
+    active RDMA port.
+    """
     checks = [_named(check, name, Group.ENGINE) for name, check in _setup(results)]
     checks += [_named(_transfer(each, results, rdma), each.route, Group.TRANSFERS) for each in results.transfers]
     if failed := results.failed:
@@ -68,7 +76,9 @@ def _registration(results: Results, agent: AgentInfo) -> Check:
     seconds = max(each.seconds for each in results.registrations)
     value = f"{size(least)} of the arena's {size(agent.arena_bytes)} registered for DMA in {seconds:.1f} s"
     if least < agent.arena_bytes:
-        return warn(value, "Copies from the rest are slower. Check the host's free memory, or lower store.capacity.")
+        return warn(
+            value, "Copies from unregistered memory are slower. Check the host's free memory, or lower store.capacity."
+        )
     return ok(value)
 
 

@@ -1,4 +1,4 @@
-"""Memory: is there enough for the arena, may it be locked, and in pages of what size."""
+"""Doctor checks for memory: arena size, memory locking, huge pages and shared memory."""
 
 from __future__ import annotations
 
@@ -17,21 +17,23 @@ from p2pkv.store.memory import HUGE_PAGE_BYTES, THP, AvailableMemory, free_huge_
 
 ROOT: Final = Path("/")
 ARENA_BYTES_SMALL: Final = 256 << 20
-"""Below this an arena holds so few blocks of a real model that sharing hardly pays."""
+"""Arena size below which doctor warns: a smaller arena holds too few blocks of a real model to be useful."""
 
 MAP_NORESERVE: Final = 0x4000
 MLOCK_ONFAULT: Final = 1
-"""Of linux/mman.h: lock pages when they are touched; none is here."""
+"""The ``MLOCK_ONFAULT`` flag of mlock2, from linux/mman.h. It locks pages only on first access, so testing the
+memory-lock limit allocates no memory.
+"""
 SHM_FREE_BYTES_MIN: Final = 1 << 30
 
 
 def arena_bytes(store: Store, available: AvailableMemory) -> int:
-    """How large the configured arena would be."""
+    """Return the configured arena size in bytes."""
     return parse_size(store.capacity, key="store.capacity", percent_of=available.bytes)
 
 
 def check_arena(store: Store, available: AvailableMemory, root: Path = ROOT) -> Check:
-    """The arena fits, and is large enough to be of use."""
+    """Check that the arena fits in available memory and is large enough to be useful."""
     wanted = arena_bytes(store, available)
     value = f"{size(wanted)} ({store.capacity}) of {size(available.bytes)} available ({available.limited_by})"
     if wanted < mmap.PAGESIZE:
@@ -40,12 +42,12 @@ def check_arena(store: Store, available: AvailableMemory, root: Path = ROOT) -> 
     if wanted > available.bytes and not reserved:  # reserved pages do not count as available
         return fail(value, 'Set store.capacity lower, e.g. "25%".')
     if wanted < ARENA_BYTES_SMALL:
-        return warn(value, "Room for few blocks: free memory, or set store.capacity higher.")
+        return warn(value, "The arena holds few blocks. Free some memory, or raise store.capacity.")
     return ok(value)
 
 
 def check_memory_lock(store: Store, arena: int, lockable: Callable[[int], bool] | None = None) -> Check:
-    """The arena may be locked: RDMA pins it, and ``store.lock_memory`` asks for it."""
+    """Check that the arena can be locked in memory, as RDMA and ``store.lock_memory`` require."""
     soft = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     limit = "unlimited" if soft == resource.RLIM_INFINITY else f"limit {size(soft)}"
     if (lockable or may_lock)(arena):
@@ -58,9 +60,10 @@ def check_memory_lock(store: Store, arena: int, lockable: Callable[[int], bool] 
 
 
 def may_lock(length: int) -> bool:
-    """Whether this process may lock so much memory, found out by doing it to pages that are never touched.
+    """Return whether this process can lock ``length`` bytes of memory. The test locks pages that are never accessed.
 
-    Limits and capabilities do not tell: root of a rootless container has the capability, and it does not count.
+    Inspecting resource limits and capabilities would be unreliable. For example, root in a rootless container has
+    CAP_IPC_LOCK, but the capability has no effect.
     """
     libc = ctypes.CDLL(None)
     libc.mmap.restype = ctypes.c_void_p
@@ -78,11 +81,11 @@ def may_lock(length: int) -> bool:
 def check_huge_pages(
     store: Store, arena: int, root: Path = ROOT, collapses: Callable[[], bool] = shared_memory_collapses
 ) -> Check:
-    """The arena can have large pages: fewer TLB misses and page faults on every copy."""
+    """Check that the arena can use huge pages, which reduce TLB misses and page faults during copies."""
     free = free_huge_pages(root)
     needed = _huge_pages(arena)
     if store.huge_pages == "none":
-        return ok("not asked for (store.huge_pages: none)")
+        return ok("disabled (store.huge_pages: none)")
     value = f"{free} of {size(HUGE_PAGE_BYTES)} reserved and free, {needed} needed"
     if free >= needed and store.huge_pages != "thp":
         return ok(value)
@@ -103,7 +106,7 @@ def check_huge_pages(
 
 
 def check_memfd(arena: int = HUGE_PAGE_BYTES) -> Check:
-    """Anonymous shared memory of the arena's size can be made, sealed and mapped: the arena is one memfd."""
+    """Check that a memfd of the arena's size can be created and mapped."""
     try:
         descriptor = os.memfd_create("p2pkv-doctor", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     except OSError as error:
@@ -121,7 +124,7 @@ def check_memfd(arena: int = HUGE_PAGE_BYTES) -> Check:
 
 
 def check_dev_shm(path: Path = Path("/dev/shm")) -> Check:
-    """Engines keep their own shared regions there (vLLM's offload region); agents do not."""
+    """Check the free space in /dev/shm. Engines keep shared regions there, such as vLLM's offload region."""
     try:
         facts = os.statvfs(path)
     except OSError as error:
@@ -129,11 +132,13 @@ def check_dev_shm(path: Path = Path("/dev/shm")) -> Check:
     free, whole = facts.f_bavail * facts.f_frsize, facts.f_blocks * facts.f_frsize
     value = f"{path}: {size(free)} of {size(whole)} free"
     if free < SHM_FREE_BYTES_MIN:
-        hint = "Engines keep offload regions there: remove leaked files; docker run --shm-size; a Memory emptyDir."
+        hint = "Engines keep offload regions there. Remove leaked files, or enlarge it (--shm-size, Memory emptyDir)."
         return warn(value, hint)
     return ok(value)
 
 
 def _huge_pages(arena: int) -> int:
-    """How many an arena of so many bytes takes: it is rounded down to them."""
+    """Return the number of huge pages that an arena needs. The arena size is rounded down to a whole number of huge
+    pages.
+    """
     return max(1, arena // HUGE_PAGE_BYTES)

@@ -1,4 +1,4 @@
-"""What an agent cannot start without. The agent looks at it before it makes anything, and ``p2pkv doctor`` shows it."""
+"""The checks that must pass for an agent to start. The agent runs them at startup, and so does ``p2pkv doctor``."""
 
 from __future__ import annotations
 
@@ -6,32 +6,37 @@ import secrets
 from collections.abc import Callable
 from functools import partial
 
-from p2pkv.agent.identity import Identity
-from p2pkv.agent.tokenizers import Tokenizers
 from p2pkv.cli.checks import memory, network
-from p2pkv.cli.checks.base import Check, Group, Listed, Status, ok, run_checks, warn
+from p2pkv.cli.checks.base import Check, Group, PendingCheck, Status, ok, run_checks, warn
 from p2pkv.config import Config, Disk, Shared, parse_size
 from p2pkv.errors import ConfigError
+from p2pkv.gossip.identity import Identity
+from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.store.disk import DiskStore
 from p2pkv.store.memory import available_memory
-from p2pkv.store.shared.urls import open_objects, without_password
+from p2pkv.store.shared.urls import open_backend, without_password
 
 
-def needed(config: Config, *, running: str = "", ask: bool = False) -> list[Listed]:
-    """The checks, in the order of the report. ``running``: the socket of this host's agent, which has what it needs.
-    ``ask``: also of services whether they answer, without which an agent starts all the same."""
+def startup_checks(config: Config, *, running: str = "", ask: bool = False) -> list[PendingCheck]:
+    """Return the agent's startup checks, in the order in which they are reported.
+
+    Args:
+        running: the socket path of an agent that is already running on this host, or an empty string. If set, ports and
+            memory that are in use do not fail the checks.
+        ask: whether to also test access to shared storage. An agent starts even if shared storage is unreachable.
+    """
     available = available_memory()
     arena = memory.arena_bytes(config.store, available)
     port = partial(network.check_port, running=bool(running))
     socket = partial(network.check_socket, running=bool(running), group=config.engine.socket_group)
-    has: Callable[[], Check] | None = partial(ok, "an agent runs here, and has it") if running else None
-    lock = partial(memory.check_memory_lock, config.store, arena)  # else a question of RDMA, also to an agent that runs
+    in_use: Callable[[], Check] | None = partial(ok, "in use by the running agent") if running else None
+    lock = partial(memory.check_memory_lock, config.store, arena)  # RDMA needs it, so check a running agent's host too
     peer, http = config.peer, config.http
-    found: list[Listed] = [
-        (Group.MEMORY, "arena", has or partial(memory.check_arena, config.store, available)),
+    found: list[PendingCheck] = [
+        (Group.MEMORY, "arena", in_use or partial(memory.check_arena, config.store, available)),
         (Group.MEMORY, "memfd", partial(memory.check_memfd, arena)),
-        (Group.MEMORY, "memory lock", has if has and config.store.lock_memory else lock),
-        (Group.MEMORY, "huge pages", has or partial(memory.check_huge_pages, config.store, arena)),
+        (Group.MEMORY, "memory lock", in_use if in_use and config.store.lock_memory else lock),
+        (Group.MEMORY, "huge pages", in_use or partial(memory.check_huge_pages, config.store, arena)),
         (Group.HOST, "state", partial(check_state, config.state_dir, running=bool(running))),
         (Group.HOST, "disk tier", partial(check_disk, config.disk, running=bool(running))),
         (Group.HOST, "shared storage", partial(check_shared, config.shared, ask=ask)),
@@ -48,13 +53,13 @@ def needed(config: Config, *, running: str = "", ask: bool = False) -> list[List
     return found
 
 
-def refuse(config: Config) -> None:
-    """Look at all of it.
+def check_startup(config: Config) -> None:
+    """Run all startup checks.
 
     Raises:
-        ConfigError: naming everything that keeps an agent from starting here.
+        ConfigError: at least one check failed; the error lists every failure.
     """
-    failed = [check for check in run_checks(needed(config)) if check.status is Status.FAIL]
+    failed = [check for check in run_checks(startup_checks(config)) if check.status is Status.FAIL]
     if failed:
         raise ConfigError(
             "; ".join(f"{check.name}: {check.value}" for check in failed),
@@ -63,13 +68,13 @@ def refuse(config: Config) -> None:
 
 
 def check_state(state_dir: str, *, running: bool = False) -> Check:
-    """The node's identity can be kept; P2PKVError says why not."""
+    """Check that the state directory can store the node's identity. Raises P2PKVError if it cannot."""
     directory = Identity.check(state_dir, running=running)
-    return ok("none kept: a new node at each start" if directory is None else str(directory))
+    return ok("not persisted: the node gets a new ID at each start" if directory is None else str(directory))
 
 
 def check_disk(settings: Disk, *, running: bool = False) -> Check:
-    """The disk tier can be opened; P2PKVError says why not."""
+    """Check that the disk tier can be opened. Raises P2PKVError if it cannot."""
     if not settings.path:
         return ok("none")
     for path in settings.path:
@@ -78,10 +83,15 @@ def check_disk(settings: Disk, *, running: bool = False) -> Check:
 
 
 def check_shared(settings: Shared, *, ask: bool = False) -> Check:
-    """The shared storage is one, and can be read and written; P2PKVError says why it is none."""
+    """Check the shared storage configuration. If ``ask`` is true, also test that objects can be listed, written and
+    deleted.
+
+    Raises:
+        P2PKVError: the shared storage URL is invalid.
+    """
     if not settings.url:
         return ok("none")
-    objects = open_objects(settings.url)
+    objects = open_backend(settings.url)
     try:
         if ask:
             next(objects.entries(), None)
@@ -89,12 +99,12 @@ def check_shared(settings: Shared, *, ask: bool = False) -> Check:
             objects.write(name, b"", memoryview(b"p2pkv doctor"), lambda: True)
             objects.delete([name])
     except OSError as error:
-        return warn(f"it cannot be used: {error}", "Agents go on without it, and try again every 10 s.")
+        return warn(f"shared storage cannot be used: {error}", "Agents run without it and retry every 10 s.")
     finally:
         objects.close()
     return ok(without_password(settings.url))
 
 
 def check_tokenizers(settings: tuple[str, ...]) -> Check:
-    """The tokenizers can be loaded; P2PKVError says why not."""
+    """Check that the configured tokenizers can be loaded. Raises P2PKVError if they cannot."""
     return ok(f"{len(Tokenizers(settings))} loaded" if settings else "none")

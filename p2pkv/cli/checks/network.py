@@ -1,4 +1,4 @@
-"""Where the agent would listen (two ports, and the Unix socket for engines), and what it proves to peers."""
+"""Doctor checks for the agent's ports, engine socket, keys, certificates and tokens."""
 
 from __future__ import annotations
 
@@ -9,23 +9,25 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from p2pkv.agent import tokens
-from p2pkv.agent.engine_tenants import Tenants
-from p2pkv.agent.http_tls import HttpTls
-from p2pkv.agent.ipc import give, group_id
+from p2pkv.agent.engine.server import group_id, set_permissions
+from p2pkv.agent.engine.tenants import Tenants
+from p2pkv.agent.http import auth
 from p2pkv.cli.checks.base import Check, fail, ok, warn
 from p2pkv.config import Engine, Http, Peer, is_loopback
-from p2pkv.gossip import keyfile
-from p2pkv.gossip.addresses import at
-from p2pkv.gossip.tls import Tls
+from p2pkv.gossip.addresses import format_address
+from p2pkv.gossip.auth import keyfile
+from p2pkv.gossip.auth.tls import Tls
+from p2pkv.web.tls import HttpTls
 from p2pkv.wire.peer import Address
 
 SOCKET_PATH_BYTES_MAX: Final = 107
-"""``sun_path`` holds 108 bytes with the final zero."""
+"""Maximum length of a Unix socket path: ``sun_path`` holds 108 bytes, including the terminating NUL."""
 
 
-def agent_answers(path: str) -> bool:
-    """Whether something listens on the Unix socket: most likely this host's running agent, perhaps of another user."""
+def agent_is_listening(path: str) -> bool:
+    """Return whether a process is listening on the agent's Unix socket. Also returns True if connecting fails with a
+    permission error.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(0.5)
         try:
@@ -38,11 +40,15 @@ def agent_answers(path: str) -> bool:
 
 
 def check_port(host: str, port: int, setting: str, *, running: bool = False, datagrams: bool = False) -> Check:
-    """The port can be bound. ``running``: an agent runs on this host, so that a port in use is no surprise.
-    ``datagrams``: for UDP as well."""
+    """Check that a TCP port can be bound.
+
+    Args:
+        running: whether an agent already runs on this host. If true, a port that is in use passes the check.
+        datagrams: whether to also check the UDP port with the same number.
+    """
     if port == 0:
         return ok(f"{host}: any free port")
-    value = at(Address(host, port))
+    value = format_address(Address(host, port))
     kinds = (socket.SOCK_STREAM, socket.SOCK_DGRAM) if datagrams else (socket.SOCK_STREAM,)
     try:
         for kind in kinds:
@@ -54,27 +60,29 @@ def check_port(host: str, port: int, setting: str, *, running: bool = False, dat
         if error.errno == errno.EADDRINUSE:
             if running:
                 return ok(f"{value}: in use; an agent runs here")
-            hint = f"Stop what listens there (ss -ltnp), or set {setting}; 0 = any free port."
+            hint = f"Stop the process that listens on it (ss -ltnp), or set {setting}; 0 = any free port."
             return fail(f"{value}: in use", hint)
         if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
-            hint = f"Set {setting.replace('.port', '.host')} to one (ip address)."
+            hint = f"Set {setting.replace('.port', '.host')} to a local address (see `ip address`)."
             return fail(f"{value}: not an address of this host", hint)
         return fail(f"{value}: {error.strerror}", f"Set {setting} to a port above 1023.")
     return ok(f"{value}: free")
 
 
 def check_tenants(engine: Engine) -> Check:
-    """Users of engines are known; P2PKVError says which is not."""
+    """Check that every user in ``engine.tenants`` exists. Raises P2PKVError for an unknown user."""
     Tenants(engine.tenants)
     return ok(", ".join(engine.tenants) or "every engine may use every tenant's cache")
 
 
 def check_keys(peer: Peer) -> Check:
-    """The cell's key can be read, and others cannot read it; P2PKVError says what is wrong with it."""
+    """Check that the file with the cluster's shared keys is valid and not accessible to other users. Raises P2PKVError
+    if the file cannot be loaded.
+    """
     if not peer.keys:
         if is_loopback(peer.host):
             return ok("none: the agent stays on loopback")
-        return warn("none: whoever reaches the port can join", "p2pkv keys generate --file PATH")
+        return warn("none: anyone who can reach the peer port can join", "p2pkv keys generate --file PATH")
     ring = keyfile.read(peer.keys)
     mode = Path(peer.keys).stat().st_mode
     if mode & (stat.S_IRWXO | stat.S_IWGRP):
@@ -83,34 +91,34 @@ def check_keys(peer: Peer) -> Check:
 
 
 def check_certificates(peer: Peer) -> Check:
-    """The certificates can be used; P2PKVError says what is wrong with them."""
+    """Check the TLS certificates for peer connections. Raises P2PKVError if they cannot be loaded."""
     return ok("mutual TLS" if Tls.from_settings(peer) else "none: TCP between agents is not encrypted")
 
 
 def check_http(http: Http) -> Check:
-    """Certificates and tokens of the HTTP endpoint can be used; P2PKVError says what is wrong with them."""
+    """Check the HTTP endpoint's certificates and tokens. Raises P2PKVError if they cannot be loaded."""
     tls = "HTTPS" if http.tls_certificate and HttpTls(http) else "HTTP"
     if not http.tokens:
         return ok(f"{tls}; read only: no tokens")
-    known = tokens.read(http.tokens)
+    known = auth.read(http.tokens)
     mode = Path(http.tokens).stat().st_mode
     if mode & (stat.S_IRWXO | stat.S_IWGRP):
         return warn(f"{http.tokens}: mode {mode & 0o777:04o}", f"chmod o=,g-w {http.tokens}")
     if tls == "HTTP" and not is_loopback(http.host):
-        return warn("tokens travel in the clear", "Set http.tls_certificate and http.tls_key.")
+        return warn("tokens are sent unencrypted", "Set http.tls_certificate and http.tls_key.")
     return ok(f"{tls}; {len(known)} tokens")
 
 
-def _refuses_sockets(directory: Path, group: int) -> str:
-    """Why no socket of this group can be made there, found out by making one; empty where it can."""
+def _socket_error(directory: Path, group: int) -> str:
+    """Try to create a socket owned by ``group`` in a directory. Return the error message, or "" on success."""
     try:
         within = os.open(directory, os.O_PATH | os.O_DIRECTORY)
-        path = f"/proc/self/fd/{within}/.p2pkv-{os.getpid()}"  # the directory's own may be too long with this name
+        path = f"/proc/self/fd/{within}/.p2pkv-{os.getpid()}"  # the real path might exceed the length limit
         try:
             with socket.socket(socket.AF_UNIX) as probe:
                 probe.bind(path)
                 try:
-                    give(path, group, 0o600)
+                    set_permissions(path, group, 0o600)
                 finally:
                     os.unlink(path)
         finally:
@@ -121,25 +129,29 @@ def _refuses_sockets(directory: Path, group: int) -> str:
 
 
 def check_socket(path: str, *, running: bool = False, group: str = "") -> Check:
-    """The Unix socket can be made where it is configured, by nobody else's leave, and given to its group. ``running``:
-    an agent has it already."""
+    """Check that the Unix socket for engines can be created at ``path``, and that other users cannot replace it.
+
+    Args:
+        running: whether an agent is known to listen on the socket already. If true, only the path length is checked.
+        group: the name or GID of the group that must own the socket.
+    """
     if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
         return fail(f"{path}: {len(os.fsencode(path))} bytes", f"At most {SOCKET_PATH_BYTES_MAX}: set engine.socket.")
     if running:
-        return ok(f"{path}: an agent answers")
-    if agent_answers(path):
-        return fail(f"{path}: another agent listens there", "Give each agent an engine.socket of its own.")
+        return ok(f"{path}: an agent is listening")
+    if agent_is_listening(path):
+        return fail(f"{path}: another agent listens there", "Give each agent its own engine.socket.")
     directory = Path(path).parent
     nearest = directory
     while not nearest.exists() and nearest != nearest.parent:
         nearest = nearest.parent
-    if reason := _refuses_sockets(nearest, group_id(group)):
-        return fail(f"{nearest}: {reason}", "Set engine.socket or P2PKV_SOCKET to a place that this user owns.")
-    facts = nearest.stat()
-    if nearest == directory and facts.st_mode & stat.S_IWOTH and not facts.st_mode & stat.S_ISVTX:
+    if reason := _socket_error(nearest, group_id(group)):
+        return fail(f"{nearest}: {reason}", "Set engine.socket or P2PKV_SOCKET to a path that this user can write.")
+    info = nearest.stat()
+    if nearest == directory and info.st_mode & stat.S_IWOTH and not info.st_mode & stat.S_ISVTX:
         hint = f"chmod o-w {directory}, or set engine.socket."
-        return warn(f"{directory}: anybody may replace files there", hint)
+        return warn(f"{directory}: any user can replace files in it", hint)
     if Path(path).exists() and not stat.S_ISSOCK(Path(path).stat().st_mode):
-        return fail(f"{path}: exists and is no socket", "Move it away, or set engine.socket.")
+        return fail(f"{path}: exists and is not a socket", "Move it away, or set engine.socket.")
     left = "; a stale socket is there and will be replaced" if Path(path).exists() else ""
     return ok(path + left)

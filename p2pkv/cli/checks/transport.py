@@ -1,4 +1,4 @@
-"""The ways bytes can travel between hosts: NIXL in a process of its own, and RDMA devices."""
+"""Doctor checks for block transports: NIXL, which is probed in a child process, and RDMA devices."""
 
 from __future__ import annotations
 
@@ -15,24 +15,31 @@ from p2pkv.transport.rails import rails, usable_ports
 
 SYS: Final = Path("/sys")
 PROBE_TIMEOUT_S: Final = 20.0
-"""Creating a UCX backend takes about a second; with many devices several."""
+"""Timeout in seconds for the child process that tests whether NIXL works. Creating a UCX backend takes about one
+second, or several seconds on a host with many devices.
+"""
 TRY_BYTES: Final = 16 << 20
-"""More than the 8 MiB that a process may lock by default."""
+"""Number of bytes to register when testing an RDMA device. The size exceeds the default memory-lock limit of 8 MiB, so
+the test fails on a host where that limit has not been raised.
+"""
 ACCESS: Final = 1 | 4
-"""IBV_ACCESS_LOCAL_WRITE and IBV_ACCESS_REMOTE_READ; pyverbs has moved its names between versions."""
+"""Access flags for the test RDMA registration: ``IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_REMOTE_READ``. The values are
+hard-coded because pyverbs has moved these constants between versions.
+"""
 
 NIXL_PROBE: Final = """
 import importlib.metadata, importlib.util, json, os, sys
-from p2pkv.transport import nixl_child, rails
+from p2pkv.transport import rails
+from p2pkv.transport.nixl import worker
 os.environ.update(rails.ucx_settings() | os.environ)
 answer = {"wheel": "", "error": ""}
 def wheel(package):
     name = package.replace("_", "-")
     return name + " " + importlib.metadata.version(name)
-if installed := list(filter(importlib.util.find_spec, nixl_child.PACKAGES)):
+if installed := list(filter(importlib.util.find_spec, worker.PACKAGES)):
     try:
         answer["wheel"] = wheel(installed[0])
-        nixl = nixl_child.load_nixl()  # the build that the agent uses
+        nixl = worker.load_nixl()  # the build that the agent uses
         answer["wheel"] = wheel(nixl.__name__)
         agent = nixl.nixl_agent("doctor", nixl.nixl_agent_config(False, False, 0, backends=[]))
         agent.create_backend("UCX", {"ucx_error_handling_mode": "peer"})
@@ -45,7 +52,11 @@ os._exit(0)  # tearing UCX down can hang, and nothing here needs it
 
 
 def probe_nixl() -> dict[str, str]:
-    """Load NIXL and create a UCX backend in a child process: which ``wheel`` there is, and its ``error``."""
+    """Test NIXL by loading it and creating a UCX backend in a child process.
+
+    Returns a dict with two keys. ``wheel`` is the name and version of the installed NIXL package. ``error`` is the
+    error message, or an empty string on success.
+    """
     try:
         child = subprocess.run(
             [sys.executable, "-c", NIXL_PROBE], stdin=subprocess.DEVNULL, capture_output=True,
@@ -53,26 +64,26 @@ def probe_nixl() -> dict[str, str]:
         )  # fmt: skip
         return msgspec.json.decode(child.stdout.rstrip().rpartition(b"\n")[2], type=dict[str, str])
     except (subprocess.TimeoutExpired, msgspec.DecodeError):
-        return {"wheel": "nixl", "error": "its process died or did not answer"}
+        return {"wheel": "nixl", "error": "the probe process died or timed out"}
 
 
 def check_nixl(transport: Transport) -> Check:
-    """NIXL is there and can create a UCX backend."""
+    """Check that NIXL is installed and can create a UCX backend."""
     answer = probe_nixl()
     if answer["wheel"] and not answer["error"]:
         return ok(f"{answer['wheel']}, UCX backend works")
     if answer["wheel"]:
         value = f"{answer['wheel']}: {answer['error']}"
-        hint = "UCX_LOG_LEVEL=info tells more; UCX_TLS and UCX_NET_DEVICES choose."
+        hint = "Set UCX_LOG_LEVEL=info for details. UCX_TLS and UCX_NET_DEVICES select transports and devices."
     else:
         value, hint = "not installed", "pip install --no-deps nixl-cu12 numpy (`make nixl` in a checkout)."
     if transport.kind == "nixl":
         return fail(value, hint)
-    return warn(value, f"{hint} Without it blocks travel over p2pkv's own TCP transport.")
+    return warn(value, f"{hint} Without NIXL, blocks are transferred over p2pkv's TCP transport.")
 
 
 def check_rdma(sys_root: Path = SYS) -> Check:
-    """RDMA devices and the state of their ports, as the kernel shows them; and whether those in use work."""
+    """Report the RDMA ports and their states, and check that the ports in use can register memory."""
     ports = []
     for port in sorted((sys_root / "class" / "infiniband").glob("*/ports/*")):
         state = read_text(port / "state").rpartition(": ")[2]
@@ -89,14 +100,14 @@ def check_rdma(sys_root: Path = SYS) -> Check:
         tried = [f"{name} ({_try_verbs(name)})" for name in used]
     except ImportError:
         return ok(f"{found}; uses {', '.join(used)} (not tried: pyverbs is not installed)")
-    except Exception as error:  # pyverbs' own, and the kernel's
+    except Exception as error:  # pyverbs errors and OS errors
         hint = "Install the device's provider (ibverbs-providers), and raise ulimit -l (in a pod: IPC_LOCK)."
         return warn(f"{found}; memory cannot be registered: {error}", hint)
     return ok(f"{found}; uses {', '.join(tried)}")
 
 
 def _try_verbs(port: str) -> str:
-    """Register memory with the port's device, as NIXL will."""
+    """Test that memory can be registered with an RDMA port's device, which NIXL requires."""
     from pyverbs.device import Context
     from pyverbs.mr import MR
     from pyverbs.pd import PD

@@ -1,4 +1,4 @@
-"""A remote storage plugin of LMCache in the engine's process. Only whole chunks are shared."""
+"""A remote storage plugin for LMCache running inside the engine's process. Only full chunks are shared."""
 
 from __future__ import annotations
 
@@ -10,21 +10,25 @@ from typing import Any
 from lmcache.inprocess.v1.storage_backend.connector import ConnectorAdapter, ConnectorContext
 from lmcache.inprocess.v1.storage_backend.connector.base_connector import RemoteConnector
 
-from p2pkv.connectors.identity import digest, of_host_engine
-from p2pkv.connectors.options import StoreOptions, options_of
-from p2pkv.connectors.store import Store, gather, key_of, leading, scatter
+from p2pkv.connectors.agent_metric import AgentMetric
+from p2pkv.connectors.identity import digest, model_fields_from_engine
+from p2pkv.connectors.lmcache.recipes import engine_recipe
+from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.store import Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
 
 class P2PKVAdapter(ConnectorAdapter):  # type: ignore[misc]
-    """What LMCache's configuration names."""
+    """The plugin entry point that LMCache's configuration refers to. LMCache uses this class to create the p2pkv
+    connector.
+    """
 
     def __init__(self) -> None:
         super().__init__("plugin://p2pkv")
 
     def create_connector(self, context: ConnectorContext) -> P2PKVConnector:
-        """Raises ConfigError or LayoutMismatch, which LMCache logs."""
+        """Create the connector. May raise ``ConfigError`` or ``LayoutMismatch``, which LMCache logs."""
         return P2PKVConnector(context.config, context.metadata, context.local_cpu_backend)
 
 
@@ -33,55 +37,63 @@ def _keys(keys: Sequence[Any]) -> list[bytes]:
 
 
 class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
-    """``memory``: LMCache's host tier, which gives the memory that chunks are read into."""
+    """The LMCache remote backend that stores KV cache chunks in p2pkv. The ``memory`` argument is LMCache's local CPU
+    backend, which allocates the buffers for loaded chunks.
+    """
 
     def __init__(self, config: Any, metadata: Any, memory: Any) -> None:
         super().__init__(config, metadata)
         if config.use_layerwise or config.enable_blending or config.remote_serde != "naive":
-            hint = "Leave out use_layerwise and enable_blending, and set remote_serde to naive."
-            raise ConfigError("p2pkv stores whole chunks as they are", hint=hint)
-        options = options_of(StoreOptions, (config.extra_config or {}).get("p2pkv") or {}, "plugin")
+            hint = "Disable use_layerwise and enable_blending, and set remote_serde to naive."
+            raise ConfigError("p2pkv supports only whole, uncompressed LMCache chunks", hint=hint)
+        options = parse_options(StoreOptions, (config.extra_config or {}).get("p2pkv") or {}, "plugin")
         self._memory = memory
-        self._store = Store(options, "lmcache")
-        self._layout = self._store.open(
-            Layout(
-                engine=f"lmcache/{digest([self.meta_shapes, self.meta_fmt])}",  # ranks differ by their keys
-                kv_dtype=",".join(sorted({str(dtype).removeprefix("torch.") for dtype in self.meta_dtypes})),
-                block_tokens=metadata.chunk_size,
-                block_bytes=self.full_chunk_size_bytes,
-                **of_host_engine(options, "LMCache", metadata.model_name),
-            )
+        layout = Layout(
+            engine=f"lmcache/{digest([self.meta_shapes, self.meta_fmt])}",  # the rank is part of each key
+            kv_dtype=",".join(sorted({str(dtype).removeprefix("torch.") for dtype in self.meta_dtypes})),
+            block_tokens=metadata.chunk_size,
+            block_bytes=self.full_chunk_size_bytes,
+            **model_fields_from_engine(options, "LMCache", metadata.model_name),
         )
+        first_rank = metadata.worker_id == 0
+        metric = AgentMetric("lmcache", layout.model, layout.tenant) if first_rank else None
+        self._store = Store(options, "lmcache", metric)
+        if first_rank:
+            self._store.describe(layout, engine_recipe(config, metadata))
+        self._layout = self._store.open(layout)
 
     def support_batched_get(self) -> bool:
-        """So that the agent plans a whole chain."""
+        """Return True to enable LMCache's batched calls. Batching lets the agent see a whole prefix when it decides
+        where to fetch each chunk from.
+        """
         return True
 
     support_batched_put = support_batched_contains = support_batched_get
 
     def batched_contains(self, keys: Sequence[Any]) -> int:
-        """How many from the beginning."""
-        return leading(self._store.present(self._layout, _keys(keys)))
+        """Return the number of consecutive keys, starting from the first, that are cached on any node."""
+        return count_leading(self._store.present(self._layout, _keys(keys)))
 
     async def batched_async_contains(self, lookup_id: str, keys: Sequence[Any], pin: bool = False) -> int:
-        """Likewise."""
+        """Asynchronously return the number of consecutive keys, starting from the first, that are cached on any
+        node."""
         return await asyncio.to_thread(self.batched_contains, keys)
 
     def exists_sync(self, key: Any) -> bool:
-        """Anywhere in the cell."""
+        """Return whether any node in the cluster has the chunk."""
         return self.batched_contains([key]) == 1
 
     async def exists(self, key: Any) -> bool:
-        """Likewise."""
+        """Return whether any node in the cluster has the chunk, without blocking the event loop."""
         return await asyncio.to_thread(self.exists_sync, key)
 
     async def batched_get(self, keys: Sequence[Any]) -> builtins.list[Any]:
-        """A memory object for each chunk of the prefix that has come, then None."""
+        """Load chunks. Return one memory object per key, with None from the first missing chunk onward."""
         chunks = await self.batched_get_non_blocking("", keys)
         return chunks + [None] * (len(keys) - len(chunks))
 
     async def batched_get_non_blocking(self, lookup_id: str, keys: Sequence[Any]) -> builtins.list[Any]:
-        """Those memory objects alone."""
+        """Load chunks up to the first missing one, and return their memory objects."""
         chunks: builtins.list[Any] = []
 
         def read(at: int, block: memoryview) -> None:
@@ -91,20 +103,23 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
                     scatter(block, [(chunk.data_ptr, len(block))])
                     chunks.append(chunk)
 
-        getting = asyncio.ensure_future(asyncio.to_thread(self._store.get, self._layout, _keys(keys), read))
+        get_future = asyncio.ensure_future(asyncio.to_thread(self._store.get, self._layout, _keys(keys), read))
         try:
-            await asyncio.shield(getting)
+            await asyncio.shield(get_future)
         except asyncio.CancelledError:
-            getting.add_done_callback(lambda _: [chunk.ref_count_down() for chunk in chunks])
+            get_future.add_done_callback(lambda _: [chunk.ref_count_down() for chunk in chunks])
             raise
         return chunks
 
     async def get(self, key: Any) -> Any:
-        """One of them."""
+        """Load one chunk. Return None on a miss."""
         return (await self.batched_get([key]))[0]
 
     async def batched_put(self, keys: Sequence[Any], memory_objs: Sequence[Any]) -> None:
-        """LMCache keeps the objects until this returns."""
+        """Store LMCache chunks, skipping partial chunks and chunks that are not in host memory.
+
+        LMCache keeps the memory objects alive until this call returns.
+        """
         size = self._layout.block_bytes
         whole = [at for at, chunk in enumerate(memory_objs) if chunk.get_size() == size and chunk.raw_tensor.is_cpu]
 
@@ -114,17 +129,17 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         await asyncio.to_thread(self._store.put, self._layout, _keys([keys[at] for at in whole]), write)
 
     async def put(self, key: Any, memory_obj: Any) -> None:
-        """One of them."""
+        """Store one chunk."""
         await self.batched_put([key], [memory_obj])
 
     def remove_sync(self, key: Any) -> bool:
-        """At every node."""
+        """Delete a chunk from every node, and return whether it existed."""
         return not any(self._store.delete(self._layout, _keys([key])))
 
     async def list(self) -> builtins.list[str]:
-        """The cell knows hashes of keys only."""
+        """Return an empty list: p2pkv stores only hashes of LMCache's keys, so it cannot list them."""
         return []
 
     async def close(self) -> None:
-        """Leave the agent."""
+        """Disconnect from the agent."""
         self._store.close()

@@ -1,5 +1,9 @@
-"""An engine's half of tier HBM, for any engine whose KV cache is pages (``docs/hbm.md``). Needs numpy.
+"""Engine-side code that shares a paged KV cache in GPU memory with peers (``docs/hbm.md``). Requires NumPy.
 
-``pool`` runs in the engine's scheduler and says which block lies in which page. ``worker`` runs in each of its workers
-and moves that worker's part of them: to and from the arena (``device``), and from peers' pages (``direct``).
+* ``pool`` runs in the engine's scheduler and reports to the agent which KV block each GPU page holds.
+* ``worker`` runs in each engine worker and transfers that worker's shard of each page.
+* ``device`` copies between pages and the agent's arena.
+* ``direct`` reads pages from peer engines over NIXL.
+* ``runs`` computes the byte ranges to copy.
+* ``attached`` maintains the connection to the agent.
 """

@@ -1,4 +1,4 @@
-"""A thread that stays attached to the node's agent, whichever process that is now."""
+"""A background thread that keeps an engine process connected to the node's agent, across agent restarts."""
 
 from __future__ import annotations
 
@@ -14,72 +14,81 @@ from p2pkv.paths import find_socket
 
 log = logging.getLogger("vllm.p2pkv")
 
-ANSWER_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 10.0
 RETRY_S: Final = (0.1, 5.0)
-"""First and longest pause between attempts."""
-LOOK_S: Final = 0.25
-"""How often an idle thread looks whether it is to end."""
+"""The initial and maximum delay between attempts to connect to the agent, in seconds."""
+POLL_INTERVAL_S: Final = 0.25
+"""Interval in seconds at which the background thread that maintains the agent connection checks for shutdown while
+idle.
+"""
 START_S: Final = 120.0
-"""Longest wait for the first attempt, in which a worker starts NIXL and registers its pages with every rail."""
+"""Maximum number of seconds to wait at startup for the first attempt to connect to the agent. During that attempt, an
+engine worker also starts NIXL and registers its KV pages.
+"""
 
 
-def soon() -> float:
-    """The deadline of a request that is sent now."""
-    return time.monotonic() + ANSWER_S
+def request_deadline() -> float:
+    """Return the monotonic deadline for a request that is sent to the agent now."""
+    return time.monotonic() + REQUEST_TIMEOUT_S
 
 
-class Attached:
-    """``stay`` gets each new connection, calls :meth:`ready`, and returns or raises when it is of no more use."""
+class ReconnectThread:
+    """A thread that connects to the agent, and reconnects with exponential backoff whenever the connection ends.
 
-    def __init__(self, socket: str | None, name: str, stay: Callable[[Connection], None]) -> None:
+    Args:
+        serve: a callback that receives each new connection. The callback must call :meth:`ready` once it has set up the
+            connection. It must return or raise when the connection is no longer usable.
+    """
+
+    def __init__(self, socket: str | None, name: str, serve: Callable[[Connection], None]) -> None:
         self._socket = socket
         self._name = name
-        self._stay = stay
-        self._tried = threading.Event()
+        self._serve = serve
+        self._attempted = threading.Event()
         self._failure: Exception | None = None
-        self._pause_s = RETRY_S[0]
+        self._delay_s = RETRY_S[0]
         self._thread = threading.Thread(target=self._run, name="p2pkv-attached", daemon=True)
         self.closed = threading.Event()
 
     def start(self) -> None:
-        """Wait for the first attempt. Without an agent the engine starts all the same.
+        """Start the connection thread and wait for its first attempt to connect. An unreachable agent is not an error.
 
         Raises:
-            LayoutMismatch, InvalidArgument: the agent can never serve this engine as it is configured.
+            LayoutMismatch, InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
         """
         self._thread.start()
-        self._tried.wait(START_S)
+        self._attempted.wait(START_S)
         if isinstance(failure := self._failure, LayoutMismatch | InvalidArgument):
             self.close()
             raise failure
 
     def ready(self) -> None:
-        """The agent has taken everything up."""
-        self._failure, self._pause_s = None, RETRY_S[0]
-        self._tried.set()
+        """Report that the connection is set up, which unblocks :meth:`start` and resets the backoff."""
+        self._failure, self._delay_s = None, RETRY_S[0]
+        self._attempted.set()
 
     def close(self) -> None:
-        """Leave the agent."""
+        """Disconnect from the agent and stop the thread."""
         self.closed.set()
-        self._thread.join(ANSWER_S)
+        self._thread.join(REQUEST_TIMEOUT_S)
 
     def _run(self) -> None:
         while not self.closed.is_set():
             try:
-                self._once()
-            except Exception as error:  # a device's have no common base
+                self._connect_and_serve()
+            except Exception as error:  # device errors have no common base class
                 if str(error) != str(self._failure):
                     expected = isinstance(error, P2PKVError | OSError)
-                    log.warning("p2pkv: %s goes on without an agent: %s", self._name, error, exc_info=not expected)
-                error.__cause__ = error.__context__ = None  # their frames would keep the old agent's arena
+                    log.warning("p2pkv: %s continues without an agent: %s", self._name, error, exc_info=not expected)
+                error.__cause__ = error.__context__ = None  # their frames would keep the old agent's arena mapped
                 self._failure = error.with_traceback(None)
-            self._tried.set()
-            self.closed.wait(self._pause_s)
-            self._pause_s = min(2 * self._pause_s, RETRY_S[1])
+            self._attempted.set()
+            self.closed.wait(self._delay_s)
+            self._delay_s = min(2 * self._delay_s, RETRY_S[1])
 
-    def _once(self) -> None:
-        connection = Connection(self._socket or find_socket(), name=self._name, deadline=soon())
+    def _connect_and_serve(self) -> None:
+        connection = Connection(self._socket or find_socket(), name=self._name, deadline=request_deadline())
         try:
-            self._stay(connection)
+            self._serve(connection)
         finally:
             connection.close()

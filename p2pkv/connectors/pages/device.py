@@ -1,4 +1,6 @@
-"""The operations that depend on the kind of memory that an engine's pages are in."""
+"""Defines the interface to the device (GPU or CPU) that holds an engine's KV pages, and implements the interface for
+pages in host memory.
+"""
 
 from __future__ import annotations
 
@@ -13,40 +15,53 @@ from p2pkv.wire.pages import Memory
 
 
 class Registration(Protocol):
-    """Host memory that is registered for DMA in the background."""
+    """A handle on a range of host memory that is being registered for DMA in the background."""
 
     @property
     def registered_bytes(self) -> int:
-        """How much is registered now."""
+        """The number of bytes of host memory that are currently registered for DMA."""
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until registration has finished or failed. Return whether all of the memory is registered."""
+        """Wait until registering the host memory for DMA has finished or failed. Return True if all of the memory is
+        registered.
+        """
 
     def release(self) -> None:
-        """Start unregistering, without waiting."""
+        """Start unregistering the host memory from the device, without waiting for completion."""
 
 
 class Device(Protocol):
-    """The device that holds a worker's pages. ``pci_address`` is empty if it has none."""
+    """The device that holds an engine worker's KV pages. ``pci_address`` is empty for a non-PCI device such as the
+    CPU."""
 
     memory: Memory
     index: int
     pci_address: str
 
     def enter(self) -> None:
-        """Prepare the calling thread. Call this before the thread uses the device in any way. Idempotent."""
+        """Initialize the calling thread for this device. Each thread must call this before using the device.
+        Idempotent.
+        """
 
     def pin(self, address: int, length: int, *, owner: object = None) -> Registration:
-        """Start registering host memory. Copies may use it at once. ``owner`` is kept until it is unregistered."""
+        """Start registering a range of host memory for DMA in the background.
+
+        Copies may use the memory before registration finishes. A reference to ``owner`` is held until the memory is
+        unregistered.
+        """
 
     def copy(self, runs: Runs) -> None:
-        """Copy each run from its second address to its first. No write happens after this returns or raises.
+        """Copy byte ranges between host memory and the device. Each row of ``runs`` is (destination address, source
+        address, length).
 
-        All runs go in the same direction, and their host addresses lie in the same memory.
+        The copy is synchronous: no memory is written after this call returns or raises. All ranges must be copied in
+        the same direction, and their host addresses must lie in a single memory mapping.
         """
 
     def take_slow_copies(self) -> Counter[str]:
-        """Return and reset the count of copies that took a slower path, by reason."""
+        """Return and reset the number of copies that fell back to a slower method, keyed by the reason for the
+        fallback.
+        """
 
 
 class _NoRegistration(NamedTuple):
@@ -59,34 +74,35 @@ class _NoRegistration(NamedTuple):
         pass
 
 
-class Host:
-    """Pages in host memory, as engines on CPUs have them."""
+class HostDevice:
+    """The device of an engine that runs on a CPU and keeps its pages in host memory."""
 
     memory: Memory = "DRAM"
     index = 0
     pci_address = ""
 
     def enter(self) -> None:
-        """Do nothing: any thread may copy."""
+        """Do nothing, because host memory copies need no per-thread initialization."""
 
     def pin(self, address: int, length: int, *, owner: object = None) -> Registration:
-        """Do nothing: a CPU needs no registration."""
+        """Return a no-op registration, because CPU copies do not require memory to be registered for DMA."""
         return _NoRegistration(length)
 
     def copy(self, runs: Runs) -> None:
-        """Copy without holding the GIL."""
+        """Copy byte ranges within host memory, without holding the GIL."""
         copy_on_host(runs)
 
     def take_slow_copies(self) -> Counter[str]:
-        """Return no copies: there is only one path."""
+        """Return an empty counter, because host copies have no slow path."""
         return Counter()
 
 
 def copy_on_host(runs: Runs) -> None:
-    """Copy each run from its second address to its first, in one native call.
+    """Copy byte ranges within host memory in one native call. Each row is (destination address, source address,
+    length).
 
     Raises:
-        MemoryError: the host could not back a page of the arena.
+        MemoryError: the host has no physical memory left to back the shared-memory arena.
     """
     if not _native.copy_runs(np.ascontiguousarray(runs).data):
-        raise MemoryError("the host has no page for a part of the arena")
+        raise MemoryError("cannot copy KV pages: the host is out of memory to back the arena")

@@ -1,8 +1,8 @@
-"""NIXL in an engine's worker: its pages are registered once, and it reads peers' pages straight into them.
+"""Reads KV pages from peer engines directly into an engine worker's own pages, over NIXL.
 
-A read cannot be taken back. So a few bytes are read into a scratch buffer first: a holder that is stopped, or that the
-fabric does not reach, then costs time but no pages. A read that stalls after that is *late*, and its pages must not be
-used until it has ended.
+A NIXL read cannot be cancelled once posted. Each read therefore starts with a probe that reads a few bytes into a
+scratch buffer. The probe detects an unresponsive peer before any local KV page becomes the destination of a read. If a
+read times out after a successful probe, its destination pages must not be reused until the read ends.
 """
 
 from __future__ import annotations
@@ -23,27 +23,40 @@ from p2pkv import _native
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.runs import Overlap, Runs, overlaps, runs_of
 from p2pkv.errors import DeadlineExceeded, PeerUnavailable
-from p2pkv.transport.nixl_child import PROBE_BYTES, SETTLE_S, describe, load_nixl
+from p2pkv.transport.nixl.worker import PROBE_BYTES, SETTLE_S, describe, load_nixl
 from p2pkv.transport.rails import with_cuda_copy
 from p2pkv.wire.pages import Memory, WorkerPages
 
 PROBE_S: Final = 2.0
-"""The first read carries UCX's handshake."""
-REST_S: Final = 30.0
-"""After a failure, a holder's blocks come through the arenas for so long."""
+"""Timeout in seconds for the small test read that checks a peer before its KV pages are read over NIXL. The first test
+read includes the UCX handshake.
+"""
+BACKOFF_S: Final = 30.0
+"""Seconds for which direct NIXL reads from a peer engine are paused after a failure. Meanwhile, that engine's blocks
+are fetched through the agents' host memory.
+"""
 ABANDON_S: Final = 60.0
-"""An RDMA read ends by itself long before. One that has not lands only while NIXL is progressed."""
+"""Seconds for which a NIXL read may stall before the engine worker permanently stops using NIXL.
+
+Once the worker stops polling NIXL, the read's destination pages are safe to reuse. An RDMA read has timed out long
+before this limit, and the other transports write to memory only while NIXL is being polled.
+"""
 HOLDERS_MAX: Final = 256
 WORK_S: Final = 50e-6
-"""A call into NIXL that takes longer has moved something."""
-NAP_S: Final = 0.001
+"""A NIXL poll that takes longer than this many seconds is assumed to have transferred data."""
+POLL_SLEEP_S: Final = 0.001
 POST_RUNS: Final = 4_096
-"""Descriptors per transfer. A read has up to 160 for each page, and the thread that saves pages needs the lock
-between."""
+"""Maximum number of descriptors per NIXL transfer.
+
+A read needs up to 160 descriptors per KV page. Large reads are posted in batches, so that the thread that saves pages
+can acquire the NIXL lock between batches.
+"""
 
 
 class LateRead(DeadlineExceeded):
-    """Bytes may still land in the pages, until ``ended`` is set."""
+    """Raised when a NIXL read from a peer engine times out. The read may still write to its destination KV pages until
+    the ``threading.Event`` in ``ended`` is set.
+    """
 
     def __init__(self, ended: threading.Event) -> None:
         super().__init__("a read of a peer's pages has stalled")
@@ -52,19 +65,22 @@ class LateRead(DeadlineExceeded):
 
 @dataclass
 class _Holder:
-    """Another engine's pool. ``shared``: by group, what is read from each of its ranks."""
+    """The state of a peer engine whose KV pages this worker reads.
+
+    ``shared`` holds the byte ranges to read, indexed by KV cache group and then by peer rank.
+    """
 
     workers: Sequence[WorkerPages]
     shared: list[dict[int, list[Overlap]]]
     connected: set[str] = field(default_factory=set)
-    rests_until: float = 0.0
+    backoff_until: float = 0.0
 
 
 @dataclass(eq=False)
 class _Read:
     holder: _Holder
     into_pages: bool
-    began: float = field(default_factory=time.monotonic)
+    started: float = field(default_factory=time.monotonic)
     open: list[Any] = field(default_factory=list)  # NIXL's handles
     failed: list[Any] = field(default_factory=list)
     error: str = ""
@@ -74,12 +90,16 @@ class _Read:
     ended: threading.Event = field(default_factory=threading.Event)
 
 
-class Direct:
-    """Thread-safe. Whoever owns it calls :meth:`progress` while peers read, and now and then otherwise.
+class DirectReader:
+    """An engine worker's NIXL endpoint, which reads KV pages from peer engines and lets them read this worker's pages.
+
+    This class is thread-safe. The caller must call :meth:`progress` frequently while peers are reading, and
+    occasionally otherwise.
 
     Args:
-        allocations: address and length of the memory that the pages lie in.
-        ucx: its variables, for this agent alone. Those that the process has already win.
+        allocations: the address and length of each memory allocation that contains KV pages.
+        ucx: UCX environment variables that apply only to this NIXL endpoint. Variables already set in the process take
+            precedence.
     """
 
     def __init__(self, own: WorkerPages, allocations: Sequence[tuple[int, int]], ucx: Mapping[str, str]) -> None:
@@ -89,7 +109,9 @@ class Direct:
         self._reads: list[_Read] = []
         self._scratch = mmap.mmap(-1, mmap.PAGESIZE)
         self.abandoned = False
-        """NIXL is never called again: that is the only way to end a read that does not end."""
+        """Whether this worker has permanently stopped using NIXL because a read stalled or its pages were remapped.
+        NIXL cannot cancel a read, so the only way to stop a stalled read is to never poll NIXL again.
+        """
         module = load_nixl()
         logging.getLogger("nixl").setLevel(logging.WARNING)
         self._nixl = module.nixl_agent(own.name, module.nixl_agent_config(enable_prog_thread=False, backends=[]))
@@ -103,13 +125,17 @@ class Direct:
         finally:
             for name in added:
                 del os.environ[name]
-        self._nixl.register_memory([(*each, own.device, "") for each in allocations], own.memory)
+        self._registered = self._nixl.register_memory([(*each, own.device, "") for each in allocations], own.memory)
         self._nixl.register_memory([(_native.address_of(self._scratch), mmap.PAGESIZE, 0, "")], "DRAM")
         self.metadata: bytes = self._nixl.get_agent_metadata()
 
     @property
     def usable(self) -> bool:
-        """Not while a read is late: so the pages that are out of use stay few."""
+        """Whether new NIXL reads may start.
+
+        False if NIXL has been permanently disabled, or if a timed-out read is still pending. A timed-out read keeps its
+        destination KV pages from being reused, so refusing new reads limits the number of such pages.
+        """
         return not self.abandoned and not any(read.late and read.into_pages for read in self._reads)
 
     def read(
@@ -121,25 +147,32 @@ class Direct:
         their_pages: Sequence[int],
         deadline: float,
     ) -> float:
-        """Read this worker's parts of a pool's pages. Returns the seconds that took, connecting aside.
+        """Read this worker's shard of KV pages from a peer engine over NIXL.
 
-        ``workers`` is called for a pool that is not known yet.
+        Returns the transfer time in seconds, excluding the initial connectivity probe.
+
+        Args:
+            pool: the name of the peer engine's KV page pool.
+            workers: a callback that returns the memory layout of the peer engine's workers. It is called on the first
+                read from that engine.
 
         Raises:
-            LateRead: the pages are out of use.
-            P2PKVError: the pages hold anything, and nothing more lands in them.
+            LateRead: the read timed out and may still write to the destination pages, so they must not be reused yet.
+            P2PKVError: the read failed. The destination pages have undefined contents but are safe to reuse.
         """
         holder = self._holder(pool, workers)
         shared, scratch = holder.shared[group], _native.address_of(self._scratch)
-        probes = {rank: np.array([[scratch, some[0].other_address, PROBE_BYTES]]) for rank, some in shared.items()}
+        probes = {rank: np.array([[scratch, ranges[0].other_address, PROBE_BYTES]]) for rank, ranges in shared.items()}
         self._wait(self._post(holder, probes, into_pages=False), min(deadline, time.monotonic() + PROBE_S))
-        began = time.monotonic()
-        runs = {rank: runs_of(some, pages, their_pages) for rank, some in shared.items()}
+        started = time.monotonic()
+        runs = {rank: runs_of(ranges, pages, their_pages) for rank, ranges in shared.items()}
         self._wait(self._post(holder, runs, into_pages=True), deadline)
-        return time.monotonic() - began
+        return time.monotonic() - started
 
     def progress(self) -> bool:
-        """Move everything on once, peers' reads too. Whether there was something to do."""
+        """Poll NIXL once to make progress on incoming and outgoing reads. Return whether the poll appears to have moved
+        data.
+        """
         with self._lock:
             if self.abandoned:
                 return False
@@ -147,87 +180,107 @@ class Direct:
             self._nixl.get_new_notifs()
             for read in self._reads:
                 for handle in list(read.open):
-                    self._look(read, handle, self._nixl.check_xfer_state)
+                    self._check_transfer(read, handle, self._nixl.check_xfer_state)
                 if not read.posting and not read.open and now >= read.settled_at:
                     read.failed.clear()
                     read.ended.set()
             self._reads = [read for read in self._reads if not read.ended.is_set()]
             stalled = [read for read in self._reads if read.into_pages]
-            if stalled and all(read.late and now > read.began + ABANDON_S for read in stalled):
-                log.warning("p2pkv: a read does not end; until this engine restarts, all blocks go through the arena")
+            if stalled and all(read.late and now > read.started + ABANDON_S for read in stalled):
+                log.warning("p2pkv: a direct read hangs; all blocks go through the arena until this engine restarts")
                 self.abandoned = True
                 for read in stalled:
                     read.ended.set()
             return time.monotonic() - now > WORK_S
 
+    def deregister(self) -> None:
+        """Permanently stop using NIXL, and deregister the pages. Idempotent.
+
+        The pages cannot be registered again, because peers cache the keys of the old physical memory.
+        """
+        with self._lock:
+            if self._registered is None:
+                return
+            log.warning("p2pkv: the KV cache is remapped; all blocks go through the arena until this engine restarts")
+            registered, self._registered, self.abandoned = self._registered, None, True
+            self._nixl.deregister_memory(registered)
+            for read in self._reads:
+                read.ended.set()
+
     def _holder(self, pool: str, workers: Callable[[], Sequence[WorkerPages]]) -> _Holder:
         if (holder := self._holders.get(pool)) is None:
-            theirs, own = workers(), self._own
-            shared = [overlaps(parts, [w.groups[g] for w in theirs], own.rank) for g, parts in enumerate(own.groups)]
-            holder = _Holder(theirs, shared)
+            remote, own = workers(), self._own
+            shared = [overlaps(parts, [w.groups[g] for w in remote], own.rank) for g, parts in enumerate(own.groups)]
+            holder = _Holder(remote, shared)
         with self._lock:
             if pool not in self._holders and len(self._holders) >= HOLDERS_MAX:
                 idle = next((name for name, each in self._holders.items() if self._disconnect(each)), None)
                 if idle is None:
-                    raise PeerUnavailable("reads of too many engines are under way", limit=HOLDERS_MAX)
+                    raise PeerUnavailable("direct reads from too many engines are in flight", limit=HOLDERS_MAX)
                 del self._holders[idle]
             holder = self._holders.setdefault(pool, holder)
             self._holders.move_to_end(pool)
-            if holder.rests_until and (time.monotonic() < holder.rests_until or not self._disconnect(holder)):
-                raise PeerUnavailable("the last read of this engine failed")
-            holder.rests_until = 0.0
+            if holder.backoff_until and (time.monotonic() < holder.backoff_until or not self._disconnect(holder)):
+                raise PeerUnavailable("direct reads from this engine are paused because the last one failed")
+            holder.backoff_until = 0.0
         return holder
 
     def _disconnect(self, holder: _Holder) -> bool:
-        """Unless something from it is under way."""
+        """Disconnect from a peer engine unless a read from it is in flight. Return whether it was disconnected."""
         if self.abandoned or any(read.holder is holder for read in self._reads):
             return False
         while holder.connected:
             try:
                 self._nixl.remove_remote_agent(holder.connected.pop())
-            except Exception as error:  # NIXL has dropped it by itself
-                log.debug("p2pkv: cannot disconnect: %s", error)
+            except Exception as error:  # NIXL has already dropped the connection
+                log.debug("p2pkv: cannot disconnect from a peer's NIXL agent: %s", error)
         return True
 
     def _post(self, holder: _Holder, by_rank: Mapping[int, Runs], *, into_pages: bool) -> _Read:
-        """Post a read in batches. The lock is free while each batch's descriptors are built."""
+        """Post a NIXL read as a series of batched transfers. The NIXL lock is not held while transfer descriptors are
+        built.
+        """
         read, own = _Read(holder, into_pages), self._own
         memory: Memory = own.memory if into_pages else "DRAM"
         with self._lock:
             if not self.usable:
-                raise PeerUnavailable("an earlier read has stalled")
+                raise PeerUnavailable("cannot start a direct read: an earlier one has stalled")
             self._reads.append(read)
         try:
             for rank, runs in by_rank.items():
                 worker = holder.workers[rank]
                 for at in range(0, len(runs), POST_RUNS):
-                    ours = self._list(runs[at : at + POST_RUNS], 0, memory, own.device if into_pages else 0)
-                    theirs = self._list(runs[at : at + POST_RUNS], 1, worker.memory, worker.device)
+                    local = self._descriptors(runs[at : at + POST_RUNS], 0, memory, own.device if into_pages else 0)
+                    remote = self._descriptors(runs[at : at + POST_RUNS], 1, worker.memory, worker.device)
                     with self._lock:
                         if read.error or self.abandoned:
-                            raise RuntimeError("an earlier read has stalled")
+                            raise RuntimeError("cannot continue a direct read: an earlier one has stalled")
                         if worker.name not in holder.connected:
                             self._nixl.add_remote_agent(worker.nixl)
                             holder.connected.add(worker.name)
-                        read.open.append(self._nixl.initialize_xfer("READ", ours, theirs, worker.name))
-                        self._look(read, read.open[-1], self._nixl.transfer)
-        except Exception as error:  # NIXL's have no common base
+                        read.open.append(self._nixl.initialize_xfer("READ", local, remote, worker.name))
+                        self._check_transfer(read, read.open[-1], self._nixl.transfer)
+        except Exception as error:  # NIXL's errors have no common base class
             read.error = read.error or describe(error)
         finally:
             read.posting = False
         return read
 
-    def _list(self, runs: Runs, column: int, memory: Memory, device: int) -> Any:
+    def _descriptors(self, runs: Runs, column: int, memory: Memory, device: int) -> Any:
         rows = np.column_stack((runs[:, column], runs[:, 2], np.full(len(runs), device)))
         return self._nixl.get_xfer_descs(rows.astype(np.uint64), memory)
 
-    def _look(self, read: _Read, handle: Any, ask: Callable[[Any], str]) -> None:
-        """A handle is released with its last reference, which would not stop its bytes."""
+    def _check_transfer(self, read: _Read, handle: Any, call: Callable[[Any], str]) -> None:
+        """Start or poll a NIXL transfer, and record whether it completed or failed.
+
+        The handle of a failed transfer is kept for a grace period, because the transfer may still write to its
+        destination.
+        """
         try:
-            if (state := ask(handle)) == "PROC":
+            if (state := call(handle)) == "PROC":
                 return
             if state != "DONE":
-                raise RuntimeError("NIXL gives no reason")
+                raise RuntimeError("the transfer failed, and NIXL gave no reason")
         except Exception as error:
             read.error, read.settled_at = describe(error), time.monotonic() + SETTLE_S
             read.failed.append(handle)
@@ -238,12 +291,14 @@ class Direct:
         while True:
             if self.progress():
                 worked_at = time.monotonic()
-            if read.ended.wait(min(NAP_S, (time.monotonic() - worked_at) / 8)):
+            if read.ended.wait(min(POLL_SLEEP_S, (time.monotonic() - worked_at) / 8)):
                 break
             if time.monotonic() >= deadline:
-                read.late, read.error = True, read.error or "no answer in time"
+                read.late, read.error = True, read.error or "the direct read timed out"
                 break
+        if self._registered is None:
+            raise PeerUnavailable("the KV pages were deregistered during a direct read")
         if read.error:
-            read.holder.rests_until = time.monotonic() + REST_S
-            log.warning("p2pkv: a peer's pages cannot be read, its blocks go through the arena: %s", read.error)
+            read.holder.backoff_until = time.monotonic() + BACKOFF_S
+            log.warning("p2pkv: cannot read a peer's pages directly; its blocks go through the arena: %s", read.error)
             raise LateRead(read.ended) if read.late and read.into_pages else PeerUnavailable(read.error)

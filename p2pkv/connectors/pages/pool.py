@@ -1,115 +1,187 @@
-"""A scheduler's word on which block lies in which page.
+"""Reports to the agent which KV block each of an engine's GPU pages holds.
 
-The scheduler calls :meth:`SharedPool.fill` once all workers have written a page, and :meth:`SharedPool.empty` before
-anything can overwrite it. Neither waits for the agent. The second takes effect at once, through shared memory: from
-then on no read of that page counts, wherever it is under way.
+The engine's scheduler calls :meth:`SharedPool.fill` once all workers have written a page, and :meth:`SharedPool.empty`
+before the page can be overwritten. Neither call waits for the agent. ``empty`` resets the page's generation counter,
+which immediately invalidates all in-flight reads of the page.
 """
 
 from __future__ import annotations
 
-import fcntl
 import itertools
-import mmap
-import os
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.pages.attached import LOOK_S, Attached, log, soon
+from p2pkv.connectors.pages.attached import POLL_INTERVAL_S, ReconnectThread, log, request_deadline
+from p2pkv.connectors.pages.generations import Generations
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Ok, Open, Opened
-from p2pkv.wire.pages import GENERATION_BYTES, PAGES_MAX, AttachPool, FilledPage, PagesChanged
+from p2pkv.wire.pages import PAGES_MAX, AttachPool, FilledPage, PagesChanged
+
+FLUSH_S: Final = 1.0
+"""Maximum time in seconds that a cache reset waits for pending saves. They normally take about 0.1 s."""
 
 
-class SharedPool:
-    """For the scheduler's thread.
+class PoolPublisher:
+    """Keeps the node's agent informed of the contents of a pool of GPU KV pages. The caller maintains the generation
+    counters, and must call all methods from one thread.
 
     Args:
-        layouts: by KV-cache group.
-        workers: their names, by rank.
-        save: have every block copied into the arena, too.
+        layouts: the KV block format of each KV cache group of the pool's shard. The layouts of the engine's other
+            shards may follow; they are opened only for lookups.
+        workers: the names of the shard's workers, in rank order.
+        save: whether the agent also copies every block into its host memory arena.
 
     Raises:
-        LayoutMismatch, InvalidArgument: the agent refuses this engine.
+        LayoutMismatch, InvalidArgument: the agent rejects this engine's configuration.
     """
 
     def __init__(
-        self, socket: str | None, name: str, layouts: Sequence[Layout], workers: list[str], *, pages: int, save: bool
+        self,
+        socket: str | None,
+        name: str,
+        layouts: Sequence[Layout],
+        workers: list[str],
+        generations: Generations,
+        *,
+        save: bool,
     ) -> None:
         self.layouts = layouts
+        self._group_index = {each.group: at for at, each in enumerate(layouts) if each.rank == layouts[0].rank}
         self._workers = workers
+        self._generations = generations
         self._save = save
-        self._fd = os.memfd_create("p2pkv-generations", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        os.ftruncate(self._fd, pages * GENERATION_BYTES)
-        fcntl.fcntl(self._fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
-        self._generations = memoryview(mmap.mmap(self._fd, 0)).cast("Q")
-        self._count = itertools.count(1)
         self._changed = threading.Condition()
         self._filled: dict[int, FilledPage] = {}
-        self._untold: OrderedDict[int, None] = OrderedDict()  # pages; no more than the pool has
+        self._unpublished: OrderedDict[int, None] = OrderedDict()  # changed pages; bounded by the pool's size
+        self._hit_tokens = self._hit_prefill_us = 0
+        self._flush: threading.Event | None = None  # requested, and not yet sent
         self.connection: Connection | None = None
-        """One that has :attr:`layouts` open, while there is one."""
-        self._attached = Attached(socket, name, self._stay)
-        self._attached.start()
+        """The connection to the agent. None until the client has connected and registered the current KV cache layouts
+        (:attr:`layouts`) with the agent.
+        """
+        self._reconnect = ReconnectThread(socket, name, self._serve)
+        self._reconnect.start()
 
-    def fill(self, blocks: Iterable[tuple[int, int, bytes]]) -> None:
-        """These pages hold these blocks now: page, group and key of each."""
+    def publish(self, pages: Iterable[tuple[int, int, int, bytes]]) -> None:
+        """Record that GPU pages now hold KV blocks, given as (page ID, generation, KV cache group, block hash).
+
+        Groups of which this shard has no layers are skipped.
+        """
         with self._changed:
-            for page, group, key in blocks:
-                self._generations[page] = generation = next(self._count)
-                self._filled[page] = FilledPage(page, generation, group, key)
-                self._untold[page] = None
+            for page, generation, group, key in pages:
+                if (index := self._group_index.get(group)) is not None:
+                    self._filled[page] = FilledPage(page, generation, index, key)
+                    self._unpublished[page] = None
             self._changed.notify()
 
     def empty(self, page: int) -> None:
-        """The page is about to be overwritten. The agent hears of it with the next news, or a moment later."""
+        """Record that a GPU page holds no shared block. The agent's block index is updated asynchronously."""
         if page in self._filled:
-            self._generations[page] = 0
             with self._changed:
                 del self._filled[page]
-                self._untold[page] = None
+                self._unpublished[page] = None
 
     def clear(self) -> None:
-        """:meth:`empty` for all."""
+        """Empty all GPU pages, so that their KV blocks are no longer shared with the agent and peers."""
         for page in list(self._filled):
             self.empty(page)
 
     def rename(self, layouts: Sequence[Layout]) -> None:
-        """Blocks belong to other namespaces from now on, as after new weights."""
+        """Empty all GPU pages and switch to new KV cache layouts, for example after the model's weights are updated."""
         with self._changed:
             self.clear()
             self.layouts, self.connection = layouts, None
             self._changed.notify()
 
-    def close(self) -> None:
-        """Leave the agent. Idempotent."""
-        if not self._attached.closed.is_set():
-            self.clear()
-            self._attached.close()
-            os.close(self._fd)
-
-    def _stay(self, connection: Connection) -> None:
-        layouts = self.layouts
-        namespaces = [connection.request(Open(layout), Opened, deadline=soon()).namespace for layout in layouts]
-        page_bytes = max(layout.block_bytes for layout in layouts)
-        pool = AttachPool(namespaces, self._workers, len(self._generations), page_bytes, self._save)
-        connection.request(pool, Ok, deadline=soon(), fds=(self._fd,))
+    def record_hit(self, tokens: int, prefill_s: float) -> None:
+        """Report that a request has loaded ``tokens`` tokens, whose prefill would take ``prefill_s`` (0 if unknown)."""
         with self._changed:
-            self._untold = OrderedDict.fromkeys(self._filled)
+            self._hit_tokens += tokens
+            self._hit_prefill_us += round(prefill_s * 1e6)
+            self._changed.notify()
+
+    def flush(self) -> None:
+        """Wait until the agent has saved the published pages, for at most :data:`FLUSH_S`."""
+        if self._save and self._filled and self.connection is not None:
+            with self._changed:
+                self._flush = flushed = threading.Event()
+                self._changed.notify()
+            flushed.wait(FLUSH_S)
+
+    def close(self) -> None:
+        """Disconnect from the agent. Idempotent."""
+        self.clear()
+        self._reconnect.close()
+
+    def _serve(self, connection: Connection) -> None:
+        layouts, groups = self.layouts, len(self._group_index)
+        namespaces = [
+            connection.request(Open(layout), Opened, deadline=request_deadline()).namespace for layout in layouts
+        ]
+        page_bytes = max(layout.block_bytes for layout in layouts[:groups])
+        pool = AttachPool(namespaces[:groups], self._workers, len(self._generations.by_page), page_bytes, self._save)
+        connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))
+        with self._changed:
+            self._unpublished = OrderedDict.fromkeys(self._filled)
             self.connection = connection if layouts is self.layouts else None
-        self._attached.ready()
+        self._reconnect.ready()
         log.info("p2pkv: agent found, the KV cache is shared")
         try:
-            while not self._attached.closed.is_set() and not connection.hangup.poll(0):
+            while not self._reconnect.closed.is_set() and not connection.hangup.poll(0):
                 with self._changed:
-                    self._changed.wait_for(lambda: self._untold or layouts is not self.layouts, LOOK_S)
+                    self._changed.wait_for(
+                        lambda: self._unpublished or self._hit_tokens or self._flush or layouts is not self.layouts,
+                        POLL_INTERVAL_S,
+                    )
                     if layouts is not self.layouts:
                         return
-                    pages = [self._untold.popitem(last=False)[0] for _ in range(min(PAGES_MAX, len(self._untold)))]
-                    filled = [self._filled[page] for page in pages if page in self._filled]
-                    emptied = [page for page in pages if page not in self._filled]
-                if pages:
-                    connection.request(PagesChanged(emptied, filled), Ok, deadline=soon())
+                    changes, flushed = self._take_changes()
+                if changes.emptied or changes.filled or changes.hit_tokens or flushed:
+                    connection.request(changes, Ok, deadline=request_deadline())
+                if flushed:
+                    flushed.set()
         finally:
             self.connection = None
+
+    def _take_changes(self) -> tuple[PagesChanged, threading.Event | None]:
+        """Return the next message to the agent, and the flush that its response completes, if any."""
+        pages = [self._unpublished.popitem(last=False)[0] for _ in range(min(PAGES_MAX, len(self._unpublished)))]
+        filled = [self._filled[page] for page in pages if page in self._filled]
+        emptied = [page for page in pages if page not in self._filled]
+        flushed = None
+        if not self._unpublished:
+            flushed, self._flush = self._flush, None
+        flush_ms = round(FLUSH_S * 1000) if flushed else 0
+        changes = PagesChanged(emptied, filled, self._hit_tokens, self._hit_prefill_us, flush_ms)
+        self._hit_tokens = self._hit_prefill_us = 0
+        return changes, flushed
+
+
+class SharedPool(PoolPublisher):
+    """A pool of ``pages`` GPU KV pages on the scheduler's own host, whose generation counters the scheduler writes."""
+
+    def __init__(
+        self, socket: str | None, name: str, layouts: Sequence[Layout], workers: list[str], *, pages: int, save: bool
+    ) -> None:
+        self._count = itertools.count(1)
+        super().__init__(socket, name, layouts, workers, Generations.create(pages), save=save)
+
+    def fill(self, blocks: Iterable[tuple[int, int, bytes]]) -> None:
+        """Record that GPU pages now hold KV blocks. ``blocks`` yields (page ID, KV cache group, block hash) tuples."""
+        pages = [(page, next(self._count), group, key) for page, group, key in blocks]
+        for page, generation, _, _ in pages:
+            self._generations.by_page[page] = generation
+        self.publish(pages)
+
+    def empty(self, page: int) -> None:
+        """Invalidate a GPU page before it is overwritten."""
+        self._generations.by_page[page] = 0
+        super().empty(page)
+
+    def close(self) -> None:
+        """Invalidate all GPU pages, and disconnect from the agent. Idempotent."""
+        super().close()
+        self._generations.close()

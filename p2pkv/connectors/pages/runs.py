@@ -1,7 +1,8 @@
-"""From page numbers to runs of bytes. Pure.
+"""Converts KV page numbers to the contiguous byte ranges to copy. This module performs no I/O.
 
-A block has one layout for all engines of its namespace, and each worker has some *parts* of it. So ranks of different
-tensor parallelism read from each other wherever their parts overlap.
+A KV block has the same byte layout in all engines that share it, and each worker holds a shard of the block. Engines
+with different tensor-parallel sizes can therefore read from each other: a worker reads from every peer rank whose shard
+overlaps its own.
 """
 
 from __future__ import annotations
@@ -15,14 +16,21 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pkv.errors import LayoutMismatch
-from p2pkv.wire.pages import Part
+from p2pkv.wire.pages import PagePart
 
 Runs: TypeAlias = npt.NDArray[np.int64]
-"""A row for each run: its address in this worker's pages, its address on the other side, its length."""
+"""An array of byte ranges to copy. Each row is (address in this worker's KV pages, address in the peer or arena,
+length).
+"""
 
 
 class Overlap(NamedTuple):
-    """The same bytes of a block, here and on the other side."""
+    """A byte range of a KV block that is present in two places: this worker's KV pages, and either a peer's KV pages or
+    the agent's arena.
+
+    For each place, the tuple holds the range's address in page 0 and the stride between pages. The address in page
+    ``n`` is ``address + n * stride``.
+    """
 
     length: int
     address: int
@@ -31,56 +39,75 @@ class Overlap(NamedTuple):
     other_stride: int
 
 
-def overlaps(ours: Sequence[Part], theirs: Sequence[Sequence[Part]], rank: int) -> dict[int, list[Overlap]]:
-    """What we read from each of their ranks. Of ranks that have the same bytes, ``rank`` picks one.
+def overlaps(local: Sequence[PagePart], remote: Sequence[Sequence[PagePart]], rank: int) -> dict[int, list[Overlap]]:
+    """Return the byte ranges of a KV block that this worker must read from a peer engine, keyed by peer rank.
+
+    If several peer ranks hold the same bytes, this worker's ``rank`` determines which of them is used.
 
     Raises:
-        LayoutMismatch: none of them has some byte of ours.
+        LayoutMismatch: this worker needs a byte range that no peer rank holds.
     """
-    holders: defaultdict[int, list[tuple[int, Part]]] = defaultdict(list)
-    for number, parts in enumerate(theirs):
+    holders: defaultdict[int, list[tuple[int, PagePart]]] = defaultdict(list)
+    for number, parts in enumerate(remote):
         for part in parts:
             holders[part.offset].append((number, part))
     offsets = sorted(holders)
     found: defaultdict[int, list[Overlap]] = defaultdict(list)
-    for part in ours:
+    for part in local:
         at, end = part.offset, part.offset + part.length
         while at < end:
             before = bisect.bisect_right(offsets, at)
-            same = holders[offsets[before - 1]] if before else [(0, Part(0, 0, 0, 0))]
-            number, other = same[rank % len(same)]
+            candidates = holders[offsets[before - 1]] if before else [(0, PagePart(0, 0, 0, 0))]
+            number, other = candidates[rank % len(candidates)]
             length = min(end, other.offset + other.length) - at
             if length <= 0:
-                raise LayoutMismatch("the holder's workers lack a part of the block", offset=at)
-            here, there = part.address + at - part.offset, other.address + at - other.offset
-            found[number].append(Overlap(length, here, part.stride, there, other.stride))
+                raise LayoutMismatch(
+                    "cannot read a block: no worker of the peer engine holds the required shard of it", offset=at
+                )
+            local_address, remote_address = part.address + at - part.offset, other.address + at - other.offset
+            found[number].append(Overlap(length, local_address, part.stride, remote_address, other.stride))
             at += length
     return dict(found)
 
 
-def in_arena(parts: Sequence[Part], base: int) -> list[Overlap]:
-    """With whole blocks in an arena at ``base``, whose offsets stand for page numbers."""
+def in_arena(parts: Sequence[PagePart], base: int) -> list[Overlap]:
+    """Return the byte ranges for copying between a worker's shard of a KV page and a complete KV block in the agent's
+    arena. ``base`` is the arena's start address.
+
+    An address in a range is computed as ``address + page_number * stride``. The arena's stride is set to 1, so callers
+    pass a block's byte offset in the arena as the page number.
+    """
     return [Overlap(part.length, part.address, part.stride, base + part.offset, 1) for part in parts]
 
 
 def split(runs: Runs, column: int, base: int, chunk_bytes: int) -> Runs:
-    """Cut runs wherever their address in this column crosses a multiple of ``chunk_bytes``, counted from ``base``."""
+    """Split byte ranges so that no range crosses a chunk boundary. Boundaries lie at multiples of ``chunk_bytes`` from
+    the address ``base``.
+
+    Each row of ``runs`` holds two addresses and a length. ``column`` (0 or 1) selects the address that is compared with
+    the boundaries.
+    """
     finished = []
-    while (crossing := runs[:, 2] > (room := chunk_bytes - (runs[:, column] - base) % chunk_bytes)).any():
-        finished.append(np.column_stack((runs[:, :2], np.minimum(runs[:, 2], room))))
-        runs = runs[crossing] + room[crossing, None] * (1, 1, -1)
+    while (crossing := runs[:, 2] > (remaining := chunk_bytes - (runs[:, column] - base) % chunk_bytes)).any():
+        finished.append(np.column_stack((runs[:, :2], np.minimum(runs[:, 2], remaining))))
+        runs = runs[crossing] + remaining[crossing, None] * (1, 1, -1)
     return np.concatenate([*finished, runs]) if finished else runs
 
 
 def runs_of(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequence[int]) -> Runs:
-    """For these pages, in the order of our memory. What is adjacent on both sides is one run."""
+    """Return the byte ranges to copy between this worker's KV pages (``pages``) and the corresponding pages of a peer
+    or the arena (``other_pages``).
+
+    The ranges are sorted by local address. Ranges that are contiguous in both the source and the destination are
+    merged.
+    """
     if not shared or not pages:
         return np.empty((0, 3), np.int64)
     length, address, stride, other_address, other_stride = np.array(shared, np.int64).T[:, :, None]
-    ours = (address + stride * np.array(pages, np.int64)).ravel()
-    theirs = (other_address + other_stride * np.array(other_pages, np.int64)).ravel()
-    order = np.argsort(ours, kind="stable")
-    ours, theirs, lengths = ours[order], theirs[order], np.repeat(length, len(pages))[order]
-    joined = (np.diff(ours) == lengths[:-1]) & (np.diff(theirs) == lengths[:-1])
+    local = (address + stride * np.array(pages, np.int64)).ravel()
+    remote = (other_address + other_stride * np.array(other_pages, np.int64)).ravel()
+    order = np.argsort(local, kind="stable")
+    local, remote, lengths = local[order], remote[order], np.repeat(length, len(pages))[order]
+    joined = (np.diff(local) == lengths[:-1]) & (np.diff(remote) == lengths[:-1])
     starts = np.flatnonzero(np.concatenate(([True], ~joined)))
-    return np.column_stack((ours[starts], theirs[starts], np.add.reduceat(lengths, starts)))
+    return np.column_stack((local[starts], remote[starts], np.add.reduceat(lengths, starts)))

@@ -1,6 +1,8 @@
-"""One worker's pages: it loads blocks into them, and carries out its agent's orders to save and serve them.
+"""Loads KV blocks into one engine worker's GPU pages, and handles the agent's commands to save pages or serve them to
+peers.
 
-Orders have a thread of their own, so an engine that is idle or in a long step serves all the same.
+Commands are handled on a dedicated thread, so pages are served even while the engine is idle or busy with a long
+forward pass.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ import contextlib
 import os
 import select
 import socket
+import threading
 import time
 import weakref
 from collections.abc import Sequence
@@ -19,10 +22,10 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
-from p2pkv.client.gets import ask_for
-from p2pkv.connectors.pages.attached import ANSWER_S, LOOK_S, Attached, log, soon
+from p2pkv.client.gets import get_through_agent
+from p2pkv.connectors.pages.attached import POLL_INTERVAL_S, REQUEST_TIMEOUT_S, ReconnectThread, log, request_deadline
 from p2pkv.connectors.pages.device import Device
-from p2pkv.connectors.pages.direct import NAP_S, Direct, LateRead
+from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.runs import in_arena, runs_of
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
 from p2pkv.transport.rails import ucx_settings
@@ -33,11 +36,15 @@ from p2pkv.wire.frame import FrameDecoder
 
 RECV_BYTES: Final = 16 << 10
 ARENA_SHARE: Final = 8
-"""One get holds at most an eighth of the arena: a prompt may be larger than all of it."""
+"""A single read request may pin at most ``1 / ARENA_SHARE`` of the agent's arena. Larger loads are split into several
+requests, because a prompt's KV cache may be larger than the whole arena.
+"""
 
 
 class _Agent:
-    """A connection and that agent's arena, which stays mapped and registered for DMA while this object is in use."""
+    """A connection to an agent, with that agent's arena. The arena stays mapped and registered for DMA for the lifetime
+    of this object.
+    """
 
     def __init__(self, connection: Connection, fd: int, device: Device) -> None:
         self.connection = connection
@@ -48,15 +55,19 @@ class _Agent:
 
 
 class PageWorker:
-    """Thread-safe.
+    """Copies one engine worker's shard of the KV pages to and from the agent's arena, and reads pages from peer
+    engines. This class is thread-safe.
 
     Args:
-        own: where its parts of the pages are.
-        saved: by group, the parts that it copies into the arena: of ranks with the same bytes only one does.
-        allocations: address and length of the memory that the pages lie in; none: it is not registered with NIXL.
+        own: the memory layout of this worker's shard of the pages.
+        saved: for each KV cache group, the byte ranges that this worker copies into the arena. A range that is
+            replicated across ranks is saved by only one rank.
+        allocations: the address and length of each memory allocation to register with NIXL. If empty, NIXL is not used.
+        group_ids: the layouts' ``group`` for each entry of ``own.groups``, if they are not numbered from 0.
+        scheduler_counts_hits: whether the engine's scheduler reports the tokens that loads save.
 
     Raises:
-        InvalidArgument: the agent refuses it.
+        InvalidArgument: the agent rejects this worker.
     """
 
     def __init__(
@@ -66,47 +77,81 @@ class PageWorker:
         device: Device,
         own: wire.WorkerPages,
         *,
-        saved: Sequence[Sequence[wire.Part]],
+        saved: Sequence[Sequence[wire.PagePart]],
         allocations: Sequence[tuple[int, int]],
+        group_ids: Sequence[int] = (),
+        scheduler_counts_hits: bool = False,
     ) -> None:
+        self._group_ids = group_ids or range(len(own.groups))
+        self._scheduler_counts_hits = scheduler_counts_hits
+        self._saving = threading.Lock()
+        self._saves_paused = False
         self._device = device
         self._own = own
         self._saved = saved
         self._unregistered = allocations
-        self._direct: Direct | None = None
+        self._direct: DirectReader | None = None
         self._agent: _Agent | None = None
-        self._attached = Attached(socket_path, name, self._stay)
-        self._attached.start()
-        self.close = self._attached.close
+        self._reconnect = ReconnectThread(socket_path, name, self._serve)
+        self._reconnect.start()
+        self.close = self._reconnect.close
+
+    @property
+    def node(self) -> int:
+        """The node ID of the agent, or 0 while disconnected."""
+        return 0 if (agent := self._agent) is None else agent.connection.ready.node
 
     @property
     def registered_bytes(self) -> int:
-        """How much of the current agent's arena is registered for DMA."""
+        """The number of bytes of the current agent's arena that are registered for DMA."""
         return 0 if (agent := self._agent) is None else agent.registration.registered_bytes
 
     def wait_registered(self, timeout_s: float) -> bool:
-        """Wait for the arena's registration, and return whether all of it is registered. Loads need not wait."""
+        """Wait until the arena is registered for DMA, and return whether all of it was registered.
+
+        Blocks can be loaded before registration finishes.
+        """
         return (agent := self._agent) is not None and agent.registration.wait(timeout_s)
+
+    def pause_saves(self) -> None:
+        """Wait for the current copy into the arena, and skip further ones until :meth:`resume_saves`.
+
+        All pages must be invalid during the pause, so that the agent discards the slots of the skipped copies.
+        """
+        with self._saving:
+            self._saves_paused = True
+
+    def resume_saves(self) -> None:
+        """Allow copies into the arena again."""
+        self._saves_paused = False
+
+    def stop_direct_reads(self) -> None:
+        """Deregister the pages from NIXL. From then on, all blocks go through the arena."""
+        self._unregistered = ()
+        if self._direct is not None:
+            self._direct.deregister()
 
     # --- loads
 
     def load(self, layout: Layout, keys: Sequence[bytes], pages: Sequence[int], deadline: float) -> bool:
-        """Bring this worker's parts of these blocks into these pages. False: the pages hold anything.
+        """Load this worker's shard of the given KV blocks into GPU pages.
+
+        Returns False on failure, in which case the contents of the pages are undefined.
 
         Raises:
-            LateRead: bytes may still land in them.
+            LateRead: a NIXL read from a peer timed out and may still write to the pages.
         """
         if (agent := self._agent) is None:
             return False
         self._device.enter()
-        most = max(1, min(wire.PAGES_MAX, len(agent.arena) // ARENA_SHARE // layout.block_bytes))
+        batch = max(1, min(wire.PAGES_MAX, len(agent.arena) // ARENA_SHARE // layout.block_bytes))
         try:
             if agent.opened.get(layout.group) != layout:
                 agent.connection.request(Open(layout), Opened, deadline=deadline)
                 agent.opened[layout.group] = layout
             return all(
-                self._load(agent, layout, list(keys[at : at + most]), pages[at : at + most], deadline)
-                for at in range(0, len(keys), most)
+                self._load(agent, layout, list(keys[at : at + batch]), pages[at : at + batch], deadline)
+                for at in range(0, len(keys), batch)
             )
         except LateRead:
             raise
@@ -114,38 +159,50 @@ class PageWorker:
             return False
 
     def progress(self) -> None:
-        """For whoever waits for a late read to end: without an agent nobody else looks at it."""
+        """Poll NIXL while the agent is disconnected, so that timed-out reads can finish.
+
+        Does nothing while connected, because the thread that handles the agent's commands then polls NIXL.
+        """
         if self._direct is not None and self._agent is None:
             self._direct.progress()
 
     def _load(self, agent: _Agent, layout: Layout, keys: list[bytes], pages: Sequence[int], deadline: float) -> bool:
-        connection, parts, namespace = agent.connection, self._own.groups[layout.group], layout.namespace
-        came: set[int] = set()
+        connection, namespace = agent.connection, layout.namespace
+        parts = self._own.groups[self._group_ids.index(layout.group)]
+        received: set[int] = set()
         if self._direct is not None and self._direct.usable:
-            asked = wire.LeasePages(namespace, keys, sum(part.length for part in parts))
-            for lease in connection.request(asked, wire.PagesLeased, deadline=deadline).leases:
+            message = wire.LeasePages(namespace, keys, sum(part.length for part in parts))
+            for lease in connection.request(message, wire.PagesLeased, deadline=deadline).leases:
                 intact = self._read(connection, layout, lease, [pages[at] for at in lease.positions], deadline)
-                came.update(at for at, good in zip(lease.positions, intact, strict=False) if good)
-        if not (rest := [at for at in range(len(keys)) if at not in came]):
+                received.update(at for at, valid in zip(lease.positions, intact, strict=False) if valid)
+        if not (rest := [at for at in range(len(keys)) if at not in received]):
             return True
         copy = partial(self._copy_out, agent, parts, [pages[at] for at in rest])
-        statuses = ask_for(connection, namespace, [keys[at] for at in rest], layout.block_bytes, copy, deadline)
+        statuses = get_through_agent(
+            connection, namespace, [keys[at] for at in rest], layout.block_bytes, copy, deadline
+        )
         return set(statuses) == {Status.OK}
 
     def _read(
         self, connection: Connection, layout: Layout, lease: wire.PageLease, pages: list[int], deadline: float
     ) -> bytes:
-        """From a peer's pages. A byte for each: 1 where it holds its block now."""
+        """Read KV pages from a peer engine over NIXL, then release the read lease that the peer granted on those pages.
+
+        Returns one byte per page. A byte is 1 if the peer did not invalidate the page during the read. Returns an empty
+        ``bytes`` object if the read failed.
+        """
         assert self._direct is not None
         release = partial(wire.ReleasePages, lease.node, lease.lease, layout.namespace)
 
         def workers() -> list[wire.WorkerPages]:
-            asked = wire.DescribePool(lease.node, lease.lease)
-            return connection.request(asked, wire.PoolDescribed, deadline=deadline).workers
+            message = wire.DescribePool(lease.node, lease.lease)
+            return connection.request(message, wire.PoolDescribed, deadline=deadline).workers
 
         try:
             until = min(deadline, time.monotonic() + connection.ready.lease_ttl_ms / 1000)
-            took_s = self._direct.read(lease.pool, workers, layout.group, pages, lease.pages, until)
+            took_s = self._direct.read(
+                lease.pool, workers, self._group_ids.index(layout.group), pages, lease.pages, until
+            )
             return connection.request(release(int(took_s * 1e6) + 1), wire.PagesReleased, deadline=deadline).intact
         except P2PKVError as error:
             with contextlib.suppress(P2PKVError):
@@ -154,30 +211,31 @@ class PageWorker:
                 raise
             return b""
 
-    def _copy_out(self, agent: _Agent, parts: Sequence[wire.Part], pages: Sequence[int], got: Got) -> list[int]:
-        here = [n for n, status in enumerate(got.statuses) if status == Status.OK]
-        ours, offsets = [pages[got.indices[n]] for n in here], [got.extents[n].offset for n in here]
-        self._device.copy(runs_of(in_arena(parts, agent.arena.address), ours, offsets))
+    def _copy_out(self, agent: _Agent, parts: Sequence[wire.PagePart], pages: Sequence[int], got: Got) -> list[int]:
+        found = [n for n, status in enumerate(got.statuses) if status == Status.OK]
+        local_pages, offsets = [pages[got.indices[n]] for n in found], [got.extents[n].offset for n in found]
+        self._device.copy(runs_of(in_arena(parts, agent.arena.address), local_pages, offsets))
         return list(got.statuses)
 
     # --- orders
 
-    def _stay(self, connection: Connection) -> None:
+    def _serve(self, connection: Connection) -> None:
         self._device.enter()
-        self._register(connection.request(wire.AskFabric(), wire.Fabric, deadline=soon()))
+        self._register(connection.request(wire.AskFabric(), wire.Fabric, deadline=request_deadline()))
         direct = None if self._direct is None or self._direct.abandoned else self._direct
         own = msgspec.structs.replace(self._own, nixl=direct.metadata if direct else b"")
-        orders, theirs = socket.socketpair()
-        with orders:  # closed by this thread alone, and so never during a copy into the arena
-            with theirs:
-                connection.request(wire.AttachWorker(own), Ok, deadline=soon(), fds=(theirs.fileno(),))
-            orders.settimeout(ANSWER_S)
+        orders, agent_end = socket.socketpair()
+        with orders:  # only this thread closes it, so never during a copy into the arena
+            with agent_end:
+                attach = wire.AttachWorker(own, self._scheduler_counts_hits)
+                connection.request(attach, Ok, deadline=request_deadline(), fds=(agent_end.fileno(),))
+            orders.settimeout(REQUEST_TIMEOUT_S)
             if not (fds := socket.recv_fds(orders, 1, 1)[1]):
-                raise AgentUnavailable("the arena's descriptor did not come")
+                raise AgentUnavailable("the agent did not send the arena's file descriptor")
             try:
                 self._agent = _Agent(connection, fds[0], self._device)
-                self._attached.ready()
-                self._take_orders(self._agent, orders, direct)
+                self._reconnect.ready()
+                self._execute_orders(self._agent, orders, direct)
             finally:
                 self._agent = None
                 os.close(fds[0])
@@ -187,29 +245,33 @@ class PageWorker:
             return
         allocations, self._unregistered = self._unregistered, ()
         try:
-            self._direct = Direct(self._own, allocations, ucx_settings(self._device.pci_address) | fabric.ucx)
-        except Exception as error:  # NIXL's have no common base
-            log.warning("p2pkv: NIXL does not take this worker's pages, all blocks go through the arena: %s", error)
+            self._direct = DirectReader(self._own, allocations, ucx_settings(self._device.pci_address) | fabric.ucx)
+        except Exception as error:  # NIXL's errors have no common base class
+            log.warning("p2pkv: cannot register KV pages with NIXL, so all blocks go through the arena: %s", error)
 
-    def _take_orders(self, agent: _Agent, orders: socket.socket, direct: Direct | None) -> None:
+    def _execute_orders(self, agent: _Agent, orders: socket.socket, direct: DirectReader | None) -> None:
         decoder, readable, serve_until, worked = FrameDecoder(), select.poll(), 0.0, False
         readable.register(orders, select.POLLIN)
-        while not (self._attached.closed.is_set() or agent.connection.broken or (direct and direct.abandoned)):
-            if readable.poll(1000 * (0 if worked else NAP_S if time.monotonic() < serve_until else LOOK_S)):
+        while not (self._reconnect.closed.is_set() or agent.connection.broken or (direct and direct.abandoned)):
+            if readable.poll(
+                1000 * (0 if worked else POLL_SLEEP_S if time.monotonic() < serve_until else POLL_INTERVAL_S)
+            ):
                 if not (data := orders.recv(RECV_BYTES)):
                     return
                 for frame in decoder.feed(data):
-                    match order := wire.ORDERS.decode(frame):
+                    match order := wire.WORKER_CODEC.decode(frame):
                         case wire.ServePages():
                             serve_until = time.monotonic() + order.for_ms / 1000
                         case wire.SavePages():
                             self._save(agent, order)
-                            orders.sendall(wire.ORDERS.encode(wire.PagesSaved(), frame.request_id))
+                            orders.sendall(wire.WORKER_CODEC.encode(wire.PagesSaved(), frame.request_id))
             worked = direct is not None and direct.progress()
 
     def _save(self, agent: _Agent, order: wire.SavePages) -> None:
         arena = agent.arena
         runs = runs_of(in_arena(self._saved[order.group], arena.address), order.pages, order.offsets)
         if max(order.pages) >= self._own.pages or (runs[:, 1] + runs[:, 2] > arena.address + len(arena)).any():
-            raise RemoteProtocolError("the agent names a page or a slot that there is not")
-        self._device.copy(runs[:, (1, 0, 2)])
+            raise RemoteProtocolError("the agent asked to save a page or to fill an arena slot that does not exist")
+        with self._saving:
+            if not self._saves_paused:
+                self._device.copy(runs[:, (1, 0, 2)])

@@ -1,7 +1,9 @@
-"""PrisKV's keys and values as blocks.
+"""Stores PrisKV's keys and values as p2pkv blocks.
 
-Blocks have one size and never change, and values do neither. So a key names a small *head*: the value's length, when it
-expires, and the random name of its *body*, a block of the next size up. Setting a key again replaces the head.
+Blocks are fixed-size and immutable, whereas PrisKV values are variable-size and mutable. Each value is therefore stored
+as two blocks. The *body* block holds the data, padded to a size class, under a random key. The small *head* block,
+stored under the PrisKV key, holds the value's length, its expiry time and the body's key. Overwriting a value replaces
+its head block.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Final, NamedTuple
 
 from p2pkv import _native
 from p2pkv.connectors.options import StoreOptions, from_environment
-from p2pkv.connectors.store import Pieces, Store, gather, key_of, memory_at, scatter
+from p2pkv.connectors.store import Segments, Store, gather, key_of, memory_at, scatter
 from p2pkv.types import BLOCK_BYTES_MAX, Layout, Status
 
 PRISKV_KEY_MAX_TIMEOUT: Final = (1 << 64) - 1
@@ -27,7 +29,7 @@ PAGE_BYTES: Final = 4096
 
 
 class PRISKV_STATUS(enum.IntEnum):
-    """Those of PrisKV's that can happen here."""
+    """The subset of PrisKV's status codes that this client can return."""
 
     PRISKV_STATUS_OK = 0
     PRISKV_STATUS_KEY_EMPTY = 0x101
@@ -48,7 +50,7 @@ _CODES: Final = {Status.OK: _OK, Status.MISS: _NO_KEY, Status.NO_SPACE: _NO_MEM,
 
 @dataclass
 class SGL:
-    """``length`` bytes at ``iova``, in memory that ``reg_memory`` has returned ``mem`` for."""
+    """A scatter-gather entry: ``length`` bytes at address ``iova``, within the memory registered as handle ``mem``."""
 
     iova: int = 0
     length: int = 0
@@ -74,8 +76,12 @@ def _codes(statuses: Sequence[Status]) -> list[int]:
     return [_CODES.get(status, _DISCONNECTED) for status in statuses]
 
 
-class Values:
-    """Thread-safe. Nothing is sent to ``raddr``: clients that name the same address and port have the same keys."""
+class KeyValueClient:
+    """A thread-safe implementation of PrisKV's key-value API.
+
+    The client never connects to the PrisKV server address given by ``raddr`` and ``rport``. The address is used only to
+    name the key namespace.
+    """
 
     def __init__(self, raddr: str, rport: int, password: str = "") -> None:
         self.raddr, self.rport = raddr, rport
@@ -98,7 +104,9 @@ class Values:
         self.close = self._store.close
 
     def reg_memory(self, iova: int, length: int, offset: int = 0, fd: int = -1) -> int:
-        """A handle; 0 for memory that a processor cannot read, as a GPU's."""
+        """Register a memory range for transfers and return a handle to the range. Return 0 if the CPU cannot read the
+        memory, as is the case for GPU memory.
+        """
         ends = os.pipe()
         try:
             for address in (iova, iova + length - 1):
@@ -112,49 +120,54 @@ class Values:
         return handle
 
     def dereg_memory(self, mem: int) -> None:
-        """Forget a handle."""
+        """Unregister a memory handle."""
         self._memory.pop(mem, None)
 
     def set(self, key: Key, sgl: Scatter, nsgl: int = 1, timeout: int = PRISKV_KEY_MAX_TIMEOUT) -> int:
-        """``timeout``: milliseconds until the key expires."""
+        """Store a value. The key expires after ``timeout`` milliseconds."""
         return self.mset([key], [sgl], timeout)[0]
 
     def get(self, key: Key, sgl: Scatter, value_len: int = 0, nsgl: int = 1) -> int:
-        """The memory may be longer than the value."""
+        """Read a key's value into the scatter-gather list ``sgl``, and return a status code. The buffers may be larger
+        than the value.
+        """
         return self.mget([key], [sgl], [value_len])[0]
 
     def exists(self, key: Key) -> int:
-        """0 if it does."""
+        """Return ``PRISKV_STATUS_OK`` (0) if the key exists."""
         return self.mexists([key])[0]
 
     def delete(self, key: Key) -> int:
-        """At every node."""
+        """Delete a key from every node."""
         return self.mdel([key])[0]
 
     def setstr(self, key: Key, value: str, timeout: int = PRISKV_KEY_MAX_TIMEOUT) -> int:
-        """Text as the value."""
+        """Store a string as a key's value."""
         encoded = value.encode()
         return self._set([key], [[(_native.address_of(encoded), len(encoded))]], timeout)[0]
 
     def getstr(self, key: Key) -> str | None:
-        """None: there is none."""
+        """Return a key's value as a string, or None if the key does not exist."""
         (codes, heads), found = self._find([key]), list[bytes]()
         self._read(codes, heads, lambda at, value: found.append(bytes(value)))
         return found[0].decode() if found else None
 
     def mset(self, keys: Sequence[Key], sgls: Sequence[Scatter], timeout: int = PRISKV_KEY_MAX_TIMEOUT) -> Results:
-        """The first status that is not 0, and that of each key. So do the others."""
-        return _results(self._set(keys, [self._pieces(sgl) for sgl in sgls], timeout))
+        """Store several values. Return the first error status (0 if there is none) and the status of each key."""
+        return _results(self._set(keys, [self._segments(sgl) for sgl in sgls], timeout))
 
     def mget(self, keys: Sequence[Key], sgls: Sequence[Scatter], value_lens: list[int]) -> Results:
-        """``value_lens`` gets the lengths."""
-        (codes, heads), places = self._find(keys), [self._pieces(sgl) for sgl in sgls]
+        """Read several values and write their lengths to ``value_lens``.
+
+        Returns the first error status (0 if there is none) and the status of each key.
+        """
+        (codes, heads), segments = self._find(keys), [self._segments(sgl) for sgl in sgls]
         for at, head in heads.items():
-            value_lens[at], room = head.length, sum(length for _, length in places[at])
-            codes[at] = _INVALID_SGL if not places[at] else _TOO_BIG if room < head.length else _OK
+            value_lens[at], capacity = head.length, sum(length for _, length in segments[at])
+            codes[at] = _INVALID_SGL if not segments[at] else _TOO_BIG if capacity < head.length else _OK
 
         def read(at: int, value: memoryview) -> None:
-            for address, length in places[at]:
+            for address, length in segments[at]:
                 scatter(value, [(address, min(length, len(value)))])
                 value = value[length:]
 
@@ -162,21 +175,28 @@ class Values:
         return _results(codes)
 
     def mexists(self, keys: Sequence[Key]) -> Results:
-        """A head may outlive its body."""
+        """Check whether keys exist.
+
+        Both the metadata block and the data block of each value are checked, because they can be evicted separately.
+        """
         codes, heads = self._find(keys)
-        for layout, some in self._by_size(codes, heads).items():
-            for at, there in zip(some, self._store.present(layout, [heads[at].body for at in some]), strict=True):
-                codes[at] = _OK if there else _NO_KEY
+        for layout, positions in self._by_size(codes, heads).items():
+            for at, present in zip(
+                positions, self._store.present(layout, [heads[at].body for at in positions]), strict=True
+            ):
+                codes[at] = _OK if present else _NO_KEY
         return _results(codes)
 
     def mdel(self, keys: Sequence[Key]) -> Results:
-        """Heads and bodies."""
-        for layout, some in self._by_size(*(found := self._find(keys))).items():
-            self._store.delete(layout, [found[1][at].body for at in some])
+        """Delete several keys and their values from every node."""
+        for layout, positions in self._by_size(*(found := self._find(keys))).items():
+            self._store.delete(layout, [found[1][at].body for at in positions])
         return _results(_codes(self._store.delete(self._heads, [key_of(key) for key in keys])))
 
-    def _pieces(self, sgl: Scatter) -> Pieces:
-        """None if any of them lies outside of its registered memory."""
+    def _segments(self, sgl: Scatter) -> Segments:
+        """Return the (address, length) of each scatter-gather entry, or an empty list if an entry is outside its
+        registered memory.
+        """
         sgls = [sgl] if isinstance(sgl, SGL) else sgl
         known = all(
             each.length >= 0
@@ -186,24 +206,24 @@ class Values:
         )
         return [(each.iova, each.length) for each in sgls] if known else []
 
-    def _set(self, keys: Sequence[Key], values: Sequence[Pieces], timeout: int) -> list[int]:
+    def _set(self, keys: Sequence[Key], values: Sequence[Segments], timeout: int) -> list[int]:
         codes, heads = list[int](), {}
-        for at, (key, pieces) in enumerate(zip(keys, values, strict=True)):
-            length = sum(size for _, size in pieces)
-            wrong = {
+        for at, (key, value_segments) in enumerate(zip(keys, values, strict=True)):
+            length = sum(size for _, size in value_segments)
+            errors = {
                 _KEY_EMPTY: not key,
-                _INVALID_SGL: not pieces,
+                _INVALID_SGL: not value_segments,
                 _EMPTY: not length,
                 _TOO_BIG: length > BLOCK_BYTES_MAX,
             }
-            codes.append(next((code for code, holds in wrong.items() if holds), _OK))
+            codes.append(next((code for code, applies in errors.items() if applies), _OK))
             heads[at] = _Head(length, time.time() + timeout / 1000, os.urandom(16))
 
         def write(at: int, block: memoryview) -> None:
             gather(values[at], block)
             block[heads[at].length :] = bytes(len(block) - heads[at].length)
 
-        self._bodies(self._store.put, codes, heads, write)
+        self._transfer_bodies(self._store.put, codes, heads, write)
         last = {keys[at]: at for at, code in enumerate(codes) if not code}
         self.mdel(list(last))
         packed = [HEAD.pack(*heads[at]) for at in last.values()]
@@ -222,23 +242,35 @@ class Values:
         return [code or (_OK if at in heads else _NO_KEY) for at, code in enumerate(codes)], heads
 
     def _read(self, codes: list[int], heads: dict[int, _Head], read: Callable[[int, memoryview], object]) -> None:
-        self._bodies(self._store.get, codes, heads, lambda at, block: read(at, block[: heads[at].length]))
+        self._transfer_bodies(self._store.get, codes, heads, lambda at, block: read(at, block[: heads[at].length]))
 
-    def _bodies(
+    def _transfer_bodies(
         self,
-        move: Callable[..., list[Status]],
+        transfer: Callable[..., list[Status]],
         codes: list[int],
         heads: dict[int, _Head],
         copy: Callable[[int, memoryview], object],
     ) -> None:
-        """Put or get those whose code is 0, and note what becomes of them."""
-        for layout, some in self._by_size(codes, heads).items():
-            moved = move(layout, [heads[at].body for at in some], lambda n, block, some=some: copy(some[n], block))
-            for at, code in zip(some, _codes(moved), strict=True):
+        """Store or load the data blocks of several values, and update each key's status in ``codes``.
+
+        Keys that already have an error status are skipped.
+        """
+        for layout, positions in self._by_size(codes, heads).items():
+            statuses = transfer(
+                layout,
+                [heads[at].body for at in positions],
+                lambda n, block, positions=positions: copy(positions[n], block),
+            )
+            for at, code in zip(positions, _codes(statuses), strict=True):
                 codes[at] = code
 
     def _by_size(self, codes: list[int], heads: dict[int, _Head]) -> dict[Layout, list[int]]:
-        """Positions by the layout of their bodies. There are four sizes from one power of two to the next."""
+        """Group the indexes of a batch's keys by the size class of their values. Keys that have an error status are
+        skipped.
+
+        A size class is the block size to which a value is padded. There are four size classes per power of two, and
+        each class is stored under its own block layout.
+        """
         found = defaultdict(list)
         for at, head in heads.items():
             if not codes[at]:

@@ -1,4 +1,13 @@
-"""SGLang (``docs/sglang.md``): a storage backend below HiCache, and a linker that needs no host tier."""
+"""Connectors for SGLang (``docs/sglang.md``).
+
+* ``hicache`` is a storage backend for SGLang's HiCache.
+* ``linker`` implements SGLang's external KV cache linker interface, which does not need HiCache's host memory tier.
+* ``device_pools`` copies KV pages between the GPU and host memory for ``linker``.
+* ``pool_groups`` describes the GPU pools of each kind of model for ``linker``.
+* ``ranks`` identifies a rank's shard, and lets the linkers of a replica agree on a prefix.
+* ``pools`` derives the KV block layouts for both connectors.
+* ``arguments`` determines which SGLang server arguments affect the KV cache.
+"""
 
 from p2pkv.connectors.sglang.hicache import P2PKVStorage
 from p2pkv.connectors.sglang.linker import P2PKVLinker

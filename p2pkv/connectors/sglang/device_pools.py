@@ -1,54 +1,28 @@
-"""Pages of SGLang's device pools as blocks. One gather or scatter on the device, and one copy over its link."""
+"""Copies KV pages between SGLang's GPU pools and host memory. Each batch of pages takes one gather or scatter operation
+on the GPU and one host-device transfer.
+"""
 
 from __future__ import annotations
 
 import itertools
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 import torch
-from sglang.srt.mem_cache.hicache_storage import PoolName
-from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import (
-    DevicePoolEntry,
-    DevicePoolGroup,
-    resolve_hybrid_device_pool_group,
-)
+from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import DevicePoolEntry
 
 from p2pkv.connectors.pages.device import copy_on_host
 
 STAGING_BYTES: Final = 32 << 20
-"""Gathered or scattered at once. It bounds the device memory that a copy needs beside SGLang's pools."""
-
-
-def pool_group(params: Any, components: Any) -> tuple[DevicePoolGroup, bool]:
-    """With whether it is one plain pool. SGLang describes those of hybrid models only."""
-    cache = params.token_to_kv_pool_allocator.get_kvcache()
-    kind, buffers = type(cache).__name__, None
-    if kind == "MLATokenToKVPool":
-        buffers = [cache.kv_buffer]
-    elif kind == "MHATokenToKVPool" and cache.kv_cache_layout == "nhd":
-        scaled = cache.k_scale_buffer is not None or cache.native_k_scale_buffer is not None
-        buffers = None if scaled else [cache.k_buffer, cache.v_buffer]
-    if buffers is None or params.mtp_draft_device_pools or params.sidecar_draft_device_pools:
-        named = {"kvcache": cache, "page_size": params.page_size, "params": params, "components": components}
-        return resolve_hybrid_device_pool_group(**named), False
-    entry = DevicePoolEntry(
-        name=PoolName.KV,
-        indices_from_pool=PoolName.KV,
-        device_pool=cache,
-        components=buffers,
-        layer_mapping={layer: layer for layer in range(cache.layer_num)},
-        page_size=params.page_size,
-        rows_are_pages=False,
-    )
-    return DevicePoolGroup([entry], cache.layer_num, params.page_size, rank_replicated=len(buffers) == 1), True
+"""Maximum number of bytes gathered or scattered per batch. This bounds the temporary GPU memory that a copy uses."""
 
 
 class DevicePool:
-    """One of SGLang's device pools. A block is a page's rows of every buffer, one buffer after another.
+    """Copies KV pages to and from one of SGLang's GPU KV pools.
 
-    Copies use the calling thread's current stream.
+    The pool consists of several buffers. A p2pkv block holds one page, as the concatenation of that page's rows from
+    every buffer. Copies run on the calling thread's current CUDA stream.
     """
 
     def __init__(self, entry: DevicePoolEntry) -> None:
@@ -60,17 +34,23 @@ class DevicePool:
         self.device = entry.kv_buffer[0].device
 
     def rows(self, indices: torch.Tensor) -> torch.Tensor:
-        """Return the buffer rows of the pages that hold these tokens, of shape (pages, rows per page)."""
+        """Convert token indices to row indices in the pool's KV buffers. The result has shape (pages, rows per
+        page)."""
         first_rows = torch.tensor(self._entry.prepare_locations(indices))
         return (first_rows[:, None] + torch.arange(self._span)).to(self.device)
 
     def read(self, rows: torch.Tensor) -> torch.Tensor:
-        """Return these pages' blocks in host memory, of shape (pages, block bytes)."""
+        """Copy the GPU pages at the given buffer rows to a host tensor of shape (pages, block bytes), and return the
+        tensor.
+        """
         parts = [_bytes(buffer).index_select(0, rows.flatten()).view(len(rows), -1) for buffer in self._entry.kv_buffer]
         return self._staging(len(rows), sum(self.sizes)).copy_(torch.cat(parts, dim=1))
 
     def write(self, layer: int, rows: torch.Tensor, addresses: npt.NDArray[np.int64]) -> None:
-        """Queue the copy of one layer from the blocks at these host addresses, which are not read after the return."""
+        """Enqueue the copy of one model layer from KV blocks in host memory to GPU pages.
+
+        The data is first copied to a staging buffer, so the source blocks may be released as soon as this call returns.
+        """
         mapped = self._entry.layer_mapping.get(layer, ())
         for first, index in itertools.product(self._firsts, [mapped] if isinstance(mapped, int) else mapped):
             at, buffer = first + index, _bytes(self._entry.kv_buffer[first + index])

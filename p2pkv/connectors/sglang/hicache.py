@@ -1,4 +1,4 @@
-"""The storage backend below HiCache. Pages are copied between SGLang's host pools and shared memory, piece by piece."""
+"""A storage backend for SGLang's HiCache, which copies pages between SGLang's host pools and the agent's arena."""
 
 from __future__ import annotations
 
@@ -20,75 +20,103 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.observability.metrics_collector import StorageMetrics
 
 from p2pkv.connectors.identity import digest
-from p2pkv.connectors.options import StoreOptions, options_of
-from p2pkv.connectors.sglang.pools import LAYER_MAJOR, Place, Pools, keys_of, restorable
-from p2pkv.connectors.store import Pieces, gather, leading, log, scatter
+from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
+from p2pkv.connectors.sglang.ranks import ParallelRank
+from p2pkv.connectors.store import Segments, count_leading, gather, log, scatter
 from p2pkv.errors import ConfigError
 from p2pkv.types import Status
 
-SGLANGS_OWN: Final = ("backend_name", "module_path", "class_name", "interface_v1", "prefetch_", "hicache_", "tp_lcm")
-PLAIN: Final = ("MHATokenToKVPoolHost", "MLATokenToKVPoolHost")
+SGLANG_OPTION_PREFIXES: Final = (
+    "backend_name",
+    "module_path",
+    "class_name",
+    "interface_v1",
+    "prefetch_",
+    "hicache_",
+    "tp_lcm",
+)
+PLAIN_POOLS: Final = ("MHATokenToKVPoolHost", "MLATokenToKVPoolHost")
 SAMPLES_MAX: Final = 4_096
 
 
 def _layer_major(pool: Any) -> bool:
-    plain = type(pool).__name__ in PLAIN and pool.storage_format_tag is None
+    plain = type(pool).__name__ in PLAIN_POOLS and pool.storage_format_tag is None
     return plain and pool.layout in ("layer_first", "page_first_direct")
 
 
-def _pages(pool: Any, indices: torch.Tensor) -> list[Pieces]:
-    addresses, lengths = pool.get_page_buffer_meta(indices)
-    pieces, each = list(zip(addresses, lengths, strict=True)), len(addresses) * pool.page_size // len(indices)
-    pages = [pieces[at : at + each] for at in range(0, len(pieces), each)]
+def _buffer_meta(pool: Any, indices: torch.Tensor) -> Any:
+    """Return the addresses and the lengths of the segments of some pages, or None if the pool holds no data."""
+    if not getattr(pool, "slot_state_buffers", None):
+        return pool.get_page_buffer_meta(indices)
+    # SGLang's method refuses checkpoints that have side states, such as a short convolution or an n-gram context.
+    parts = [part for index in indices.tolist() for part in pool._iter_page_tensors(index) if part.numel()]
+    if not all(part.is_contiguous() for part in parts):
+        raise ValueError("its checkpoints are not stored page by page")
+    return [part.data_ptr() for part in parts], [part.nbytes for part in parts]
+
+
+def _pages(pool: Any, indices: torch.Tensor) -> list[Segments]:
+    addresses, lengths = _buffer_meta(pool, indices)
+    segments, each = list(zip(addresses, lengths, strict=True)), len(addresses) * pool.page_size // len(indices)
+    pages = [segments[at : at + each] for at in range(0, len(segments), each)]
     return [sorted(page) if _layer_major(pool) else page for page in pages]
 
 
 class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
-    """Called from HiCache's own threads.
+    """The HiCache storage backend for p2pkv. HiCache calls it from its own threads.
 
     Raises:
-        ConfigError, LayoutMismatch: this engine's KV cannot be shared; says why.
+        ConfigError, LayoutMismatch: this engine's KV cache cannot be shared.
     """
 
     rank_keyed_mha_drafts = True
-    """Beside MLA every rank stores its own heads of a drafter, where SGLang asks for this."""
+    """A flag that tells SGLang that each rank stores its own attention heads of a speculative draft model that uses
+    MHA. This applies even if the target model uses MLA.
+    """
 
     def __init__(self, config: HiCacheStorageConfig, kwargs: object = None) -> None:
-        given = {name: value for name, value in config.extra_config.items() if not name.startswith(SGLANGS_OWN)}
-        config.extra_config["interface_v1"] = 1  # the controller looks after this
-        place = Place(
+        if config.dcp_size > 1:  # the tested versions of SGLang reject this before they create the backend
+            raise ConfigError("p2pkv's HiCache backend does not support --dcp-size", hint="Use p2pkv's linker.")
+        given = {
+            name: value for name, value in config.extra_config.items() if not name.startswith(SGLANG_OPTION_PREFIXES)
+        }
+        config.extra_config["interface_v1"] = 1  # makes SGLang's controller use the zero-copy interface
+        place = ParallelRank(
             config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.tp_rank, config.tp_size
         )
-        self._pools = Pools(options_of(StoreOptions, given, "storage backend"), place)
-        # MLA whose pages also hold a drafter's heads differs among the ranks.
+        self._pools = RankPools(parse_options(StoreOptions, given, "storage backend"), place)
+        # MLA pages that also hold a draft model's heads differ between ranks.
         self._replicated: bool = getattr(config, "is_rank_replicated", config.is_mla_model)
         self._samples: deque[tuple[bool, int, float]] = deque(maxlen=SAMPLES_MAX)  # stored, pages, GB/s
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
-        """The pool of full attention."""
+        """Register the host pool of the full-attention layers."""
         super().register_mem_pool_host(mem_pool_host)
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
-        """Any pool of a hybrid model."""
+        """Register a named host KV pool, such as one of the pools of a hybrid model, and register the pool's block
+        layout with the agent.
+        """
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
-        if hasattr(host_pool, "k_scale_host"):  # a page's scales lie elsewhere
+        if hasattr(host_pool, "k_scale_host"):  # the scales are stored outside the page
             hint = "Choose another --kv-cache-dtype."
-            raise ConfigError("p2pkv's storage backend does not work with KV in MXFP8", hint=hint)
+            raise ConfigError("p2pkv's HiCache backend does not support an MXFP8 KV cache", hint=hint)
         try:
-            first = host_pool.get_page_buffer_meta(torch.arange(host_pool.page_size))
+            first = _buffer_meta(host_pool, torch.arange(host_pool.page_size))
         except (AttributeError, NotImplementedError, ValueError) as error:
-            raise ConfigError(f"p2pkv cannot reach the pages of the pool {host_pool_name}: {error}") from error
+            raise ConfigError(f"p2pkv cannot access the pages of SGLang's pool {host_pool_name}: {error}") from error
         if first is None:
             return
         if host_pool.page_size == 1 and host_pool_name == PoolName.KV:
-            log.warning("p2pkv: every token is a block of its own, which is slow. Start SGLang with --page-size 64.")
+            log.warning("p2pkv: a page size of 1 makes every token a block, which is slow. Use --page-size 64.")
         order = f"{type(host_pool).__name__}/{host_pool.layout}/{digest([host_pool.storage_format_tag, first[1]])}"
-        # Beside MLA, which every rank has whole, state and a drafter's heads are still divided among the ranks.
-        divided = host_pool_name == PoolName.MAMBA or isinstance(host_pool, MHATokenToKVPoolHost)
+        # MLA pages are replicated on all ranks, but recurrent state and a draft model's heads are still sharded.
+        sharded = host_pool_name == PoolName.MAMBA or isinstance(host_pool, MHATokenToKVPoolHost)
         self._pools.add(
             host_pool_name,
-            replicated=self._replicated and not divided,
+            replicated=self._replicated and not sharded,
             dtype=host_pool.dtype,
             page_tokens=host_pool.page_size,
             page_bytes=sum(first[1]),
@@ -96,17 +124,20 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         )
 
     def exists(self, key: str) -> bool:
-        """Anywhere in the cell."""
+        """Return whether any node in the cluster has the KV page."""
         return self.batch_exists([key]) == 1
 
     def batch_exists(self, keys: list[str], extra_info: object = None) -> int:
-        """How many from the beginning."""
-        return leading(self._pools.present(PoolName.KV, keys))
+        """Return the number of consecutive keys, starting from the first, that are cached on any node."""
+        return count_leading(self._pools.present(PoolName.KV, keys))
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Sequence[PoolTransfer] | None = None, extra_info: object = None
     ) -> PoolTransferResult:
-        """The prefixes of which every pool has what it needs. Groups of blocks are optional, and never offered."""
+        """Return the prefix lengths for which the required pages of every KV pool are cached.
+
+        Optional pools, which have the ``BLOCK_GROUPS`` hit policy, are ignored and never reported as hits.
+        """
         keys = keys[: self.batch_exists(keys)]
         by_pool = {PoolName.KV: set(range(1, len(keys) + 1))}
         for each in pool_transfers or ():
@@ -117,47 +148,51 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return PoolTransferResult(max(common, default=0), longest, common)
 
     def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: object = None) -> list[bool]:
-        """Into the host pool."""
-        return self._move(PoolName.KV, keys, host_indices, stores=False)
+        """Load pages into the full-attention host pool, and return which of them were loaded."""
+        return self._transfer(PoolName.KV, keys, host_indices, stores=False)
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: object = None) -> list[bool]:
-        """Out of it."""
-        return self._move(PoolName.KV, keys, host_indices, stores=True)
+        """Store pages from the full-attention host pool, and return which of them were stored."""
+        return self._transfer(PoolName.KV, keys, host_indices, stores=True)
 
     def batch_get_v2(self, transfers: list[PoolTransfer], extra_info: object = None) -> dict[str, list[bool]]:
-        """Into several pools."""
+        """Load KV pages into several host pools. Return a mapping from each pool name to one success flag per page."""
         return {
-            each.name: self._move(each.name, each.keys or [], each.host_indices, stores=False) for each in transfers
+            each.name: self._transfer(each.name, each.keys or [], each.host_indices, stores=False) for each in transfers
         }
 
     def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: object = None) -> dict[str, list[bool]]:
-        """Out of them."""
-        return {each.name: self._move(each.name, each.keys or [], each.host_indices, stores=True) for each in transfers}
+        """Store KV pages from several host pools. Return a mapping from each pool name to one success flag per page."""
+        return {
+            each.name: self._transfer(each.name, each.keys or [], each.host_indices, stores=True) for each in transfers
+        }
 
-    def _move(self, name: str, keys: list[str], indices: torch.Tensor | None, *, stores: bool) -> list[bool]:
+    def _transfer(self, name: str, keys: list[str], indices: torch.Tensor | None, *, stores: bool) -> list[bool]:
         pool, layout, store = self.registered_pools[name], self._pools.layouts.get(name), self._pools.store
         if not keys or layout is None or not self._pools.shares:
             return [self._pools.shares] * len(keys)
         if indices is None or len(indices) != len(keys) * pool.page_size:
             return [False] * len(keys)
-        began, pages = time.perf_counter(), _pages(pool, indices)
+        started, pages = time.perf_counter(), _pages(pool, indices)
         if stores:
             statuses = store.put(layout, keys_of(keys), lambda at, block: gather(pages[at], block))
         else:
             statuses = store.get(layout, keys_of(keys), lambda at, block: scatter(block, pages[at]))
         moved = statuses.count(Status.OK)
-        self._samples.append((stores, moved, moved * layout.block_bytes / (time.perf_counter() - began) / 1e9))
+        self._samples.append((stores, moved, moved * layout.block_bytes / (time.perf_counter() - started) / 1e9))
         return [status is Status.OK for status in statuses]
 
     def get(self, *arguments: object, **named: object) -> NoReturn:
-        """SGLang's older interface, with a tensor for each page. It does not use it with this backend."""
-        raise NotImplementedError("p2pkv moves pages by batch_get_v1 and batch_set_v1")
+        """Raise ``NotImplementedError``. This method belongs to SGLang's older tensor-per-page storage interface, which
+        SGLang does not use with this backend.
+        """
+        raise NotImplementedError("p2pkv's HiCache backend supports only batch_get_v1, batch_set_v1 and their v2 forms")
 
     batch_get = batch_set = get
     set = get
 
     def get_stats(self) -> StorageMetrics:
-        """For SGLang's metrics, since the last call."""
+        """Return the page counts and throughput of the transfers since the last call, for SGLang's metrics."""
         stats = StorageMetrics()
         while self._samples:
             stored, pages, rate = self._samples.popleft()
@@ -166,9 +201,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return stats
 
     def clear(self) -> None:
-        """One replica does not empty the cache of all; SGLang reports that it failed."""
-        raise ConfigError("an engine may not clear the cell's cache", hint="An operator may: p2pkv evict.")
+        """Raise ``ConfigError``, because one replica must not clear the cache that all replicas share."""
+        raise ConfigError("an engine may not clear the shared cache", hint="Run p2pkv evict instead.")
 
     def close(self) -> None:
-        """Leave the agent."""
+        """Disconnect from the agent."""
         self._pools.store.close()

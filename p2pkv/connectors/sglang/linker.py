@@ -1,7 +1,8 @@
-"""The linker: SGLang's device pools and the cell, without HiCache's host tier.
+"""Implements SGLang's external KV cache linker interface, which moves KV pages directly between SGLang's GPU pools and
+p2pkv. HiCache's host memory tier is not used.
 
-SGLang aborts a request whose load fails. So a lookup offers only blocks that it has brought into the arena and *holds*
-there: after that neither an eviction nor the end of any agent can fail the load.
+SGLang aborts a request whose KV load fails. A lookup therefore reports a hit only for blocks that are already fetched
+and pinned in the agent's shared memory. The subsequent load then succeeds even if the agent evicts blocks or exits.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import contextlib
 import time
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
@@ -22,36 +23,58 @@ from sglang.srt.mem_cache.unified_cache.unified_cache_linker import LayerWiseLoa
 from p2pkv import _native
 from p2pkv.connectors.cuda_runtime import enter_device, side_stream
 from p2pkv.connectors.identity import digest
-from p2pkv.connectors.options import StoreOptions, options_of
-from p2pkv.connectors.sglang.device_pools import STAGING_BYTES, DevicePool, pool_group
-from p2pkv.connectors.sglang.pools import LAYER_MAJOR, Place, Pools, keys_of, restorable
+from p2pkv.connectors.options import StoreOptions, parse_options
+from p2pkv.connectors.sglang.device_pools import STAGING_BYTES, DevicePool
+from p2pkv.connectors.sglang.pool_groups import pool_group
+from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
+from p2pkv.connectors.sglang.ranks import AttentionGroup
 from p2pkv.connectors.store import log
 from p2pkv.errors import ConfigError
 from p2pkv.types import Status
 
-OFFER_S: Final = 5.0
+FETCH_ATTEMPTS: Final = 2
+"""Maximum number of prefixes that a lookup tries to fetch. If a block of the longest prefix cannot be fetched, the
+second attempt falls back to an earlier state checkpoint or window. Each attempt blocks SGLang's scheduler.
+"""
+OFFER_TTL_S: Final = 5.0
 OFFERS_MAX: Final = 64
-"""SGLang does not say when it has no use for an offer. It looks a request up again right before it loads."""
+"""Maximum number of prefix lookup results whose KV blocks stay pinned in the agent's shared memory.
+
+A limit is needed because SGLang never releases a lookup result that it does not use. At the limit, the oldest result is
+dropped. This is safe, because SGLang repeats the lookup before loading.
+"""
 
 _linked: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The allocators of engines that have had a linker. Their weights may have changed since, and so may the files."""
+"""The SGLang KV pool allocators that already have a p2pkv connector attached. Attaching a second connector to an
+allocator is rejected, because the model weights may have changed since the first connector was created.
+"""
 
 
 class _Offer(contextlib.ExitStack):
-    """Blocks that are held for one request, by pool and key, until this is closed."""
+    """The KV blocks found by one request's lookup, keyed by pool name and cache key.
+
+    The blocks stay pinned in the arena until this object is closed.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.blocks: dict[tuple[str, str], memoryview] = {}
-        self.until = 0.0
+        self.expires_at = 0.0
         self.transfers: list[PoolTransfer] = []
+
+    def has(self, name: str, keys: list[str]) -> list[bool]:
+        """Return, for each key, whether the named pool's block is pinned."""
+        return [(name, key) in self.blocks for key in keys]
 
 
 class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
-    """For the scheduler's thread, which waits in :meth:`lookup` while blocks are pulled.
+    """The p2pkv implementation of SGLang's ``UnifiedCacheLinker``, the interface that connects SGLang's GPU KV pools to
+    an external KV cache.
+
+    All methods run on SGLang's scheduler thread. :meth:`lookup` blocks the scheduler thread while it fetches KV blocks.
 
     Raises:
-        ConfigError, LayoutMismatch: this engine's KV cannot be shared; says why.
+        ConfigError, LayoutMismatch: this engine's KV cache cannot be shared.
     """
 
     supported_load_modes = ("layer_wise",)
@@ -66,31 +89,29 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         forward_stream: Any = None,
     ) -> None:
         if params.token_to_kv_pool_allocator in _linked:
-            raise ConfigError("p2pkv's linker is attached only once, when SGLang starts", hint="Restart SGLang.")
+            raise ConfigError("SGLang can create its p2pkv KV connector only once, at startup", hint="Restart SGLang.")
         _linked.add(params.token_to_kv_pool_allocator)
         self.forward_stream = forward_stream
-        tp_rank, tp = 0, 1
-        if torch.distributed.is_initialized():
-            ranks = params.attn_tp_cache_group or params.tp_cache_group
-            tp_rank, tp = torch.distributed.get_rank(ranks), torch.distributed.get_world_size(ranks)
-        place = Place(params.pp_rank, params.pp_size, params.attn_cp_rank, params.attn_cp_size, tp_rank, tp)
-        self._cell = Pools(options_of(StoreOptions, extra_config or {}, "linker"), place)
+        self._ranks = AttentionGroup(params)
         self._group, plain = pool_group(params, components)
+        place = self._ranks.rank
+        self._cell = RankPools(parse_options(StoreOptions, extra_config or {}, "linker"), place)
         self.pools = self._group.entry_map
         self._devices = {name: DevicePool(entry) for name, entry in self.pools.items()}
-        self._stores = not self._group.rank_replicated or tp_rank == 0
+        self._stores = place.shard(replicated=self._group.rank_replicated).tp_rank == place.tp_rank
         for name, entry in self.pools.items():
             shapes = digest([(tuple(buffer.shape[1:]), buffer.dtype) for buffer in entry.kv_buffer])
+            spans_ranks = place.dcp_size > 1 and entry.indices_from_pool == PoolName.KV
             self._cell.add(
                 name,
                 replicated=self._group.rank_replicated,
                 dtype=entry.kv_buffer[0].dtype,
-                page_tokens=entry.page_size,
+                page_tokens=params.page_size if spans_ranks else entry.page_size,
                 page_bytes=sum(self._devices[name].sizes),
                 order=f"{LAYER_MAJOR if plain else shapes}/from {getattr(entry.device_pool, 'start_layer', 0)}",
             )
         self.layer_done_counter = LayerWiseLoadCounter(self._group.num_layers)
-        # SGLang 1.0 has no such method, and makes the state wait for its layer by itself.
+        # SGLang 1.0 has no such method, and waits for the layer of a recurrent state by itself.
         if PoolName.MAMBA in self.pools and hasattr(params.req_to_token_pool, "register_layer_transfer_counter"):
             params.req_to_token_pool.register_layer_transfer_counter(self.layer_done_counter)
         self._offers: OrderedDict[str, _Offer] = OrderedDict()
@@ -103,36 +124,70 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
     # --- loads
 
     def lookup(self, rid: str, transfers: list[PoolTransfer]) -> list[int]:
-        """The lengths of prefix, in pages, that are sure to load."""
+        """Fetch a request's KV blocks and pin them in the arena. Return the prefix lengths, in pages, that are
+        guaranteed to load.
+
+        This is a collective operation, and all ranks return the same lengths. SGLang 1.0 would otherwise repeat the
+        lookup on only the ranks with a longer prefix, which would then wait forever for the others.
+        """
         if not (pools := self._group.resolve_transfers(transfers)):
             return []
         keys = next(list(each.keys) for each in transfers if each.name == PoolName.KV)
-
-        def lengths(present: Callable[[str], list[bool]]) -> list[int]:
-            return sorted(set.intersection(*(restorable(each, present(each.name)) for each in pools)))
-
-        if not (known := lengths(lambda name: self._cell.present(name, keys))):
-            return []
         offer = self._offers.pop(rid, None) or _Offer()
-        self._forget_offers(OFFERS_MAX - 1)
-        for each in pools:
-            window = len(each.keys) if each.hit_policy == PoolHitPolicy.TRAILING_PAGES else known[-1]
-            self._hold(offer, each.name, keys[: known[-1]][-window:])
-        self._offers[rid], offer.until = offer, time.monotonic() + OFFER_S
-        return lengths(lambda name: [(name, key) in offer.blocks for key in keys])
+        self._release_offers(OFFERS_MAX - 1)
+        if lengths := self._fetch_prefix(offer, pools, keys):
+            self._offers[rid], offer.expires_at = offer, time.monotonic() + OFFER_TTL_S
+        else:
+            offer.close()
+        return lengths
+
+    def _fetch_prefix(self, offer: _Offer, pools: list[PoolTransfer], keys: list[str]) -> list[int]:
+        """Pin the longest prefix that every pool of every rank can restore, and return its restorable lengths.
+
+        Every branch depends only on values that the ranks have agreed on. A rank without an agent therefore takes part
+        in the same collectives as the others, and reports that it has no blocks.
+        """
+        trailing = [each for each in pools if each.hit_policy == PoolHitPolicy.TRAILING_PAGES]
+        full = [each for each in pools if each.hit_policy != PoolHitPolicy.TRAILING_PAGES]
+        available = {each.name: self._cell.present(each.name, keys) for each in pools}
+
+        def agreed(present: Mapping[str, list[bool]]) -> list[int]:
+            lengths = set.intersection(*(restorable(each, present[each.name]) for each in pools))
+            return self._ranks.intersect(lengths, len(keys))
+
+        def fetch(name: str, pages: slice) -> None:
+            self._hold(offer, name, keys[pages])
+            available[name][pages] = offer.has(name, keys[pages])
+
+        for _ in range(FETCH_ATTEMPTS):
+            if not (end := max(agreed(available), default=0)):
+                break
+            # States and windows come first: the index may be stale, and attention pages are useless without them.
+            for each in trailing:
+                fetch(each.name, slice(max(0, end - len(each.keys)), end))
+            if trailing and end not in agreed(available):
+                continue
+            for each in full:
+                fetch(each.name, slice(end))
+            if pinned := agreed({each.name: offer.has(each.name, keys) for each in pools}):
+                return pinned
+        return []
 
     def _hold(self, offer: _Offer, name: str, keys: list[str]) -> None:
         if missing := [key for key in keys if (name, key) not in offer.blocks]:
             held = offer.enter_context(self._cell.store.hold(self._cell.layouts[name], keys_of(missing)))
             offer.blocks |= {(name, key): at for key, at in zip(missing, held.blocks, strict=True) if at is not None}
 
-    def _forget_offers(self, keep: int) -> None:
+    def _release_offers(self, keep: int) -> None:
         offers = self._offers
-        while len(offers) > keep or (offers and next(iter(offers.values())).until < time.monotonic()):
+        while len(offers) > keep or (offers and next(iter(offers.values())).expires_at < time.monotonic()):
             offers.popitem(last=False)[1].close()
 
     def load(self, rid: str, transfers: list[PoolTransfer]) -> bool:
-        """All ranks answer alike."""
+        """Queue a request's KV load for the next batch. Return False if there is nothing to load.
+
+        The return value is the same on all ranks.
+        """
         if not (pools := self._group.resolve_transfers(transfers, allow_partial=True, allow_missing_kv=True)):
             return False
         offer = self._offers.pop(rid, None) or _Offer()
@@ -141,27 +196,30 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         return True
 
     def cancel_queued_load(self, rid: str) -> bool:
-        """Before it has begun."""
+        """Cancel a load that has not started, and return whether there was one."""
         if (offer := self._queued.pop(rid, None)) is not None:
             offer.close()
         return offer is not None
 
     def start_layer_wise_loading(self) -> int:
-        """The forward pass may begin: it waits for each layer."""
+        """Start the queued KV loads in the background.
+
+        Returns the index of the layer completion counter that the forward pass waits on, or -1 if no loads are queued.
+        """
         if not self._queued:
             return -1
         index: int = self.layer_done_counter.update_producer()
-        self._loader.submit(self._load, index, list(self._queued.values()), self._earlier())
+        self._loader.submit(self._load, index, list(self._queued.values()), self._ready_events())
         self._queued.clear()
         return index
 
     def finish_layer_wise_loading(self, counter_index: int) -> bool:
-        """Whether every layer has come."""
+        """Return whether all model layers of a batch of KV loads have been copied to the GPU."""
         return bool(self.layer_done_counter.finish(counter_index))
 
-    def _load(self, index: int, offers: list[_Offer], earlier: list[Any]) -> None:
+    def _load(self, index: int, offers: list[_Offer], ready_events: list[Any]) -> None:
         try:
-            with self._loader.copying_after(earlier):
+            with self._loader.copying_after(ready_events):
                 work = []
                 for offer in offers:
                     for each in offer.transfers:
@@ -174,8 +232,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
                         pool.write(layer, rows, blocks)
                     self._loader.synchronize()
                     self.layer_done_counter.complete(index, layer)
-        except Exception as error:  # the forward pass must hear of any
-            log.exception("p2pkv: a load failed")
+        except Exception as error:  # the forward pass must be notified of every failure
+            log.exception("p2pkv: loading KV pages into SGLang failed")
             self.layer_done_counter.fail(index, error)
         finally:
             for offer in offers:
@@ -184,19 +242,21 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
     # --- offloads
 
     def offload(self, transfers: list[PoolTransfer], session_id: str | None = None) -> bool:
-        """SGLang keeps the pages until the result is taken."""
+        """Start storing GPU KV pages in p2pkv in the background, and return whether the offload was started. SGLang
+        does not free the pages until it has collected the result of the offload.
+        """
         if not self._cell.shares or not (pools := self._group.resolve_transfers(transfers, allow_partial=True)):
             return False
-        self._offloads.append(self._offloader.submit(self._offload, pools * self._stores, self._earlier()))
+        self._offloads.append(self._offloader.submit(self._offload, pools * self._stores, self._ready_events()))
         return True
 
-    def _offload(self, pools: list[PoolTransfer], earlier: list[Any]) -> bool:
-        with self._offloader.copying_after(earlier):
+    def _offload(self, pools: list[PoolTransfer], ready_events: list[Any]) -> bool:
+        with self._offloader.copying_after(ready_events):
             for each in pools:
                 pool = self._devices[each.name]
-                rows, most = pool.rows(each.host_indices), max(1, STAGING_BYTES // sum(pool.sizes))
-                for at in range(0, len(rows), most):
-                    if not self._put(each.name, each.keys[at : at + most], pool.read(rows[at : at + most]).numpy()):
+                rows, batch = pool.rows(each.host_indices), max(1, STAGING_BYTES // sum(pool.sizes))
+                for at in range(0, len(rows), batch):
+                    if not self._put(each.name, each.keys[at : at + batch], pool.read(rows[at : at + batch]).numpy()):
                         return False
         return True
 
@@ -207,41 +267,49 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         }
 
     def num_completed_offloads(self) -> int:
-        """Asked in every turn of the scheduler."""
-        self._forget_offers(OFFERS_MAX)
+        """Return the number of completed offloads.
+
+        Also unpins the blocks of expired lookup results, since SGLang calls this method in every scheduler iteration.
+        """
+        self._release_offers(OFFERS_MAX)
         return next((n for n, each in enumerate(self._offloads) if not each.done()), len(self._offloads))
 
     def pop_completed_offload(self) -> bool:
-        """Whether the oldest one is stored."""
+        """Remove the oldest completed offload, and return whether it succeeded."""
         if (error := (oldest := self._offloads.popleft()).exception()) is not None:
-            log.error("p2pkv: an offload failed", exc_info=error)
+            log.error("p2pkv: offloading KV pages from SGLang failed", exc_info=error)
         return error is None and oldest.result()
 
     def reset(self) -> None:
-        """Returns when nothing uses the device's pages any more."""
+        """Cancel the queued KV loads, and wait for all in-flight copies to and from GPU pages to finish."""
         for rid in list(self._queued):
             self.cancel_queued_load(rid)
-        self._forget_offers(0)
+        self._release_offers(0)
         for thread in (self._loader, self._offloader):
             thread.submit(bool).result()
         self._offloads.clear()
         self.layer_done_counter.reset()
 
     def close(self) -> None:
-        """Leave the agent."""
+        """Stop the copy threads and disconnect from the agent."""
         self._loader.shutdown()
         self._offloader.shutdown()
         self._cell.store.close()
 
-    def _earlier(self) -> list[Any]:
-        """Events after which the indices of the pages are computed, and no forward pass uses the pages."""
+    def _ready_events(self) -> list[Any]:
+        """Record and return the CUDA events that a copy must wait for.
+
+        The events complete once the page indices are computed and no forward pass is using the KV pages.
+        """
         if hasattr(self, "record_transfer_ready"):
             return [self.record_transfer_ready()]
         return list(self.record_offload_ready())
 
 
 class _CopyThread(ThreadPoolExecutor):
-    """A thread that is on the engine's device, with a stream of its own as its current one."""
+    """A background thread that copies KV pages between the engine's GPU and host memory, using a dedicated
+    CUDA stream.
+    """
 
     def __init__(self, name: str, device: torch.device) -> None:
         super().__init__(1, thread_name_prefix=name, initializer=self._enter)
@@ -261,13 +329,16 @@ class _CopyThread(ThreadPoolExecutor):
         module.set_stream(self._stream)
 
     def synchronize(self) -> None:
-        """Wait for the copies that were queued so far."""
+        """Wait for all copies enqueued on this thread's CUDA stream to complete."""
         if self._stream is not None:
             self._stream.synchronize()
 
     @contextlib.contextmanager
     def copying_after(self, events: list[Any]) -> Iterator[None]:
-        """Wait for the events on entry, and for all copies on exit. Call it on this thread."""
+        """Context manager that waits for the given CUDA events on entry, and synchronizes the copy stream on exit.
+
+        Must be used on the background copy thread.
+        """
         with torch.inference_mode():
             for event in events if self._stream is not None else ():
                 event.synchronize()

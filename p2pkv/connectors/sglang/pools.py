@@ -1,4 +1,6 @@
-"""One rank's pools in the cell: the layout of each, and which prefixes can be restored from them."""
+"""Describes the KV pools of one SGLang rank as p2pkv block layouts, and determines which prompt prefixes can be
+restored from the cached pages of each pool.
+"""
 
 from __future__ import annotations
 
@@ -7,137 +9,154 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 from sglang.srt.runtime_context import get_model, get_serving
 from sglang.version import __version__
 
-from p2pkv.connectors.identity import digest, of_files
+from p2pkv.connectors.agent_metric import AgentMetric
+from p2pkv.connectors.identity import digest, model_fields_from_files
 from p2pkv.connectors.options import StoreOptions
-from p2pkv.connectors.sglang.arguments import SUPPORTED, check_engine, digest_of_arguments
-from p2pkv.connectors.store import Store, key_of, leading, log
+from p2pkv.connectors.sglang.arguments import SUPPORTED, check_engine, digest_of_arguments, key_recipe
+from p2pkv.connectors.sglang.ranks import ParallelRank
+from p2pkv.connectors.store import Store, count_leading, key_of, log
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
-ATTACH: Final = "attach_hicache_storage_wrapped"
-"""The scheduler's method that attaches a backend later, when updates of weights have gone unseen."""
+ATTACH_METHOD: Final = "attach_hicache_storage_wrapped"
+"""Name of the SGLang scheduler method that attaches a storage backend to a running engine. A backend that is attached
+through this method cannot tell whether the model weights have been updated since startup.
+"""
 LAYER_MAJOR: Final = "layer-major"
-"""All layers' keys, then all layers' values, each token by token: as plain pools have it on the device."""
+"""Identifier of the data ordering within a KV block of a plain MHA or MLA pool. The K tensors of all layers come first,
+followed by the V tensors of all layers. Each tensor is ordered by token.
+"""
 UPDATES: Final = (
     ("managers.scheduler_components", "SchedulerWeightUpdaterManager", "_observe_weight_load"),
     ("model_executor.model_runner_components", "WeightUpdater", "begin_weight_update"),
 )
-"""Every update of weights begins with one of these methods: SGLang loads them, or lets a trainer write them by RDMA."""
+"""The SGLang methods that start a weight update, whether SGLang loads the weights or a trainer writes them by RDMA."""
 
-_all: weakref.WeakSet[Pools] = weakref.WeakSet()
-
-
-class Place(NamedTuple):
-    """Of one process in pipeline, context and tensor parallelism."""
-
-    pp_rank: int
-    pp_size: int
-    cp_rank: int
-    cp_size: int
-    tp_rank: int
-    tp_size: int
+_instances: weakref.WeakSet[RankPools] = weakref.WeakSet()
 
 
-class Pools:
-    """Of the process at ``place``.
+class RankPools:
+    """Connects the KV pools of one SGLang rank to the p2pkv agent. Each pool is registered with its own block layout.
 
     Raises:
-        ConfigError: the weights cannot be told, or p2pkv does not work with this engine's arguments.
+        ConfigError: the model weights cannot be identified, or p2pkv does not support this engine's arguments.
     """
 
-    def __init__(self, options: StoreOptions, place: Place) -> None:
+    def __init__(self, options: StoreOptions, place: ParallelRank) -> None:
         check_engine(__version__)
         _watch_weights()
-        if not options.revision and any(frame.f_code.co_name == ATTACH for frame, _ in traceback.walk_stack(None)):
-            hint = 'Name them with the p2pkv option "revision", or attach p2pkv at the start.'
-            raise ConfigError("a running SGLang may have other weights than those of its files", hint=hint)
+        if not options.revision and any(
+            frame.f_code.co_name == ATTACH_METHOD for frame, _ in traceback.walk_stack(None)
+        ):
+            hint = 'Set the p2pkv option "revision", or attach p2pkv when SGLang starts.'
+            raise ConfigError("cannot identify the weights of a running SGLang: they may have been updated", hint=hint)
         model = get_model()
         self._place, self._values = place, digest_of_arguments()
-        self._fields = of_files(options, model.model_path, model.revision, model)
+        self._fields = model_fields_from_files(options, model.model_path, model.revision, model)
         self._fields["revision"] += f"@{get_serving().weight_version}"
         self.layouts: dict[str, Layout] = {}
-        self.store = Store(options, f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}")
+        first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
+        metric = AgentMetric("sglang", self._fields["model"], options.tenant) if first_rank else None
+        self.store = Store(options, f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}", metric)
         self.shares = True
-        """Until the weights are changed in place."""
-        _all.add(self)
+        """Whether this engine loads and stores blocks. False once its weights have been updated in place."""
+        _instances.add(self)
 
     def add(self, name: str, *, replicated: bool, dtype: object, page_tokens: int, page_bytes: int, order: str) -> None:
-        """``replicated``: all tensor-parallel ranks have the same bytes in this pool.
+        """Register the block layout of one SGLang KV pool with the agent.
+
+        ``replicated`` means that all tensor-parallel ranks hold identical data for the pool, unless DCP gives them
+        different tokens. ``page_tokens`` is the number of tokens that a key covers.
 
         Raises:
-            LayoutMismatch, InvalidArgument: the agent refuses it.
+            LayoutMismatch, InvalidArgument: the agent rejects the layout.
         """
-        at = self._place._replace(tp_rank=0, tp_size=1) if replicated else self._place
-        self.layouts[name] = self.store.open(
-            Layout(
-                engine="sglang",
-                engine_format=f"sglang-{__version__}/{at.pp_size, at.cp_size, at.tp_size}/{self._values}",
-                rank=(at.pp_rank * at.cp_size + at.cp_rank) * at.tp_size + at.tp_rank,
-                world=at.pp_size * at.cp_size * at.tp_size,
-                kv_dtype=str(dtype).removeprefix("torch."),
-                block_tokens=page_tokens,
-                block_bytes=page_bytes,
-                order=order,
-                group=_group(name),
-                **self._fields,
-            )
+        at = self._place.shard(replicated=replicated)
+        layout = Layout(
+            engine="sglang",
+            engine_format=f"sglang-{__version__}/{at.sizes}/{self._values}",
+            rank=(at.pp_rank * at.cp_size + at.cp_rank) * at.tp_size + at.tp_rank,
+            world=at.pp_size * at.cp_size * at.tp_size,
+            kv_dtype=str(dtype).removeprefix("torch."),
+            block_tokens=page_tokens,
+            block_bytes=page_bytes,
+            order=order,
+            group=_group(name),
+            **self._fields,
         )
+        if name == PoolName.KV and layout.rank == 0:
+            self.store.describe(layout, key_recipe(page_tokens))
+        self.layouts[name] = self.store.open(layout)
 
     def present(self, name: str, keys: Sequence[str]) -> list[bool]:
-        """A pool that has no bytes of its own lacks nothing."""
+        """Return, for each key, whether any node has cached the corresponding page of the named KV pool.
+
+        For some models, SGLang's main KV pool holds no data. Every key of that pool is then reported as cached, because
+        there is nothing to load.
+        """
         if not self.shares or name not in self.layouts:
             return [self.shares and name == PoolName.KV] * len(keys)
         return self.store.present(self.layouts[name], keys_of(keys))
 
 
 def _group(name: str) -> int:
-    """A model with several sliding windows names their pools itself."""
+    """Return the KV cache group number for an SGLang pool name.
+
+    Standard names are numbered by their position in ``PoolName``. Custom names, which models with several attention
+    window sizes use, are hashed.
+    """
     known = list(PoolName)
     return known.index(name) if name in known else len(known) + int(digest(name), 16) % (1 << 30)
 
 
 def keys_of(keys: Sequence[str]) -> list[bytes]:
-    """SGLang's are hashes of the tokens and media before, of the adapter and of the salt."""
+    """Convert SGLang's page keys to p2pkv block keys. An SGLang key already incorporates the preceding tokens,
+    multimodal inputs, LoRA adapter and cache salt.
+    """
     return [key_of(key) for key in keys]
 
 
 def restorable(transfer: PoolTransfer, present: Sequence[bool]) -> set[int]:
-    """The lengths of prefix, in pages, for which one pool has all that it needs."""
+    """Return the prefix lengths, in pages, that one KV pool can restore, given which of its pages are cached."""
     if transfer.hit_policy != PoolHitPolicy.TRAILING_PAGES:
-        return set(range(1, leading(present) + 1))
+        return set(range(1, count_leading(present) + 1))
     window, run, lengths = max(1, len(transfer.keys or ())), 0, set()
-    for length, there in enumerate(present, 1):
-        run = run + 1 if there else 0
+    for length, found in enumerate(present, 1):
+        run = run + 1 if found else 0
         if run >= min(window, length):
             lengths.add(length)
     return lengths
 
 
 def _watch_weights() -> None:
-    """SGLang tells no storage of new weights, and its keys stay the same."""
+    """Patch SGLang's weight update methods so that a weight update disables KV cache sharing.
+
+    The patch is needed because SGLang neither notifies storage backends of a weight update nor changes its cache keys
+    afterwards.
+    """
     for package, kind, method in UPDATES:
         updater = getattr(sys.modules.get(f"sglang.srt.{package}.weight_updater"), kind, None)
         if hasattr(updater, method):
-            _precede_updates(updater, method)
+            _hook_updates(updater, method)
         elif "sglang.srt.managers.scheduler" in sys.modules:
-            raise ConfigError("p2pkv cannot see when this SGLang changes its weights", hint=f"Run SGLang {SUPPORTED}.")
+            raise ConfigError("p2pkv cannot detect weight updates in this SGLang", hint=f"Run SGLang {SUPPORTED}.")
 
 
 @functools.cache
-def _precede_updates(updater: type, method: str) -> None:
+def _hook_updates(updater: type, method: str) -> None:
     update: Callable[..., Any] = getattr(updater, method)
 
-    def observed(*arguments: Any, **named: Any) -> Any:
-        for pools in _all:
+    def hooked(*arguments: Any, **kwargs: Any) -> Any:
+        for pools in _instances:
             if pools.shares:
-                log.warning("p2pkv: the weights are changed in place; nothing is shared until this engine restarts")
+                log.warning("p2pkv: weights were updated in place; KV cache sharing is off until this engine restarts")
             pools.shares = False
-        return update(*arguments, **named)
+        return update(*arguments, **kwargs)
 
-    setattr(updater, method, observed)
+    setattr(updater, method, hooked)

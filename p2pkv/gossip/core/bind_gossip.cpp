@@ -1,4 +1,4 @@
-// Python's view of the protocol core. Types and meaning are documented in p2pkv/gossip/_gossip.pyi.
+// Python bindings for the gossip core. p2pkv/gossip/_gossip.pyi documents the interface.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/string_view.h>
@@ -16,14 +16,14 @@ using gossip::Payload;
 
 namespace {
 
-/// node, epoch, instance.
-using Named = std::tuple<std::uint64_t, std::uint32_t, std::uint64_t>;
+/// An incarnation as Python passes it: node id, epoch, instance.
+using IncarnationTuple = std::tuple<std::uint64_t, std::uint32_t, std::uint64_t>;
 
 /// Names of gossip::Event::Kind.
 constexpr const char* kEvents[] = {"met",    "renewed", "shown", "hidden",  "left",
                                    "purged", "card",    "renew", "warning", "error"};
 
-gossip::Incarnation incarnation_of(const Named& named) { return {std::get<0>(named), std::get<1>(named), std::get<2>(named)}; }
+gossip::Incarnation incarnation_of(const IncarnationTuple& in) { return {std::get<0>(in), std::get<1>(in), std::get<2>(in)}; }
 std::string text_of(const nb::bytes& bytes) { return {bytes.c_str(), bytes.size()}; }
 Payload payload_of(const nb::bytes& bytes) { return std::make_shared<const std::string>(text_of(bytes)); }
 nb::bytes bytes_of(const std::string& text) { return nb::bytes(text.data(), text.size()); }
@@ -34,7 +34,7 @@ index::Entries& entries_of(const nb::capsule& capsule) {
   return *static_cast<index::Entries*>(found);
 }
 
-/// p2pkv.gossip.cell.Member
+/// Returns the fields of p2pkv.gossip.cell.Member for a slot, or None for slot 0.
 nb::object member_tuple(const Gossip& core, std::uint32_t slot) {
   if (slot == 0) return nb::none();
   const gossip::Member& member = *core.member_at(slot);
@@ -58,7 +58,7 @@ void publish(Gossip& core, std::uint64_t seq, std::uint64_t checksum, const std:
   core.publish(seq, checksum, keys);
 }
 
-/// The effects since the last call.
+/// Returns and clears the core's pending frames, messages and events.
 nb::tuple take(Gossip& core) {
   nb::list frames, messages, events;
   for (const auto& frame : core.frames) {
@@ -110,7 +110,7 @@ NB_MODULE(_gossip, m) {
 
   nb::class_<Gossip>(m, "Gossip")
       .def("__init__",
-           [](Gossip* self, const nb::dict& settings, const Named& own, nb::capsule others_sets, nb::capsule own_set,
+           [](Gossip* self, const nb::dict& settings, const IncarnationTuple& own, nb::capsule others_sets, nb::capsule own_set,
               std::uint64_t seed) {
              new (self) Gossip(gossip_settings(settings), incarnation_of(own), entries_of(others_sets),
                                entries_of(own_set), seed);
@@ -123,17 +123,17 @@ NB_MODULE(_gossip, m) {
       .def("set_load", &Gossip::set_load, "mib"_a)
       .def("load_of", &Gossip::load_of, "node"_a, "now"_a)
       .def("on_seeds", &Gossip::on_seeds, "now"_a, "source"_a, "addresses"_a)
-      .def("on_frame", [](Gossip& self, double now, const Named& from, std::string_view source, const nb::bytes& payload) {
+      .def("on_frame", [](Gossip& self, double now, const IncarnationTuple& from, std::string_view source, const nb::bytes& payload) {
              self.on_frame(now, incarnation_of(from), source, payload_of(payload));
            }, "now"_a, "sender"_a, "source"_a, "payload"_a)
-      .def("on_message", [](Gossip& self, double now, const Named& from, const nb::bytes& payload) {
+      .def("on_message", [](Gossip& self, double now, const IncarnationTuple& from, const nb::bytes& payload) {
              self.on_message(now, incarnation_of(from), payload_of(payload));
            }, "now"_a, "sender"_a, "payload"_a)
       .def("on_lost", &Gossip::on_lost, "now"_a, "node"_a)
       .def("publish", publish, "seq"_a, "checksum"_a, "keys_by_tier"_a)
       .def("on_timer", &Gossip::on_timer, "now"_a)
       .def("leave", &Gossip::leave, "now"_a)
-      .def("restart", [](Gossip& self, double now, const Named& own) { self.restart(now, incarnation_of(own)); },
+      .def("restart", [](Gossip& self, double now, const IncarnationTuple& own) { self.restart(now, incarnation_of(own)); },
            "now"_a, "incarnation"_a)
       .def_prop_ro("next_timer", &Gossip::next_timer)
       .def("flush_due", &Gossip::flush_due, "now"_a)

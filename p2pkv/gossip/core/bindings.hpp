@@ -1,4 +1,4 @@
-// What the two halves of the extension share.
+// Declarations shared by the Python bindings of the gossip core and the simulator.
 #pragma once
 
 #include <nanobind/nanobind.h>

@@ -1,4 +1,4 @@
-// Little-endian fields, written and read in the order in which a message's fields() names them: once for both ways.
+// Little-endian serialization. A message's fields() lists its fields once, for both writing and reading.
 #pragma once
 
 #include <bit>
@@ -15,10 +15,10 @@ namespace p2pkv::gossip {
 
 static_assert(std::endian::native == std::endian::little, "fields are copied as they are");
 
-/// What is sent or was received: shared, never changed.
+/// The immutable, shared bytes of a frame or message.
 using Payload = std::shared_ptr<const std::string>;
 
-/// A text with its length before it, in a number of this type. Points into what it was read from.
+/// A string that is encoded with a `Length` prefix. After decoding, it points into the input bytes.
 template <typename Length>
 struct Text : std::string_view {
   Text() = default;
@@ -28,7 +28,7 @@ struct Text : std::string_view {
 class Writer {
  public:
   void operator()(const auto&... fields) { (put(fields), ...); }
-  /// Two flags in one byte.
+  /// Writes two flags as one byte.
   void flags(bool first, bool second) { put(static_cast<std::uint8_t>(first | second << 1)); }
   void raw(const void* data, std::size_t size) { out_.append(static_cast<const char*>(data), size); }
   Payload done() { return std::make_shared<const std::string>(std::move(out_)); }
@@ -55,10 +55,10 @@ class Writer {
   std::string out_;
 };
 
-/// Never goes past the end: it fails, and stays failed.
+/// A bounds-checked decoder. Reading past the end sets a failure flag that stays set.
 class Reader {
  public:
-  /// A list in a message.
+  /// Maximum number of items in a list in a message.
   static constexpr std::size_t kListMax = 4'096;
 
   explicit Reader(std::string_view bytes) : left_(bytes) {}
@@ -70,7 +70,7 @@ class Reader {
     first = (both & 1U) != 0;
     second = (both & 2U) != 0;
   }
-  /// The next bytes; null when there are not so many.
+  /// Consumes and returns the next `size` bytes, or fails and returns null if too few remain.
   const char* raw(std::size_t size) {
     if (failed_ || left_.size() < size) {
       failed_ = true;
@@ -83,7 +83,7 @@ class Reader {
   void fail() { failed_ = true; }
   std::string_view left() const { return left_; }
   bool failed() const { return failed_; }
-  /// Everything was there, and nothing else.
+  /// Returns whether decoding succeeded and consumed the whole input.
   bool ended() const { return !failed_ && left_.empty(); }
 
  private:

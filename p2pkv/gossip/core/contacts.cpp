@@ -8,7 +8,7 @@
 namespace p2pkv::gossip {
 namespace {
 
-/// Members say them, and whoever dials or shows them relies on that.
+/// Returns whether text is a well-formed host:port. Addresses come from peers, and are later dialed and logged.
 bool is_address(std::string_view text) {
   const std::size_t colon = text.rfind(':');
   if (colon == std::string_view::npos || colon == 0 || text.size() > kAddressBytesMax) return false;
@@ -28,7 +28,7 @@ ContactId Contacts::find(std::string_view address) const {
 
 ContactId Contacts::learn(double now, std::string_view address) {
   if (const ContactId known = find(address); known != kNoContact) return known;
-  if (by_address_.size() >= most_ || !is_address(address)) return kNoContact;
+  if (by_address_.size() >= capacity_ || !is_address(address)) return kNoContact;
   ContactId id = static_cast<ContactId>(all_.size());
   if (free_.empty()) {
     all_.emplace_back();

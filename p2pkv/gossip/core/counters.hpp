@@ -1,7 +1,7 @@
-// Frame counters: each is admitted once.
+// Replay protection: each frame counter is accepted only once.
 //
-// A sliding window as in IPsec (RFC 4303, 3.4.3): what is younger than all before moves it, what is within it is admitted
-// where its bit is not set yet, what is behind it is not.
+// A sliding window as in IPsec (RFC 4303, 3.4.3). A new highest counter advances the window, a counter inside the window
+// is accepted if its bit is not yet set, and a counter behind the window is rejected.
 #pragma once
 
 #include <bitset>
@@ -9,13 +9,13 @@
 
 namespace p2pkv::gossip {
 
-/// The counters that one incarnation of another node has used.
+/// The frame counters that one remote incarnation has used.
 class ReplayWindow {
  public:
-  /// How far behind the youngest frame one may come: two seconds of a busy sender.
+  /// Window size in frames: about two seconds of traffic from a busy sender.
   static constexpr std::uint64_t kFrames = 1'024;
 
-  /// Not given out: the one after it would be the first again.
+  /// A counter value that is never accepted, because the next one would wrap around to 0.
   static constexpr std::uint64_t kNever = ~std::uint64_t{0};
 
   bool fresh(std::uint64_t counter) const {
@@ -34,7 +34,7 @@ class ReplayWindow {
   }
 
  private:
-  std::uint64_t next_ = 0;  // the youngest one used, and one
+  std::uint64_t next_ = 0;  // the highest counter used, plus one
   std::bitset<kFrames> seen_;
 };
 

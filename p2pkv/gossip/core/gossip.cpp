@@ -1,4 +1,4 @@
-// Events, the timer, and what goes out.
+// Dispatch of incoming frames and messages, the timer, and broadcasting.
 #include "gossip.hpp"
 
 #include <algorithm>
@@ -12,11 +12,11 @@ namespace {
 
 constexpr double kTickS = 0.1;
 constexpr double kStallS = 1.0;
-constexpr double kGraceS = 1.0;  // a loaded loop reads everything that waits in its sockets in less
+constexpr double kGraceS = 1.0;  // enough for a busy event loop to drain its sockets after a stall
 constexpr double kHellosPerS = 2'000;
 constexpr std::size_t kLogTail = 512;
 constexpr double kFlushPerTipS = 0.04;
-constexpr int kLeaves = 3;  // a goodbye may be lost
+constexpr int kLeaves = 3;  // LEAVE is repeated because it may be lost
 constexpr double kDigestJoiningS = 0.25;
 constexpr double kJoiningS = 2.0;
 
@@ -39,12 +39,12 @@ Gossip::Gossip(const Settings& settings, const Incarnation& incarnation, index::
 void Gossip::start(double now, std::string address) {
   address_ = std::move(address);
   started_ = now;
-  // Phases are spread over the cell: its senders do not all send at once.
+  // Random phases keep the cell's nodes from all sending at the same time.
   flush_at_ = now + random_.within(0, settings_.flush_s);
   tick_at_ = now + random_.within(0, kTickS);
   beat_at_ = now;
   digest_at_ = now + random_.within(0.5, 1.0) * kDigestJoiningS;
-  judge_from_ = now;
+  detect_from_ = now;
   hellos_left_ = kHellosPerS * kTickS;
 }
 
@@ -76,7 +76,7 @@ void Gossip::set_card(double now, std::uint32_t number, std::string card, std::s
   card_number_ = number;
   card_ = std::move(card);
   bare_card_ = std::move(bare);
-  // Whoever sees the new number in the next heartbeat asks for it; most need not, as it goes out at once where it fits.
+  // Push the metadata now if it fits a frame. Otherwise members request it when a heartbeat shows the new version.
   for (std::uint32_t slot = 1; card_fits() && slot < members_.size(); ++slot)
     if (const auto& member = members_[slot]; member && member->state != State::kLeft)
       send_hello(now, member->contact, member->incarnation.instance, true, false);
@@ -126,7 +126,7 @@ void Gossip::on_message(double now, const Incarnation& from, const Payload& payl
     case Type::kCardWant:
       return message(members_[slot]->contact, encode(CardMessage{card_number_, card_}));
     case Type::kCard:
-      return read<CardMessage>(*payload, [&](const CardMessage& card) { take_card(now, slot, card.number, card.card); });
+      return read<CardMessage>(*payload, [&](const CardMessage& card) { update_card(now, slot, card.number, card.card); });
     default:
       break;
   }
@@ -135,7 +135,7 @@ void Gossip::on_message(double now, const Incarnation& from, const Payload& payl
 
 void Gossip::on_lost(double now, NodeId node) {
   if (const std::uint32_t slot = slot_of(node); slot != 0 && !members_[slot]->hidden)
-    hide(now, slot, "its connection broke, or its port refuses connections");
+    hide(now, slot, "its TCP connection broke or was refused");
 }
 
 void Gossip::publish(std::uint64_t seq, std::uint64_t checksum,
@@ -153,9 +153,9 @@ void Gossip::on_timer(double now) {
   if (late > kStallS) {
     ++counts.stalls;
     char text[96];
-    std::snprintf(text, sizeof text, "this process stood still for %.1f s: judging nobody silent yet", late);
-    warn(text);
-    judge_from_ = now + kGraceS;
+    std::snprintf(text, sizeof text, "this process stalled for %.1f s; briefly pausing peer failure detection", late);
+    log_warning(text);
+    detect_from_ = now + kGraceS;
   }
   if (now >= flush_at_) {
     flush(now);
@@ -166,7 +166,7 @@ void Gossip::on_timer(double now) {
     tick_at_ = std::max(tick_at_ + kTickS, now + kTickS / 2);
     hellos_left_ = kHellosPerS * kTickS;
     if (!leaving_) probe(now);
-    if (now >= judge_from_) judge(now);
+    if (now >= detect_from_) detect_failures(now);
     if (now >= digest_at_) {
       digest_at_ = now + random_.within(0.75, 1.25) * (now - started_ < kJoiningS ? kDigestJoiningS : settings_.digest_s);
       if (const std::uint32_t slot = random_member(0); slot != 0 && !leaving_) send_digest(now, slot, true);
@@ -177,7 +177,7 @@ void Gossip::on_timer(double now) {
     repairs_.pop();
     if (const auto& member = members_[slot]; member && member->repair_at == at) repair(now, slot);
   }
-  if (!wanting_.empty()) ask_snapshots(now);
+  if (!wanting_.empty()) request_snapshots(now);
 }
 
 void Gossip::leave(double now) {
@@ -200,7 +200,7 @@ void Gossip::restart(double now, const Incarnation& incarnation) {
   probe(now);
 }
 
-// --- out
+// --- sending
 
 void Gossip::flush(double now) {
   if (leaving_) {
@@ -237,7 +237,7 @@ void Gossip::broadcast(const Payload& payload, bool tips) {
     frames.push_back({payload, targets_});
     return;
   }
-  // The longer until the next delta would show a loss, the more tips are worth their bytes.
+  // The longer the flush interval, the later the next delta reveals a loss, so more tips pay off.
   const auto worth = static_cast<std::size_t>(flush_s() / kFlushPerTipS + 0.5);
   const std::size_t count = std::min({recent_.size(), kTipsPerDelta, worth});
   Tip chosen[kTipsPerDelta];

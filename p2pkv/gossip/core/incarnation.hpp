@@ -1,5 +1,5 @@
-// One run of a node. The epoch grows at every start; the instance is drawn at random, and tells two processes apart that
-// claim the same node and epoch.
+// An incarnation is one run of a node. The epoch increases at every start. The instance is random, and distinguishes two
+// processes that claim the same node id and epoch.
 #pragma once
 
 #include <cstddef>
@@ -18,7 +18,7 @@ struct Incarnation {
   static void fields(auto& io, auto& incarnation) { io(incarnation.node, incarnation.epoch, incarnation.instance); }
 };
 
-/// What tips call a node.
+/// Returns the 32-bit abbreviation of a node id that tips use.
 inline std::uint32_t tip_tag(NodeId node) { return static_cast<std::uint32_t>(node ^ (node >> 32U)); }
 
 struct IncarnationHash {

@@ -1,4 +1,4 @@
-// The table of members: their slots and cards, and whose entries are shown.
+// The member table: slots, node metadata, failure detection, and whose entries are visible to lookups.
 #include <algorithm>
 #include <cstdio>
 
@@ -8,23 +8,23 @@ namespace p2pkv::gossip {
 
 namespace {
 
-constexpr double kBlameShare = 0.25;
-constexpr std::size_t kBlameLeast = 3;
-constexpr double kTogetherBeats = 3.0;
-constexpr double kCardAgainS = 1.0;
-constexpr std::size_t kCardAsksTogether = 64;  // each is a connection that the member must welcome
+constexpr double kMassFailureShare = 0.25;
+constexpr std::size_t kMassFailureMin = 3;
+constexpr double kMassFailureBeats = 3.0;
+constexpr double kCardRetryS = 1.0;
+constexpr std::size_t kConcurrentCardRequests = 64;  // each request costs the member an incoming connection
 
 }  // namespace
 
-/// Of a member whose card does not fit a HELLO. In a large cell not everybody asks at once.
-void Gossip::want_card(double now, std::uint32_t slot) {
+/// Requests a member's metadata over TCP. In a large cell, requests are spread out randomly.
+void Gossip::request_card(double now, std::uint32_t slot) {
   Member& member = *members_[slot];
-  if (now - member.card_asked < kCardAgainS || random_.below(1 + alive_ / kCardAsksTogether) != 0) return;
-  member.card_asked = now;
+  if (now - member.card_requested_at < kCardRetryS || random_.below(1 + alive_ / kConcurrentCardRequests) != 0) return;
+  member.card_requested_at = now;
   message(member.contact, encode(Type::kCardWant));
 }
 
-/// A free slot, the longest free one first; one that a member gives way for; 0.
+/// Returns the slot that has been free longest, evicting a non-alive member if none is free. Returns 0 if all are alive.
 std::uint32_t Gossip::take_slot() {
   if (free_slots_.empty()) {
     std::uint32_t victim = 0;
@@ -61,14 +61,14 @@ void Gossip::remove_member(double now, std::uint32_t slot) {
   changed();
 }
 
-/// Not while a member is reached there, though somebody else may have been heard there since.
+/// Frees a contact, unless a member still uses it as its address.
 void Gossip::forget_contact(ContactId id) {
   for (const auto& member : members_)
     if (member && member->contact == id) return;
   contacts_.forget(id);
 }
 
-void Gossip::take_card(double now, std::uint32_t slot, std::uint32_t number, std::string_view card) {
+void Gossip::update_card(double now, std::uint32_t slot, std::uint32_t number, std::string_view card) {
   Member& member = *members_[slot];
   const bool first = !member.has_card;
   if (!first && (number < member.card_number || (number == member.card_number && card == member.card))) return;
@@ -94,7 +94,7 @@ void Gossip::on_leave(double now, const Incarnation& from) {
   changed();
 }
 
-/// Nobody is visible half-known: without its card nobody could tell what its entries are of, or read them.
+/// Returns whether a hidden member's entries can be shown. They are useless without its metadata, so that is required.
 bool Gossip::may_show(double now, const Member& member) const {
   return member.hidden && member.has_card && member.state != State::kLeft && member.replica.current() &&
          now - member.last_heard <= silence_s();
@@ -105,7 +105,7 @@ void Gossip::show(double now, std::uint32_t slot) {
   member.hidden = false;
   member.state = State::kAlive;
   member.since = now;
-  member.pardon_until = 0;
+  member.grace_until = 0;
   ++alive_;
   ++counts.shown;
   entries_.hide(slot, false);
@@ -123,17 +123,17 @@ void Gossip::hide(double now, std::uint32_t slot, const std::string& why) {
   events.push_back({Event::Kind::kHidden, member.incarnation.node, slot, member.incarnation.epoch, why});
 }
 
-/// Rules 4 and 7.
-void Gossip::judge(double now) {
+/// Marks unresponsive members unreachable, and removes those that have not been alive for purge_s (rules 4 and 7).
+void Gossip::detect_failures(double now) {
   const double silence = silence_s();
   std::vector<std::uint32_t> silent;
-  std::size_t quiet = 0;  // silent, or about to be: those that end together do not fall silent in the same moment
+  std::size_t quiet = 0;  // timed out or about to: members that fail together time out at slightly different moments
   for (std::uint32_t slot = 1; slot < members_.size(); ++slot) {
     if (!members_[slot]) continue;
     const Member& member = *members_[slot];
     if (member.state == State::kAlive) {
       if (now - member.last_heard > silence) silent.push_back(slot);
-      quiet += now - member.last_heard > silence - kTogetherBeats * heartbeat_s();
+      quiet += now - member.last_heard > silence - kMassFailureBeats * heartbeat_s();
     } else if (now - member.since > settings_.purge_s) {
       ++counts.purged;
       events.push_back({Event::Kind::kPurged, member.incarnation.node, slot, 0, {}});
@@ -141,23 +141,23 @@ void Gossip::judge(double now) {
     }
   }
   if (silent.empty()) return;
-  const bool many = quiet > kBlameLeast && static_cast<double>(quiet) > kBlameShare * static_cast<double>(alive_);
-  if (many && now - pardoned_at_ > 2 * silence) {
-    pardoned_at_ = now;
-    warn(std::to_string(quiet) + " of " + std::to_string(alive_) +
-            " members fell silent at once: this node may be to blame, and waits as long again");
+  const bool many = quiet > kMassFailureMin && static_cast<double>(quiet) > kMassFailureShare * static_cast<double>(alive_);
+  if (many && now - grace_started_at_ > 2 * silence) {
+    grace_started_at_ = now;
+    log_warning(std::to_string(quiet) + " of " + std::to_string(alive_) +
+            " peers stopped responding at once; the fault may be local, so the failure timeout is doubled");
   }
   for (const std::uint32_t slot : silent) {
     Member& member = *members_[slot];
-    if (many && member.pardon_until == 0) {
+    if (many && member.grace_until == 0) {
       ++counts.pardoned;
-      member.pardon_until = member.last_heard + 2 * silence;
+      member.grace_until = member.last_heard + 2 * silence;
     }
-    if (now < member.pardon_until) continue;
-    member.pardon_until = 0;
+    if (now < member.grace_until) continue;
+    member.grace_until = 0;
     ++counts.silent;
     char text[48];
-    std::snprintf(text, sizeof text, "silent for %.1f s", now - member.last_heard);
+    std::snprintf(text, sizeof text, "no heartbeat for %.1f s", now - member.last_heard);
     hide(now, slot, text);
   }
 }

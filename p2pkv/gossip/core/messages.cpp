@@ -29,7 +29,7 @@ bool decode(std::string_view bytes, Delta& out) {
   Reader in(bytes.substr(1));
   in(out);
   out.body = bytes.substr(1, bytes.size() - 1 - in.left().size());
-  if (in.failed() || in.left().empty()) return !in.failed();  // it is repeated
+  if (in.failed() || in.left().empty()) return !in.failed();  // a retransmitted delta has no tips or load
   std::uint8_t count = 0;
   in(count);
   if (count > kTipsPerDelta) return false;

@@ -1,8 +1,8 @@
-// What members say to each other about who is there and who holds what. docs/protocol.md has every byte.
+// The gossip protocol's messages and their encoding. docs/protocol.md specifies the bytes.
 //
-// Frames travel in sealed datagrams, one each; they may be lost, repeated and overtaken. Messages travel over TCP
-// and may be lost with their connection. Both begin with a byte that says what they are. Decoding is strict: what is not
-// exactly a message is none. Views in decoded messages point into the bytes that were decoded.
+// A frame is one sealed datagram, and may be lost, duplicated or reordered. A message travels over TCP, and may be lost
+// with its connection. Both start with a type byte. Decoding is strict and rejects anything malformed. Views in a decoded
+// message point into the input bytes.
 #pragma once
 
 #include <array>
@@ -17,12 +17,12 @@
 
 namespace p2pkv::gossip {
 
-/// What all released versions speak. HELLO says it; whoever speaks none in common is refused.
+/// The protocol version of all releases. HELLO carries a version range, and a peer without a common version is rejected.
 inline constexpr std::uint8_t kProtocol = 4;
 
-/// Sealed, a frame of this fits the MTU of any network that a cell is built on (1,400 bytes), tunnels included.
+/// Maximum frame payload in bytes. Sealed, it is 1,400 bytes, which fits common MTUs, including those of tunnels.
 inline constexpr std::size_t kFrameBytesMax = 1'350;
-/// Header and tag of a sealed frame: p2pkv/gossip/sealed.py.
+/// Bytes that sealing adds to a frame for the header and tag (p2pkv/gossip/auth/sealed.py).
 inline constexpr std::size_t kSealBytes = 50;
 inline constexpr std::size_t kHelloBytes = 20;  // without its address and card
 inline constexpr std::size_t kKeysPerDelta = 156;
@@ -38,15 +38,15 @@ enum class Type : std::uint8_t {
   kDigest = 16, kWant = 17, kSnapshot = 18, kWanted = 19, kCardWant = 20, kCard = 21,  // messages
 };
 
-/// What a message is, by its first byte.
+/// Returns a message's type from its first byte.
 inline Type type_of(std::string_view bytes) { return bytes.empty() ? Type{} : static_cast<Type>(bytes[0]); }
 
 struct KeyView {
   const char* data = nullptr;  // packed u64
   std::size_t count = 0;
 };
-/// First their numbers, of the given type, then the keys.
-template <typename Count, std::size_t kMost>
+/// Keys grouped by tier. Encoded as one `Count` per tier, followed by all the keys.
+template <typename Count, std::size_t kMax>
 struct KeysByTier : std::array<KeyView, kTiers> {
   std::size_t count() const {
     std::size_t all = 0;
@@ -63,41 +63,41 @@ struct KeysByTier : std::array<KeyView, kTiers> {
       in(count);
       group.count = count;
     }
-    if (keys.count() > kMost) in.fail();
+    if (keys.count() > kMax) in.fail();
     for (auto& group : keys) group.data = in.raw(group.count * sizeof(std::uint64_t));
   }
 };
 
-/// "That owner's log has come so far", by hearsay: a reason to ask the owner, never to believe anything.
+/// A second-hand report of how far an owner's log has advanced. It can trigger a repair, but is never trusted.
 struct Tip {
   std::uint32_t owner;  // tip_tag() of its node id
-  std::uint32_t seq;    // the low half
+  std::uint32_t seq;    // the low 32 bits of the sequence number
 };
 
-/// The next batch of the sender's own log; without keys: where the log stands (the heartbeat).
+/// The next batch of changes in the sender's own log. Without keys it is a heartbeat that repeats the log's position.
 struct Delta {
   std::uint64_t seq = 0;
   std::uint64_t checksum = 0;   // of the owner's set after this batch
-  std::uint32_t card = 0;       // number of the sender's card
+  std::uint32_t card = 0;       // version of the sender's metadata
   KeysByTier<std::uint16_t, kKeysPerDelta> keys{};
   std::array<Tip, kTipsPerDelta> tips{};
   std::size_t tip_count = 0;
-  std::optional<std::uint16_t> load{};  // MiB that the sender is giving to others now; 65535: or more
-  std::string_view body{};      // all but type, tips and load: what a RELAY repeats
+  std::optional<std::uint16_t> load{};  // MiB that the sender is serving to peers, capped at 65535
+  std::string_view body{};      // the encoded delta without type, tips and load, as a RELAY carries it
 
   static void fields(auto& io, auto& delta) { io(delta.seq, delta.checksum, delta.card, delta.keys); }
 };
 
-/// The sender introduces itself. `echo`: the instance of whom it answers, which proves that this is no recording.
+/// A membership handshake frame. `echo` repeats the recipient's instance, which proves that the frame is not a replay.
 struct Hello {
   std::uint8_t protocol_min = kProtocol;
   std::uint8_t protocol_max = kProtocol;
-  bool ask = false;    // please answer: the sender has not heard yet that you know it
-  bool known = false;  // the sender knows the incarnation that it answers
-  std::uint64_t echo = 0;  // 0: answers nobody
-  std::uint32_t card_number = 0;  // 0: `card` is a bare one, for the whole one is too long for a frame: CARD_WANT brings it
+  bool ask = false;    // requests a reply: the sender has not been acknowledged by the recipient yet
+  bool known = false;  // the sender has admitted the recipient's incarnation
+  std::uint64_t echo = 0;  // 0 if the recipient's instance is unknown
+  std::uint32_t card_number = 0;  // 0: `card` is minimal because the full metadata exceeds a frame; request it with CARD_WANT
   Text<std::uint8_t> address;  // host:port; the host may be a wildcard
-  Text<std::uint16_t> card;    // opaque here
+  Text<std::uint16_t> card;    // node metadata, opaque to the core
 
   static constexpr Type kType = Type::kHello;
   static void fields(auto& io, auto& hello) {
@@ -107,7 +107,7 @@ struct Hello {
   }
 };
 
-/// "I miss deltas from..to of this owner's log": to the owner, or to anybody who may have them.
+/// A request to retransmit deltas from..to of an owner's log, sent to the owner or to any member that may have them.
 struct Nack {
   Incarnation owner;
   std::uint64_t from = 0, to = 0;
@@ -117,17 +117,17 @@ struct Nack {
   bool valid() const { return from <= to; }
 };
 
-/// A delta of somebody else's log, repeated.
+/// A delta of another node's log, retransmitted in reply to a NACK.
 struct Relay {
   Incarnation owner;
   Delta delta;
 };
 
 struct Stale {
-  std::uint64_t to = 0;  // instance of the incarnation that is told
+  std::uint64_t to = 0;  // instance of the stale incarnation that receives this frame
   std::uint32_t epoch = 0;
   std::uint64_t instance = 0;
-  std::uint32_t age_ms = 0;  // since that later incarnation was heard
+  std::uint32_t age_ms = 0;  // time since the sender last heard from the newer incarnation
 
   static constexpr Type kType = Type::kStale;
   static void fields(auto& io, auto& stale) { io(stale.to, stale.epoch, stale.instance, stale.age_ms); }
@@ -143,7 +143,7 @@ struct DigestEntry {
 };
 
 struct Digest {
-  bool ask = false;  // please answer with yours
+  bool ask = false;  // requests the recipient's digest in reply
   std::vector<DigestEntry> entries;
 
   static constexpr Type kType = Type::kDigest;
@@ -156,12 +156,12 @@ struct Digest {
 
 struct Wanted {
   Incarnation owner;
-  std::uint64_t have = 0;  // sequence number; older snapshots are of no use
+  std::uint64_t have = 0;  // the requester's sequence number; older snapshots are useless to it
 
   static void fields(auto& io, auto& wanted) { io(wanted.owner, wanted.have); }
 };
 
-/// "Send me these owners' sets, as far as you have them"; answered by SNAPSHOTs, then WANTED with the same number.
+/// A request for snapshots of the listed owners' sets. The reply is SNAPSHOT messages, then WANTED with the same id.
 struct Want {
   std::uint32_t id = 0;
   std::vector<Wanted> owners;
@@ -177,7 +177,7 @@ struct WantEnd {
   static void fields(auto& io, auto& end) { io(end.id); }
 };
 
-/// A part of an owner's set at (incarnation, seq). `checksum` is the whole set's.
+/// One part of an owner's set at (incarnation, seq). `checksum` covers the whole set.
 struct Snapshot {
   Incarnation owner;
   std::uint64_t seq = 0, checksum = 0;
@@ -198,7 +198,7 @@ struct CardMessage {
   bool valid() const { return card.size() <= kCardBytesMax; }
 };
 
-/// A message of which there is nothing to say but its type.
+/// Encodes a message that consists only of its type byte.
 inline Payload encode(Type type) { return std::make_shared<const std::string>(1, static_cast<char>(type)); }
 
 template <typename Message>
@@ -215,17 +215,17 @@ bool decode(std::string_view bytes, Message& out) {
   in(out);
   if constexpr (requires { out.valid(); })
     if (!in.failed() && !out.valid()) return false;
-  return Message::kType == Type::kHello ? !in.failed() : in.ended();  // later versions may add to HELLO
+  return Message::kType == Type::kHello ? !in.failed() : in.ended();  // later versions may append fields to HELLO
 }
 
-// A delta's frame without its tips and load, and with them: the first is kept for those who missed it.
+// A delta is encoded without tips and load, and kept in that form for retransmission. with_tips() appends them.
 Payload encode(const Delta& delta);
 Payload with_tips(const Payload& delta, const Tip* tips, std::size_t count, std::uint16_t load);
 Payload encode_relay(const Incarnation& owner, std::string_view body);
 
 bool decode(std::string_view bytes, Delta& out);
 bool decode(std::string_view bytes, Relay& out);
-/// A delta without its type byte and tips, as tails keep it and RELAY carries it.
+/// Decodes a delta without its type byte, tips and load, as replicas keep it and RELAY carries it.
 bool decode_body(std::string_view body, Delta& out);
 
 }  // namespace p2pkv::gossip

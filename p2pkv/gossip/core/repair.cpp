@@ -1,4 +1,4 @@
-// Who holds what: the streams of others, and what is done about their holes.
+// Replication of members' logs: applying deltas, and repairing gaps with NACKs, snapshots and digests.
 #include <algorithm>
 #include <array>
 #include <cmath>
@@ -9,29 +9,29 @@ namespace p2pkv::gossip {
 
 namespace {
 
-constexpr double kReorderS = 0.002;   // a gap may close by itself
-constexpr double kNackAgainS = 0.008;  // at least, and two and a half round trips; grows by a fifth
-constexpr double kNackAgainMostS = 0.040;
-constexpr std::uint32_t kHearsayNacksMost = 4;
+constexpr double kReorderS = 0.002;   // wait before the first NACK, in case frames were only reordered
+constexpr double kNackRetryS = 0.008;  // minimum NACK retry interval; normally 2.5 round trips, growing by kNackGrowth
+constexpr double kNackRetryMaxS = 0.040;
+constexpr std::uint32_t kHintNacksMax = 4;
 constexpr double kNackGrowth = 1.2;
-constexpr std::uint32_t kNacksMost = 8;
+constexpr std::uint32_t kNacksMax = 8;
 constexpr std::uint64_t kNackSpan = 64;
-constexpr std::uint64_t kRepeatsMost = 32;
-constexpr double kWantAgainS = 1.0;
-constexpr std::size_t kBulkLeast = 8;
+constexpr std::uint64_t kRetransmitsMax = 32;
+constexpr double kWantRetryS = 1.0;
+constexpr std::size_t kBulkMin = 8;
 constexpr std::size_t kBulkSources = 4;
-constexpr std::size_t kServeBytes = 4U << 20U;       // per WANT, and one owner's set more
+constexpr std::size_t kServeBytes = 4U << 20U;       // snapshot bytes per WANT; the last set may exceed it
 constexpr double kServeBytesPerS = 256.0 * (1U << 20U);
 constexpr double kRefusedWaitS = 5.0;
 constexpr std::size_t kRecentMax = 256;
-constexpr std::uint32_t kHeardLatelyMs = 2'000;
-constexpr double kHelloAgainS = 0.2;
+constexpr std::uint32_t kRecentlySeenMs = 2'000;
+constexpr double kHelloRetryS = 0.2;
 
 }  // namespace
 
 void Gossip::on_delta(double now, const Incarnation& from, std::string_view source, const Payload& payload) {
   const std::uint32_t slot = slot_for(from);
-  if (slot == 0) return unknown(now, from, source);
+  if (slot == 0) return on_unknown_sender(now, from, source);
   Member& member = *members_[slot];
   if (member.state == State::kLeft) return;
   Delta delta;
@@ -40,12 +40,12 @@ void Gossip::on_delta(double now, const Incarnation& from, std::string_view sour
     return;
   }
   member.last_heard = now;
-  member.pardon_until = 0;
+  member.grace_until = 0;
   if (delta.load) member.load = *delta.load;
-  if (delta.card != member.card_number || !member.has_card) want_card(now, slot);
-  const std::uint64_t before = std::max(member.replica.seq(), member.replica.said());
-  const Outcome outcome = member.replica.hear(delta, payload, true);
-  settle(now, slot, outcome);
+  if (delta.card != member.card_number || !member.has_card) request_card(now, slot);
+  const std::uint64_t before = std::max(member.replica.seq(), member.replica.announced_seq());
+  const Outcome outcome = member.replica.receive(delta, payload, true);
+  apply_outcome(now, slot, outcome);
   if (delta.seq > before && delta.keys.count() != 0) {
     const Tip tip{tip_tag(from.node), static_cast<std::uint32_t>(delta.seq)};
     if (recent_.size() < kRecentMax)
@@ -57,26 +57,26 @@ void Gossip::on_delta(double now, const Incarnation& from, std::string_view sour
     const auto whose = slots_by_tag_.find(delta.tips[i].owner);
     if (whose == slots_by_tag_.end()) continue;
     const Replica& replica = members_[whose->second]->replica;
-    const std::uint64_t reached = std::max(replica.seq(), replica.said());
+    const std::uint64_t reached = std::max(replica.seq(), replica.announced_seq());
     const auto ahead = static_cast<std::int32_t>(delta.tips[i].seq - static_cast<std::uint32_t>(reached));
-    if (ahead > 0) heard_of(now, whose->second, reached + static_cast<std::uint32_t>(ahead));
+    if (ahead > 0) on_hint(now, whose->second, reached + static_cast<std::uint32_t>(ahead));
   }
 }
 
-/// Somebody says that a member's log reaches further than is known here: a reason to ask.
-void Gossip::heard_of(double now, std::uint32_t slot, std::uint64_t seq) {
+/// Schedules a repair after a second-hand report that a member's log has advanced beyond the local replica.
+void Gossip::on_hint(double now, std::uint32_t slot, std::uint64_t seq) {
   Member& member = *members_[slot];
   if (seq <= member.hint || member.state == State::kLeft) return;
   ++counts.tips_new;
   member.hint = seq;
   if (member.repair_at == kNever) {
     member.nacks = 0;
-    repair_from(slot, now + kReorderS);
+    schedule_repair(slot, now + kReorderS);
   }
 }
 
-/// What follows from what a message did to a member's view.
-void Gossip::settle(double now, std::uint32_t slot, const Outcome& outcome) {
+/// Updates a member's visibility and repair schedule after a message was applied to its replica.
+void Gossip::apply_outcome(double now, std::uint32_t slot, const Outcome& outcome) {
   Member& member = *members_[slot];
   if (outcome.refused) {
     ++counts.snapshots_refused;
@@ -84,18 +84,18 @@ void Gossip::settle(double now, std::uint32_t slot, const Outcome& outcome) {
   }
   if (outcome.full) {
     ++counts.over_quota;
-    complain("entries of a member are dropped: it has more of them than one may have, or than the index may hold");
+    log_error("dropped a peer's index entries: they exceed the per-peer limit or the capacity of the index");
     entries_.replace(slot, {});
   }
   if (outcome.diverged) {
     ++counts.diverged;
-    if (!member.hidden) hide(now, slot, "its set does not have the checksum that it says");
+    if (!member.hidden) hide(now, slot, "its replicated entries do not match its checksum");
   } else if (may_show(now, member)) {
     show(now, slot);
-  } else if (!member.hidden && !member.replica.proven()) {
-    hide(now, slot, "its set is not proven");
+  } else if (!member.hidden && !member.replica.verified()) {
+    hide(now, slot, "its replicated entries are not verified yet");
   }
-  if (outcome.proven && member.replica.current()) member.proven_at = now;
+  if (outcome.verified && member.replica.current()) member.verified_at = now;
   if (outcome.advanced) member.nacks = member.wants = 0;
   needs_repair(now, slot);
 }
@@ -109,10 +109,10 @@ void Gossip::needs_repair(double now, std::uint32_t slot) {
     return;
   }
   if (member.repair_at == kNever || (member.nacks == 0 && member.wants == 0 && member.repair_at > now + kReorderS))
-    repair_from(slot, now + (replica.diverged() ? 0.0 : kReorderS));
+    schedule_repair(slot, now + (replica.diverged() ? 0.0 : kReorderS));
 }
 
-void Gossip::repair_from(std::uint32_t slot, double at) {
+void Gossip::schedule_repair(std::uint32_t slot, double at) {
   members_[slot]->repair_at = at;
   repairs_.emplace(at, slot);
 }
@@ -123,31 +123,31 @@ void Gossip::repair(double now, std::uint32_t slot) {
   if (member.state == State::kLeft || leaving_) return;
   const Replica& replica = member.replica;
   Hole hole = replica.hole(member.hint);
-  const bool hearsay = !replica.diverged() && !replica.behind();
+  const bool hint_only = !replica.diverged() && !replica.behind();
   if (hole.size() == 0 && !replica.diverged()) {
     if (replica.unconfirmed() == 0) return;
     hole = {replica.unconfirmed(), replica.unconfirmed()};
   }
-  if (hearsay && (member.nacks >= kHearsayNacksMost || hole.size() > kNackSpan)) {
-    member.hint = 0;  // what the owner does not say itself in time is not worth more
+  if (hint_only && (member.nacks >= kHintNacksMax || hole.size() > kNackSpan)) {
+    member.hint = 0;  // give up on a hint that the owner has not confirmed
     return;
   }
-  if (replica.diverged() || hole.size() > kNackSpan || member.nacks >= kNacksMost) {
-    if (now - member.refused_at < kRefusedWaitS && member.wants > 4) return repair_from(slot, now + kRefusedWaitS);
+  if (replica.diverged() || hole.size() > kNackSpan || member.nacks >= kNacksMax) {
+    if (now - member.refused_at < kRefusedWaitS && member.wants > 4) return schedule_repair(slot, now + kRefusedWaitS);
     wanting_.push_back(slot);
     return;
   }
-  // What lies beyond the owner's own word needs its word, whoever else may have it.
-  std::uint32_t ask = member.nacks % 2 == 0 || hole.to > replica.said() ? slot : random_member(slot);
+  // Deltas beyond the owner's last announced number must be confirmed by the owner, so only the owner is asked.
+  std::uint32_t ask = member.nacks % 2 == 0 || hole.to > replica.announced_seq() ? slot : random_member(slot);
   if (ask == 0) ask = slot;
   ++counts.nacks_out;
   send(members_[ask]->contact, encode(Nack{member.incarnation, hole.from, hole.to}));
-  const double again = std::clamp(2.5 * members_[ask]->rtt_s, kNackAgainS, kNackAgainMostS) * std::pow(kNackGrowth, member.nacks);
-  repair_from(slot, now + again * random_.within(0.8, 1.2));
+  const double again = std::clamp(2.5 * members_[ask]->rtt_s, kNackRetryS, kNackRetryMaxS) * std::pow(kNackGrowth, member.nacks);
+  schedule_repair(slot, now + again * random_.within(0.8, 1.2));
   ++member.nacks;
 }
 
-/// Any member that is alive, with luck; 0 when there is none.
+/// Returns the slot of a random member other than `but`, preferring live ones, or 0 if there is none.
 std::uint32_t Gossip::random_member(std::uint32_t but) {
   if (slots_.empty()) return 0;
   std::uint32_t any = 0;
@@ -173,7 +173,7 @@ void Gossip::on_nack(const Incarnation& from, const Nack& nack) {
   if (nack.owner == incarnation_) {
     for (const auto& published : log_tail_) {
       if (published.seq < nack.from || published.seq > nack.to || !published.sent) continue;
-      if (repeats++ == kRepeatsMost) break;
+      if (repeats++ == kRetransmitsMax) break;
       ++counts.repeats_out;
       send(to, published.payload);
     }
@@ -192,16 +192,16 @@ void Gossip::on_nack(const Incarnation& from, const Nack& nack) {
 void Gossip::on_relay(double now, const Relay& relay, const Payload& payload) {
   const std::uint32_t slot = slot_for(relay.owner);
   if (slot == 0 || members_[slot]->state == State::kLeft) return;
-  settle(now, slot, members_[slot]->replica.hear(relay.delta, payload, false));
+  apply_outcome(now, slot, members_[slot]->replica.receive(relay.delta, payload, false));
 }
 
 // --- snapshots
 
-void Gossip::ask_snapshots(double now) {
+void Gossip::request_snapshots(double now) {
   std::vector<std::uint32_t> slots;
   slots.swap(wanting_);
-  // One or two: of the owner, then of somebody else. Many (this node has just joined): of a few others, in bulk.
-  const bool bulk = slots.size() > kBulkLeast;
+  // For a few sets, alternate between the owner and another member. For many (after joining), ask a few members in bulk.
+  const bool bulk = slots.size() > kBulkMin;
   std::array<std::uint32_t, kBulkSources> sources{};
   if (bulk)
     for (auto& source : sources) source = random_member(0);
@@ -219,7 +219,7 @@ void Gossip::ask_snapshots(double now) {
     if (want.id == 0) want.id = next_want_++;
     member.want_id = want.id;
     want.owners.push_back({member.incarnation, member.replica.seq()});
-    repair_from(slots[i], now + kWantAgainS * static_cast<double>(1U << std::min(member.wants, 3U)) * random_.within(0.8, 1.2));
+    schedule_repair(slots[i], now + kWantRetryS * static_cast<double>(1U << std::min(member.wants, 3U)) * random_.within(0.8, 1.2));
     ++member.wants;
   }
   for (const auto& [ask, want] : asked) {
@@ -255,7 +255,7 @@ bool Gossip::serve(const Wanted& wanted, ContactId to, std::size_t& bytes) {
     const std::uint32_t slot = slot_for(wanted.owner);
     if (slot == 0 || members_[slot]->state == State::kLeft) return false;
     const Replica& replica = members_[slot]->replica;
-    if (!replica.proven() || replica.seq() < wanted.have || replica.seq() == 0) return false;
+    if (!replica.verified() || replica.seq() < wanted.have || replica.seq() == 0) return false;
     entries_.list(slot, by_tier);
     part.seq = replica.seq();
     part.checksum = entries_.checksum(slot);
@@ -284,11 +284,11 @@ void Gossip::on_snapshot(double now, const Snapshot& part, const Payload& payloa
   Member& member = *members_[slot];
   const Outcome outcome = member.replica.install(part, payload);
   if (outcome.advanced) ++counts.snapshots_in;
-  if (member.replica.assembling()) repair_from(slot, now + kWantAgainS);  // it is coming: ask nobody else
-  settle(now, slot, outcome);
+  if (member.replica.assembling()) schedule_repair(slot, now + kWantRetryS);  // parts are still arriving; delay the retry
+  apply_outcome(now, slot, outcome);
 }
 
-/// The answer to a WANT is over: what it did not bring is asked for again.
+/// Handles the end of the reply to a WANT by scheduling retries for the sets that are still missing.
 void Gossip::on_wanted(double now, std::uint32_t id) {
   std::vector<std::uint32_t> left;
   bool moved = false;
@@ -303,7 +303,7 @@ void Gossip::on_wanted(double now, std::uint32_t id) {
   for (const std::uint32_t slot : left) {
     Member& member = *members_[slot];
     if (moved) member.wants = 1;
-    repair_from(slot, now + (moved ? 0.0 : 0.05 * static_cast<double>(1U << std::min(member.wants, 6U))));
+    schedule_repair(slot, now + (moved ? 0.0 : 0.05 * static_cast<double>(1U << std::min(member.wants, 6U))));
   }
 }
 
@@ -329,11 +329,11 @@ void Gossip::on_digest(double now, const Incarnation& from, const Digest& digest
     const std::uint32_t slot = slot_of(entry.incarnation.node);
     if (slot != 0 && members_[slot]->incarnation == entry.incarnation) {
       const Replica& replica = members_[slot]->replica;
-      if (entry.seq > std::max(replica.seq(), replica.said())) heard_of(now, slot, entry.seq);
+      if (entry.seq > std::max(replica.seq(), replica.announced_seq())) on_hint(now, slot, entry.seq);
     } else if (slot == 0 || members_[slot]->incarnation.epoch < entry.incarnation.epoch) {
       const ContactId id = learn(now, entry.address);
-      if (id != kNoContact && entry.age_ms < kHeardLatelyMs && now - contacts_[id].sent_at > kHelloAgainS) {
-        // Somebody has just heard it: worth a HELLO before its turn (a partition heals as fast as this spreads).
+      if (id != kNoContact && entry.age_ms < kRecentlySeenMs && now - contacts_[id].sent_at > kHelloRetryS) {
+        // Another member has just seen this node, so send HELLO early. This is what heals partitions quickly.
         contacts_[id].next_at = std::min(contacts_[id].next_at, now);
         contacts_[id].failures = std::min(contacts_[id].failures, 1U);
       }

@@ -13,33 +13,33 @@ Hole Replica::hole(std::uint64_t known) const {
     if (item.first > next) return {next, item.first - 1};
     next = item.first + 1;
   }
-  return {next, std::max(known, said_seq_)};
+  return {next, std::max(known, announced_seq_)};
 }
 
-Outcome Replica::hear(const Delta& delta, const Payload& holder, bool direct) {
+Outcome Replica::receive(const Delta& delta, const Payload& holder, bool direct) {
   Outcome out;
-  heard_ |= direct;
+  owner_seen_ |= direct;
   if (delta.seq < seq_) return out;
   if (delta.seq == seq_) {
     if (direct && !diverged_) {
-      if (delta.seq >= said_seq_) {
-        said_seq_ = delta.seq;
-        said_checksum_ = delta.checksum;
+      if (delta.seq >= announced_seq_) {
+        announced_seq_ = delta.seq;
+        announced_checksum_ = delta.checksum;
       }
       compare(delta.checksum, out);
     }
     return out;
   }
-  if (direct && delta.seq > said_seq_) {
-    said_seq_ = delta.seq;
-    said_checksum_ = delta.checksum;
-    if (assembly_ && assembly_->missing == 0 && assembly_->seq <= said_seq_) {
+  if (direct && delta.seq > announced_seq_) {
+    announced_seq_ = delta.seq;
+    announced_checksum_ = delta.checksum;
+    if (assembly_ && assembly_->missing == 0 && assembly_->seq <= announced_seq_) {
       finish(out);
       if (delta.seq <= seq_) return out;
     }
   }
   if (delta.keys.count() == 0) {
-    if (!diverged_ && !held_.empty()) advance(out);  // what others repeated may reach the point just named
+    if (!diverged_ && !held_.empty()) advance(out);  // this heartbeat may confirm buffered relayed deltas
     return out;
   }
   if (direct && !diverged_ && delta.seq == seq_ + 1) {
@@ -50,7 +50,7 @@ Outcome Replica::hear(const Delta& delta, const Payload& holder, bool direct) {
   }
   auto [at, added] = held_.try_emplace(delta.seq, Held{holder, delta.body, direct});
   if (!added && direct) at->second = Held{holder, delta.body, true};
-  while (held_.size() > kHeldMax) held_.erase(held_.begin());  // a snapshot will have the oldest
+  while (held_.size() > kHeldMax) held_.erase(held_.begin());  // a snapshot will cover the dropped deltas
   if (!diverged_) advance(out);
   return out;
 }
@@ -61,7 +61,7 @@ bool Replica::apply(const Delta& delta, const Payload& holder, Outcome& out) {
       out.full = true;
   if (entries_.count(slot_) > entries_max_) out.refused = out.full = true;
   seq_ = delta.seq;
-  proven_ = false;
+  verified_ = false;
   out.advanced = true;
   if (out.full) {
     diverged_ = out.diverged = true;
@@ -69,32 +69,32 @@ bool Replica::apply(const Delta& delta, const Payload& holder, Outcome& out) {
   }
   if (tail_.size() == kTail) tail_.erase(tail_.begin());
   tail_.push_back({seq_, holder, delta.body});
-  if (assembly_ && assembly_->seq <= seq_) assembly_.reset();  // overtaken by the deltas themselves
+  if (assembly_ && assembly_->seq <= seq_) assembly_.reset();  // the deltas have made the snapshot obsolete
   return true;
 }
 
 void Replica::compare(std::uint64_t checksum, Outcome& out) {
   if (entries_.checksum(slot_) == checksum) {
-    proven_ = out.proven = true;
+    verified_ = out.verified = true;
   } else {
     diverged_ = out.diverged = true;
-    proven_ = false;
+    verified_ = false;
   }
 }
 
-/// Rule 2: go on with what is held, as far as it reaches a point that the owner has named.
+/// Applies buffered deltas up to the last consecutive one that the owner has confirmed (rule 2).
 void Replica::advance(Outcome& out) {
   std::uint64_t next = seq_ + 1, until = 0;
   for (const auto& [seq, item] : held_) {
     if (seq != next++) break;
-    if (item.direct || seq == said_seq_) until = seq;
+    if (item.direct || seq == announced_seq_) until = seq;
   }
   while (seq_ < until && !diverged_) {
     auto item = held_.extract(held_.begin()).mapped();
     Delta delta;
     if (!decode_body(item.body, delta) || !apply(delta, item.holder, out)) break;
-    if (seq_ == said_seq_)
-      compare(said_checksum_, out);
+    if (seq_ == announced_seq_)
+      compare(announced_checksum_, out);
     else if (item.direct)
       compare(delta.checksum, out);
   }
@@ -106,44 +106,44 @@ void Replica::drop_held() {
 
 Outcome Replica::install(const Snapshot& part, const Payload& holder) {
   Outcome out;
-  if (part.seq < seq_ || (part.seq == seq_ && proven())) return out;
+  if (part.seq < seq_ || (part.seq == seq_ && verified())) return out;
   if (!assembly_ || assembly_->seq != part.seq || assembly_->checksum != part.checksum ||
-      assembly_->there.size() != part.parts) {
-    if (assembly_ && part.seq < assembly_->seq) return out;  // a straggler of an older one
+      assembly_->received.size() != part.parts) {
+    if (assembly_ && part.seq < assembly_->seq) return out;  // a late part of an older snapshot
     assembly_ = std::make_unique<Assembly>();
     assembly_->seq = part.seq;
     assembly_->checksum = part.checksum;
-    assembly_->there.assign(part.parts, false);
+    assembly_->received.assign(part.parts, false);
     assembly_->missing = part.parts;
   }
-  Assembly& made = *assembly_;
-  if (made.there[part.part]) return out;
-  made.there[part.part] = true;
-  --made.missing;
-  made.holders.push_back(holder);
+  Assembly& assembly = *assembly_;
+  if (assembly.received[part.part]) return out;
+  assembly.received[part.part] = true;
+  --assembly.missing;
+  assembly.holders.push_back(holder);
   for (std::uint32_t tier = 1; tier < kTiers; ++tier) {
     const auto& group = part.keys[tier];
     if (group.count == 0) continue;
-    made.groups.push_back({tier, group.data, group.count});
-    made.keys += group.count;
+    assembly.groups.push_back({tier, group.data, group.count});
+    assembly.keys += group.count;
     const index::Keys keys(group.data, group.count);
-    for (std::size_t i = 0; i < group.count; ++i) made.sum ^= index::entry_checksum(keys[i], tier);
+    for (std::size_t i = 0; i < group.count; ++i) assembly.sum ^= index::entry_checksum(keys[i], tier);
   }
-  if (made.keys > entries_max_) {
+  if (assembly.keys > entries_max_) {
     assembly_.reset();
     out.refused = true;
     return out;
   }
-  if (made.missing != 0) return out;
-  if (made.seq > said_seq_ && proven() && entries_.count(slot_) != 0) return out;  // what is shown stays until the owner speaks
+  if (assembly.missing != 0) return out;
+  if (assembly.seq > announced_seq_ && verified() && entries_.count(slot_) != 0) return out;  // keep verified entries until the owner confirms
   finish(out);
   return out;
 }
 
-/// A whole snapshot takes the view's place.
+/// Verifies a fully assembled snapshot and replaces the replica's entries with it.
 void Replica::finish(Outcome& out) {
   const auto whole = std::move(assembly_);
-  if (whole->sum != whole->checksum || (whole->seq == said_seq_ && whole->checksum != said_checksum_)) {
+  if (whole->sum != whole->checksum || (whole->seq == announced_seq_ && whole->checksum != announced_checksum_)) {
     out.refused = true;
     return;
   }
@@ -154,8 +154,8 @@ void Replica::finish(Outcome& out) {
   seq_ = whole->seq;
   tail_.clear();
   out.advanced = true;
-  diverged_ = out.diverged = entries_.checksum(slot_) != whole->checksum;  // the same key twice
-  proven_ = out.proven = !diverged_ && seq_ == said_seq_;
+  diverged_ = out.diverged = entries_.checksum(slot_) != whole->checksum;  // differs if the snapshot repeats a key
+  verified_ = out.verified = !diverged_ && seq_ == announced_seq_;
   if (diverged_) return;
   drop_held();
   advance(out);

@@ -1,15 +1,15 @@
-// One owner's log as another node keeps it, for one incarnation of the owner.
+// A local replica of the entries of one owner incarnation, built from the owner's log.
 //
-//  1. The owner's set is empty at sequence number 0; every delta with keys raises the number by one and says the checksum
-//     of the set after it. A delta without keys repeats number and checksum.
-//  2. The view moves only to points that the owner itself has named: a delta from somebody else (a RELAY) waits until
-//     those behind it reach one that came from the owner, and the checksum there must be the owner's.
-//  3. A wrong checksum: the view is void (DIVERGED) until a snapshot replaces it.
-//  4. A snapshot may come from anybody. It counts only when all parts are there, they have the checksum that it says, and
-//     the owner has said nothing else of that point; and it is not shown before the owner has said that checksum, or a
-//     later one that the set has after the deltas that follow.
+//  1. The set is empty at sequence number 0. Each delta with keys increments the number and carries the checksum of the
+//     resulting set. A delta without keys repeats the current number and checksum.
+//  2. The replica advances only to sequence numbers that the owner itself announced. A relayed delta is buffered until
+//     the sequence reaches such a number, and the checksum there must match the owner's.
+//  3. After a checksum mismatch the replica is DIVERGED, and unusable until a snapshot replaces it.
+//  4. Any member may send a snapshot. It is accepted only if it is complete, matches its own checksum, and does not
+//     contradict the owner. It is not verified until the owner has announced that checksum, or a later one that matches
+//     after the following deltas.
 //
-// Pure: no clock, no messages sent. Writes one slot of the entries. Everything held is bounded.
+// Uses no clock and sends nothing. Writes to one slot of the entries. All buffers are bounded.
 #pragma once
 
 #include <cstdint>
@@ -23,16 +23,16 @@
 
 namespace p2pkv::gossip {
 
-/// What a message did to a replica.
+/// The effect of a message on a replica.
 struct Outcome {
-  bool advanced = false;  // the view has moved
-  bool proven = false;    // it is at a point that the owner has just named, or has been moved to one
-  bool diverged = false;  // the owner has another set
-  bool refused = false;   // a snapshot whose checksum lies, or more than an owner may have
-  bool full = false;      // the entries have no room
+  bool advanced = false;  // the replica moved to a new sequence number
+  bool verified = false;    // the replica matched a checksum that the owner announced
+  bool diverged = false;  // the replica differs from the owner's set
+  bool refused = false;   // a snapshot had a wrong checksum, or the owner exceeded its entry limit
+  bool full = false;      // the entries could not be stored
 };
 
-/// Missing sequence numbers; none when `to` < `from`.
+/// An inclusive range of missing sequence numbers. It is empty if `to` < `from`.
 struct Hole {
   std::uint64_t from = 1, to = 0;
   std::uint64_t size() const { return to < from ? 0 : to - from + 1; }
@@ -46,29 +46,29 @@ class Replica {
   Replica(index::Entries& entries, std::uint32_t slot, std::size_t entries_max)
       : entries_(entries), slot_(slot), entries_max_(entries_max) {}
 
-  /// Where the view stands.
+  /// Returns the sequence number of the last applied delta or snapshot.
   std::uint64_t seq() const { return seq_; }
-  /// The furthest point that the owner has named.
-  std::uint64_t said() const { return said_seq_; }
-  /// The view is the owner's set at seq(), by the owner's own word.
-  bool proven() const { return proven_ && !diverged_; }
+  /// Returns the highest sequence number that the owner itself has announced.
+  std::uint64_t announced_seq() const { return announced_seq_; }
+  /// Returns whether the replica matches the checksum that the owner announced for seq().
+  bool verified() const { return verified_ && !diverged_; }
   bool diverged() const { return diverged_; }
-  /// At the furthest point that the owner has named. It has named none before its first delta, not even the empty set.
-  bool current() const { return heard_ && proven() && seq_ == said_seq_; }
-  /// The last of the deltas that only others have repeated: the view waits for the owner's word. 0: it does not.
-  std::uint64_t unconfirmed() const { return held_.empty() || held_.rbegin()->first <= said_seq_ ? 0 : held_.rbegin()->first; }
-  /// Deltas are missing, by the owner's own word.
-  bool behind() const { return said_seq_ > seq_; }
-  /// The first deltas that are missing, when the log is known to reach `known`.
+  /// Returns whether the replica is verified at the owner's latest announced number. False until the owner's first delta.
+  bool current() const { return owner_seen_ && verified() && seq_ == announced_seq_; }
+  /// Returns the number of the last relayed delta that awaits the owner's confirmation, or 0 if there is none.
+  std::uint64_t unconfirmed() const { return held_.empty() || held_.rbegin()->first <= announced_seq_ ? 0 : held_.rbegin()->first; }
+  /// Returns whether the owner has announced deltas that are not applied yet.
+  bool behind() const { return announced_seq_ > seq_; }
+  /// Returns the first range of missing deltas, given that the log reaches at least `known`.
   Hole hole(std::uint64_t known) const;
 
-  /// `direct`: from the owner itself. `holder` keeps the bytes that the delta's views point into.
-  Outcome hear(const Delta& delta, const Payload& holder, bool direct);
+  /// Applies or buffers a delta. `direct`: the owner sent it. `holder` owns the bytes that the delta points into.
+  Outcome receive(const Delta& delta, const Payload& holder, bool direct);
   Outcome install(const Snapshot& part, const Payload& holder);
-  /// A snapshot is on its way.
+  /// Returns whether a snapshot has been partly received.
   bool assembling() const { return assembly_ != nullptr && assembly_->missing != 0; }
 
-  /// The body of a delta that was applied a moment ago; empty when it is not kept.
+  /// Returns the body of a recently applied delta for relaying, or an empty view if it is no longer kept.
   std::string_view tail(std::uint64_t seq) const;
 
  private:
@@ -84,7 +84,7 @@ class Replica {
   };
   struct Assembly {
     std::uint64_t seq, checksum;
-    std::vector<bool> there;
+    std::vector<bool> received;
     std::size_t missing;
     std::vector<index::TierKeys> groups;
     std::vector<Payload> holders;
@@ -100,12 +100,12 @@ class Replica {
 
   index::Entries& entries_;
   std::uint32_t slot_;
-  bool heard_ = false;  // the owner itself
-  bool proven_ = true;  // the empty set at 0
+  bool owner_seen_ = false;  // a delta has arrived directly from the owner
+  bool verified_ = true;  // the set is known to be empty at sequence number 0
   bool diverged_ = false;
   std::uint64_t seq_ = 0;
-  std::uint64_t said_seq_ = 0;
-  std::uint64_t said_checksum_ = 0;
+  std::uint64_t announced_seq_ = 0;
+  std::uint64_t announced_checksum_ = 0;
   std::size_t entries_max_;
   std::map<std::uint64_t, Held> held_;
   std::vector<Kept> tail_;

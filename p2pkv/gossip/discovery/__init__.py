@@ -1,4 +1,8 @@
-"""Where seeds come from: the configuration, DNS, multicast. All at once; see :mod:`.base` for the contract."""
+"""Discovers seed nodes, through which a node joins the cluster. Seeds come from static addresses and DNS (:mod:`.dns`),
+or from multicast DNS (:mod:`.zeroconf`).
+
+All configured discovery sources run concurrently. :mod:`.base` defines their interface.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,14 @@ __all__ = ["Discovery", "NamedSeeds", "ZeroconfSeeds", "from_settings"]
 def from_settings(
     settings: Peer, *, cell: str, node: int, address: Address, alone: Callable[[], bool]
 ) -> list[Discovery]:
-    """The sources that a configuration asks for. ``address``: what is announced; ``alone``: whether nobody else is
-    known, so that it is worth looking often.
+    """Create the seed discovery sources that the peer settings enable.
+
+    Args:
+        address: this node's address, which is announced over zeroconf.
+        alone: callback that returns True if this node has no live peers. DNS is polled more often in that case.
 
     Raises:
-        ConfigError: a seed is not ``host:port``.
+        ConfigError: a seed address is not of the form ``host:port``.
     """
     sources: list[Discovery] = []
     if settings.seeds:

@@ -1,4 +1,6 @@
-"""Discovery finds *seeds*: addresses worth dialing. It never says who is alive; only the peer itself does."""
+"""The interface for discovering seed nodes. A seed is only an address through which this node tries to join the
+cluster. Discovery never decides which nodes are alive.
+"""
 
 from __future__ import annotations
 
@@ -8,21 +10,21 @@ from typing import Final, Protocol
 from p2pkv.wire.peer import Address
 
 SEEDS_MAX: Final = 1_024
-"""Addresses taken from one source."""
+"""Maximum number of seed addresses accepted from one discovery source."""
 
 Found = Callable[[list[Address]], None]
-"""Gets everything that a source names now, in place of what it named before."""
+"""Callback that receives a discovery source's complete current seed list, replacing the previous list."""
 
 
 class Discovery(Protocol):
-    """One way of finding seeds. Used from the event loop's thread only.
+    """A source of seed addresses. Used only on the event loop's thread.
 
-    Implementors: :meth:`start` returns quickly and keeps looking in the background; a failure to look is logged and
-    retried, and what was found before stays; :meth:`stop` ends every task and socket. Secrets are never published.
+    :meth:`start` must return quickly and continue in the background. A failed lookup is logged and retried, and earlier
+    results stay valid. :meth:`stop` must end every task and close every socket. A source never publishes secrets.
     """
 
     async def start(self, found: Found) -> None:
-        """Begin to look; call ``found`` whenever what is named changes."""
+        """Start discovery, and call ``found`` whenever the list of seeds changes."""
 
     async def stop(self) -> None:
-        """Stop looking."""
+        """Stop discovery and release its tasks and sockets."""

@@ -1,8 +1,12 @@
-"""Seeds that the configuration names: IP addresses, every A and AAAA record of, say, a headless Service
-(``p2pkv.default.svc:7841``), or every SRV record (``_peers._udp.p2pkv.default.svc``), which names ports as well.
+"""Discovers seed nodes from the addresses and DNS names in the configuration.
 
-A node that is alone looks up again soon. One that has met others learns of newcomers from them, and a look-up of a
-cluster's short names is a dozen queries: so it looks up seldom.
+An entry can be an IP address, a hostname or an SRV name. A hostname, such as the headless Service
+``p2pkv.default.svc:7841``, yields all of its A and AAAA records. An SRV name, such as
+``_peers._udp.p2pkv.default.svc``, also yields the ports.
+
+A node without live peers repeats its DNS lookups often. A node with live peers repeats them rarely, because it learns
+of new members through gossip. Lookups are also costly: resolving a short name in a Kubernetes cluster can take a dozen
+queries.
 """
 
 from __future__ import annotations
@@ -15,39 +19,43 @@ from time import monotonic
 from typing import Final
 
 from p2pkv.config import parse_address
-from p2pkv.gossip import net
 from p2pkv.gossip.discovery.base import SEEDS_MAX, Found
+from p2pkv.gossip.net import sockets
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.wire.peer import Address
 
 ALONE_S: Final = 10.0
-"""A headless Service's records change as pods come and go; cluster DNS caches them for 5 to 30 s anyway."""
+"""Seconds between seed lookups while no peer is alive. Cluster DNS caches records for 5 to 30 s anyway."""
 SETTLED_S: Final = 300.0
-"""While others are known. What it still finds: a half of the cell that this one has never heard of."""
-LOOK_S: Final = 1.0
-"""How soon a node notices that it is alone."""
+"""Interval in seconds between DNS lookups of seed nodes while this node has live peers. These lookups only serve to
+merge groups of nodes that started without discovering each other.
+"""
+POLL_INTERVAL_S: Final = 1.0
+"""Seconds between checks for whether the next seed lookup is due."""
 LOOKUP_S: Final = 5.0
 FAILURES: Final = 3
-"""Look-ups of a lonely node that fail before it is a warning: the first pod of a cell finds nobody."""
+"""Number of consecutive failed DNS lookups of a seed name between warnings, while this node has no live peers. A few
+failures are normal when the first pod of a cell starts.
+"""
 TARGETS_MAX: Final = 16
-"""Names of SRV records that are looked up one by one, where the answer does not bring their addresses along."""
+"""Maximum number of SRV targets to resolve individually when the DNS response does not include their addresses."""
 
 log = logging.getLogger("p2pkv.gossip.dns")
 
 
 async def resolve(address: Address) -> list[Address]:
-    """IP addresses behind a name, by the system's resolver."""
-    hosts = {str(info[4][0]) for info in await net.resolve(address)}
+    """Resolve a hostname to all its IP addresses with the system resolver."""
+    hosts = {str(info[4][0]) for info in await sockets.resolve(address)}
     return [Address(host, address.port) for host in sorted(hosts)]
 
 
 async def resolve_services(name: str) -> list[Address]:
-    """Addresses and ports behind an SRV name (RFC 2782), by the system's name servers. Weights do not matter.
+    """Resolve an SRV name (RFC 2782) to IP addresses and ports with the system's DNS servers, ignoring weights.
 
     Raises:
-        OSError: there are none.
+        OSError: the lookup fails or yields no address.
     """
-    from dns.asyncresolver import Resolver  # takes 60 ms: only where it is wanted
+    from dns.asyncresolver import Resolver  # imported lazily because it takes 60 ms
     from dns.exception import DNSException
     from dns.rdatatype import AAAA, A
     from dns.resolver import NXDOMAIN
@@ -55,35 +63,36 @@ async def resolve_services(name: str) -> list[Address]:
     try:
         answer = await Resolver().resolve(name, "SRV", search=True, lifetime=LOOKUP_S)
     except NXDOMAIN as error:
-        raise OSError(f"there is no {name}") from error
+        raise OSError(f"DNS name {name} does not exist") from error
     except DNSException as error:
         raise OSError(str(error) or type(error).__name__) from error
-    # Cluster DNS sends the targets' addresses along: a cell of a thousand is one query then, not a thousand.
-    along: dict[str, list[str]] = {}
+    # Cluster DNS includes the targets' addresses in the response, so even a large cell needs only one query.
+    additional: dict[str, list[str]] = {}
     for records in answer.response.additional:
         if records.rdtype in (A, AAAA):
-            along.setdefault(records.name.to_text(omit_final_dot=True), []).extend(r.address for r in records)
+            additional.setdefault(records.name.to_text(omit_final_dot=True), []).extend(r.address for r in records)
     targets = [Address(record.target.to_text(omit_final_dot=True), int(record.port)) for record in answer]
-    found = {(host, target.port) for target in targets for host in along.get(target.host, ())}
-    unknown = [target for target in targets if target.host not in along]
+    found = {(host, target.port) for target in targets for host in additional.get(target.host, ())}
+    unknown = [target for target in targets if target.host not in additional]
     for addresses in await asyncio.gather(*map(resolve, unknown[:TARGETS_MAX]), return_exceptions=True):
         if not isinstance(addresses, BaseException):
             found.update((address.host, address.port) for address in addresses)
     if not found:
-        raise OSError(f"none of the targets of {name} has an address")
+        raise OSError(f"no target of SRV record {name} has an IP address")
     return [Address(host, port) for host, port in sorted(found)]
 
 
 class NamedSeeds:
-    """Looks names up again and again; keeps what was last found behind a name while looking it up fails.
+    """A seed discovery source that resolves the configured DNS names periodically. If a lookup fails, the previous
+    result is kept.
 
     Args:
-        names: each ``host:port``, or ``_service._proto.name``.
-        key: the setting that the names are from.
-        alone: whether this node knows no other that is alive.
+        names: the names to resolve, each of the form ``host:port`` or ``_service._proto.name``.
+        key: name of the configuration setting that lists the names, for use in messages.
+        alone: callback that returns True if this node has no live peers.
 
     Raises:
-        ConfigError: a name is neither.
+        ConfigError: a name is neither ``host:port`` nor an SRV name.
     """
 
     def __init__(self, names: Iterable[str], *, key: str, alone: Callable[[], bool]) -> None:
@@ -98,23 +107,23 @@ class NamedSeeds:
         self._tasks = Tasks()
 
     async def start(self, found: Found) -> None:
-        """Name the IP addresses at once, and begin to look up the others in a task of its own."""
-        self._answers = {name: [at] for name, at in self._names.items() if at is not None and net.numeric(at)}
+        """Report the seeds given as IP addresses immediately, and start resolving the names in the background."""
+        self._answers = {name: [at] for name, at in self._names.items() if at is not None and sockets.numeric(at)}
         if self._answers:
-            found(self._known())
+            found(self._seeds())
         self._tasks.start(self._run(found), "p2pkv-named-seeds")
 
     async def stop(self) -> None:
-        """End the task."""
+        """Stop the periodic DNS lookups."""
         await self._tasks.stop()
 
     async def _run(self, found: Found) -> None:
         while True:
             await asyncio.gather(*(self._look_up(name, found) for name in self._names))
             looked_at = monotonic()
-            settled_s = SETTLED_S * random.uniform(0.75, 1.25)  # not the whole cell in the same second
+            settled_s = SETTLED_S * random.uniform(0.75, 1.25)  # jitter spreads the cell's queries over time
             while monotonic() - looked_at < (ALONE_S if self._alone() else settled_s):
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _look_up(self, name: str, found: Found) -> None:
         address = self._names[name]
@@ -123,18 +132,18 @@ class NamedSeeds:
                 answer = await (resolve_services(name) if address is None else resolve(address))
         except OSError as error:
             self._failures[name] += 1
-            # Of a node that is alone every half minute's: it may wait for others, or for ever.
-            loud = self._alone() and self._failures[name] % FAILURES == 0
-            level = logging.WARNING if loud else logging.INFO if self._failures[name] == 1 else logging.DEBUG
+            # Without peers, warn every 30 s: the others may still be starting, or the name may be wrong.
+            warn = self._alone() and self._failures[name] % FAILURES == 0
+            level = logging.WARNING if warn else logging.INFO if self._failures[name] == 1 else logging.DEBUG
             log.log(
-                level, "cannot look up the seeds behind %s: %s. Is the name right (%s), and is anybody there yet?",
-                name, str(error) or "no answer in time", self._key,
+                level, "cannot resolve seed name %s: %s. Check %s, and that at least one agent is running.",
+                name, str(error) or "timed out", self._key,
             )  # fmt: skip
             return
         self._failures[name] = 0
         if answer != self._answers.get(name):
             self._answers[name] = answer
-            found(self._known())
+            found(self._seeds())
 
-    def _known(self) -> list[Address]:
+    def _seeds(self) -> list[Address]:
         return list(dict.fromkeys(seed for answer in self._answers.values() for seed in answer))[:SEEDS_MAX]

@@ -1,7 +1,7 @@
-"""Seeds on the LAN by multicast DNS (zeroconf), where multicast works: most Kubernetes networks drop it.
+"""Seed discovery on a LAN through multicast DNS (zeroconf). Most Kubernetes networks drop multicast.
 
-Published: the cell's name, the peer port, the node id. Never secrets: everybody on the LAN reads it.
-The zeroconf package is imported when discovery starts, not before.
+Announcements contain the cell's name, the peer port and the node id. The whole LAN can read them, so they never contain
+secrets. The zeroconf package is imported only when discovery starts.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ if TYPE_CHECKING:
 SERVICE: Final = "_p2pkv._tcp.local."
 RESOLVE_MS: Final = 3_000
 RESOLVES_MAX: Final = 32
-"""Look-ups of announced names at the same time: a flood of announcements does not become a flood of tasks."""
+"""Maximum number of concurrent zeroconf lookups. The limit keeps a flood of announcements from creating an unbounded
+number of tasks.
+"""
 
 log = logging.getLogger("p2pkv.gossip.zeroconf")
 
 
 class ZeroconfSeeds:
-    """Announces this agent and browses for others of its cell.
+    """A seed discovery source that announces this agent over zeroconf and browses for other agents of the same cell.
 
     Args:
-        cell: only agents that announce the same cell are named.
-        node: own node id; own announcements are not named.
-        address: what is announced: an IP address (or a name that resolves to one) and the peer port.
+        cell: name of this agent's cell. Only agents that announce the same cell name become seeds.
+        node: this node's id, used to ignore the node's own announcement.
+        address: the host (an IP address or a hostname) and the peer port to announce.
     """
 
     def __init__(self, *, cell: str, node: NodeId, address: Address) -> None:
@@ -49,10 +51,10 @@ class ZeroconfSeeds:
         self._found: Found
 
     async def start(self, found: Found) -> None:
-        """Announce and browse, in the background.
+        """Start announcing this agent over zeroconf and browsing for other agents. Both continue in the background.
 
         Raises:
-            ConfigError: the address cannot be announced.
+            ConfigError: this agent's address cannot be announced.
         """
         from zeroconf import ServiceInfo
         from zeroconf.asyncio import AsyncZeroconf
@@ -64,25 +66,27 @@ class ZeroconfSeeds:
         except OSError as error:
             raise ConfigError(
                 "zeroconf cannot use the network", hosts=hosts, reason=str(error),
-                hint="Multicast is not available there: use peer.seeds or peer.dns.",
+                hint="Multicast is not available on this network. Use peer.seeds or peer.dns instead.",
             ) from error  # fmt: skip
         info = ServiceInfo(
             SERVICE, f"{self._node}.{SERVICE}", port=self._address.port, parsed_addresses=hosts,
             properties={"cell": self._cell, "node": str(self._node)}, server=f"p2pkv-{self._node}.local.",
         )  # fmt: skip
-        # Probing for a name conflict takes about 1.7 s: not the start's business.
+        # Probing for a name conflict takes about 1.7 s, which must not delay startup.
         self._tasks.start(self._register(self._zeroconf, info), "p2pkv-zeroconf-register")
         await self._zeroconf.async_add_service_listener(SERVICE, cast(Any, self))
 
     async def stop(self) -> None:
-        """Withdraw the announcement and close the sockets."""
+        """Withdraw this agent's zeroconf announcement and close the multicast sockets."""
         await self._tasks.stop()
         if self._zeroconf is not None:
             await self._zeroconf.async_close()
             self._zeroconf = None
 
     async def _hosts(self) -> list[str]:
-        """The IP addresses to announce: what the name resolves to, or all of this machine's for a wildcard."""
+        """Return the IP addresses to announce over zeroconf. These are the addresses that the configured host resolves
+        to, or up to four local addresses if the host is a wildcard such as 0.0.0.0.
+        """
         host = self._address.host
         if host in WILDCARDS:
             import ifaddr  # comes with zeroconf
@@ -102,41 +106,43 @@ class ZeroconfSeeds:
     async def _register(self, zeroconf: AsyncZeroconf, info: ServiceInfo) -> None:
         try:
             await (await zeroconf.async_register_service(info))
-        except Exception as error:  # the package raises many kinds; discovery must not take the agent along
+        except Exception as error:  # zeroconf raises many exception types, and none may crash the agent
             log.warning("cannot announce this agent by zeroconf: %s", error)
 
-    # --- what the package calls
+    # --- callbacks from the zeroconf package
 
     def add_service(self, zeroconf: Zeroconf, kind: str, name: str) -> None:
-        """Somebody announces themselves."""
+        """Start resolving a new or updated zeroconf announcement."""
         if len(self._tasks) < RESOLVES_MAX:
             self._tasks.start(self._look_up(zeroconf, name), "p2pkv-zeroconf-resolve")
 
     update_service = add_service
 
     def remove_service(self, zeroconf: Zeroconf, kind: str, name: str) -> None:
-        """Somebody has withdrawn their announcement, or it has run out."""
+        """Remove the seeds of a zeroconf announcement that was withdrawn or has expired."""
         if self._seen.pop(name, None):
-            self._name_all()
+            self._report_seeds()
 
     async def _look_up(self, zeroconf: Zeroconf, name: str) -> None:
         try:
             info = await zeroconf.async_get_service_info(SERVICE, name, RESOLVE_MS)
-        except Exception as error:  # malformed announcements of others
-            log.debug("cannot resolve %s: %s", name, error)
+        except Exception as error:  # other hosts may send malformed announcements
+            log.debug("cannot resolve zeroconf service %s: %s", name, error)
             return
         if info is None:
             return
         addresses = self.accept(info.properties, info.parsed_addresses(), info.port)
         if addresses and (name in self._seen or len(self._seen) < SEEDS_MAX) and self._seen.get(name) != addresses:
             self._seen[name] = addresses
-            self._name_all()
+            self._report_seeds()
 
     def accept(self, properties: dict[bytes, bytes | None], hosts: list[str], port: int | None) -> tuple[Address, ...]:
-        """The addresses of an announcement: none if it is our own, of another cell, or not an agent's."""
+        """Return the seed addresses in a zeroconf announcement. Return an empty tuple if the announcement comes from
+        this node or from a different cell.
+        """
         if properties.get(b"cell") != self._cell.encode() or properties.get(b"node") == str(self._node).encode():
             return ()
         return tuple(Address(host, port) for host in hosts[:4]) if port else ()
 
-    def _name_all(self) -> None:
+    def _report_seeds(self) -> None:
         self._found([address for addresses in self._seen.values() for address in addresses][:SEEDS_MAX])

@@ -1,4 +1,4 @@
-// Python's view of the simulator. Types and meaning are documented in p2pkv/gossip/_gossip.pyi.
+// Python bindings for the simulator. p2pkv/gossip/_gossip.pyi documents the interface.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/vector.h>

@@ -1,20 +1,20 @@
-// Everything that can go wrong in a small cell, at random; and the silence after it, in which all must come right.
+// Random fault injection in a small cell, followed by a fault-free period in which the cell must converge.
 #include "node.hpp"
 #include "simulation.hpp"
 
 namespace p2pkv::sim {
 
-/// What an incarnation said, in its order, said again to one node over some seconds: as by somebody who has recorded it.
-/// Only what the node had, or had in an earlier incarnation: frames that are held back and let through later are merely late.
-void Simulation::replay_something() {
+/// Replays one incarnation's recorded frames, in order, to a random node over a few seconds. Frames that the node missed
+/// while receiving from that incarnation are skipped, because delivering those would be a delay and not a replay.
+void Simulation::replay_recorded() {
   if (recorded_.empty()) return;
   const Incarnation incarnation = flights_[recorded_[random_.below(recorded_.size())]].from;
   const auto to = static_cast<std::uint32_t>(random_.below(options_.nodes));
   double at = now_ + latency();
   for (const std::uint32_t flight : recorded_) {
     if (!(flights_[flight].from == incarnation)) continue;
-    const auto had = nodes_[to]->had.find(incarnation);
-    if (had != nodes_[to]->had.end() && !had->second.contains(flights_[flight].counter)) continue;
+    const auto received = nodes_[to]->received.find(incarnation);
+    if (received != nodes_[to]->received.end() && !received->second.contains(flights_[flight].counter)) continue;
     ++flights_[flight].uses;
     push(at, to, Kind::kFrame, flight);
     at += random_.within(0.001, 0.4);
@@ -60,20 +60,20 @@ void Simulation::chaos(std::uint32_t steps) {
         break;
       case 8:
       case 9:
-        replay_something();
+        replay_recorded();
         break;
-      case 10:  // bytes that mean nothing, sealed by a member
+      case 10:  // random bytes, sealed by a member
         if (nodes_[i]->up && i != j) {
           std::string bytes(1 + random_.below(80), '\0');
           for (char& byte : bytes) byte = static_cast<char>(random_.bits());
           bytes[0] = static_cast<char>(random_.below(24));
           if (bytes[0] == static_cast<char>(gossip::Type::kLeave)) bytes += "x";
-          const std::uint32_t id = fly(std::make_shared<const std::string>(std::move(bytes)), *nodes_[i], random_.unit() < 0.3);
+          const std::uint32_t id = new_packet(std::make_shared<const std::string>(std::move(bytes)), *nodes_[i], random_.unit() < 0.3);
           flights_[id].counter = nodes_[i]->counter++;
           push(now_ + latency(), j, Kind::kFrame, id);
         }
         break;
-      case 11:  // a burst, more than a few deltas
+      case 11:  // a burst of changes that spans many deltas
         write(i, static_cast<std::uint32_t>(random_.below(4'000)), true);
         break;
       default:
@@ -88,7 +88,7 @@ void Simulation::quiet() {
   calm_ = true;
   heal();
   options_.loss = std::min(options_.loss, 0.1);
-  options_.lies = options_.corrupt = options_.doubled = 0;
+  options_.tampered = options_.corrupt = options_.doubled = 0;
   for (std::uint32_t i = 0; i < options_.nodes; ++i) {
     if (nodes_[i]->leaving) crash(i);
     nodes_[i]->stalled_until = std::min(nodes_[i]->stalled_until, now_);
@@ -108,7 +108,7 @@ Options small_chaos(std::uint64_t seed) {
   options.loss = kLosses[random.below(4)];
   options.doubled = random.unit() < 0.5 ? 0.05 : 0;
   options.corrupt = random.unit() < 0.5 ? 0.02 : 0;
-  options.lies = random.unit() < 0.5 ? 0.3 : 0.05;
+  options.tampered = random.unit() < 0.5 ? 0.3 : 0.05;
   constexpr double kLatencies[] = {0.0002, 0.002, 0.02};
   options.latency_s = kLatencies[random.below(3)];
   options.late = 0.05;
@@ -125,7 +125,7 @@ std::string run_chaos(Simulation& cell) {
   cell.run(2.0);
   cell.chaos(120);
   cell.quiet();
-  // Longer than silence, its pardon, the longest wait between two HELLOs, and what follows a stale epoch.
+  // Longer than the doubled silence timeout, the longest HELLO backoff and recovery from a stale epoch combined.
   constexpr double kQuietS = 40.0;
   std::string why;
   for (double waited = 0; waited < kQuietS && !cell.failed(); waited += 1.0) {
@@ -134,7 +134,7 @@ std::string run_chaos(Simulation& cell) {
     if (cell.converged(&why)) break;
   }
   if (cell.failed()) return cell.results.violations.front();
-  return why.empty() ? why : "not right after the silence: " + why;
+  return why.empty() ? why : "the cell did not converge after the faults ended: " + why;
 }
 
 }  // namespace p2pkv::sim

@@ -1,4 +1,4 @@
-// What must hold after every event, and what is measured.
+// The invariants that the simulator checks after every event, and its measurements.
 #include <algorithm>
 
 #include "node.hpp"
@@ -28,32 +28,32 @@ bool Simulation::healthy_pair(const Node& reader, const Node& owner) const {
   return !cuts_[pair] && cut_until_[pair] <= before;
 }
 
-/// Invariant 2: what is shown of an owner at (incarnation, seq) is the owner's set there.
+/// Checks invariant A of docs/algorithm.md: a visible replica at (incarnation, seq) equals the owner's set at that point.
 void Simulation::check(Node& node, std::uint32_t slot) {
   const gossip::Member* member = node.core->member_at(slot);
   if (member == nullptr) return;
   ++results.checks;
-  if (member->state == gossip::State::kAlive && member->hidden) violation("a member is alive and hidden");
-  if (node.core->address_of(member->contact).empty()) violation("a member is reached nowhere");
-  if (!member->hidden && (!member->has_card || member->card == "bare")) violation("a member is shown half-known");
-  if (!member->hidden && member->proven_at == -gossip::kNever) violation("a member is shown that has said nothing of its set");
-  if (options_.whole_sets && node.whole->hidden(slot) != member->hidden) violation("hidden in one place only");
+  if (member->state == gossip::State::kAlive && member->hidden) violation("a live member's entries are hidden");
+  if (node.core->address_of(member->contact).empty()) violation("a member has no address");
+  if (!member->hidden && (!member->has_card || member->card == "bare")) violation("a member is visible without its full metadata");
+  if (!member->hidden && member->verified_at == -gossip::kNever) violation("a member is visible, but its replica was never verified");
+  if (options_.whole_sets && node.whole->hidden(slot) != member->hidden) violation("the member table and the index disagree on visibility");
   if (member->hidden) return;
   const auto found = histories_.find(member->incarnation);
-  if (found == histories_.end()) return violation("a member that never was");
+  if (found == histories_.end()) return violation("a visible member's incarnation never existed");
   const History& history = *found->second;
   if (history.ended_at < node.started_at)
-    return violation(text_of("node %u shows an incarnation of node %u that ended before its own began", node.index,
+    return violation(text_of("node %u admitted an incarnation of node %u that ended before the former started", node.index,
                              by_id_.at(member->incarnation.node)));
   const std::uint64_t seq = member->replica.seq();
-  if (seq >= history.checksums.size()) return violation("a sequence number that never was");
+  if (seq >= history.checksums.size()) return violation("a replica is at a sequence number that its owner never published");
   if (node.entries->checksum(slot) != history.checksums[seq])
-    violation(text_of("node %u shows node %u otherwise than it was at %llu", node.index, by_id_.at(member->incarnation.node),
+    violation(text_of("node %u has a wrong replica of node %u at sequence number %llu", node.index, by_id_.at(member->incarnation.node),
                       static_cast<unsigned long long>(seq)));
 }
 
-/// After something happened to a member's view: check it, and note what has become visible.
-void Simulation::look(Node& node, std::uint32_t slot) {
+/// Checks a replica after an event, and records which of the owner's changes have become visible.
+void Simulation::observe(Node& node, std::uint32_t slot) {
   if (!node.core) return;
   check(node, slot);
   const gossip::Member* member = node.core->member_at(slot);
@@ -77,23 +77,23 @@ void Simulation::look(Node& node, std::uint32_t slot) {
   node.seen[slot] = seq;
 }
 
-void Simulation::note(Node& node, const gossip::Event& event) {
+void Simulation::on_core_event(Node& node, const gossip::Event& event) {
   using What = gossip::Event::Kind;
-  if (event.kind >= What::kWarning) return;  // for the log
+  if (event.kind >= What::kWarning) return;  // only a log message
   trace_ = index::mix64(trace_ ^ event.node ^ static_cast<std::uint64_t>(event.kind));
   switch (event.kind) {
     case What::kHidden: {
       Node* owner = owner_of(event.node);
       if (owner == nullptr) return;
       owner->last_hidden = now_;
-      if (event.text.starts_with("silent")) ++results.marks;
+      if (event.text.starts_with("no heartbeat")) ++results.marks;
       const gossip::Member* member = node.core->member_at(event.slot);
       const bool same = event.slot == 0 || member == nullptr || member->incarnation == owner->core->incarnation();
       if (same && healthy_pair(node, *owner) && !event.text.starts_with("its ") && event.text != "left" &&
           event.text != "forgotten") {
         ++results.false_marks;
         if (calm_ || options_.whole_sets)
-          violation(text_of("node %u marked node %u, which is well: ", node.index, owner->index) + event.text);
+          violation(text_of("node %u marked healthy node %u as unreachable: ", node.index, owner->index) + event.text);
       }
       return;
     }
@@ -120,19 +120,19 @@ bool Simulation::converged(std::string* why) const {
   for (const auto& reader : nodes_) {
     if (!reader->up || reader->leaving) continue;
     if (reader->core->alive() != up - 1)
-      return no(text_of("node %u shows %zu of %zu others", reader->index, reader->core->alive(), up - 1));
+      return no(text_of("node %u sees only %zu of %zu peers as alive", reader->index, reader->core->alive(), up - 1));
     for (const auto& owner : nodes_) {
       if (!owner->up || owner->leaving || owner == reader) continue;
       const gossip::Member* member = reader->core->member(owner->id);
       if (member == nullptr || member->hidden || !(member->incarnation == owner->core->incarnation()) ||
           member->replica.seq() != owner->seq)
-        return no(text_of("node %u has node %u at %llu, not %llu", reader->index, owner->index,
+        return no(text_of("node %u has replicated node %u up to sequence number %llu, not %llu", reader->index, owner->index,
                           static_cast<unsigned long long>(member ? member->replica.seq() : 0),
                           static_cast<unsigned long long>(owner->seq)));
       if (reader->entries->checksum(reader->core->slot_of(owner->id)) != owner->own->checksum(0))
-        return no(text_of("node %u has another set of node %u", reader->index, owner->index));
+        return no(text_of("node %u has a replica of node %u with the wrong checksum", reader->index, owner->index));
       if (options_.whole_sets && reader->whole->set(reader->core->slot_of(owner->id)) != owner->own_whole->set(0))
-        return no(text_of("node %u has a set of node %u with the same checksum", reader->index, owner->index));
+        return no(text_of("node %u has a replica of node %u with the right checksum but wrong entries", reader->index, owner->index));
     }
   }
   return true;

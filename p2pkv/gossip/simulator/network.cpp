@@ -1,4 +1,4 @@
-// The simulated network: what is lost, doubled, late and changed on the way, and what a node makes of what arrives.
+// The simulated network: loss, duplication, delay and corruption, and delivery to the nodes.
 #include <algorithm>
 
 #include "node.hpp"
@@ -9,8 +9,8 @@ using gossip::Type;
 
 namespace {
 
-constexpr double kBitsPerS = 10e9;  // of a network card
-constexpr std::size_t kSocketFrames = 4'096;  // that wait for a process that stands still
+constexpr double kBitsPerS = 10e9;  // NIC bandwidth
+constexpr std::size_t kSocketFrames = 4'096;  // frames that a stalled process's socket can buffer
 
 }  // namespace
 
@@ -18,7 +18,7 @@ double Simulation::latency() {
   return options_.latency_s * random_.within(0.5, 1.5) * (random_.unit() < options_.late ? 10.0 : 1.0);
 }
 
-std::uint32_t Simulation::fly(Payload payload, Node& node, bool message) {
+std::uint32_t Simulation::new_packet(Payload payload, Node& node, bool message) {
   std::uint32_t id;
   if (free_flights_.empty()) {
     id = static_cast<std::uint32_t>(flights_.size());
@@ -48,20 +48,20 @@ bool Simulation::is_cut(std::uint32_t from, std::uint32_t to) const {
 
 void Simulation::send_frame(Node& node, const gossip::FrameOut& out) {
   const bool relay = gossip::type_of(*out.payload) == Type::kRelay;
-  const Payload payload = relay && random_.unit() < options_.lies ? lie(out.payload) : out.payload;
-  if (payload->size() > gossip::kFrameBytesMax) violation(text_of("a frame of %zu bytes", payload->size()));
-  const std::uint32_t id = fly(payload, node, false);
+  const Payload payload = relay && random_.unit() < options_.tampered ? tamper(out.payload) : out.payload;
+  if (payload->size() > gossip::kFrameBytesMax) violation(text_of("a frame of %zu bytes exceeds the size limit", payload->size()));
+  const std::uint32_t id = new_packet(payload, node, false);
   flights_[id].counter = node.counter++;
   for (const gossip::ContactId to : *out.to) {
-    const std::uint32_t there = node_at(node.core->address_of(to));
-    if (there == options_.nodes) continue;
-    if (is_cut(node.index, there) || random_.unit() < options_.loss ||
+    const std::uint32_t target = node_at(node.core->address_of(to));
+    if (target == options_.nodes) continue;
+    if (is_cut(node.index, target) || random_.unit() < options_.loss ||
         (options_.corrupt > 0 && random_.unit() < options_.corrupt))
       continue;
     const int copies = options_.doubled > 0 && random_.unit() < options_.doubled ? 2 : 1;
     for (int copy = 0; copy < copies; ++copy) {
       ++flights_[id].uses;
-      push(now_ + latency(), there, Kind::kFrame, id);
+      push(now_ + latency(), target, Kind::kFrame, id);
     }
   }
   if (options_.recorded > 0 && !calm_ && random_.unit() < 0.2) {
@@ -78,16 +78,16 @@ void Simulation::send_frame(Node& node, const gossip::FrameOut& out) {
 }
 
 void Simulation::send_message(Node& node, const gossip::MessageOut& out) {
-  const std::uint32_t there = node_at(node.core->address_of(out.to));
-  if (there == options_.nodes || is_cut(node.index, there) || is_cut(there, node.index)) return;
+  const std::uint32_t target = node_at(node.core->address_of(out.to));
+  if (target == options_.nodes || is_cut(node.index, target) || is_cut(target, node.index)) return;
   const bool snapshot = gossip::type_of(*out.payload) == Type::kSnapshot;
-  const std::uint32_t id = fly(snapshot && random_.unit() < options_.lies ? lie(out.payload) : out.payload, node, true);
-  node.card_free = std::max(node.card_free, now_) + static_cast<double>(out.payload->size()) * 8 / kBitsPerS;
-  double at = node.card_free + 2 * latency();
-  if (random_.unit() < std::min(0.5, 3 * options_.loss)) at += random_.within(0.02, 0.3);  // sent again by TCP
-  double& before = node.messages_until[there];
+  const std::uint32_t id = new_packet(snapshot && random_.unit() < options_.tampered ? tamper(out.payload) : out.payload, node, true);
+  node.nic_free_at = std::max(node.nic_free_at, now_) + static_cast<double>(out.payload->size()) * 8 / kBitsPerS;
+  double at = node.nic_free_at + 2 * latency();
+  if (random_.unit() < std::min(0.5, 3 * options_.loss)) at += random_.within(0.02, 0.3);  // TCP retransmission
+  double& before = node.messages_until[target];
   before = at = std::max(at, before);
-  push(at, there, Kind::kMessage, id);
+  push(at, target, Kind::kMessage, id);
 }
 
 void Simulation::arrive(std::uint32_t to, std::uint32_t flight) {
@@ -105,9 +105,9 @@ void Simulation::arrive(std::uint32_t to, std::uint32_t flight) {
   drain(node);
 }
 
-void Simulation::deliver(Node& node, const Flight& flight) {
+void Simulation::deliver(Node& node, const Packet& flight) {
   const std::size_t bytes = flight.payload->size();
-  const Incarnation from = flight.from;  // the flights may move
+  const Incarnation from = flight.from;  // copied because flights_ may be reallocated
   const Payload payload = flight.payload;
   if (flight.message) {
     results.message_bytes += bytes;
@@ -119,25 +119,25 @@ void Simulation::deliver(Node& node, const Flight& flight) {
       auto& window = node.windows[from];
       if (!window.fresh(flight.counter)) return;
       window.use(flight.counter);
-      if (options_.recorded > 0) node.had[from].insert(flight.counter);
+      if (options_.recorded > 0) node.received[from].insert(flight.counter);
     }
     node.core->on_frame(now_, from, nodes_[flight.source]->address, payload);
   }
   if (options_.whole_sets) {
-    for (const std::uint32_t slot : node.core->slots()) look(node, slot);
+    for (const std::uint32_t slot : node.core->slots()) observe(node, slot);
   } else if (const std::uint32_t slot = node.core->slot_of(from.node); slot != 0) {
-    // A view that has not moved is as right as it was.
-    if (node.core->member_at(slot)->replica.seq() != node.seen[slot]) look(node, slot);
+    // A replica that has not advanced needs no new check.
+    if (node.core->member_at(slot)->replica.seq() != node.seen[slot]) observe(node, slot);
     const auto type = gossip::type_of(*payload);
     if (type == Type::kRelay || type == Type::kSnapshot) {
       NodeId owner;
       std::memcpy(&owner, payload->data() + 1, sizeof owner);
-      if (const std::uint32_t whose = node.core->slot_of(owner); whose != 0) look(node, whose);
+      if (const std::uint32_t owner_slot = node.core->slot_of(owner); owner_slot != 0) observe(node, owner_slot);
     }
   }
 }
 
-Payload Simulation::lie(const Payload& payload) {
+Payload Simulation::tamper(const Payload& payload) {
   auto text = std::make_shared<std::string>(*payload);
   gossip::Snapshot part;
   if (gossip::type_of(*payload) == Type::kSnapshot && gossip::decode(*payload, part)) {
@@ -145,7 +145,7 @@ Payload Simulation::lie(const Payload& payload) {
     for (const auto& group : part.keys) keys += group.count;
     if (keys == 0) return payload;
     (*text)[text->size() - 1 - random_.below(8)] ^= static_cast<char>(1U << random_.below(8));
-    if (part.parts == 1 && random_.unit() < 0.5) {  // a lie that is consistent
+    if (part.parts == 1 && random_.unit() < 0.5) {  // also forge a matching checksum
       gossip::decode(*text, part);
       part.checksum = 0;
       for (std::uint32_t tier = 1; tier < gossip::kTiers; ++tier)

@@ -1,4 +1,4 @@
-// One simulated process with its socket, its network card, and what it knows of its own log.
+// One simulated agent process, with its socket, NIC and ownership log.
 #pragma once
 
 #include <cstdio>
@@ -22,22 +22,22 @@ struct Simulation::Node {
   bool leaving = false;
   std::uint32_t epoch = 0;
   std::uint32_t generation = 0;
-  double disturbed_at = -1e9;  // it started, stood still, or went on
+  double disturbed_at = -1e9;  // when it last started, stalled or resumed
   double started_at = 0;
   double stalled_until = 0;
   double crashed_at = 0;
   double last_hidden = 0;
   double armed = gossip::kNever;
-  double card_free = 0;  // its network card has sent everything by then
-  std::vector<std::uint32_t> socket;  // flights that wait while it stands still
+  double nic_free_at = 0;  // when its NIC finishes sending the queued messages
+  std::vector<std::uint32_t> socket;  // packets queued while it is stalled
   std::unique_ptr<WholeSets> whole, own_whole;
   std::unique_ptr<SumSets> sums, own_sums;
   index::Entries* entries = nullptr;
   index::Entries* own = nullptr;
   std::unique_ptr<Gossip> core;
-  std::uint64_t counter = 0;  // of its frames
+  std::uint64_t counter = 0;  // its next frame counter
   std::unordered_map<Incarnation, gossip::ReplayWindow, gossip::IncarnationHash> windows;
-  std::unordered_map<Incarnation, std::unordered_set<std::uint64_t>, gossip::IncarnationHash> had;  // counters; for replays
+  std::unordered_map<Incarnation, std::unordered_set<std::uint64_t>, gossip::IncarnationHash> received;  // frame counters received, for replays
   std::unordered_map<std::uint32_t, double> messages_until;
   History* history = nullptr;
   std::uint64_t seq = 0;
@@ -50,7 +50,7 @@ struct Simulation::Node {
   std::vector<Pending> pending;
   std::unordered_map<std::uint64_t, std::size_t> pending_at;
   double wrote_at = 0;
-  double owed = 0;  // changes, a fraction of one
+  double owed = 0;  // fractional change carried over to the next flush
   std::vector<std::uint64_t> seen;  // by slot
 };
 

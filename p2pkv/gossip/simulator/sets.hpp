@@ -1,4 +1,4 @@
-// What simulated nodes keep entries in: whole sets for small cells, and for large ones the checksum of each set alone.
+// Entry storage for simulated nodes: full sets for small cells, and only checksums for large ones.
 #pragma once
 
 #include <cstdint>
@@ -14,7 +14,7 @@ namespace p2pkv::sim {
 
 using Set = std::unordered_map<std::uint64_t, std::uint32_t>;  // key -> tier
 
-/// Every entry, by slot.
+/// Stores every entry of every slot.
 class WholeSets final : public index::Entries {
  public:
   explicit WholeSets(std::size_t slots) : sets_(slots), hidden_(slots, false) {}
@@ -57,11 +57,11 @@ class WholeSets final : public index::Entries {
   std::vector<bool> hidden_;
 };
 
-/// Only the checksum and the size of each set, for a thousand nodes that each keep a thousand of them.
+/// Stores only each set's checksum and size, so that 1,000 nodes can each track 1,000 sets.
 ///
-/// A key's tier is in its lowest three bits, so that its removal can be reckoned without looking it up; a key that is
-/// applied twice, or removed without being there, shows in the checksum as any other error does. Whole sets, for
-/// snapshots, come from what the simulator knows of the owner at that point.
+/// A key's lowest three bits encode its tier, so a removal updates the checksum without a lookup. A key that is added
+/// twice, or removed while absent, shows up as a checksum mismatch. Snapshots are rebuilt from the simulator's history
+/// of the owner.
 class SumSets final : public index::Entries {
  public:
   using Lister = std::function<void(std::uint32_t slot, std::vector<std::uint64_t> (&by_tier)[4])>;

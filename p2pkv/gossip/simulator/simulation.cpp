@@ -1,4 +1,4 @@
-// Virtual time, and the processes under it.
+// The simulator's event loop under virtual time, and the lifecycle of simulated processes.
 #include <algorithm>
 
 #include "node.hpp"
@@ -124,7 +124,7 @@ void Simulation::timer(Node& node) {
   if (options_.whole_sets) check_dead(node);
 }
 
-/// Nobody shows the dead for long: silence, the pardon of rule 7, and a grace after a stall of its own.
+/// Checks that no dead member stays visible longer than the doubled silence timeout (rule 7) plus the stall grace period.
 void Simulation::check_dead(Node& node) {
   const double longest = 2 * node.core->silence_s() + 2.0;
   if (now_ - std::max(node.disturbed_at, node.started_at) < longest) return;
@@ -133,12 +133,12 @@ void Simulation::check_dead(Node& node) {
     if (member.hidden) continue;
     const auto found = histories_.find(member.incarnation);
     if (found != histories_.end() && found->second->ended_at + longest < now_)
-      violation(text_of("node %u shows node %u, dead for %.1f s", node.index, by_id_.at(member.incarnation.node),
+      violation(text_of("node %u still treats node %u as alive %.1f s after it died", node.index, by_id_.at(member.incarnation.node),
                         now_ - found->second->ended_at));
   }
 }
 
-/// What the core asks for, and what waited in the socket; then its timer.
+/// Delivers the packets queued in a node's socket, processes its core's output, and rearms its timer.
 void Simulation::drain(Node& node) {
   Gossip& core = *node.core;
   std::vector<std::uint32_t> waiting;
@@ -156,8 +156,8 @@ void Simulation::drain(Node& node) {
   for (const auto& frame : frames) send_frame(node, frame);
   for (const auto& message : messages) send_message(node, message);
   for (const auto& event : events) {
-    if (event.slot != 0) look(node, event.slot);
-    note(node, event);
+    if (event.slot != 0) observe(node, event.slot);
+    on_core_event(node, event);
   }
   if (node.up) arm(node);
 }
@@ -179,7 +179,7 @@ void Simulation::begin(std::uint32_t i, std::uint32_t epoch) {
   node.pending_at.clear();
   for (const auto& [key, tier] : node.keys) node.pending.push_back({key, tier, static_cast<float>(now_ - 1'000.0)});
   node.wrote_at = now_;
-  if (node.core) {  // it goes on under another name
+  if (node.core) {  // the running process switches to the new incarnation
     node.core->restart(now_, incarnation);
   } else {
     node.core = std::make_unique<Gossip>(options_.settings, incarnation, *node.entries, *node.own, random_.bits());
@@ -203,7 +203,7 @@ void Simulation::start(std::uint32_t i) {
   const std::size_t slots = options_.settings.members_max + 1;
   node.core.reset();
   node.windows.clear();
-  node.had.clear();
+  node.received.clear();
   node.messages_until.clear();
   node.seen.assign(slots, 0);
   node.keys.clear();
@@ -311,7 +311,7 @@ void Simulation::write(std::uint32_t i, std::uint32_t changes, bool removals) {
     }
     const std::size_t which = random_.below(node.keys.size());
     auto& [key, tier] = node.keys[which];
-    // Only what others know already: a key that was never told of needs no removal (the log's own business).
+    // Change only published keys. The real ownership log cancels an unpublished insertion instead of removing it.
     if (!options_.whole_sets && node.pending_at.contains(key)) continue;
     if (options_.whole_sets && random_.unit() < 0.3) {
       tier = static_cast<std::uint32_t>(1 + random_.below(4));

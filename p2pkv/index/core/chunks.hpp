@@ -1,8 +1,8 @@
-// An array that grows without moving: chunks of a fixed number of items, mapped one by one, in huge pages where there are.
+// An array that grows without moving its items. Fixed-size chunks are mapped on demand, in huge pages if available.
 //
-// The directory has its full length from the start, so that growing never copies anything and an item's address never
-// changes. Chunks come zeroed. reserve() is apart from use, so that a writer can fault memory in before it takes the
-// readers' lock: zeroing a huge page takes 100 us.
+// The chunk directory is allocated at full size, so growth copies nothing and item addresses are stable. New chunks are
+// zeroed. reserve() is separate from access so that a writer can prefault memory before it takes the readers' lock:
+// zeroing a huge page takes 100 us.
 #pragma once
 
 #include <sys/mman.h>
@@ -33,12 +33,12 @@ class Chunks {
   Item& operator[](std::size_t i) { return chunks_[i >> kChunkBits][i & (kItems - 1)]; }
   const Item& operator[](std::size_t i) const { return chunks_[i >> kChunkBits][i & (kItems - 1)]; }
 
-  /// Make sure that items [0, end) can be used, and that those not touched so far are in memory. Throws std::bad_alloc.
+  /// Maps and prefaults items [0, end). Throws std::bad_alloc.
   void reserve(std::size_t end) {
     if (end > kMost) throw std::bad_alloc();
     while (mapped_ < end) map(mapped_ >> kChunkBits);
     if (end > ready_) {
-      // One touch per huge page; the next ones' faults, where there are only small pages, are short.
+      // Touch each huge page once. Without huge pages the remaining faults happen later, but each is short.
       const std::size_t step = std::max<std::size_t>(1, kHuge / sizeof(Item));
       const std::size_t to = std::min(mapped_, end + step);
       for (std::size_t i = ready_; i < to; i += step) touch(i);
@@ -47,10 +47,10 @@ class Chunks {
     }
   }
 
-  /// Items that reserve() has made ready.
+  /// Returns the number of items that reserve() has prefaulted.
   std::size_t ready() const { return ready_; }
 
-  /// Give the memory of items [begin, kMost) back, by whole chunks; they must be unused and are zero when used again.
+  /// Unmaps the whole chunks from item `begin` on. Their items must be unused, and are zero when mapped again.
   void release_from(std::size_t begin) noexcept {
     std::size_t chunk = (begin + kItems - 1) >> kChunkBits;
     const std::size_t end = mapped_ >> kChunkBits;
@@ -66,7 +66,7 @@ class Chunks {
   static constexpr std::size_t kHuge = std::size_t{2} << 20U;
 
   void map(std::size_t chunk) {
-    // Aligned to huge pages: take more, give the ends back.
+    // Align to a huge page by mapping extra memory and unmapping both ends.
     const std::size_t length = (kBytes + kHuge - 1) / kHuge * kHuge;
     void* raw = mmap(nullptr, length + kHuge, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     if (raw == MAP_FAILED) throw std::bad_alloc();
@@ -86,8 +86,8 @@ class Chunks {
   }
 
   std::vector<Item*> chunks_;
-  std::size_t mapped_ = 0;  // items of mapped chunks
-  std::size_t ready_ = 0;   // items that have been touched
+  std::size_t mapped_ = 0;  // number of items in mapped chunks
+  std::size_t ready_ = 0;   // number of prefaulted items
 };
 
 }  // namespace p2pkv::index

@@ -1,5 +1,5 @@
-// What other native code may do to the entries of an index without going through Python. An interface and nothing else,
-// so that only this header has to be shared between the extensions. One caller at a time; no method throws.
+// The interface through which other native extensions update an index without Python. It is purely abstract, so the
+// extensions share only this header. Calls must not overlap, and no method throws.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -7,7 +7,7 @@
 
 namespace p2pkv::index {
 
-/// Packed little-endian u64 keys, borrowed and perhaps unaligned, that are in one tier.
+/// Packed little-endian u64 keys of one tier. The memory is borrowed and may be unaligned.
 struct TierKeys {
   std::uint32_t tier;
   const void* keys;
@@ -16,18 +16,19 @@ struct TierKeys {
 
 class Entries {
  public:
-  /// `slot` now has these keys in `tier` (0: no longer has them). False: there is no more room; some may be applied.
+  /// Records that `slot` holds these keys in `tier` (0 removes them). Returns false if the index is full; some of the
+  /// keys may then have been applied.
   virtual bool apply(std::uint32_t slot, const void* keys, std::size_t count, std::uint32_t tier) = 0;
-  /// The slot's whole set becomes this. False: there is no more room.
+  /// Replaces all entries of the slot. Returns false if the index is full.
   virtual bool replace(std::uint32_t slot, const std::vector<TierKeys>& groups) = 0;
-  /// Forget all that the slot has, and that it was hidden.
+  /// Removes all entries of the slot and clears its hidden flag.
   virtual void remove(std::uint32_t slot) = 0;
-  /// Out of every answer, or back in them.
+  /// Excludes the slot from query results, or includes it again.
   virtual void hide(std::uint32_t slot, bool hidden) = 0;
-  /// XOR of entry_checksum over the slot's set. O(1), and the next one too.
+  /// Returns the XOR of entry_checksum over the slot's entries. Takes constant time, as does count().
   virtual std::uint64_t checksum(std::uint32_t slot) const = 0;
   virtual std::size_t count(std::uint32_t slot) const = 0;
-  /// The slot's set: keys by tier - 1.
+  /// Lists the slot's keys, indexed by tier - 1.
   virtual void list(std::uint32_t slot, std::vector<std::uint64_t> (&by_tier)[4]) const = 0;
 
  protected:

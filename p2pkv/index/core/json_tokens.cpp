@@ -7,9 +7,9 @@
 namespace p2pkv::index {
 namespace {
 
-constexpr std::size_t kReserved = 1 << 16;  // tokens: more memory comes as it is needed
+constexpr std::size_t kReserved = 1 << 16;  // initial capacity in tokens; the buffer grows on demand
 
-/// Walks over JSON. It checks no more than it needs: what is left of the text is parsed again by somebody who does.
+/// A JSON scanner that validates only what it needs. A full parser reads the rest of the text later.
 class Scanner {
  public:
   explicit Scanner(std::string_view text) : text_(text) {}
@@ -21,16 +21,22 @@ class Scanner {
     ++at_;
     return true;
   }
-  /// A string without what its escapes mean: a name that is written with some is nobody's here.
+  /// Reads a string without decoding its escapes, so a name written with escapes matches no field.
   bool string(std::string_view& out) {
     if (!take('"')) return false;
     const std::size_t begin = at_;
-    while (at_ < text_.size() && text_[at_] != '"') at_ += text_[at_] == '\\' ? 2 : 1;
-    if (at_ >= text_.size()) return false;
+    for (;; ++at_) {
+      const std::size_t quote = text_.find('"', at_);
+      if (quote == std::string_view::npos) return false;
+      std::size_t backslashes = 0;
+      while (text_[quote - 1 - backslashes] == '\\') ++backslashes;  // the opening quote ends the run at the latest
+      at_ = quote;
+      if (backslashes % 2 == 0) break;
+    }
     out = text_.substr(begin, at_++ - begin);
     return true;
   }
-  /// Whatever value stands here.
+  /// Skips one value of any type.
   bool skip() {
     std::size_t depth = 0;
     std::string_view ignored;
@@ -49,7 +55,7 @@ class Scanner {
         ++at_;
       } else {
         const std::size_t begin = at_;
-        while (at_ < text_.size() && std::string_view(" \t\r\n,:]}[{\"").find(text_[at_]) == std::string_view::npos) ++at_;
+        while (at_ < text_.size() && !ends_scalar(text_[at_])) ++at_;
         if (at_ == begin) return false;
       }
     } while (depth != 0);
@@ -70,7 +76,7 @@ class Scanner {
         }
       }
       if (at_ == begin || (text_[begin] == '0' && at_ != begin + 1)) return false;
-      if (peek() == '.') {  // 16.0 is an integer in JSON, and some who write it have no others
+      if (peek() == '.') {  // accept 16.0, because some clients have only floating-point numbers
         const std::size_t point = at_++;
         while (peek() == '0') ++at_;
         if (at_ == point + 1) return false;
@@ -79,18 +85,22 @@ class Scanner {
     } while (take(','));
     return take(']');
   }
+  void space() {
+    char c;
+    while ((c = peek()) <= ' ' && (c == ' ' || c == '\n' || c == '\t' || c == '\r')) ++at_;
+  }
 
  private:
-  /// One of 1 to 7 digits, all at once: no processor can guess how many there are. False: look at each.
+  /// Parses 1 to 7 digits at once, because a branch on the length is unpredictable. Returns false if it cannot.
   bool short_number(std::uint64_t& out) {
     std::uint64_t eight;
     if (text_.size() - at_ < sizeof eight) return false;
     std::memcpy(&eight, text_.data() + at_, sizeof eight);
-    eight ^= 0x3030303030303030U;  // digits are 0 to 9 now, and others more
+    eight ^= 0x3030303030303030U;  // digits become 0 to 9, and other characters larger values
     const std::uint64_t others = ((eight + 0x7676767676767676U) | eight) & 0x8080808080808080U;
     const auto digits = static_cast<unsigned>(std::countr_zero(others)) / 8;
     if (digits == 0 || digits == sizeof eight) return false;
-    eight <<= 64 - 8 * digits;  // zeros in front
+    eight <<= 64 - 8 * digits;  // pad with leading zeros
     eight = eight * 10 + (eight >> 8U);  // pairs, in every other byte; then their sum, times 10^6, 10^4, 100 and 1
     constexpr std::uint64_t kPairs = 0x000000FF000000FFU;
     out = ((eight & kPairs) * 0x000F424000000064U + (eight >> 16U & kPairs) * 0x0000271000000001U) >> 32U;
@@ -99,9 +109,13 @@ class Scanner {
   }
   static bool is_digit(char c) { return c >= '0' && c <= '9'; }
   char peek() const { return at_ < text_.size() ? text_[at_] : '\0'; }
-  void space() {
-    char c;
-    while ((c = peek()) <= ' ' && (c == ' ' || c == '\n' || c == '\t' || c == '\r')) ++at_;
+  static bool ends_scalar(char c) {
+    switch (c) {
+      case ' ': case '\t': case '\r': case '\n': case ',': case ':': case '[': case ']': case '{': case '}': case '"':
+        return true;
+      default:
+        return false;
+    }
   }
 
   std::string_view text_;
@@ -130,6 +144,32 @@ std::optional<TokenField> token_field(std::string_view json, std::string_view na
   } while (scanner.take(','));
   if (!scanner.take('}')) return {};
   return found;
+}
+
+std::optional<std::vector<Member>> json_members(std::string_view json, std::size_t limit) {
+  Scanner scanner(json);
+  const bool object = scanner.take('{');
+  if (!object && !scanner.take('[')) return {};
+  const char closing = object ? '}' : ']';
+  std::vector<Member> members;
+  if (scanner.take(closing)) return members;
+  do {
+    if (members.size() == limit) return members;
+    Member member{};
+    if (object) {
+      std::string_view name;
+      if (!scanner.string(name) || !scanner.take(':')) return {};
+      member.name_begin = static_cast<std::size_t>(name.data() - json.data());
+      member.name_end = member.name_begin + name.size();
+    }
+    scanner.space();
+    member.begin = scanner.at();
+    if (!scanner.skip()) return {};
+    member.end = scanner.at();
+    members.push_back(member);
+  } while (scanner.take(','));
+  if (!scanner.take(closing)) return {};
+  return members;
 }
 
 }  // namespace p2pkv::index

@@ -7,7 +7,7 @@ KeyTable::KeyTable(const Pages& pages, std::uint64_t seed) : pages_(pages), seed
 Position KeyTable::find(Key key) const {
   const std::uint64_t hash = hash_of(key);
   const std::uint16_t tag = tag_of(hash);
-  for (const Line* line = &lines_[bucket_of(hash)];; line = &further_[line->next - 1]) {
+  for (const Line* line = &lines_[bucket_of(hash)];; line = &overflow_[line->next - 1]) {
     for (std::uint32_t place = 0; place < line->count; ++place)
       if (line->tags[place] == tag && pages_.key(line->positions[place]) == key) return line->positions[place];
     if (line->next == 0) return kNowhere;
@@ -15,45 +15,45 @@ Position KeyTable::find(Key key) const {
 }
 
 KeyTable::Spot KeyTable::spot_of(Key key, Position position) {
-  for (Line* line = &lines_[bucket_of(hash_of(key))];; line = &further(line->next))
+  for (Line* line = &lines_[bucket_of(hash_of(key))];; line = &overflow(line->next))
     for (std::uint32_t place = 0; place < line->count; ++place)
       if (line->positions[place] == position) return {line, place};
 }
 
 void KeyTable::reserve(std::size_t more) {
   lines_.reserve(buckets_ + more + 1);
-  further_.reserve(further_top_ + more + 1);
+  overflow_.reserve(overflow_top_ + more + 1);
 }
 
 void KeyTable::insert(Key key, Position position) {
   const std::uint64_t hash = hash_of(key);
   put(bucket_of(hash), tag_of(hash), position);
   if (++keys_ <= kFull * buckets_) return;
-  const std::size_t split = buckets_ - doubled_;
+  const std::size_t split = buckets_ - base_buckets_;
   resize(buckets_ + 1);
-  deal(split);
+  redistribute(split);
 }
 
 void KeyTable::erase(Key key, Position position) {
-  const Spot gone = spot_of(key, position);
+  const Spot erased = spot_of(key, position);
   Line* before = nullptr;
   Line* last = &lines_[bucket_of(hash_of(key))];
   while (last->next != 0) {
     before = last;
-    last = &further(last->next);
+    last = &overflow(last->next);
   }
-  // The bucket's last key takes its place: only the last line has room.
+  // Fill the gap with the bucket's last key, so that only the last line has free places.
   --last->count;
-  gone.line->tags[gone.place] = last->tags[last->count];
-  gone.line->positions[gone.place] = last->positions[last->count];
+  erased.line->tags[erased.place] = last->tags[last->count];
+  erased.line->positions[erased.place] = last->positions[last->count];
   if (last->count == 0 && before != nullptr) {
-    give(before->next);
+    free_line(before->next);
     before->next = 0;
   }
-  const bool line_left = free_ != 0 || further_top_ < further_.ready();
+  const bool line_left = free_ != 0 || overflow_top_ < overflow_.ready();
   if (--keys_ >= kSparse * buckets_ || buckets_ == kFirstBuckets || !line_left) return;
   resize(buckets_ - 1);
-  deal(buckets_);
+  redistribute(buckets_);
 }
 
 void KeyTable::move(Key key, Position from, Position to) {
@@ -63,11 +63,11 @@ void KeyTable::move(Key key, Position from, Position to) {
 
 void KeyTable::resize(std::size_t buckets) {
   buckets_ = buckets;
-  doubled_ = std::bit_floor(buckets);
+  base_buckets_ = std::bit_floor(buckets);
 }
 
-/// Puts what is in a bucket where it belongs now. Takes one further line more than it gives back at most.
-void KeyTable::deal(std::size_t bucket) {
+/// Redistributes a bucket's keys after a resize. Needs at most one more overflow line than it frees.
+void KeyTable::redistribute(std::size_t bucket) {
   Line line = lines_[bucket];
   lines_[bucket] = Line{};
   while (true) {
@@ -77,37 +77,37 @@ void KeyTable::deal(std::size_t bucket) {
     }
     const std::uint32_t next = line.next;
     if (next == 0) return;
-    line = further(next);
-    give(next);
+    line = overflow(next);
+    free_line(next);
   }
 }
 
 void KeyTable::put(std::size_t bucket, std::uint16_t tag, Position position) {
   Line* line = &lines_[bucket];
-  while (line->next != 0) line = &further(line->next);
+  while (line->next != 0) line = &overflow(line->next);
   if (line->count == kPlaces) {
-    line->next = take();
-    line = &further(line->next);
+    line->next = allocate_line();
+    line = &overflow(line->next);
   }
   line->tags[line->count] = tag;
   line->positions[line->count] = position;
   ++line->count;
 }
 
-/// A further line, empty. Its number + 1.
-std::uint32_t KeyTable::take() {
-  ++further_used_;
-  const std::uint32_t next = free_ != 0 ? free_ : static_cast<std::uint32_t>(++further_top_);
-  free_ = free_ != 0 ? further(free_).next : 0;
-  further(next) = Line{};
+/// Allocates an empty overflow line and returns its index + 1.
+std::uint32_t KeyTable::allocate_line() {
+  ++overflow_used_;
+  const std::uint32_t next = free_ != 0 ? free_ : static_cast<std::uint32_t>(++overflow_top_);
+  free_ = free_ != 0 ? overflow(free_).next : 0;
+  overflow(next) = Line{};
   return next;
 }
 
-/// A further line is not in use any more.
-void KeyTable::give(std::uint32_t next) {
-  further(next).next = free_;
+/// Puts an overflow line on the free list.
+void KeyTable::free_line(std::uint32_t next) {
+  overflow(next).next = free_;
   free_ = next;
-  --further_used_;
+  --overflow_used_;
 }
 
 }  // namespace p2pkv::index

@@ -1,4 +1,4 @@
-// Keys, owners and what both are made of. See docs/prefix-index.md for the whole.
+// The basic types of the index: keys and owners. docs/prefix-index.md describes the overall design.
 #pragma once
 
 #include <bit>
@@ -13,10 +13,10 @@ static_assert(std::endian::native == std::endian::little, "packed keys are littl
 
 using Key = std::uint64_t;
 
-/// The bit of a namespace that says that its block hashes are digests of vLLM's; equal to p2pkv.types.SPACE_OF_DIGESTS.
+/// The namespace bit that marks block hashes as vLLM digests. Must equal p2pkv.types.SPACE_OF_DIGESTS.
 inline constexpr std::uint64_t kSpaceOfDigests = 1;
 
-/// node << 3 | tier: sorting owners sorts them by node.
+/// A (node, tier) pair, encoded as node << 3 | tier so that owners sort by node.
 using Owner = std::uint32_t;
 
 inline constexpr std::uint32_t kTierBits = 3;
@@ -36,16 +36,16 @@ inline constexpr std::uint64_t mix64(std::uint64_t x) {
   return x ^ (x >> 31U);
 }
 
-/// What one (key, tier) entry adds (by XOR) to its owner's set checksum; equal to p2pkv.index.hashing.entry_checksum.
+/// Returns the value that one (key, tier) entry contributes, by XOR, to the checksum of its node's entries.
 inline constexpr std::uint64_t entry_checksum(Key key, std::uint32_t tier) { return mix64(key ^ mix64(tier)); }
 
-/// An argument that can never be right: p2pkv.errors.InvalidArgument in Python.
+/// An invalid argument. Translated to p2pkv.errors.InvalidArgument in Python.
 class Invalid : public std::invalid_argument {
  public:
   using std::invalid_argument::invalid_argument;
 };
 
-/// A caller's packed little-endian u64 keys. Borrowed, may be unaligned (a slice of a frame): read through memcpy.
+/// A borrowed array of little-endian u64 keys. It may be an unaligned slice of a frame, so reads use memcpy.
 class Keys {
  public:
   Keys(const void* data, std::size_t size) : data_(static_cast<const unsigned char*>(data)), size_(size) {}
@@ -56,7 +56,7 @@ class Keys {
     return key;
   }
 
-  /// How many keys from number `i` on are equal, one by one, to the `most` at `others`.
+  /// Returns the length of the common prefix of the keys from index `i` and `others`, up to `most`.
   std::uint32_t same_run(std::size_t i, const Key* others, std::uint32_t most) const {
     std::uint32_t n = 0;
     for (; n + 8 <= most; n += 8)

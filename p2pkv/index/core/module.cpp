@@ -1,4 +1,4 @@
-// Python's view of the index: buffers in, packed little-endian bytes out, the GIL released in between.
+// Python bindings of the index. They take buffers, return packed little-endian bytes, and release the GIL in between.
 // Types and meaning are documented in p2pkv/index/_core.pyi.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/pair.h>
@@ -30,17 +30,17 @@ using p2pkv::index::kTierMax;
 using p2pkv::index::Pending;
 using p2pkv::index::PrefixIndex;
 
-/// A buffer of packed u64 keys, held for as long as this lives: the exporter cannot free or resize it meanwhile.
-/// Must be made and destroyed with the GIL held.
+/// Holds a Python buffer of packed u64 keys, so that its exporter cannot free or resize it while it is in use.
+/// Must be constructed and destroyed with the GIL held.
 class KeysBuffer {
  public:
   explicit KeysBuffer(nb::handle source) {
-    if (PyBytes_CheckExact(source.ptr())) {  // what most callers have: no view needed, and a small one costs as much as its use
+    if (PyBytes_CheckExact(source.ptr())) {  // fast path: for a few keys, a buffer view costs as much as the lookup
       bytes_ = nb::borrow(source);
       set(PyBytes_AS_STRING(source.ptr()), PyBytes_GET_SIZE(source.ptr()));
       return;
     }
-    // Without PyBUF_STRIDES the exporter must refuse what is not contiguous.
+    // Without PyBUF_STRIDES, the exporter must reject a buffer that is not contiguous.
     if (PyObject_GetBuffer(source.ptr(), &view_, PyBUF_ND | PyBUF_FORMAT) != 0) {
       if (PyErr_ExceptionMatches(PyExc_TypeError)) throw nb::python_error();
       PyErr_Clear();
@@ -54,7 +54,7 @@ class KeysBuffer {
       throw;
     }
   }
-  ~KeysBuffer() { PyBuffer_Release(&view_); }  // nothing where there is no view
+  ~KeysBuffer() { PyBuffer_Release(&view_); }  // a no-op if no view was taken
   KeysBuffer(const KeysBuffer&) = delete;
   KeysBuffer& operator=(const KeysBuffer&) = delete;
 
@@ -70,7 +70,7 @@ class KeysBuffer {
 
   void check_format() const {
     const char* format = view_.format == nullptr ? "B" : view_.format;
-    // '<', '=' and '@' all mean this machine's order here (see the static_assert on endianness).
+    // '<', '=' and '@' all mean native byte order here (see the static_assert on endianness).
     const char* type = format[0] != '\0' && format[1] != '\0' && std::strchr("<=@", format[0]) != nullptr ? format + 1 : format;
     const bool one = type[0] != '\0' && type[1] == '\0';
     const bool words = one && view_.itemsize == sizeof(Key) && std::strchr("QqLl", type[0]) != nullptr;
@@ -91,7 +91,7 @@ nb::bytes pack(const std::vector<T>& items) {
   return nb::bytes(reinterpret_cast<const char*>(items.data()), items.size() * sizeof(T));
 }
 
-/// Sets an error of p2pkv.errors.
+/// Sets the Python exception to a class from p2pkv.errors.
 void raise(const char* type, const char* message, const char* hint) {
   const nb::object error = nb::module_::import_("p2pkv.errors").attr(type)(message, "hint"_a = hint);
   PyErr_SetObject(error.type().ptr(), error.ptr());
@@ -106,7 +106,7 @@ auto unlocked(F&& f) {
 
 nb::bytes contains_any(const PrefixIndex& index, nb::handle keys) {
   const KeysBuffer buffer(keys);
-  // Written in place: nobody else can see a bytes object that has not been returned yet.
+  // Filling it in place is safe, because no other thread can see the bytes object before it is returned.
   PyObject* out = PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(buffer.keys().size()));
   if (out == nullptr) throw nb::python_error();
   auto result = nb::steal<nb::bytes>(out);
@@ -118,7 +118,7 @@ nb::bytes contains_any(const PrefixIndex& index, nb::handle keys) {
 nb::bytes tiers(const PrefixIndex& index, std::int64_t node, nb::handle keys) {
   const KeysBuffer buffer(keys);
   const std::size_t count = buffer.keys().size();
-  // In ring order from the node on, the first holder of a key is the node, if it has the key.
+  // With the search starting at the node, the node is the first holder of every key that it holds.
   const std::vector<std::uint32_t> found = unlocked([&] { return index.holders(buffer.keys(), 1, node); });
   std::string out(count, '\0');
   for (std::size_t i = 0; i < count; ++i) {
@@ -183,7 +183,7 @@ nb::bytes index_keys(std::uint64_t namespace_, nb::sequence hashes) {
   return pack(out);
 }
 
-/// What each character stands for in hexadecimal; 16: nothing.
+/// The value of each hexadecimal digit; 16 for other characters.
 constexpr auto kDigits = [] {
   std::array<unsigned char, 256> digits{};
   digits.fill(16);
@@ -192,12 +192,12 @@ constexpr auto kDigits = [] {
   return digits;
 }();
 
-/// The bytes of a hash in hexadecimal; none: it is no hash of 8 to 64 bytes.
+/// Decodes a hexadecimal hash. The result is empty unless the hash is valid and has 8 to 64 bytes.
 std::string_view hash_of_hex(nb::handle text, char (&bytes)[64]) {
   Py_ssize_t length;
   const char* text_ = PyUnicode_AsUTF8AndSize(text.ptr(), &length);
   if (text_ == nullptr) {
-    PyErr_Clear();  // half of a surrogate pair
+    PyErr_Clear();  // the string has a lone surrogate
     return {};
   }
   if (length < 16 || length > 128 || length % 2 != 0) return {};
@@ -217,7 +217,7 @@ Invalid no_hash(std::size_t position) {
                  std::to_string(position) + ")");
 }
 
-/// Hashes as HTTP callers write them, hexadecimal or as numbers: index hashes for both kinds of namespaces.
+/// Converts hexadecimal or integer hashes from an HTTP request to index hashes, for both kinds of namespace.
 nb::tuple parse_hashes(nb::sequence hashes) {
   std::vector<Key> digests, others;
   digests.reserve(nb::len(hashes));
@@ -250,7 +250,7 @@ nb::bytes salted(nb::handle hashes, std::uint64_t namespace_) {
   return pack(out);
 }
 
-/// What the gossip core writes to (see entries.hpp). Errors become answers: no exception crosses to another extension.
+/// Implements entries.hpp for the gossip core. Errors become return values, so no exception crosses extensions.
 class IndexEntries final : public p2pkv::index::Entries {
  public:
   explicit IndexEntries(PrefixIndex& index) : index_(index) {}
@@ -285,7 +285,7 @@ class IndexEntries final : public p2pkv::index::Entries {
     try {
       work();
       return true;
-    } catch (const std::exception&) {  // IndexFull, or no memory: slots and tiers are the caller's own
+    } catch (const std::exception&) {  // IndexFull or bad_alloc; the caller passes only valid slots and tiers
       return false;
     }
   }
@@ -302,7 +302,7 @@ nb::object entries(nb::handle self) {
 
 void record(Pending& pending, nb::handle keys, nb::bytes told, std::uint32_t tier, double due) {
   const KeysBuffer buffer(keys);
-  if (told.size() != buffer.keys().size() || tier > kTierMax) throw Invalid("a tier per key is needed");
+  if (told.size() != buffer.keys().size() || tier > kTierMax) throw Invalid("record needs a valid tier for each key");
   for (std::size_t i = 0; i < told.size(); ++i)
     pending.record(buffer.keys()[i], tier, static_cast<unsigned char>(told.c_str()[i]), due);
 }
@@ -328,7 +328,7 @@ void restart(Pending& pending, const std::vector<std::pair<std::uint32_t, nb::by
 void bind_prompts(nb::module_& m);  // bind_prompts.cpp
 
 NB_MODULE(_core, m) {
-  nb::set_leak_warnings(false);  // what lives as long as the process is no leak, and nobody's business at its end
+  nb::set_leak_warnings(false);  // objects that live until the process exits are not leaks
   nb::register_exception_translator([](const std::exception_ptr& thrown, void*) {
     try {
       std::rethrow_exception(thrown);

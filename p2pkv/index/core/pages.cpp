@@ -11,19 +11,19 @@ std::uint32_t Page::find(Owner wanted) const {
   return static_cast<std::uint32_t>(std::lower_bound(begin, begin + count_, wanted) - begin);
 }
 
-void Page::make_room(std::uint32_t more) {
+void Page::reserve_owners(std::uint32_t more) {
   const std::uint32_t needed = count_ + more;
-  if (needed <= (room_ == 0 ? kFew : room_)) return;
-  // Half as much again; sizes that allocators have no waste with are not worth their arithmetic here.
-  const std::uint32_t room = std::max(needed, count_ + count_ / 2 + 1);
-  void* raw = std::malloc(room * (sizeof(Mask) + sizeof(Owner)));
+  if (needed <= (capacity_ == 0 ? kInlineOwners : capacity_)) return;
+  // Grow by half. Rounding to the allocator's size classes is not worth the arithmetic here.
+  const std::uint32_t capacity = std::max(needed, count_ + count_ / 2 + 1);
+  void* raw = std::malloc(capacity * (sizeof(Mask) + sizeof(Owner)));
   if (raw == nullptr) throw std::bad_alloc();
-  Many many{static_cast<Mask*>(raw), reinterpret_cast<Owner*>(static_cast<Mask*>(raw) + room)};
-  std::memcpy(many.masks, mask(), count_ * sizeof(Mask));
-  std::memcpy(many.owners, owner(), count_ * sizeof(Owner));
-  if (room_ != 0) std::free(many_.masks);
-  many_ = many;
-  room_ = room;
+  HeapOwners heap{static_cast<Mask*>(raw), reinterpret_cast<Owner*>(static_cast<Mask*>(raw) + capacity)};
+  std::memcpy(heap.masks, mask(), count_ * sizeof(Mask));
+  std::memcpy(heap.owners, owner(), count_ * sizeof(Owner));
+  if (capacity_ != 0) std::free(heap_.masks);
+  heap_ = heap;
+  capacity_ = capacity;
 }
 
 void Page::add(Owner wanted, Mask ones) {
@@ -49,17 +49,17 @@ void Page::set(std::uint32_t i, Mask value) {
   --count_;
   std::memmove(owners + i, owners + i + 1, (count_ - i) * sizeof(Owner));
   std::memmove(masks + i, masks + i + 1, (count_ - i) * sizeof(Mask));
-  if (room_ == 0 || count_ >= kFew) return;  // one below what fits: an owner that changes its tier must find room again
-  const Many many = many_;
-  room_ = 0;
-  std::memcpy(few_.masks, many.masks, count_ * sizeof(Mask));
-  std::memcpy(few_.owners, many.owners, count_ * sizeof(Owner));
-  std::free(many.masks);
+  if (capacity_ == 0 || count_ >= kInlineOwners) return;  // keep one inline entry free for a tier change
+  const HeapOwners heap = heap_;
+  capacity_ = 0;
+  std::memcpy(inline_.masks, heap.masks, count_ * sizeof(Mask));
+  std::memcpy(inline_.owners, heap.owners, count_ * sizeof(Owner));
+  std::free(heap.masks);
 }
 
 void Page::clear() {
-  if (room_ != 0) std::free(many_.masks);
-  room_ = count_ = 0;
+  if (capacity_ != 0) std::free(heap_.masks);
+  capacity_ = count_ = 0;
   live = 0;
   opener = 0;
   used = 0;
@@ -80,7 +80,7 @@ void Pages::reserve(std::size_t more) {
   if (words > free_.size()) free_.resize(std::max(words, free_.size() + free_.size() / 4));
 }
 
-PageId Pages::take() {
+PageId Pages::allocate() {
   if (free_count_ == 0) return top_++;
   while (free_[lowest_] == 0) ++lowest_;
   const auto bit = static_cast<unsigned>(std::countr_zero(free_[lowest_]));
@@ -89,7 +89,7 @@ PageId Pages::take() {
   return static_cast<PageId>(lowest_ * 64 + bit);
 }
 
-void Pages::give(PageId id) {
+void Pages::release(PageId id) {
   free_[id >> 6U] |= std::uint64_t{1} << (id & 63U);
   ++free_count_;
   lowest_ = std::min<std::size_t>(lowest_, id >> 6U);

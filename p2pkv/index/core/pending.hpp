@@ -1,4 +1,4 @@
-// What an ownership log has still to tell: the last word on each key. What readers believe already is not in it.
+// The unpublished changes of an ownership log: the latest change of each key that differs from its published tier.
 #pragma once
 
 #include <array>
@@ -14,37 +14,37 @@ namespace p2pkv::index {
 
 class Pending {
  public:
-  /// Packed keys by tier; 0: gone.
+  /// Packed keys, indexed by tier. Index 0 holds the removed keys.
   using Groups = std::array<std::string, kTierMax + 1>;
 
   Pending() = default;
   Pending(Pending&&) = default;
   Pending& operator=(Pending&&) = default;
 
-  /// A key is in `tier` from now on, and readers believe it in `told`. `due`: when that may be told, if nothing is waiting
-  /// to be told of the key yet: its first change decides. That it is gone may be told at once.
-  void record(Key key, std::uint32_t tier, std::uint32_t told, double due);
+  /// Records that a key is now in `tier` and was last published in `published`. The change may be published at `due`,
+  /// unless an earlier change of the key is pending, whose time is kept. Removals may be published at once.
+  void record(Key key, std::uint32_t tier, std::uint32_t published, double due);
 
-  /// Takes at most `room` words out, `most` to a batch: the newest of those due, half of the room at most, after what has
-  /// been gone for longest.
+  /// Dequeues at most `room` changes in batches of `most`: the oldest removals first, then the newest additions that
+  /// are due. Additions take at most half of `room`.
   std::vector<Groups> take(double now, std::size_t room, std::size_t most);
 
-  /// Nobody has been told anything: `before` (keys and their tiers) comes first, and is due; later words stand.
+  /// Queues the previously published entries `before` for immediate publication. Pending changes override them.
   void restart(const std::vector<std::pair<std::uint32_t, Keys>>& before);
 
  private:
-  struct Word {
+  struct Change {
     Key key;
     std::uint32_t tier;
     double due;
   };
-  using Words = std::list<Word>;
+  using Changes = std::list<Change>;
 
-  Words& list_of(const Word& word) { return word.tier == 0 ? gone_ : came_; }
-  void put(Word word);
+  Changes& list_of(const Change& change) { return change.tier == 0 ? removals_ : additions_; }
+  void put(Change change);
 
-  Words gone_, came_;  // the newest last
-  std::unordered_map<Key, Words::iterator> places_;
+  Changes removals_, additions_;  // oldest first
+  std::unordered_map<Key, Changes::iterator> places_;
 };
 
 }  // namespace p2pkv::index

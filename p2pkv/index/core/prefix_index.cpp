@@ -1,4 +1,4 @@
-// What is asked of the index, and what both halves share.
+// The queries of the index, and the argument checks that they share with writes.cpp.
 #include "prefix_index.hpp"
 
 #include <algorithm>
@@ -9,7 +9,7 @@
 namespace p2pkv::index {
 namespace {
 
-constexpr std::size_t kKeysMost = std::size_t{1} << 31U;  // depths are u32
+constexpr std::size_t kKeysMax = std::size_t{1} << 31U;  // depths are u32
 constexpr std::int64_t kHoldersLimit = 256;
 constexpr std::uint32_t kNoRow = ~0U;
 constexpr std::size_t kNodesReserved = 65'536;
@@ -25,7 +25,7 @@ std::uint32_t checked_max_nodes(std::int64_t max_nodes) {
   return static_cast<std::uint32_t>(max_nodes);
 }
 
-/// The order of an answer.
+/// Orders match rows by descending depth, then by node.
 bool comes_before(const Row& a, const Row& b) { return a.depth != b.depth ? a.depth > b.depth : a.node < b.node; }
 
 bool same(std::span<const Owner> a, std::span<const Owner> b) {
@@ -41,12 +41,12 @@ std::size_t checked_max_entries(std::int64_t max_entries) {
 
 PrefixIndex::PrefixIndex(std::int64_t max_nodes, std::int64_t max_entries)
     : max_nodes_(checked_max_nodes(max_nodes)), max_entries_(checked_max_entries(max_entries)), table_(pages_, random_seed()) {
-  nodes_.reserve(std::min<std::size_t>(max_nodes_, kNodesReserved));  // so that it does not move while readers wait
+  nodes_.reserve(std::min<std::size_t>(max_nodes_, kNodesReserved));  // avoids reallocating while readers are locked out
 }
 
 PrefixIndex::~PrefixIndex() {
   for (PageId id = 0; id < pages_.top(); ++id)
-    if (pages_.taken(id)) pages_[id].clear();
+    if (pages_.is_allocated(id)) pages_[id].clear();
 }
 
 std::uint32_t PrefixIndex::check_node(std::int64_t node) const {
@@ -62,14 +62,14 @@ std::uint32_t PrefixIndex::check_tier(std::int64_t tier, std::uint32_t lowest) {
 }
 
 void PrefixIndex::check_length(const Keys& keys) {
-  if (keys.size() >= kKeysMost) throw Invalid("more than 2^31 keys in one call");
+  if (keys.size() >= kKeysMax) throw Invalid("more than 2^31 keys in one call");
 }
 
 void PrefixIndex::throw_full() const {
-  throw IndexFull("the index holds its limit of " + std::to_string(max_entries_) + " entries");
+  throw IndexFull("the prefix index has reached its limit of " + std::to_string(max_entries_) + " entries");
 }
 
-// --- who holds how much
+// --- prefix matching
 
 std::vector<Row> PrefixIndex::match(const Keys& keys, bool beyond) const {
   check_length(keys);
@@ -83,14 +83,14 @@ std::vector<Row> PrefixIndex::match(const Keys& keys, bool beyond) const {
   return rows;
 }
 
-/// Walks the chain, run by run, with the nodes that still hold all of it; each page's owners ascend, as these nodes do.
-/// Most pages have the very owners of the page before, who hold all of it: then a run is one comparison, however many.
-/// The deepest nodes drop out last, so the answer is filled from its end.
+/// Walks the chain run by run, merging each page's sorted owners with the sorted nodes that still match.
+/// Most pages have the same owners as the previous page, all holding the whole run; that takes a single comparison.
+/// The deepest nodes drop out last, so the result is filled from its end.
 std::vector<Row> PrefixIndex::match_prefix(const Keys& keys) const {
   const auto length = static_cast<std::uint32_t>(keys.size());
   std::vector<Row> live, rows, dropped;
-  std::span<const Owner> last;  // owners of the page before; every live node is among them
-  std::uint32_t same_since = 0;  // keys for which that has been so, in these tiers, and which no row counts yet
+  std::span<const Owner> last;   // owners of the previous page, which include every live node
+  std::uint32_t same_since = 0;  // keys matched with these same owners and not yet added to the rows
   const auto count_same = [&] {
     auto owner = last.begin();
     for (Row& row : live) {
@@ -100,7 +100,7 @@ std::vector<Row> PrefixIndex::match_prefix(const Keys& keys) const {
     same_since = 0;
   };
   Walk walk(pages_, table_, keys);
-  Run run;
+  KeyRun run;
   std::uint32_t walked = 0;
   while (walk.next(run, length) && run.found()) {
     const Page& page = pages_[run.page];
@@ -143,7 +143,7 @@ std::vector<Row> PrefixIndex::match_prefix(const Keys& keys) const {
       if (has == run.count) {
         live[kept++] = row;
       } else {
-        dropped.push_back(row);  // and then its depth: a copy of what has just been written waits for it
+        dropped.push_back(row);  // set the depth afterwards: copying a just-written field stalls store forwarding
         dropped.back().depth = dropped.back().held = run.from + has;
       }
     }
@@ -159,7 +159,7 @@ std::vector<Row> PrefixIndex::match_prefix(const Keys& keys) const {
   return rows;
 }
 
-/// Counts every position that a node holds, and finds the first one behind its first hole.
+/// Counts all positions that each node holds, and finds the first one after its first gap.
 void PrefixIndex::match_beyond(const Keys& keys, std::vector<Row>& rows) const {
   const auto length = static_cast<std::uint32_t>(keys.size());
   std::vector<std::uint32_t> row_of(nodes_.size(), kNoRow);
@@ -168,7 +168,7 @@ void PrefixIndex::match_beyond(const Keys& keys, std::vector<Row>& rows) const {
     rows[r].held = 0;
   }
   Walk walk(pages_, table_, keys);
-  Run run;
+  KeyRun run;
   while (walk.next(run, length)) {
     if (!run.found()) continue;
     const Page& page = pages_[run.page];
@@ -185,19 +185,19 @@ void PrefixIndex::match_beyond(const Keys& keys, std::vector<Row>& rows) const {
       row.held += static_cast<std::uint32_t>(std::popcount(held));
       if (run.from + run.count <= row.depth) continue;
       const unsigned skipped = row.depth > run.from ? row.depth - run.from : 0;
-      if (const Mask behind = held >> run.place >> skipped; behind != 0)
-        row.resume = std::min(row.resume, run.from + skipped + static_cast<std::uint32_t>(std::countr_zero(behind)));
+      if (const Mask after_gap = held >> run.place >> skipped; after_gap != 0)
+        row.resume = std::min(row.resume, run.from + skipped + static_cast<std::uint32_t>(std::countr_zero(after_gap)));
     }
   }
 }
 
-// --- who holds each
+// --- holders of each key
 
 std::vector<std::uint32_t> PrefixIndex::holders(const Keys& keys, std::int64_t limit, std::int64_t start) const {
   check_length(keys);
   if (limit < 1 || limit > kHoldersLimit)
     throw Invalid("limit must be within 1.." + std::to_string(kHoldersLimit));
-  if (keys.size() * static_cast<std::size_t>(limit) >= kKeysMost)
+  if (keys.size() * static_cast<std::size_t>(limit) >= kKeysMax)
     throw Invalid("keys times limit must stay below 2^31 in one call");
   const std::uint32_t first = check_node(start);
   std::vector<std::uint32_t> out;
@@ -207,7 +207,7 @@ std::vector<std::uint32_t> PrefixIndex::holders(const Keys& keys, std::int64_t l
   const std::size_t entries = out.size();
   const std::shared_lock lock(lock_);
   Walk walk(pages_, table_, keys);
-  Run run;
+  KeyRun run;
   while (walk.next(run, keys.size())) {
     const Page* page = run.found() ? &pages_[run.page] : nullptr;
     const std::uint32_t middle = page == nullptr ? 0 : page->find(make_owner(first, 0));
@@ -236,7 +236,7 @@ std::vector<std::pair<std::uint32_t, std::vector<std::uint64_t>>> PrefixIndex::p
   const std::shared_lock lock(lock_);
   std::vector<std::uint32_t> row_of(nodes_.size(), kNoRow);
   Walk walk(pages_, table_, keys);
-  Run run;
+  KeyRun run;
   while (walk.next(run, keys.size())) {
     if (!run.found()) continue;
     const Page& page = pages_[run.page];
@@ -257,8 +257,8 @@ std::vector<std::pair<std::uint32_t, std::vector<std::uint64_t>>> PrefixIndex::p
   return rows;
 }
 
-/// Which keys of a run visible nodes hold: bit 0 is its first one.
-Mask PrefixIndex::visible(const Run& run) const {
+/// Returns the mask of a run's keys that visible nodes hold, with the run's first key at bit 0.
+Mask PrefixIndex::visible(const KeyRun& run) const {
   const Page& page = pages_[run.page];
   const Mask wanted = run.mask();
   Mask seen = 0;
@@ -270,7 +270,7 @@ Mask PrefixIndex::visible(const Run& run) const {
 void PrefixIndex::contains_any(const Keys& keys, unsigned char* out) const {
   const std::shared_lock lock(lock_);
   Walk walk(pages_, table_, keys);
-  Run run;
+  KeyRun run;
   while (walk.next(run, keys.size())) {
     const Mask seen = run.found() ? visible(run) : 0;
     for (std::uint32_t n = 0; n < run.count; ++n) out[run.from + n] = seen >> n & 1U;
@@ -280,7 +280,7 @@ void PrefixIndex::contains_any(const Keys& keys, unsigned char* out) const {
 std::size_t PrefixIndex::reach(const Keys& keys) const {
   const std::shared_lock lock(lock_);
   Walk walk(pages_, table_, keys);
-  Run run;
+  KeyRun run;
   while (walk.next(run, keys.size())) {
     const auto seen = run.found() ? static_cast<std::uint32_t>(std::countr_one(visible(run))) : 0;
     if (seen < run.count) return run.from + seen;
@@ -288,16 +288,16 @@ std::size_t PrefixIndex::reach(const Keys& keys) const {
   return keys.size();
 }
 
-// --- one node, and all
+// --- snapshots and statistics
 
 std::array<std::vector<Key>, kTierMax> PrefixIndex::snapshot(std::int64_t node) const {
   const std::uint32_t slot = check_node(node);
   std::array<std::vector<Key>, kTierMax> out;
-  // Writers wait, readers do not: with writer_ held nothing changes.
+  // Holding writer_ blocks all changes without blocking readers.
   const std::lock_guard writing(writer_);
   std::size_t left = slot < nodes_.size() ? nodes_[slot].count : 0;
   for (PageId id = 0; left != 0 && id < pages_.top(); ++id) {
-    if (!pages_.taken(id)) continue;
+    if (!pages_.is_allocated(id)) continue;
     const Page& page = pages_[id];
     for (std::uint32_t o = page.find(make_owner(slot, 0)); o < page.owners() && node_of(page.owner()[o]) == slot; ++o) {
       std::vector<Key>& keys = out[tier_of(page.owner()[o]) - 1];
@@ -335,7 +335,7 @@ Stats PrefixIndex::stats() const {
   stats.entries = postings_;
   stats.pages = pages_.used();
   stats.capacity = table_.capacity();
-  stats.bytes = pages_.bytes() + table_.bytes() + many_bytes_ + nodes_.size() * sizeof(Node);
+  stats.bytes = pages_.bytes() + table_.bytes() + heap_bytes_ + nodes_.size() * sizeof(Node);
   return stats;
 }
 

@@ -1,11 +1,11 @@
-// The prefix index: which nodes hold which keys, and the questions that are asked of it.
+// The prefix index: records which nodes hold which keys, and answers prefix queries.
 //
-// Threads: any number of readers beside writers; writers are serialised by a mutex of their own. A write takes the
-// readers' lock in slices of a few microseconds, so a reader can see half a batch: the index is a hint for where to ask.
-// Nothing is ever copied or rehashed as a whole; memory is faulted in before the lock is taken.
+// Any number of readers may run concurrently with writers, which a separate mutex serializes. A write takes the
+// readers' lock in slices of a few microseconds, so a reader may see a partial batch. That is acceptable because the
+// index is only a hint. Nothing is copied or rehashed as a whole, and memory is prefaulted before the lock is taken.
 //
-// Errors: Invalid for arguments that can never be right, IndexFull for the bound on entries,
-// std::bad_alloc. All of them leave the index consistent.
+// Methods throw Invalid for invalid arguments, IndexFull at the entry limit, and std::bad_alloc. All of these leave the
+// index consistent.
 #pragma once
 
 #include <array>
@@ -29,7 +29,7 @@ class IndexFull : public std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-/// One node's answer to match(), as it is handed to Python: eight u32. See p2pkv/index/prefix.py for the meaning.
+/// One node's result of match(), in the format passed to Python: eight u32. See NodeMatch in p2pkv/index/prefix.py.
 struct Row {
   std::uint32_t node;
   std::uint32_t depth;
@@ -59,7 +59,7 @@ class PrefixIndex {
 
   std::vector<Row> match(const Keys& keys, bool beyond) const;
   std::vector<std::uint32_t> holders(const Keys& keys, std::int64_t limit, std::int64_t start) const;
-  /// Which keys each node holds: bit i % 64 of word i / 64 is key number i.
+  /// Returns a bitmap per node of the keys that it holds: key i is bit i % 64 of word i / 64.
   std::vector<std::pair<std::uint32_t, std::vector<std::uint64_t>>> presence(const Keys& keys) const;
   void contains_any(const Keys& keys, unsigned char* out) const;
   std::size_t reach(const Keys& keys) const;
@@ -74,7 +74,7 @@ class PrefixIndex {
   struct Node {
     std::uint64_t checksum = 0;
     std::size_t count = 0;
-    PageId open = kNoPage;  // where its new keys go
+    PageId open = kNoPage;  // the page to which the node's new keys are appended
     bool hidden = false;
   };
 
@@ -83,26 +83,26 @@ class PrefixIndex {
   static void check_length(const Keys& keys);
   bool hidden(Owner owner) const { return nodes_[node_of(owner)].hidden; }
 
-  // With writer_ held; lock_ is taken inside, slice by slice.
+  // These require writer_. They take lock_ themselves, one slice at a time.
   std::size_t apply_locked(std::uint32_t node, const Keys& keys, std::uint32_t tier);
   template <typename Stale>
   std::size_t sweep_locked(std::uint32_t node, Stale&& stale);
   void prepare(bool adds);
   [[noreturn]] void throw_full() const;
 
-  // With lock_ held for writing.
+  // These require lock_ for writing.
   Node& node_locked(std::uint32_t node);
-  std::size_t put(std::uint32_t node, PageId page, Mask mask, std::uint32_t tier);
-  std::size_t take(std::uint32_t node, PageId page, Mask mask);
-  Run append(std::uint32_t node, const Keys& keys, std::size_t from, std::size_t end);
-  void bury(PageId page);
-  bool gather(PageId page) noexcept;
+  std::size_t add_entries(std::uint32_t node, PageId page, Mask mask, std::uint32_t tier);
+  std::size_t remove_entries(std::uint32_t node, PageId page, Mask mask);
+  KeyRun append(std::uint32_t node, const Keys& keys, std::size_t from, std::size_t end);
+  void reclaim(PageId page);
+  bool compact(PageId page) noexcept;
   void free(PageId page);
-  void make_room(Page& page, std::uint32_t more);
+  void reserve_owners(Page& page, std::uint32_t more);
   void set(Page& page, std::uint32_t i, Mask mask);
 
-  // With lock_ held for reading.
-  Mask visible(const Run& run) const;
+  // These require lock_ for reading.
+  Mask visible(const KeyRun& run) const;
   std::vector<Row> match_prefix(const Keys& keys) const;
   void match_beyond(const Keys& keys, std::vector<Row>& rows) const;
 
@@ -113,9 +113,9 @@ class PrefixIndex {
   Pages pages_;
   KeyTable table_;
   std::vector<Node> nodes_;
-  std::size_t postings_ = 0;   // (node, key) entries
-  std::size_t many_bytes_ = 0;  // of owners that do not lie in their pages
-  PageId gathering_ = kNoPage;  // where keys of pages that are nearly empty go
+  std::size_t postings_ = 0;    // number of (node, key) entries
+  std::size_t heap_bytes_ = 0;  // memory of the owner lists that are stored outside their pages
+  PageId compaction_page_ = kNoPage;  // the page that receives the keys of compacted pages
 };
 
 }  // namespace p2pkv::index

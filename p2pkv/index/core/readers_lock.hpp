@@ -1,9 +1,9 @@
-// A lock for many readers who never sleep and one writer who gives way.
+// A reader-writer spinlock for many readers and one writer, which yields to them.
 //
-// Both hold it for a few microseconds, so waiting means looking: a futex's sleep and wake cost ten times the wait, and
-// would be the tail of every lookup. Each reader counts itself in a line of its own, so that readers on different
-// processors do not pass one line around. The writer, once it has let go, waits (some tens of microseconds at most)
-// until whoever waited for it is in: else a batch written slice by slice would shut readers out for its whole length.
+// Both sides hold it for a few microseconds, so they spin: a futex sleep and wakeup would cost ten times the wait and
+// dominate the tail latency of lookups. Reader counts are striped over cache lines to avoid contention between CPUs.
+// After unlocking, the writer waits up to tens of microseconds for blocked readers to enter. Otherwise a batch that is
+// written in slices would starve them until it ends.
 #pragma once
 
 #include <sched.h>
@@ -18,38 +18,38 @@ namespace p2pkv::index {
 class ReadersLock {
  public:
   void lock_shared() {
-    std::atomic<std::uint32_t>& mine = counts_[stripe()].value;
-    mine.fetch_add(1);
+    std::atomic<std::uint32_t>& own_stripe = counts_[stripe()].value;
+    own_stripe.fetch_add(1);
     if (!writing_.load()) [[likely]] return;
     blocked_.fetch_add(1);
     for (;;) {
-      mine.fetch_sub(1);
-      for (unsigned turn = 1; writing_.load(std::memory_order_relaxed); ++turn) pause(turn);
-      mine.fetch_add(1);
+      own_stripe.fetch_sub(1);
+      for (unsigned spin = 1; writing_.load(std::memory_order_relaxed); ++spin) pause(spin);
+      own_stripe.fetch_add(1);
       if (!writing_.load()) break;
     }
     blocked_.fetch_sub(1);
   }
   void unlock_shared() { counts_[stripe()].value.fetch_sub(1, std::memory_order_release); }
 
-  /// One writer at a time: a mutex around this is the caller's.
+  /// Locks for writing. The caller must serialize writers with its own mutex.
   void lock() {
     writing_.store(true);
     for (auto& count : counts_)
-      for (unsigned turn = 1; count.value.load() != 0; ++turn) pause(turn);
+      for (unsigned spin = 1; count.value.load() != 0; ++spin) pause(spin);
   }
   void unlock() {
     writing_.store(false);
-    for (unsigned turn = 1; turn < kGiveWay && blocked_.load(std::memory_order_relaxed) != 0; ++turn) pause(turn);
+    for (unsigned spin = 1; spin < kHandoffSpins && blocked_.load(std::memory_order_relaxed) != 0; ++spin) pause(spin);
   }
 
  private:
   static constexpr std::size_t kStripes = 16;
-  static constexpr unsigned kSpins = 256;  // a few microseconds; whoever is waited for may have lost its processor
-  static constexpr unsigned kGiveWay = 4 * kSpins;
+  static constexpr unsigned kSpins = 256;  // a few microseconds; then yield, as the lock holder may be descheduled
+  static constexpr unsigned kHandoffSpins = 4 * kSpins;
 
-  static void pause(unsigned turn) {
-    if (turn % kSpins == 0) {
+  static void pause(unsigned spin) {
+    if (spin % kSpins == 0) {
       sched_yield();
       return;
     }
@@ -60,8 +60,8 @@ class ReadersLock {
 
   static std::size_t stripe() {
     static std::atomic<std::size_t> next{0};
-    thread_local const std::size_t mine = next.fetch_add(1, std::memory_order_relaxed) % kStripes;
-    return mine;
+    thread_local const std::size_t own_stripe = next.fetch_add(1, std::memory_order_relaxed) % kStripes;
+    return own_stripe;
   }
 
   struct alignas(64) Count {

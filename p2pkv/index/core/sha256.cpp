@@ -55,7 +55,7 @@ void compress_portable(State& state, const unsigned char* data, std::size_t bloc
 
 #if defined(__x86_64__)
 
-/// Four rounds an instruction pair. The state lies as the instructions want it: {A, B, E, F} and {C, D, G, H}.
+/// SHA-NI version. The instructions need the state split into {A, B, E, F} and {C, D, G, H}.
 __attribute__((target("sha,sse4.1"))) void compress_sha_ni(State& state, const unsigned char* data, std::size_t blocks) {
   const __m128i order = _mm_set_epi64x(0x0c0d0e0f08090a0bLL, 0x0405060700010203LL);
   auto* words = reinterpret_cast<__m128i*>(state.data());
@@ -73,7 +73,7 @@ __attribute__((target("sha,sse4.1"))) void compress_sha_ni(State& state, const u
       const __m128i keyed = _mm_add_epi32(m[i % 4], _mm_load_si128(reinterpret_cast<const __m128i*>(kRounds) + i));
       cdgh = _mm_sha256rnds2_epu32(cdgh, abef, keyed);
       abef = _mm_sha256rnds2_epu32(abef, cdgh, _mm_shuffle_epi32(keyed, 0x0E));
-      if (i < 12) {  // the words of the fourth step from here
+      if (i < 12) {  // compute the message words for four steps ahead
         const __m128i last = m[(i + 3) % 4];
         const __m128i sum = _mm_add_epi32(_mm_sha256msg1_epu32(m[i % 4], m[(i + 1) % 4]),
                                           _mm_alignr_epi8(last, m[(i + 2) % 4], 4));
@@ -88,7 +88,7 @@ __attribute__((target("sha,sse4.1"))) void compress_sha_ni(State& state, const u
   _mm_storeu_si128(words + 1, _mm_alignr_epi8(dchg, feba, 8));
 }
 
-bool has_sha_ni() {  // gcc 12's __builtin_cpu_supports does not know it
+bool has_sha_ni() {  // gcc 12's __builtin_cpu_supports cannot test for it
   unsigned a = 0, b = 0, c = 0, d = 0;
   return __get_cpuid_count(7, 0, &a, &b, &c, &d) != 0 && (b >> 29U & 1U) != 0 && __builtin_cpu_supports("sse4.1") != 0;
 }

@@ -1,15 +1,15 @@
-// SHA-256 (FIPS 180-4) of short pieces of memory: what vLLM's block hashes are made of. With the processor's own
-// instructions where it has them.
+// SHA-256 (FIPS 180-4) for short inputs, such as those of vLLM's block hashes. Uses the CPU's SHA instructions if
+// they are available.
 #pragma once
 
 #include <cstddef>
 
 namespace p2pkv::index {
 
-/// Bytes behind the data, which are written.
+/// Number of writable bytes that must follow the input, for its padding.
 inline constexpr std::size_t kShaSpare = 72;
 
-/// `digest` gets 32 bytes.
+/// Writes the 32-byte hash of the input to `digest`.
 void sha256(unsigned char* data, std::size_t size, unsigned char* digest);
 
 }  // namespace p2pkv::index

@@ -14,9 +14,9 @@
 namespace p2pkv::index {
 namespace {
 
-constexpr std::size_t kAround = 128;  // bytes around what is serialized: marks, lengths and frames
+constexpr std::size_t kOverheadBytes = 128;  // upper bound on the serialization overhead: opcodes, lengths and frames
 
-/// Memory for one block's serialized form. Its maker knows how long that can get: nothing is checked for every byte.
+/// A buffer for one serialized block. The caller sizes it for the worst case, so writes are not bounds-checked.
 class Bytes {
  public:
   explicit Bytes(std::size_t most) : data_(new unsigned char[most + kSpare]), at_(data_.get()) {}
@@ -29,11 +29,11 @@ class Bytes {
     std::memcpy(at_, text.data(), text.size());
     at_ += text.size();
   }
-  /// Numbers, each as its lowest bytes, the lowest first. `encode` gives a number and how many bytes of it count: always
-  /// writing 8 is one instruction, and no processor can guess how long the next token is.
+  /// Writes variable-length little-endian numbers. `encode` returns a number and its length. All 8 bytes are always
+  /// stored, which takes one instruction and avoids an unpredictable branch on the length.
   template <typename Encode>
   void put_all(const std::uint32_t* ids, std::size_t count, Encode&& encode) {
-    unsigned char* at = at_;  // the compiler cannot know that what is written is not this object
+    unsigned char* at = at_;  // a local copy, because the compiler must assume that the writes alias this object
     for (std::size_t i = 0; i < count; ++i) {
       const auto [value, bytes] = encode(ids[i]);
       std::memcpy(at, &value, sizeof value);
@@ -50,10 +50,10 @@ class Bytes {
   unsigned char* at_;
 };
 
-/// Python's pickle, protocol 5: of (parent, (token, ...), extra), as its C implementation writes it.
+/// Serializes (parent, (token, ...), extra) exactly as CPython's C pickler does with protocol 5.
 class Pickled {
  public:
-  static constexpr std::size_t kTokenMost = 8;  // 7, and a share of the next frame
+  static constexpr std::size_t kTokenBytesMax = 8;  // 7 bytes per token, plus a share of the next frame header
   Bytes out;
 
   explicit Pickled(std::size_t most) : out(most) {}
@@ -70,12 +70,23 @@ class Pickled {
     out.put(kMemoize);
     saved();
   }
+  void parent(std::uint64_t number) {
+    if (number >> 31U == 0) {
+      const auto small = static_cast<std::uint32_t>(number);
+      out.put_all(&small, 1, encoded);
+      return;
+    }
+    const unsigned bytes = static_cast<unsigned>(64 - __builtin_clzll(number)) / 8 + 1;  // with room for the sign
+    out.put(0x8a);
+    out.put(static_cast<unsigned char>(bytes));
+    for (unsigned i = 0; i < bytes; ++i, number >>= 8U) out.put(static_cast<unsigned char>(number));
+  }
   void open(std::size_t items) {
     if (items > 3) out.put('(');
   }
   void tokens(const std::uint32_t* ids, std::size_t count) {
-    while (count != 0) {  // as many at once as surely lie in one frame
-      const std::size_t room = (kFrameMost - (out.size() - frame_)) / kTokenMost;
+    while (count != 0) {  // write as many tokens at once as are certain to fit in the current frame
+      const std::size_t room = (kFrameMost - (out.size() - frame_)) / kTokenBytesMax;
       const std::size_t some = std::clamp<std::size_t>(room, 1, count);
       out.put_all(ids, some, encoded);
       saved();
@@ -106,7 +117,7 @@ class Pickled {
     const unsigned width = static_cast<unsigned>(id >= 1U << 8U) + static_cast<unsigned>(id >= 1U << 16U);
     return {"KMJ"[width] | std::uint64_t{id} << 8U, 1 + (std::size_t{1} << width)};
   }
-  /// An object is written: a frame that is long enough ends with it.
+  /// Called after each object. Ends the current frame if it has reached its target size.
   void saved() {
     if (out.size() - frame_ < kFrameMost) return;
     end_frame();
@@ -118,13 +129,13 @@ class Pickled {
   }
   void end_frame() { out.set(frame_ - sizeof(std::uint64_t), out.size() - frame_); }
 
-  std::size_t frame_ = 0;  // where the open one begins
+  std::size_t frame_ = 0;  // offset of the open frame
 };
 
-/// Canonical CBOR (RFC 8949) of the same.
+/// Serializes (parent, (token, ...), extra) as canonical CBOR (RFC 8949).
 class Cbor {
  public:
-  static constexpr std::size_t kTokenMost = 5;
+  static constexpr std::size_t kTokenBytesMax = 5;
   Bytes out;
 
   explicit Cbor(std::size_t most) : out(most) {}
@@ -137,6 +148,7 @@ class Cbor {
     head(2, bytes.size());
     out.put(bytes);
   }
+  void parent(std::uint64_t number) { head(0, number); }
   void open(std::size_t items) { head(4, items); }
   void tokens(const std::uint32_t* ids, std::size_t count) { out.put_all(ids, count, encoded); }
   void extra(std::string_view serialized) { out.put(serialized); }
@@ -145,7 +157,7 @@ class Cbor {
 
  private:
   static std::pair<std::uint64_t, std::size_t> encoded(std::uint32_t id) {
-    constexpr unsigned char kBytes[] = {0, 1, 2, 4};  // behind the first
+    constexpr unsigned char kBytes[] = {0, 1, 2, 4};  // bytes after the initial byte
     const unsigned kind = static_cast<unsigned>(id >= 24) + static_cast<unsigned>(id >= 1U << 8U) +
                           static_cast<unsigned>(id >= 1U << 16U);
     const unsigned bytes = kBytes[kind];
@@ -165,7 +177,7 @@ class Cbor {
   }
 };
 
-/// Into `out`, which has room for it.
+/// Writes the digest of a serialized block to `out`, which must be large enough.
 void digest(Bytes& data, bool xxhash, char* out) {
   if (!xxhash) {
     sha256(data.data(), data.size(), reinterpret_cast<unsigned char*>(out));
@@ -183,18 +195,24 @@ std::string chain(const std::uint32_t* tokens, std::size_t count, std::size_t bl
   const std::size_t length = recipe.xxhash ? 16 : 32;
   std::string hashes(blocks * length, '\0');
   const std::size_t extras = recipe.first_extra.size() + recipe.extra.size();
-  Format data(kAround + recipe.root.size() + length + extras + (block + recipe.lookahead) * Format::kTokenMost);
+  Format data(kOverheadBytes + recipe.root.size() + length + extras + (block + recipe.lookahead) * Format::kTokenBytesMax);
   std::string_view parent = recipe.root;
   for (std::size_t i = 0; i < blocks; ++i, tokens += block) {
     data.begin();
-    data.parent(parent);
+    if (recipe.int_parent) {
+      std::uint64_t first;
+      std::memcpy(&first, parent.data(), sizeof first);
+      data.parent(__builtin_bswap64(first));
+    } else {
+      data.parent(parent);
+    }
     data.open(block);
     data.tokens(tokens, block);
     data.close(block);
     const std::string& extra = i == 0 ? recipe.first_extra : recipe.extra;
     if (recipe.lookahead == 0) {
       data.extra(extra);
-    } else {  // (extra, *tokens behind the block)
+    } else {  // (extra, *tokens after the block)
       data.open(1 + recipe.lookahead);
       data.extra(extra);
       data.tokens(tokens + block, recipe.lookahead);
@@ -212,6 +230,7 @@ std::string chain(const std::uint32_t* tokens, std::size_t count, std::size_t bl
 
 std::string vllm_chain(const std::uint32_t* tokens, std::size_t count, std::int64_t block_tokens, const VllmRecipe& recipe) {
   if (block_tokens < 1) throw Invalid("block_tokens must be at least 1, not " + std::to_string(block_tokens));
+  if (recipe.int_parent && recipe.root.size() < 8) throw Invalid("an integer root must have 8 bytes");
   const auto block = static_cast<std::size_t>(block_tokens);
   return recipe.cbor ? chain<Cbor>(tokens, count, block, recipe) : chain<Pickled>(tokens, count, block, recipe);
 }

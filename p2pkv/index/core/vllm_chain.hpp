@@ -1,4 +1,4 @@
-// vLLM's block hashes (p2pkv/index/vllm_hashes.py has the recipes): a prompt's whole chain in one call, without Python.
+// Computes vLLM's block hashes for a whole prompt in one call. p2pkv/index/vllm_hashes.py describes the algorithm.
 #pragma once
 
 #include <cstddef>
@@ -7,17 +7,18 @@
 
 namespace p2pkv::index {
 
-/// What a block's hash covers besides its tokens, as Python has serialized it.
+/// The hash algorithm, and the inputs of a block hash other than its tokens, already serialized by Python.
 struct VllmRecipe {
-  bool cbor;            // else pickled, by protocol 5
-  bool xxhash;          // XXH3-128, else SHA-256
-  std::string root;     // what stands for the first block's parent
-  std::string first_extra;  // extra keys of the first block ...
-  std::string extra;        // ... and of all others
-  std::size_t lookahead;  // tokens after a block that its hash covers too
+  bool cbor;                // serialize as CBOR instead of pickle protocol 5
+  bool xxhash;              // hash with XXH3-128 instead of SHA-256
+  std::string root;         // the parent hash of the first block
+  std::string first_extra;  // the extra keys of the first block
+  std::string extra;        // the extra keys of all other blocks
+  std::size_t lookahead;    // number of tokens after a block that its hash also covers
+  bool int_parent;          // serialize a parent as the big-endian integer of its first 8 bytes (LMCache)
 };
 
-/// One digest after another, of every full block. Invalid for a block of no tokens.
+/// Returns the concatenated digests of all full blocks. Throws Invalid if the block size is 0.
 std::string vllm_chain(const std::uint32_t* tokens, std::size_t count, std::int64_t block_tokens, const VllmRecipe& recipe);
 
 }  // namespace p2pkv::index

@@ -1,4 +1,4 @@
-// A chain, run by run: which keys lie side by side, and where. For readers and writers of the index.
+// Iterates over a chain in runs of keys that are adjacent in one page. Used by readers and writers of the index.
 #pragma once
 
 #include <algorithm>
@@ -9,8 +9,8 @@
 
 namespace p2pkv::index {
 
-/// Keys of a chain from number `from` on. `page` is kNoPage for one key that nobody holds.
-struct Run {
+/// `count` keys of a chain from index `from`, adjacent in one page. `page` is kNoPage for a single unknown key.
+struct KeyRun {
   std::uint32_t from = 0;
   std::uint32_t count = 0;
   PageId page = kNoPage;
@@ -25,8 +25,8 @@ class Walk {
   Walk(const Pages& pages, const KeyTable& table, const Keys& keys, std::size_t from = 0)
       : pages_(pages), table_(table), keys_(keys), at_(from) {}
 
-  /// The next run, which ends before key number `end`. False: that is where we are.
-  bool next(Run& run, std::size_t end) {
+  /// Finds the next run, which ends before key index `end`. Returns false once the walk has reached `end`.
+  bool next(KeyRun& run, std::size_t end) {
     if (at_ >= end) return false;
     const Position position = find();
     run.from = static_cast<std::uint32_t>(at_);
@@ -34,7 +34,7 @@ class Walk {
     if (position == kNowhere) {
       run.count = 1;
       run.page = kNoPage;
-      if (++at_ + kAhead < keys_.size()) table_.prefetch(keys_[at_ + kAhead]);
+      if (++at_ + kPrefetchDistance < keys_.size()) table_.prefetch(keys_[at_ + kPrefetchDistance]);
       return true;
     }
     run.page = page_of(position);
@@ -45,19 +45,19 @@ class Walk {
     run.count = 1 + keys_.same_run(at_ + 1, page.keys + run.place + 1, most - 1);
     at_ += run.count;
     if (run.place + run.count == kPageKeys && run.page + 1 < pages_.top()) guess_ = run.page + 1;
-    // Where the run after the next one is likely to begin.
+    // Prefetch the key at which the run after next is likely to start.
     if (at_ + kPageKeys < keys_.size()) table_.prefetch(keys_[at_ + kPageKeys]);
     return true;
   }
 
-  /// Go on from key number `at`.
+  /// Continues the walk at key index `at`.
   void skip_to(std::size_t at) { at_ = at; }
 
  private:
-  static constexpr std::size_t kAhead = 16;  // keys that nobody holds: about one memory latency of look-ups
+  static constexpr std::size_t kPrefetchDistance = 16;  // for unknown keys: about one memory latency of lookups
 
   Position find() const {
-    if (guess_ != kNoPage) {  // chains that came in one piece lie in adjacent pages
+    if (guess_ != kNoPage) {  // a chain that arrived in one batch occupies adjacent pages
       const Page& page = pages_[guess_];
       if ((page.live & 1U) != 0 && page.keys[0] == keys_[at_]) return make_position(guess_, 0);
     }

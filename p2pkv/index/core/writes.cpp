@@ -1,4 +1,4 @@
-// What changes the index. Everything here runs with writer_ held.
+// The operations that modify the index. All of them hold writer_.
 #include <algorithm>
 #include <string>
 
@@ -7,12 +7,12 @@
 namespace p2pkv::index {
 namespace {
 
-// In which writers give way to readers: one to five microseconds each.
+// Sizes of the slices between which a writer lets readers in. A slice takes one to five microseconds.
 constexpr std::size_t kKeysPerSlice = 16;
-// A page at a time: one that is half gone already would be emptied into another in the middle of its removal.
+// Removals take a whole page per slice. Otherwise a half-removed page would be compacted needlessly.
 constexpr std::size_t kRemovedPerSlice = kPageKeys;
 constexpr std::size_t kPagesPerSlice = 64;
-// A closed page with at most so many keys is emptied into another one: at 576 bytes a page that bounds what a key costs.
+// A closed page with at most this many keys is compacted. At 576 bytes per page, this bounds the memory per key.
 constexpr int kSparse = 12;
 
 std::uint64_t checksum_of(const Page& page, Mask mask, std::uint32_t tier) {
@@ -27,7 +27,7 @@ std::uint64_t checksum_of(const Page& page, Mask mask, std::uint32_t tier) {
   return sum;
 }
 
-/// Without its ones from the one after the first `most` on.
+/// Returns `mask` with only its lowest `most` set bits.
 Mask first_ones(Mask mask, std::size_t most) {
   Mask rest = mask;
   while (most-- != 0 && rest != 0) rest &= rest - 1;
@@ -50,18 +50,18 @@ std::size_t PrefixIndex::apply_locked(std::uint32_t node, const Keys& keys, std:
   for (std::size_t from = 0; from < keys.size();) {
     const std::size_t end = std::min(from + slice, keys.size());
     prepare(tier != 0);
-    // One slice ahead: what this one needs is here by now, so that the lock is not held while memory is waited for.
+    // Prefetch one slice ahead, so that the lock is not held during cache misses.
     for (std::size_t i = from == 0 ? 0 : end; i < std::min(end + slice, keys.size()); ++i) table_.prefetch(keys[i]);
     const std::lock_guard lock(lock_);
     node_locked(node);
     Walk walk(pages_, table_, keys, from);
-    Run run;
+    KeyRun run;
     while (walk.next(run, end)) {
       if (run.found()) {
-        changed += tier == 0 ? take(node, run.page, run.mask()) : put(node, run.page, run.mask(), tier);
+        changed += tier == 0 ? remove_entries(node, run.page, run.mask()) : add_entries(node, run.page, run.mask(), tier);
       } else if (tier != 0) {
         run = append(node, keys, run.from, end);
-        changed += put(node, run.page, run.mask(), tier);
+        changed += add_entries(node, run.page, run.mask(), tier);
         walk.skip_to(run.from + run.count);
       }
     }
@@ -70,10 +70,10 @@ std::size_t PrefixIndex::apply_locked(std::uint32_t node, const Keys& keys, std:
   return changed;
 }
 
-/// Before the readers' lock is taken: memory for one slice. A slice that only removes can do without.
+/// Reserves memory for one slice before the readers' lock is taken. A slice of removals can proceed without it.
 void PrefixIndex::prepare(bool adds) {
   try {
-    pages_.reserve(3);  // two for what is appended, one to gather in
+    pages_.reserve(3);  // two for appended keys, and one for compaction
     table_.reserve(adds ? kKeysPerSlice : 1);
   } catch (const std::bad_alloc&) {
     if (adds) throw;
@@ -85,26 +85,26 @@ PrefixIndex::Node& PrefixIndex::node_locked(std::uint32_t node) {
   return nodes_[node];
 }
 
-void PrefixIndex::make_room(Page& page, std::uint32_t more) {
+void PrefixIndex::reserve_owners(Page& page, std::uint32_t more) {
   const std::size_t before = page.allocated();
-  page.make_room(more);
-  many_bytes_ += page.allocated() - before;
+  page.reserve_owners(more);
+  heap_bytes_ += page.allocated() - before;
 }
 
-/// Puts new keys behind the node's latest ones, side by side: from number `from` on, up to one that is there already, `end`,
-/// the end of the page, or the bound on entries.
-Run PrefixIndex::append(std::uint32_t node, const Keys& keys, std::size_t from, std::size_t end) {
+/// Appends new keys to the node's open page, starting at index `from`. Stops at a known key, at `end`, at the end of the
+/// page, or at the entry limit.
+KeyRun PrefixIndex::append(std::uint32_t node, const Keys& keys, std::size_t from, std::size_t end) {
   if (postings_ >= max_entries_) throw_full();
   Node& state = nodes_[node];
   if (state.open == kNoPage) {
-    state.open = pages_.take();
+    state.open = pages_.allocate();
     pages_[state.open].opener = node + 1;
   }
   const PageId id = state.open;
   Page& page = pages_[id];
-  const Run run{static_cast<std::uint32_t>(from), 0, id, page.used};
+  const KeyRun run{static_cast<std::uint32_t>(from), 0, id, page.used};
   try {
-    make_room(page, 1);  // so that put() cannot fail any more
+    reserve_owners(page, 1);  // so that the add_entries() that follows cannot fail
   } catch (const std::bad_alloc&) {
     if (page.used == 0) free(id);
     throw;
@@ -126,13 +126,13 @@ Run PrefixIndex::append(std::uint32_t node, const Keys& keys, std::size_t from, 
   return {run.from, count, id, run.place};
 }
 
-/// The node has these places in `tier` now. Returns how many entries changed.
-std::size_t PrefixIndex::put(std::uint32_t node, PageId id, Mask mask, std::uint32_t tier) {
+/// Records that the node holds these places of a page in `tier`. Returns the number of changed entries.
+std::size_t PrefixIndex::add_entries(std::uint32_t node, PageId id, Mask mask, std::uint32_t tier) {
   Page& page = pages_[id];
-  make_room(page, 1);
+  reserve_owners(page, 1);
   Node& state = nodes_[node];
   const Owner owner = make_owner(node, tier);
-  Mask elsewhere = 0, here = 0;  // what it has already, in another tier and in this one
+  Mask elsewhere = 0, here = 0;  // the places that the node already holds in another tier, and in this one
   const std::uint32_t first = page.find(make_owner(node, 0));
   for (std::uint32_t i = first; i < page.owners() && node_of(page.owner()[i]) == node; ++i)
     (page.owner()[i] == owner ? here : elsewhere) |= page.mask()[i] & mask;
@@ -141,8 +141,8 @@ std::size_t PrefixIndex::put(std::uint32_t node, PageId id, Mask mask, std::uint
   bool full = false;
   const std::size_t left = max_entries_ - postings_;
   if (static_cast<std::size_t>(std::popcount(gained)) > left) {
-    const Mask refused = gained & ~first_ones(gained, left);
-    const Mask before = (refused & (~refused + 1)) - 1;  // the places before the first one that is refused
+    const Mask rejected = gained & ~first_ones(gained, left);
+    const Mask before = (rejected & (~rejected + 1)) - 1;  // the places before the first rejected one
     gained &= before;
     elsewhere &= before;
     full = true;
@@ -158,7 +158,7 @@ std::size_t PrefixIndex::put(std::uint32_t node, PageId id, Mask mask, std::uint
       set(page, i, old & ~moved);
       if (old != moved) ++i;
     }
-    make_room(page, 1);  // cannot fail: it may have moved into the page, where one entry has just become free
+    reserve_owners(page, 1);  // cannot fail: if the owners have moved inline, one inline entry is free
   }
   const Mask changed = gained | elsewhere;
   if (changed != 0) {
@@ -171,8 +171,8 @@ std::size_t PrefixIndex::put(std::uint32_t node, PageId id, Mask mask, std::uint
   return static_cast<std::size_t>(std::popcount(changed));
 }
 
-/// The node no longer has these places, in whatever tier. Returns how many it had. Never fails.
-std::size_t PrefixIndex::take(std::uint32_t node, PageId id, Mask mask) {
+/// Removes the node's entries for these places of a page, in any tier. Returns their number. Never fails.
+std::size_t PrefixIndex::remove_entries(std::uint32_t node, PageId id, Mask mask) {
   Page& page = pages_[id];
   Node& state = nodes_[node];
   std::size_t taken = 0;
@@ -187,18 +187,18 @@ std::size_t PrefixIndex::take(std::uint32_t node, PageId id, Mask mask) {
   }
   state.count -= taken;
   postings_ -= taken;
-  if (taken != 0) bury(id);
+  if (taken != 0) reclaim(id);
   return taken;
 }
 
 void PrefixIndex::set(Page& page, std::uint32_t i, Mask mask) {
   const std::size_t before = page.allocated();
   page.set(i, mask);
-  many_bytes_ -= before - page.allocated();
+  heap_bytes_ -= before - page.allocated();
 }
 
-/// Forgets the keys that nobody holds any more, and the page when it is not worth having.
-void PrefixIndex::bury(PageId id) {
+/// Erases the page's keys that no node holds, then frees the page if it is empty or compacts it if it is sparse.
+void PrefixIndex::reclaim(PageId id) {
   Page& page = pages_[id];
   const Mask held = page.held();
   for (Mask dead = page.live & ~held; dead != 0; dead &= dead - 1) {
@@ -208,33 +208,33 @@ void PrefixIndex::bury(PageId id) {
   page.live = held;
   if (held == 0) {
     free(id);
-  } else if (page.opener == 0 && id != gathering_ && std::popcount(held) <= kSparse) {
-    gather(id);
+  } else if (page.opener == 0 && id != compaction_page_ && std::popcount(held) <= kSparse) {
+    compact(id);
   }
 }
 
-/// Moves what is left of a page to where other leftovers are. False: there is no memory for that now.
-bool PrefixIndex::gather(PageId id) noexcept {
+/// Moves the remaining keys of a page to the compaction page, and frees it. Returns false if memory is short.
+bool PrefixIndex::compact(PageId id) noexcept {
   Page& page = pages_[id];
   const auto needed = static_cast<unsigned>(std::popcount(page.live));
   try {
-    if (gathering_ != kNoPage && pages_[gathering_].used + needed > kPageKeys) gathering_ = kNoPage;
-    if (gathering_ == kNoPage) {
+    if (compaction_page_ != kNoPage && pages_[compaction_page_].used + needed > kPageKeys) compaction_page_ = kNoPage;
+    if (compaction_page_ == kNoPage) {
       pages_.reserve(1);
-      gathering_ = pages_.take();
+      compaction_page_ = pages_.allocate();
     }
-    make_room(pages_[gathering_], page.owners());
+    reserve_owners(pages_[compaction_page_], page.owners());
   } catch (const std::bad_alloc&) {
-    if (gathering_ != kNoPage && pages_[gathering_].used == 0) free(gathering_);
+    if (compaction_page_ != kNoPage && pages_[compaction_page_].used == 0) free(compaction_page_);
     return false;
   }
-  Page& to = pages_[gathering_];
+  Page& to = pages_[compaction_page_];
   unsigned place_in_to[kPageKeys];
   for (Mask left = page.live; left != 0; left &= left - 1) {
     const auto place = static_cast<unsigned>(std::countr_zero(left));
     const unsigned there = place_in_to[place] = to.used++;
     to.keys[there] = page.keys[place];
-    table_.move(page.keys[place], make_position(id, place), make_position(gathering_, there));
+    table_.move(page.keys[place], make_position(id, place), make_position(compaction_page_, there));
     to.live |= ones(there, 1);
   }
   for (std::uint32_t i = 0; i < page.owners(); ++i) {
@@ -246,18 +246,18 @@ bool PrefixIndex::gather(PageId id) noexcept {
   return true;
 }
 
-/// Nobody holds anything of the page any more, or it has been moved.
+/// Frees a page that is empty or has been compacted.
 void PrefixIndex::free(PageId id) {
   Page& page = pages_[id];
   if (page.opener != 0) nodes_[page.opener - 1].open = kNoPage;
-  if (id == gathering_) gathering_ = kNoPage;
-  many_bytes_ -= page.allocated();
+  if (id == compaction_page_) compaction_page_ = kNoPage;
+  heap_bytes_ -= page.allocated();
   page.clear();
-  pages_.give(id);
+  pages_.release(id);
 }
 
-/// Takes out of `node` every entry for which stale(key) holds. Looks at every page: a list of each node's pages would cost
-/// every entry memory, and removals are rare; 100 M entries are 1.6 M pages.
+/// Removes every entry of `node` for which stale(key) is true. Scans all pages (1.6 M for 100 M entries), because
+/// sweeps are rare and a per-node page list would cost memory for every entry.
 template <typename Stale>
 std::size_t PrefixIndex::sweep_locked(std::uint32_t node, Stale&& stale) {
   std::size_t removed = 0;
@@ -266,14 +266,14 @@ std::size_t PrefixIndex::sweep_locked(std::uint32_t node, Stale&& stale) {
     const std::lock_guard lock(lock_);
     const std::size_t before = removed;
     for (unsigned n = 0; n < kPagesPerSlice && removed - before < kRemovedPerSlice && id < pages_.top(); ++n, ++id) {
-      if (!pages_.taken(id)) continue;
+      if (!pages_.is_allocated(id)) continue;
       const Page& page = pages_[id];
       Mask mask = 0;
       for (std::uint32_t i = page.find(make_owner(node, 0)); i < page.owners() && node_of(page.owner()[i]) == node; ++i)
         mask |= page.mask()[i];
       for (Mask left = mask; left != 0; left &= left - 1)
         if (const int place = std::countr_zero(left); !stale(page.keys[place])) mask &= ~ones(static_cast<unsigned>(place), 1);
-      if (mask != 0) removed += take(node, id, mask);  // what is moved elsewhere because of that is not stale
+      if (mask != 0) removed += remove_entries(node, id, mask);  // if this compacts the page, only non-stale entries move
     }
   }
   pages_.shrink();
@@ -294,7 +294,7 @@ std::size_t PrefixIndex::replace(std::int64_t node, const std::vector<Group>& gr
 
   const std::lock_guard writing(writer_);
   std::size_t changed = 0;
-  // New entries first, then what is left over: a reader never sees the node without something it has before and after.
+  // Add before removing, so that a key in both the old and the new set is always visible to readers.
   for (const auto& [tier, keys] : groups) changed += apply_locked(slot, keys, static_cast<std::uint32_t>(tier));
   std::size_t count = 0;
   {
@@ -312,13 +312,13 @@ std::size_t PrefixIndex::remove_node(std::int64_t node) {
   {
     const std::lock_guard lock(lock_);
     if (slot >= nodes_.size()) return 0;
-    nodes_[slot].hidden = true;  // gone for readers at once; its entries follow
+    nodes_[slot].hidden = true;  // hide the node from readers at once, before its entries are swept
   }
   const std::size_t removed = sweep_locked(slot, [](Key) { return true; });
   const std::lock_guard lock(lock_);
   if (const PageId open = nodes_[slot].open; open != kNoPage) {
-    pages_[open].opener = 0;  // others hold what is in it
-    bury(open);
+    pages_[open].opener = 0;  // other nodes still hold keys of this page
+    reclaim(open);
   }
   nodes_[slot] = Node{};  // the slot may be given to another node now
   return removed;

@@ -30,7 +30,7 @@ char* map(int fd, size_t bytes) {
     return static_cast<char*>(at);
 }
 
-// Twice as many ways as entries: with two buckets to choose from, both are full for one name in millions.
+// Provide twice as many ways as entries. With two candidate buckets, both are then full for one block in millions.
 uint64_t buckets_for(uint64_t entries) { return std::bit_ceil(2 * entries / directory::kWays + 1); }
 
 }  // namespace
@@ -80,7 +80,7 @@ uint32_t Directory::add(uint64_t space, std::string_view key, uint64_t offset, u
     directory::Way* first = free_way(bucket(hash.first), &in_first);
     directory::Way* second = free_way(bucket(hash.second), &in_second);
     directory::Way* way = second == nullptr || (first != nullptr && in_first <= in_second) ? first : second;
-    if (way == nullptr) return kNowhere;
+    if (way == nullptr) return kNoEntry;
     uint32_t number;
     if (!free_.empty()) {
         number = free_.back();
@@ -89,7 +89,7 @@ uint32_t Directory::add(uint64_t space, std::string_view key, uint64_t offset, u
         number = fresh_++;
         entry(number).version.store(1, kRelaxed);
     } else {
-        return kNowhere;
+        return kNoEntry;
     }
     directory::Entry& at = entry(number);  // its version is odd
     uint64_t words[directory::kKeyBytes / 8] = {};
@@ -112,7 +112,7 @@ uint32_t Directory::add(uint64_t space, std::string_view key, uint64_t offset, u
 void Directory::remove(uint32_t number, uint64_t space, std::string_view key) {
     directory::Entry& at = entry(number);
     at.version.store(at.version.load(kRelaxed) + 1, kRelaxed);
-    std::atomic_thread_fence(std::memory_order_seq_cst);  // before anything is written to the slot, by whomever
+    std::atomic_thread_fence(std::memory_order_seq_cst);  // order the invalidation before any later write to the slot
     const directory::Hash hash = directory::hash_of(seed_, space, key.data(), key.size());
     const uint64_t way = uint64_t{hash.tag} << 32 | (number + 1);
     for (const uint64_t which : {hash.first, hash.second})

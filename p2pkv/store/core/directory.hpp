@@ -1,4 +1,4 @@
-// The directory as its owner keeps it (directory_layout.hpp says what it is). The store's mutex is held by every caller.
+// The agent's (writing) side of the block directory; see directory_layout.hpp. Callers must hold the store's mutex.
 #pragma once
 #include <cstdint>
 #include <string_view>
@@ -11,20 +11,20 @@ namespace p2pkv::store {
 
 class Directory {
   public:
-    static constexpr uint32_t kNowhere = ~uint32_t{0};
+    static constexpr uint32_t kNoEntry = ~uint32_t{0};
 
-    // Two descriptors of files of nothing yet: they are given their size and mapped. They stay the caller's.
+    // Size and map two empty files. The caller keeps ownership of the descriptors.
     // Throws std::system_error.
     Directory(int table_fd, int marks_fd, uint64_t arena_bytes, uint64_t entries, uint64_t seed);
     ~Directory();
     Directory(const Directory&) = delete;
     Directory& operator=(const Directory&) = delete;
 
-    // A block is here, until it is removed. Its entry; kNowhere: there is no room, and engines ask for it as before.
+    // Publish a block and return its entry. Returns kNoEntry if the directory is full; engines then ask the agent.
     uint32_t add(uint64_t space, std::string_view key, uint64_t offset, uint32_t length, const Digest& checksum);
-    // The block's slot is about to be another's: no engine believes the entry any more when this returns.
+    // Invalidate an entry before its slot is reused. After this returns, no engine's read of the entry succeeds.
     void remove(uint32_t entry, uint64_t space, std::string_view key);
-    // Whether an engine has used the block since this was last asked.
+    // Return and clear the mark that says that an engine has read the block.
     bool take_mark(uint32_t entry);
 
     uint64_t blocks_read() const { return counts().blocks.load(std::memory_order_relaxed); }
@@ -39,8 +39,8 @@ class Directory {
     const uint64_t buckets_, entries_, seed_;
     char* table_ = nullptr;
     char* marks_ = nullptr;
-    std::vector<uint32_t> free_;  // entries that were used before
-    uint32_t fresh_ = 0;          // the first that was not: entries are taken densely, so that few pages are touched
+    std::vector<uint32_t> free_;  // entries available for reuse
+    uint32_t fresh_ = 0;          // the first never-used entry; dense allocation keeps the number of touched pages low
 };
 
 }  // namespace p2pkv::store

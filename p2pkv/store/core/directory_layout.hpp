@@ -1,13 +1,12 @@
-// The directory's place in shared memory: which blocks are in the arena and where, for engines to read for themselves.
+// The shared-memory layout of the block directory, through which engines locate blocks in the arena.
 //
-// An engine's local hit needs no question then: it finds the block here, copies it out of the arena, and looks again
-// whether it was there all along (a sequence lock per entry: Lameter 2005, "Effective synchronization on Linux/NUMA
-// systems"; Boehm 2012, "Can seqlocks get along with programming language memory models?"). The owner makes an entry
-// invalid before the block's slot can be given to anybody, so bytes that were copied from under a valid entry are the
-// block's.
+// A local hit then needs no request to the agent: the engine looks the block up, copies it from the arena, and checks
+// that the entry has not changed (a sequence lock per entry: Lameter 2005, "Effective synchronization on Linux/NUMA
+// systems"; Boehm 2012, "Can seqlocks get along with programming language memory models?"). The agent invalidates an
+// entry before reusing its slot, so bytes copied under an unchanged entry belong to the block.
 //
-// Two files: `Table`, which engines map read-only, and `Marks`, which they may write: that they have used a block, and how
-// much they have read. Marks are hints: whatever an engine writes there changes the order of eviction and some counters.
+// There are two files. Engines map the table read-only. They write to the marks file to record which blocks they used and
+// how much they read. Marks are only hints: they affect nothing but the eviction order and some counters.
 #pragma once
 #include <atomic>
 #include <cstddef>
@@ -17,7 +16,7 @@ namespace p2pkv::directory {
 
 constexpr uint64_t kMagic = 0x7032706b'76646972;  // "p2pkvdir"
 constexpr uint32_t kVersion = 2;
-constexpr size_t kWays = 8;  // names that hash to one bucket; who finds no room in two buckets is not in the directory
+constexpr size_t kWays = 8;  // entries per bucket; a block whose two buckets are full is left out of the directory
 constexpr size_t kKeyBytes = 64;
 constexpr size_t kPageBytes = 4096;
 
@@ -31,7 +30,7 @@ struct Header {
     uint64_t arena_bytes;
 };
 
-// Nothing, or 32 bits of a name's hash and the number of its entry, plus one: `tag << 32 | number`.
+// A bucket cell: 0 if empty, else `tag << 32 | (entry number + 1)`, where the tag is 32 bits of the block's hash.
 using Way = std::atomic<uint64_t>;
 
 struct alignas(64) Bucket {
@@ -39,7 +38,7 @@ struct alignas(64) Bucket {
 };
 
 struct Entry {
-    std::atomic<uint64_t> version;  // odd: what follows is of no use
+    std::atomic<uint64_t> version;  // odd while the other fields are invalid
     std::atomic<uint64_t> space;
     std::atomic<uint64_t> offset;  // in the arena
     std::atomic<uint32_t> length;
@@ -49,7 +48,7 @@ struct Entry {
 };
 static_assert(sizeof(Entry) == 112 && Way::is_always_lock_free);
 
-// Header, padded to a page; buckets; entries.
+// The table file holds the header (padded to a page), the buckets, and the entries.
 constexpr size_t buckets_at() { return kPageBytes; }
 inline size_t entries_at(uint64_t buckets) { return buckets_at() + buckets * sizeof(Bucket); }
 inline size_t table_bytes(uint64_t buckets, uint64_t entries) { return entries_at(buckets) + entries * sizeof(Entry); }
@@ -59,15 +58,15 @@ struct Counts {
     std::atomic<uint64_t> bytes;
 };
 
-// Counts, padded to a page; a byte per entry, not 0 once an engine has used it.
+// The marks file holds the counts (padded to a page) and one byte per entry, which an engine sets when it reads the block.
 constexpr size_t marks_at() { return kPageBytes; }
 inline size_t marks_bytes(uint64_t entries) { return marks_at() + entries; }
 
 struct Hash {
-    uint64_t first, second;  // buckets, to be reduced
-    uint32_t tag;            // not 0
+    uint64_t first, second;  // the two candidate buckets, before masking
+    uint32_t tag;            // never 0
 };
-// Of a name: namespace and key.
+// Hash a block's namespace and key.
 Hash hash_of(uint64_t seed, uint64_t space, const void* key, size_t key_bytes);
 
 }  // namespace p2pkv::directory

@@ -27,7 +27,7 @@ void EventQueue::compact() {
     seen.reserve(waiting_.keys.size());
     for (size_t i = 0; i < waiting_.keys.size(); ++i)
         seen.try_emplace(waiting_.keys[i], Seen{waiting_.tiers[i], i}).first->second.last = i;
-    // One tier, so a key's events alternate: if first and last differ, the reader already believes the last.
+    // A key's events alternate between stored and gone. If the first and last differ, the consumer's state is current.
     Events kept;
     for (size_t i = 0; i < waiting_.keys.size(); ++i) {
         const Seen& of = seen.find(waiting_.keys[i])->second;
@@ -40,10 +40,10 @@ void EventQueue::compact() {
     compact_at_ = std::max(kCompactAt, 2 * waiting_.keys.size());
 }
 
-Changes last_words(const Events& events) {
+Changes latest_changes(const Events& events) {
     Changes out;
     const size_t count = events.keys.size();
-    const auto say = [&](size_t i) {
+    const auto emit = [&](size_t i) {
         if (events.tiers[i] == Tier::gone) {
             out.gone.push_back(events.keys[i]);
         } else {
@@ -51,10 +51,10 @@ Changes last_words(const Events& events) {
             out.dram_spaces.push_back(events.spaces[i]);
         }
     };
-    if (count <= 16) {  // what a commit leaves: a block came, and another had to go for it
+    if (count <= 16) {  // the common case, such as one commit and one eviction, needs no hash table
         for (size_t i = 0; i < count; ++i) {
             const auto rest = events.keys.begin() + static_cast<ptrdiff_t>(i) + 1;
-            if (std::find(rest, events.keys.end(), events.keys[i]) == events.keys.end()) say(i);
+            if (std::find(rest, events.keys.end(), events.keys[i]) == events.keys.end()) emit(i);
         }
         return out;
     }
@@ -62,7 +62,7 @@ Changes last_words(const Events& events) {
     last.reserve(count);
     for (size_t i = 0; i < count; ++i) last[events.keys[i]] = i;
     for (size_t i = 0; i < count; ++i)
-        if (last.find(events.keys[i])->second == i) say(i);
+        if (last.find(events.keys[i])->second == i) emit(i);
     return out;
 }
 

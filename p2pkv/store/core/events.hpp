@@ -1,8 +1,7 @@
-// Changes of ownership that wait for the ownership log: in order, and bounded.
+// An ordered, bounded queue of block ownership changes for the ownership log.
 //
-// Bounded without losing what matters: when the queue is long, only the last event of each key is kept, and none of a key
-// that came and went, or went and came. What remains is at most one event per block in the store and per block that the
-// reader knows of.
+// When the queue grows long it is compacted without losing state: only each key's last event is kept, and none for a key
+// that is back in its original state. That leaves at most one event per stored block and per block known to the consumer.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -14,11 +13,11 @@ enum class Tier : uint8_t { gone = 0, dram = 2 };  // p2pkv.types.Tier
 
 struct Events {
     std::vector<uint64_t> keys;
-    std::vector<Tier> tiers;  // where that block is from then on
+    std::vector<Tier> tiers;  // the block's tier after the event
     std::vector<uint64_t> spaces;  // its namespace
 };
 
-// The last word on each key.
+// Changed keys, grouped by their latest state.
 struct Changes {
     std::vector<uint64_t> gone;
     std::vector<uint64_t> dram;
@@ -29,10 +28,10 @@ class EventQueue {
   public:
     bool empty() const { return waiting_.keys.empty(); }
     void add(uint64_t key, Tier tier, uint64_t space);
-    Events take();  // all that waits, oldest first
+    Events take();  // drains the queue, oldest first
 
   private:
-    // Events that may wait before those that cancel out are dropped; at 2,500 changes/s that is 26 s of a stuck reader.
+    // The queue length that triggers compaction. At 2,500 changes/s, the consumer must stall for 26 s to reach it.
     static constexpr size_t kCompactAt = 65536;
     void compact();
 
@@ -40,7 +39,7 @@ class EventQueue {
     size_t compact_at_ = kCompactAt;
 };
 
-// Without the store's mutex: this may take a while.
-Changes last_words(const Events& events);
+// Reduce events to each key's latest state. This can be slow, so call it without the store's mutex.
+Changes latest_changes(const Events& events);
 
 }  // namespace p2pkv::store

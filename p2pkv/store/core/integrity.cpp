@@ -1,4 +1,4 @@
-// Figures, and whether the books agree with each other: what tests ask after every sequence of operations.
+// Store statistics, and the consistency checks that tests run after each sequence of operations.
 #include <unordered_map>
 #include <unordered_set>
 
@@ -55,7 +55,7 @@ std::string Store::problem() const {
     return {};
 }
 
-// Every taken slot has one block, in a state that its surroundings confirm, with the pins of its leases.
+// Check that each allocated slot's block has a state consistent with the tables, and a pin count that matches its leases.
 std::string Store::problem_of_blocks() const {
     std::unordered_map<const Block*, uint32_t> pins;
     leases_.each([&](const Lease& lease) {
@@ -73,14 +73,14 @@ std::string Store::problem_of_blocks() const {
         switch (state_of(block)) {
             case State::live:
                 if (!listed) problem = "live, but not listed";
-                if (!block.proven) problem = "live without a checksum";
+                if (!block.has_checksum) problem = "live without a checksum";
                 break;
             case State::writing:
                 if (pins_of(block) != 0) problem = "pinned before it was written";
-                if (home != nullptr && !listed) problem = "being written, but that is not known";
+                if (home != nullptr && !listed) problem = "being written, but not in its namespace's table";
                 break;
             case State::unlisted:
-                if (pins_of(block) == 0) problem = "unlisted, but nobody holds it";
+                if (pins_of(block) == 0) problem = "unlisted, but not leased";
                 break;
             case State::parked:
                 if (parked.count(&block) == 0) problem = "parked under no token";
@@ -94,7 +94,7 @@ std::string Store::problem_of_blocks() const {
     return problem;
 }
 
-// Nothing is listed that has no slot, and the running sums are the sums.
+// Check that every listed block has a slot, and that the running totals match a recount.
 std::string Store::problem_of_sums() const {
     size_t blocks[5] = {};
     uint64_t bytes[5] = {};
@@ -121,7 +121,7 @@ std::string Store::problem_of_sums() const {
             ++chained;
         }
         space->blocks.each([&](const Block&) { ++in_table; });
-        if (chained != space->listed.size() || in_table != space->blocks.size()) return "a namespace has lost count";
+        if (chained != space->listed.size() || in_table != space->blocks.size()) return "a namespace's block count is wrong";
     }
     for (const auto& [token, of] : parked_) parked += of.size();
     if (listed != count(State::live)) return "a listed block has lost its slot";
@@ -132,11 +132,11 @@ std::string Store::problem_of_sums() const {
     if (live_bytes_ != sum(State::live)) return "live bytes do not add up";
     if (quarantine_bytes_ != sum(State::parked)) return "quarantined bytes do not add up";
     if (pinned_bytes_ != pinned) return "pinned bytes do not add up";
-    if (namespaces.size() != sizes_.size()) return "slot sizes are not the layouts'";
+    if (namespaces.size() != sizes_.size()) return "the size classes do not match the namespaces";
     for (const auto& size : sizes_) {
-        if (namespaces[size.get()] != size->namespaces) return "slot sizes are not the layouts'";
+        if (namespaces[size.get()] != size->namespaces) return "the size classes do not match the namespaces";
         if (size->lru.size() != live[size.get()]) return "the LRU has lost blocks";
-        if (!size->lru.in_order()) return "what goes next does not come first";
+        if (!size->lru.in_order()) return "chosen or cold blocks are not at the front of the LRU";
     }
     return {};
 }

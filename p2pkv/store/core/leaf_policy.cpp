@@ -9,13 +9,13 @@ namespace p2pkv::store {
 
 namespace {
 
-// Requests between two looks at the counts: a quarter of those so far, and no more than this.
-constexpr size_t kLearnMax = 2000;
+// The maximum number of requests between model updates. Below it, the interval is a quarter of the requests so far.
+constexpr size_t kLearnIntervalMax = 2000;
 
-// About so many runs are looked at then, which takes some milliseconds; of more, a sample.
-constexpr size_t kLookedAt = 1 << 12;
+// The approximate number of runs that a model update samples, which takes a few milliseconds.
+constexpr size_t kSampledRuns = 1 << 12;
 
-// Of the numbers that tell blocks apart. Those of times and sizes are by doublings.
+// The caps of the features that classify blocks. Sizes and times are on a log2 scale.
 constexpr uint32_t kUsesMax = 4, kPutMax = 6, kGenerationMax = 4, kGapMax = 8;
 
 }  // namespace
@@ -33,46 +33,46 @@ void LeafPolicy::use(const std::vector<Key>& chain, double now) {
     Run* end = runs.back();
     for (auto each = runs.rbegin(); each != runs.rend(); ++each) {
         Run& run = **each;
-        if (run.step != kNoLeaf) leave(run);
+        if (run.step != kNoLeaf) remove_leaf(run);
         if (run.uses != 0) reuse_.used(run.kind, now - run.used_s, static_cast<double>(run.keys.size()));
         run.gap_s = run.uses != 0 ? now - run.used_s : gap_s;
-        if (run.cached == 0) not_cached_.erase(run.turn);
+        if (run.cached == 0) not_cached_.erase(run.use_seq);
         ++run.uses;
         run.used_s = now;
-        run.turn = ++turn_;
-        // What tells blocks apart: ends of prompts, shared prefixes, documents, long talks, the pace of tool calls.
-        run.kind = narrower(kEverything, &run == end);
-        run.kind = narrower(run.kind, std::min(kUsesMax, run.uses));
-        run.kind = narrower(run.kind, std::min<uint32_t>(kPutMax, std::bit_width(run.put)));
-        run.kind = narrower(run.kind, std::min(kGenerationMax, run.generation));
+        run.use_seq = ++use_seq_;
+        // These features separate prompt ends, shared prefixes, documents, long conversations and rapid tool calls.
+        run.kind = child_kind(kEverything, &run == end);
+        run.kind = child_kind(run.kind, std::min(kUsesMax, run.uses));
+        run.kind = child_kind(run.kind, std::min<uint32_t>(kPutMax, std::bit_width(run.put)));
+        run.kind = child_kind(run.kind, std::min(kGenerationMax, run.generation));
         const auto gap = static_cast<uint64_t>(std::clamp(run.gap_s, 0.0, 1e9));
-        run.kind = narrower(run.kind, std::min<uint32_t>(kGapMax, std::bit_width(gap)));
+        run.kind = child_kind(run.kind, std::min<uint32_t>(kGapMax, std::bit_width(gap)));
         if (run.cached == 0) ++run.before->cached_children;
         run.cached = run.keys.size();
     }
-    if (end->cached_children == 0) enter(*end, 0);
-    forget(now);
+    if (end->cached_children == 0) add_leaf(*end, 0);
+    trim_history(now);
     if (++requests_ < learn_at_) return;
-    learn_at_ += std::min(kLearnMax, requests_ / 4);
+    learn_at_ += std::min(kLearnIntervalMax, requests_ / 4);
     learn(now);
 }
 
 void LeafPolicy::learn(double now) {
-    const size_t each = 1 + runs_.size() / kLookedAt;
+    const size_t each = 1 + runs_.size() / kSampledRuns;
     for (size_t bucket = requests_ % each; bucket < runs_.bucket_count(); bucket += each)
         for (auto found = runs_.begin(bucket); found != runs_.end(bucket); ++found) {
             const Run& run = *found->second;
-            reuse_.waits(run.kind, now - run.used_s, static_cast<double>(run.keys.size() * each));
+            reuse_.censored(run.kind, now - run.used_s, static_cast<double>(run.keys.size() * each));
         }
     reuse_.learn();
 }
 
 std::vector<LeafPolicy::Key> LeafPolicy::evict(size_t count, double now) {
-    grow_older(now);
-    using Worth = std::pair<double, Group>;
-    std::priority_queue<Worth, std::vector<Worth>, std::greater<>> groups;
+    advance_ages(now);
+    using GroupValue = std::pair<double, Group>;
+    std::priority_queue<GroupValue, std::vector<GroupValue>, std::greater<>> groups;
     const auto worth = [this](const Group& group) {
-        return Worth(reuse_.worth(group.first)[static_cast<size_t>(group.second)], group);
+        return GroupValue(reuse_.worth(group.first)[static_cast<size_t>(group.second)], group);
     };
     for (const auto& [group, leaves] : leaves_) groups.push(worth(group));
     std::vector<Key> victims;
@@ -83,7 +83,7 @@ std::vector<LeafPolicy::Key> LeafPolicy::evict(size_t count, double now) {
             groups.pop();
             continue;
         }
-        // Where worth grows with age, the oldest is nearest to its reuse.
+        // If the value rises with age, evict the newest leaf: the oldest is closest to being reused.
         const BySteps& of_kind = reuse_.worth(group.first);
         const auto step = static_cast<size_t>(group.second);
         const bool grows = step + 1 < kSteps && of_kind[step + 1] > of_kind[step];
@@ -93,11 +93,11 @@ std::vector<LeafPolicy::Key> LeafPolicy::evict(size_t count, double now) {
         for (size_t i = run.cached; i-- != left;) victims.push_back(run.keys[i]);
         run.cached = left;
         if (left != 0) break;
-        not_cached_[run.turn] = &run;
-        leave(run);
+        not_cached_[run.use_seq] = &run;
+        remove_leaf(run);
         Run& before = *run.before;
         if (--before.cached_children == 0 && &before != &root_) {
-            enter(before, step_of(now - before.used_s));
+            add_leaf(before, step_of(now - before.used_s));
             groups.push(worth({before.kind, before.step}));
         }
     }
@@ -118,7 +118,7 @@ LeafPolicy::Run* LeafPolicy::add(std::vector<Key> keys, Run* before, uint32_t ge
     return (runs_[place] = std::move(run)).get();
 }
 
-// The runs that the known part of a chain is made of; one that it leaves in the middle becomes two.
+// Return the runs that make up the known prefix of a chain, splitting a run if the chain diverges inside it.
 std::vector<LeafPolicy::Run*> LeafPolicy::find(const std::vector<Key>& chain) {
     std::vector<Run*> found;
     Run* run = &root_;
@@ -135,10 +135,10 @@ std::vector<LeafPolicy::Run*> LeafPolicy::find(const std::vector<Key>& chain) {
     return found;
 }
 
-// Make the first blocks of a run one of their own.
+// Split off the first `size` blocks of a run into a new run, and return that.
 LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     const int step = rest->step;
-    if (step != kNoLeaf) leave(*rest);
+    if (step != kNoLeaf) remove_leaf(*rest);
     auto held = runs_.extract({rest->before->id, rest->keys.front()});
     const auto border = rest->keys.begin() + static_cast<ptrdiff_t>(size);
     --rest->before->children;  // as `add` counts it again
@@ -150,18 +150,18 @@ LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     first->cached = std::min(rest->cached, size);
     rest->keys.erase(rest->keys.begin(), border);
     rest->keys.shrink_to_fit();
-    if (rest->cached != 0 && rest->cached == first->cached) not_cached_[rest->turn] = rest;
+    if (rest->cached != 0 && rest->cached == first->cached) not_cached_[rest->use_seq] = rest;
     rest->cached -= first->cached;
     rest->before = first;
     held.key() = {first->id, rest->keys.front()};
     runs_.insert(std::move(held));
     first->children = 1;
     first->cached_children = rest->cached != 0;
-    if (step != kNoLeaf && rest->cached != 0) enter(*rest, static_cast<size_t>(step));
+    if (step != kNoLeaf && rest->cached != 0) add_leaf(*rest, static_cast<size_t>(step));
     return first;
 }
 
-// Add what is new of a chain: its last block alone, since many prompts end within a block that none repeats.
+// Add a chain's unknown suffix. Its last block gets its own run, because a prompt's last block is often never repeated.
 void LeafPolicy::append(std::vector<Run*>& runs, const std::vector<Key>& chain) {
     size_t known = 0;
     for (const Run* run : runs) known += run->keys.size();
@@ -174,8 +174,8 @@ void LeafPolicy::append(std::vector<Run*>& runs, const std::vector<Key>& chain) 
     known_ += put;
 }
 
-// Bound what is known: what was used longest ago goes first, of a chain the end.
-void LeafPolicy::forget(double now) {
+// Trim the history to its limit, dropping the least recently used uncached runs first, from the tail of each chain.
+void LeafPolicy::trim_history(double now) {
     while (known_ > known_max_ && !not_cached_.empty()) {
         Run* run = not_cached_.begin()->second;
         if (run->children != 0) return;
@@ -189,32 +189,32 @@ void LeafPolicy::forget(double now) {
 
 // ---- leaves by kind and age
 
-void LeafPolicy::enter(Run& run, size_t step) {
+void LeafPolicy::add_leaf(Run& run, size_t step) {
     run.step = static_cast<int>(step);
-    leaves_[{run.kind, run.step}].insert({run.used_s, run.turn, &run});
+    leaves_[{run.kind, run.step}].insert({run.used_s, run.use_seq, &run});
 }
 
-void LeafPolicy::leave(Run& run) {
+void LeafPolicy::remove_leaf(Run& run) {
     const auto leaves = leaves_.find({run.kind, run.step});
-    leaves->second.erase({run.used_s, run.turn, &run});
+    leaves->second.erase({run.used_s, run.use_seq, &run});
     if (leaves->second.empty()) leaves_.erase(leaves);
     run.step = kNoLeaf;
 }
 
-void LeafPolicy::grow_older(double now) {
+void LeafPolicy::advance_ages(double now) {
     std::vector<Run*> older;
     for (const auto& [group, leaves] : leaves_) {
         const auto step = static_cast<size_t>(group.second);
         if (step + 1 == kSteps) continue;
-        for (const auto& [used_s, turn, run] : leaves) {
+        for (const auto& [used_s, use_seq, run] : leaves) {
             if (now - used_s < step_end(step)) break;
             older.push_back(run);
         }
     }
     for (Run* run : older) {
         const auto step = static_cast<size_t>(run->step);
-        leave(*run);
-        enter(*run, std::max(step + 1, step_of(now - run->used_s)));
+        remove_leaf(*run);
+        add_leaf(*run, std::max(step + 1, step_of(now - run->used_s)));
     }
 }
 

@@ -1,7 +1,7 @@
-// Leaves only, and among them the block with the least chance of reuse for the time that it takes up memory.
+// The reuse-aware eviction policy: evicts the leaf block with the fewest expected hits per second of memory held.
 //
-// A block is of use only while all that is before it in its prompt is cached. So one whose successor is cached never goes,
-// and prompts shrink from their ends. Which end goes is learned (reuse.hpp). p2pkv/store/eviction/policy.py has the contract.
+// A block is useful only while its whole prefix is cached, so only leaves are evicted and prompts shrink from their ends.
+// The value of each leaf is learned (reuse.hpp). p2pkv/store/eviction/policy.py defines the interface.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -17,49 +17,50 @@
 
 namespace p2pkv::store {
 
-// Exact: no leaf is worth less than a victim, as far as kinds and steps of age tell. One thread.
+// The choice is exact, at the resolution of kinds and age steps: no remaining leaf has a lower value than a victim. Not
+// thread-safe.
 //
-// Leaves of one kind and step of age are a group, sorted by their last use. A use costs a step for each run of its chain, a
-// call of `evict` one for each group.
+// Leaves with the same kind and age step form a group, sorted by last use. `use` does work per run of its chain, and
+// `evict` per group.
 class LeafPolicy {
   public:
-    using Key = uint64_t;  // of a block and all before it
+    using Key = uint64_t;  // identifies a block together with its prefix
 
-    // `known_max`: keys that are remembered, cached or not.
+    // `known_max` limits the keys kept in the history, cached or not.
     explicit LeafPolicy(size_t known_max) : known_max_(known_max) {
         runs_.reserve(known_max / 8);  // growing later would take tens of milliseconds at once
     }
     LeafPolicy(const LeafPolicy&) = delete;  // runs point to root_
     LeafPolicy& operator=(const LeafPolicy&) = delete;
 
-    // All blocks of a chain are used, and cached now.
+    // Record that a request used all blocks of a chain, which now count as cached.
     void use(const std::vector<Key>& chain, double now);
-    // Those that are not cached any more: so many, or all.
+    // Remove and return `count` victims, or all cached blocks if there are fewer.
     std::vector<Key> evict(size_t count, double now);
     size_t known() const { return known_; }
 
   private:
-    // Blocks of a chain that were always used together. The first `cached` of them are cached.
+    // Consecutive blocks of a chain that have always been used together. The first `cached` of them are cached.
     struct Run {
         uint64_t id;
         std::vector<Key> keys;
         Run* before;
-        uint32_t generation;  // requests that made its chain longer, up to the one that brought it
-        size_t put;           // blocks that came with it
+        uint32_t generation;  // how many requests have extended the chain, including the one that added this run
+        size_t put;           // how many blocks that request added
         size_t cached = 0;
         uint32_t children = 0;
         uint32_t cached_children = 0;
         uint32_t uses = 0;
         double used_s = 0;
-        double gap_s = 0;   // between the last two uses; before the second, what its chain was left alone for
-        uint64_t turn = 0;  // in the order of uses; of a chain, the end comes first
+        double gap_s = 0;   // time between the last two uses; after the first use, the prefix's idle time before it
+        uint64_t use_seq = 0;  // sequence number of the last use; within a chain, the tail has the lowest
         Kind kind = kEverything;
-        int step = kNoLeaf;  // of the group of leaves that it is in
+        int step = kNoLeaf;  // the age step of the run's leaf group
     };
     static constexpr int kNoLeaf = -1;
-    using Leaf = std::tuple<double, uint64_t, Run*>;  // by its last use
+    using Leaf = std::tuple<double, uint64_t, Run*>;  // ordered by last use
     using Group = std::pair<Kind, int>;
-    struct Place {  // a run by the id of what is before it, and its first key: no address, so that runs can be repeated
+    struct Place {  // identifies a run by its parent's id and its first key; avoids addresses to stay deterministic
         uint64_t before;
         Key first;
         bool operator==(const Place&) const = default;
@@ -74,10 +75,10 @@ class LeafPolicy {
     Run* split(Run* rest, size_t size);
     void append(std::vector<Run*>& runs, const std::vector<Key>& chain);
     void learn(double now);
-    void forget(double now);
-    void enter(Run& run, size_t step);
-    void leave(Run& run);
-    void grow_older(double now);
+    void trim_history(double now);
+    void add_leaf(Run& run, size_t step);
+    void remove_leaf(Run& run);
+    void advance_ages(double now);
 
     const size_t known_max_;
     size_t known_ = 0;
@@ -85,9 +86,9 @@ class LeafPolicy {
     uint64_t last_id_ = 0;
     std::unordered_map<Place, std::unique_ptr<Run>, HashOfPlace> runs_;
     std::map<Group, std::set<Leaf>> leaves_;
-    std::map<uint64_t, Run*> not_cached_;  // by turn
-    Reuse reuse_;
-    uint64_t turn_ = 0;
+    std::map<uint64_t, Run*> not_cached_;  // ordered by last use
+    ReuseModel reuse_;
+    uint64_t use_seq_ = 0;
     size_t requests_ = 0;
     size_t learn_at_ = 64;
 };

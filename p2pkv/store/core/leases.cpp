@@ -76,18 +76,18 @@ void LeaseTable::sift_down(size_t at, Lease* lease) {
 }
 
 std::string LeaseTable::problem() const {
-    if (due_.size() != leases_.size()) return "as many expiries as leases";
+    if (due_.size() != leases_.size()) return "the expiry heap and the lease table differ in size";
     for (size_t i = 0; i < due_.size(); ++i) {
-        if (due_[i]->due != i) return "a lease does not know its place among the expiries";
-        if (i != 0 && sooner(*due_[i], *due_[(i - 1) / 2])) return "a lease would expire too late";
-        if (find(due_[i]->id) != due_[i]) return "an expiry of no lease";
+        if (due_[i]->due != i) return "a lease has the wrong position in the expiry heap";
+        if (i != 0 && sooner(*due_[i], *due_[(i - 1) / 2])) return "the expiry heap is out of order";
+        if (find(due_[i]->id) != due_[i]) return "the expiry heap contains an unknown lease";
     }
     std::unordered_map<uint64_t, Holder> counted;
     for (const auto& [id, lease] : leases_) {
         ++counted[lease.holder].leases;
         counted[lease.holder].length += lease.length;
     }
-    return counted == holders_ ? std::string() : "holders do not add up to the leases";
+    return counted == holders_ ? std::string() : "the per-holder totals do not match the leases";
 }
 
 }  // namespace p2pkv::store

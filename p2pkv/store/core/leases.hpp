@@ -1,10 +1,10 @@
-// Leases: "these blocks stay where they are until released or T seconds pass". Pure bookkeeping; never looks into a
-// block, and takes no pin off: whoever ends a lease gets its blocks and does that.
+// The lease table. A lease keeps blocks in their slots until it is released or expires. The table never accesses a block:
+// the caller that ends a lease receives its blocks and unpins them.
 //
-// 1. A lease is in force while now < expires_at; the owner counts from when it answers (the reader, on its own clock,
-//    from before it asked, so the reader never believes in a lease that the owner has ended).
-// 2. Every lease ends exactly once, by end.
-// 3. Leases, leases per holder and bytes per holder are bounded: `room` says what a holder may still pin.
+// 1. A lease is valid while now < expires_at. The owner counts from its reply, and the reader from before its request, so
+//    the reader never relies on a lease that the owner has ended.
+// 2. Every lease ends exactly once, through `end`.
+// 3. Total leases, leases per holder and bytes per holder are bounded; `room` returns what a holder may still pin.
 #pragma once
 #include <cstdint>
 #include <string>
@@ -21,9 +21,9 @@ struct Lease {
     uint64_t id;
     uint64_t holder;
     Blocks blocks;  // one entry per pin
-    uint64_t length;  // bytes of them
+    uint64_t length;  // total bytes of `blocks`
     double expires_at;
-    size_t due = 0;  // its place in the heap
+    size_t due = 0;  // position in the expiry heap
 };
 
 class LeaseTable {
@@ -43,21 +43,21 @@ class LeaseTable {
         return out;
     }
 
-    // Enter a lease that `room` has room for, on blocks that the caller has pinned; `id` is not in use.
+    // Add a lease on blocks that the caller has pinned. It must fit within `room`, and `id` must be unused.
     const Lease& grant(uint64_t id, uint64_t holder, Blocks blocks, uint64_t length, double ttl_s, double now);
 
-    // Null: there is none.
+    // Return the lease with this id, or null.
     const Lease* find(uint64_t id) const;
-    // The lease that was over first at `now`.
+    // Return the earliest lease that has expired by `now`, or null.
     const Lease* expired(double now) const;
-    // Take a lease off the table; returns its blocks.
+    // Remove a lease and return its blocks.
     Blocks end(const Lease& lease);
 
     template <class Visit>
     void each(Visit&& visit) const {
         for (const auto& [id, lease] : leases_) visit(lease);
     }
-    // What is wrong with the books; empty when nothing is. For tests.
+    // Describe an inconsistency in the table, or return an empty string. For tests.
     std::string problem() const;
 
   private:
@@ -76,8 +76,7 @@ class LeaseTable {
     const LeaseLimits limits_;
     std::unordered_map<uint64_t, Lease> leases_;
     std::unordered_map<uint64_t, Holder> holders_;
-    // A heap in which every lease knows its place: a released lease leaves at once, so the heap is never longer than the
-    // table and nothing has to be swept.
+    // An indexed min-heap by expiry. A released lease is removed immediately, so the heap never holds stale entries.
     std::vector<Lease*> due_;
 };
 

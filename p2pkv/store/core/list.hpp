@@ -1,4 +1,4 @@
-// An intrusive list of blocks: the order of eviction, and the order in which a namespace's blocks were put.
+// An intrusive doubly linked list of blocks, used for the eviction order and each namespace's insertion order.
 #pragma once
 #include "block.hpp"
 
@@ -25,7 +25,7 @@ class List {
         first_ = &block;
         ++size_;
     }
-    // Null: before all others.
+    // Insert at the front if `before` is null.
     void insert_after(Block* before, Block& block) {
         if (before == nullptr) return push_front(block);
         Block* after = (before->*links).after;

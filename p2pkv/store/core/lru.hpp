@@ -1,13 +1,13 @@
-// Least recently used goes first, among the live blocks of one slot size. It decides, it never frees.
+// The LRU order of the live blocks of one slot size. It selects victims but never frees them.
 //
-// A held block that a search meets at the cold end is being read right now, which is a use: it moves to the hot end.
-// So a long lease on many cold blocks is walked over once per round, not once per eviction.
+// A leased block found at the cold end is being read, so it moves to the hot end. A long lease on many cold blocks is
+// therefore scanned once per pass through the list, not once per eviction.
 //
-// The blocks that go next are the cold ones: `cool` tells of each once, as it becomes one, so that whoever wants to keep
-// it elsewhere has the time to. A use ends that, and it can become one again.
+// Blocks close to eviction are marked cold. `cool` reports each block when it turns cold, which gives the caller time to
+// demote it. A use clears the mark, and the block can turn cold again.
 //
-// Who knows better than this order what will be of use can `choose` blocks: they go before all others, the one that was
-// chosen first at first, however much they are used, until they are spared or found held.
+// An eviction policy can `choose` blocks. They are evicted first, in the order chosen and regardless of later uses, unless
+// they are spared or found to be leased.
 #pragma once
 #include "list.hpp"
 
@@ -15,30 +15,30 @@ namespace p2pkv::store {
 
 class Lru {
   public:
-    // Not `evict`: offers no victim, so a full store answers no_space. What was used last is known all the same.
+    // If `evict` is false, no victim is ever offered, so a full store returns no_space. The order is still maintained.
     explicit Lru(bool evict) : evict_(evict) {}
 
     void insert(Block& block) { order_.push_back(block); }
-    // As the one that goes first, and not cold yet. Only while no block is cold or chosen.
+    // Insert a block as the next victim, without marking it cold. Only allowed while no block is cold or chosen.
     void insert_coldest(Block& block) { order_.push_front(block); }
     void access(Block& block) {
-        if (!block.chosen) heat(block);
+        if (!block.chosen) move_to_hot_end(block);
     }
-    void spare(Block& block) { heat(block); }
+    void spare(Block& block) { move_to_hot_end(block); }
     void remove(Block& block) {
-        leave(block);
+        clear_marks(block);
         order_.erase(block);
     }
-    // True: it is cold by that, and `cool` will not tell of it.
+    // Queue a block to be evicted first. Returns true if that made it cold, which `cool` will not report.
     bool choose(Block& block) {
         if (block.chosen) return false;
         const bool was_cold = block.cold;
-        leave(block);
+        clear_marks(block);
         order_.erase(block);
-        order_.insert_after(chosen_end_, block);
+        order_.insert_after(last_chosen_, block);
         block.chosen = true;
         ++chosen_;
-        chosen_end_ = &block;
+        last_chosen_ = &block;
         const Block* after = order_.after(block);
         if (after == nullptr || !after->cold) return false;
         block.cold = true;
@@ -46,32 +46,32 @@ class Lru {
         return !was_cold;
     }
     size_t chosen() const { return chosen_; }
-    // The one that goes when all chosen ones have gone; null: there is none.
-    Block* first_not_chosen() const { return chosen_end_ == nullptr ? order_.front() : order_.after(*chosen_end_); }
+    // The next victim after all chosen blocks, or null.
+    Block* first_not_chosen() const { return last_chosen_ == nullptr ? order_.front() : order_.after(*last_chosen_); }
     static Block* hotter(const Block& block) { return List<&Block::order>::after(block); }
-    // Until so many blocks are cold, make the next one so, and show it. Where nothing is evicted none is.
+    // Mark blocks cold, in eviction order, until `wanted` are, and call `show` on each. Does nothing if eviction is off.
     template <class Show>
     void cool(size_t wanted, Show&& show) {
         while (evict_ && cold_ < wanted) {
-            Block* next = coldest_end_ == nullptr ? order_.front() : order_.after(*coldest_end_);
+            Block* next = last_cold_ == nullptr ? order_.front() : order_.after(*last_cold_);
             if (next == nullptr) return;
             next->cold = true;
             ++cold_;
-            coldest_end_ = next;
+            last_cold_ = next;
             show(*next);
         }
     }
-    // The block that should go first of those that are not held; null if there is none.
+    // Return the first block in eviction order that is not held, or null.
     template <class Held>
     Block* victim(Held&& held) {
         for (size_t n = evict_ ? order_.size() : 0; n != 0; --n) {
             Block* block = order_.front();
             if (!held(*block)) return block;
-            heat(*block);
+            move_to_hot_end(*block);
         }
         return nullptr;
     }
-    // Show up to `most` victims in the order in which they should go, until `wanted` says true of one.
+    // Call `wanted` on up to `most` victims in eviction order, until it returns true.
     template <class Held, class Wanted>
     void search(size_t most, Held&& held, Wanted&& wanted) {
         std::vector<Block*> in_use;
@@ -83,13 +83,13 @@ class Lru {
                 if (wanted(*block)) break;
             }
         }
-        for (Block* block : in_use) heat(*block);
+        for (Block* block : in_use) move_to_hot_end(*block);
     }
-    // From the one that goes last to the one that goes first; null: there is no (further) one.
+    // Iterate in reverse eviction order. Both return null at the end.
     Block* hottest() const { return order_.back(); }
     static Block* colder(const Block& block) { return List<&Block::order>::before(block); }
     size_t size() const { return order_.size(); }
-    // Whether the chosen ones come first, and the cold ones. O(size). For tests.
+    // Whether the chosen blocks and the cold blocks each form a prefix of the list. O(size). For tests.
     bool in_order() const {
         size_t chosen = 0, cold = 0, at = 0;
         for (const Block* block = order_.front(); block != nullptr; block = order_.after(*block), ++at) {
@@ -100,27 +100,27 @@ class Lru {
     }
 
   private:
-    void heat(Block& block) {
-        leave(block);
+    void move_to_hot_end(Block& block) {
+        clear_marks(block);
         order_.move_to_back(block);
     }
-    void leave(Block& block) {
+    void clear_marks(Block& block) {
         if (block.chosen) {
             block.chosen = false;
             --chosen_;
-            if (chosen_end_ == &block) chosen_end_ = order_.before(block);
+            if (last_chosen_ == &block) last_chosen_ = order_.before(block);
         }
         if (!block.cold) return;
         block.cold = false;
         --cold_;
-        if (coldest_end_ == &block) coldest_end_ = order_.before(block);
+        if (last_cold_ == &block) last_cold_ = order_.before(block);
     }
 
     const bool evict_;
     List<&Block::order> order_;
-    Block* coldest_end_ = nullptr;  // the last cold one; those before it are, too
+    Block* last_cold_ = nullptr;  // the last block of the cold prefix
     size_t cold_ = 0;
-    Block* chosen_end_ = nullptr;  // the last chosen one; those before it are, too
+    Block* last_chosen_ = nullptr;  // the last block of the chosen prefix
     size_t chosen_ = 0;
 };
 

@@ -1,4 +1,4 @@
-// The order of eviction as others see it, and their advice.
+// Queries on the eviction order, and the hints with which eviction policies change it.
 #include <unordered_set>
 
 #include "../../index/core/index_key.hpp"
@@ -51,9 +51,9 @@ std::vector<std::string> Store::hot(uint64_t id, size_t limit, std::string_view 
 Blocks Store::cool(double share) {
     Blocks out;
     const std::lock_guard lock(mutex_);
-    std::unordered_set<const Block*> told;
+    std::unordered_set<const Block*> reported;
     for (BlockRef& block : chosen_cold_)
-        if (block->cold && told.insert(block.get()).second) out.push_back(std::move(block));
+        if (block->cold && reported.insert(block.get()).second) out.push_back(std::move(block));
     chosen_cold_.clear();
     for (const auto& size : sizes_)
         size->lru.cool(static_cast<size_t>(share * static_cast<double>(size->lru.size())),

@@ -1,4 +1,4 @@
-// Writing records of blocks, and making books again from them.
+// Serializes blocks as journal records, and rebuilds a store from them.
 #include "records.hpp"
 
 #include <algorithm>
@@ -24,17 +24,17 @@ std::string packed(Record& record) {
     return {reinterpret_cast<const char*>(&record), sizeof record};
 }
 
-void name(Record& record, Kind kind, uint64_t space, std::string_view key) {
+void set_identity(Record& record, Kind kind, uint64_t space, std::string_view key) {
     record.kind = kind;
     record.space = space;
     record.key_bytes = static_cast<uint8_t>(key.size());
     std::memcpy(record.key, key.data(), key.size());
 }
 
-// A block that is here, or was: what is looked at does not change. `extent`: its first unit, and how many.
+// Serialize a committed block. Reads only constant fields, so it needs no lock. `extent` is (first unit, unit count).
 std::string packed(const Block& block, std::pair<uint32_t, uint32_t> extent) {
     Record record{};
-    name(record, Kind::here, block.space_id, block.key());
+    set_identity(record, Kind::here, block.space_id, block.key());
     record.generation = block.generation;
     record.offset = block.offset;
     record.length = block.length;
@@ -53,7 +53,7 @@ std::string Store::record(const Block& block) const {
 
 std::string Store::record_gone(uint64_t space, std::string_view key) {
     Record record{};
-    name(record, Kind::gone, space, key.substr(0, kKeyBytesMax));
+    set_identity(record, Kind::gone, space, key.substr(0, kKeyBytesMax));
     const std::lock_guard lock(mutex_);
     record.generation = slots_.next_generation();
     return packed(record);
@@ -75,19 +75,19 @@ std::string Store::records() const {
 
 Store::Restored Store::restore(std::string_view records, double now) {
     Restored out{0, 0};
-    std::vector<const Record*> good;
-    good.reserve(records.size() / sizeof(Record));
+    std::vector<const Record*> valid;
+    valid.reserve(records.size() / sizeof(Record));
     for (size_t at = 0; at + sizeof(Record) <= records.size(); at += sizeof(Record)) {
         const auto* record = reinterpret_cast<const Record*>(records.data() + at);
-        const bool whole = check_of(*record) == record->check && record->key_bytes <= kKeyBytesMax;
-        if (whole) good.push_back(record);
-        out.damaged += !whole;
+        const bool intact = check_of(*record) == record->check && record->key_bytes <= kKeyBytesMax;
+        if (intact) valid.push_back(record);
+        out.damaged += !intact;
     }
-    std::stable_sort(good.begin(), good.end(), [](auto* a, auto* b) { return a->generation > b->generation; });
+    std::stable_sort(valid.begin(), valid.end(), [](auto* a, auto* b) { return a->generation > b->generation; });
 
     const std::lock_guard lock(mutex_);
     std::unordered_set<std::string> gone;
-    for (const Record* record : good) {
+    for (const Record* record : valid) {
         const std::string_view key{record->key, record->key_bytes};
         if (record->kind == Kind::gone) {
             gone.insert(std::string(reinterpret_cast<const char*>(&record->space), sizeof record->space).append(key));
@@ -105,7 +105,7 @@ Store::Restored Store::restore(std::string_view records, double now) {
         block->generation = record->generation;
         if (!slots_.put_back(space->size.slots, record->unit, record->units, block)) continue;
         block->checksum = record->checksum;
-        block->proven.store(true, std::memory_order_release);
+        block->has_checksum.store(true, std::memory_order_release);
         block->state.store(State::live, std::memory_order_relaxed);
         space->blocks.insert(*block);
         space->listed.push_front(*block);

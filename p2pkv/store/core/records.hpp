@@ -1,5 +1,5 @@
-// What a journal says of blocks, so that books over memory that outlives a process can be made again. docs/disk-format.md
-// describes it; a change of it is a new version there.
+// The journal record, from which the disk tier's metadata is rebuilt after a restart. docs/disk-format.md specifies it;
+// any change needs a new format version.
 #pragma once
 #include <cstdint>
 
@@ -9,14 +9,14 @@ namespace p2pkv::store {
 
 enum class Kind : uint8_t { here = 1, gone = 2 };
 
-// Little-endian, 128 bytes. `generation` orders records: each slot that is taken has a later one than all before it.
+// Little-endian, 128 bytes. `generation` orders the records: it increases with every slot allocation.
 struct Record {
     uint64_t check;  // XXH3-64 of the rest
     uint64_t generation;
     uint64_t space;
     uint64_t offset;
     uint32_t length;
-    uint32_t unit;  // the first of the slot's extent
+    uint32_t unit;  // the first unit of the slot's extent
     uint32_t units;
     Kind kind;
     uint8_t key_bytes;

@@ -12,15 +12,15 @@ namespace {
 constexpr double kFirstS = 0.5;
 constexpr double kPerOctave = 2;
 
-// Of the chance of a reuse in each step. With equal chances older blocks are worth less, which is LRU.
-constexpr double kFirstGuess = 0.1;
-// What is expected of a kind at an age counts as much as so many blocks that were seen.
-constexpr double kTrustBlocks = 300;
-// That a kind is used as often as those around it counts as much as so many reuses that were seen.
-constexpr double kTrustReuses = 20;
+// The prior probability of reuse in each age step. With equal probabilities older blocks have less value, which is LRU.
+constexpr double kPriorChance = 0.1;
+// The weight of the prior for a kind at a given age, in observed blocks.
+constexpr double kPriorBlocks = 300;
+// The weight of the prior that a kind is reused as often as its parent kind, in observed reuses.
+constexpr double kPriorReuses = 20;
 constexpr double kChanceMax = 0.9;
-// Of all that was counted, each time that is learned from it: what was seen 90,000 requests ago counts half.
-constexpr double kFades = 1.0 / 64;
+// The decay of all counts at each model update. It gives a half-life of about 90,000 requests.
+constexpr double kDecay = 1.0 / 64;
 
 BySteps lengths() {
     BySteps out{kFirstS};
@@ -31,17 +31,17 @@ BySteps lengths() {
 
 double sum(const BySteps& numbers) { return std::accumulate(numbers.begin(), numbers.end(), 0.0); }
 
-// Of a reuse in each step. `reached`: how many blocks were watched through it, or until they were used in it. `around`: the
-// chances of the wider kind; where there is none, later steps go by earlier ones.
-BySteps chances_of(const BySteps& used, const BySteps& reached, const BySteps* around) {
+// Estimate the probability of reuse in each age step. `reached` counts the blocks observed through a step or reused in it.
+// `around` holds the parent kind's probabilities; without a parent, each step uses the previous step as its prior.
+BySteps chances_of(const BySteps& used, const BySteps& reached, const BySteps* parent) {
     BySteps out{};
-    double ratio = 1, chance = kFirstGuess;
-    if (around != nullptr)
-        ratio = (sum(used) + kTrustReuses) /
-                (std::inner_product(reached.begin(), reached.end(), around->begin(), 0.0) + kTrustReuses);
+    double ratio = 1, chance = kPriorChance;
+    if (parent != nullptr)
+        ratio = (sum(used) + kPriorReuses) /
+                (std::inner_product(reached.begin(), reached.end(), parent->begin(), 0.0) + kPriorReuses);
     for (size_t step = 0; step < kSteps; ++step) {
-        if (around != nullptr) chance = std::min(kChanceMax, ratio * (*around)[step]);
-        chance = out[step] = (used[step] + kTrustBlocks * chance) / (reached[step] + kTrustBlocks);
+        if (parent != nullptr) chance = std::min(kChanceMax, ratio * (*parent)[step]);
+        chance = out[step] = (used[step] + kPriorBlocks * chance) / (reached[step] + kPriorBlocks);
     }
     return out;
 }
@@ -58,14 +58,14 @@ size_t step_of(double age_s) {
 BySteps worth_by_age(const BySteps& chances) {
     static const BySteps kLengths = lengths();
     struct Stretch {
-        double reuses, seconds, left;  // that are to be expected, that it is held for, share that is still there then
+        double reuses, seconds, left;  // expected reuses, expected holding time, and the fraction not reused by the end
     };
     BySteps worth{};
-    std::vector<Stretch> ahead;  // later ones, the best at the end
+    std::vector<Stretch> ahead;  // a stack of later age ranges, with the best on top
     for (size_t step = kSteps; step-- != 0;) {
         const double chance = chances[step];
         Stretch now{chance, kLengths[step] * (1 - chance / 2), 1 - chance};
-        while (!ahead.empty() && ahead.back().reuses * now.seconds > now.reuses * ahead.back().seconds) {  // it pays to hold on
+        while (!ahead.empty() && ahead.back().reuses * now.seconds > now.reuses * ahead.back().seconds) {  // holding longer pays off
             const Stretch& more = ahead.back();
             now = {now.reuses + now.left * more.reuses, now.seconds + now.left * more.seconds, now.left * more.left};
             ahead.pop_back();
@@ -76,31 +76,31 @@ BySteps worth_by_age(const BySteps& chances) {
     return worth;
 }
 
-Reuse::Reuse() {
+ReuseModel::ReuseModel() {
     BySteps guess;
-    guess.fill(kFirstGuess);
+    guess.fill(kPriorChance);
     worth_[kEverything] = worth_by_age(guess);
 }
 
-const BySteps& Reuse::worth(Kind kind) const {
-    for (;; kind = wider(kind)) {
+const BySteps& ReuseModel::worth(Kind kind) const {
+    for (;; kind = parent_kind(kind)) {
         const auto found = worth_.find(kind);
         if (found != worth_.end()) return found->second;
     }
 }
 
-void Reuse::learn() {
+void ReuseModel::learn() {
     std::map<Kind, Counts> counts = counts_;
     for (auto& [kind, counted] : counts)
         for (size_t step = 0; step < kSteps; ++step) counted.lasted[step] += counted.waiting[step];
     counts[kEverything];
-    // Narrow kinds have larger numbers than the wider ones around them, which are added to while they are still ahead.
+    // A kind's number is larger than its parent's, so iterating in reverse visits children before their parents.
     for (auto each = counts.rbegin(); each != counts.rend(); ++each) {
         if (each->first == kEverything) continue;
-        Counts& around = counts[wider(each->first)];
+        Counts& parent = counts[parent_kind(each->first)];
         for (size_t step = 0; step < kSteps; ++step) {
-            around.used[step] += each->second.used[step];
-            around.lasted[step] += each->second.lasted[step];
+            parent.used[step] += each->second.used[step];
+            parent.lasted[step] += each->second.lasted[step];
         }
     }
     std::unordered_map<Kind, BySteps> chances;
@@ -111,13 +111,13 @@ void Reuse::learn() {
             reached[step] = older + counted.used[step];
             older += counted.used[step] + counted.lasted[step];
         }
-        const BySteps* around = kind == kEverything ? nullptr : &chances.at(wider(kind));
-        worth_[kind] = worth_by_age(chances[kind] = chances_of(counted.used, reached, around));
+        const BySteps* parent = kind == kEverything ? nullptr : &chances.at(parent_kind(kind));
+        worth_[kind] = worth_by_age(chances[kind] = chances_of(counted.used, reached, parent));
     }
     for (auto& [kind, counted] : counts_)
         for (size_t step = 0; step < kSteps; ++step) {
-            counted.used[step] *= 1 - kFades;
-            counted.lasted[step] *= 1 - kFades;
+            counted.used[step] *= 1 - kDecay;
+            counted.lasted[step] *= 1 - kDecay;
             counted.waiting[step] = 0;
         }
 }

@@ -1,9 +1,8 @@
-// How likely blocks are used again, learned from what became of others of their kind.
+// Estimates how likely a block is to be reused, from the history of blocks of the same kind.
 //
-// For each kind and age (time since the last use, in steps that grow by half an octave) this counts how many blocks got so
-// old, and how many of these were used again at that age. Blocks that still wait, or were forgotten while they did, have
-// got as old as they are: without them everything would look hot. What was seen too seldom goes by what it has in common
-// with others.
+// For each kind and age (time since the last use, in half-octave steps), the model counts how many blocks reached that age
+// and how many were reused at it. Blocks that have not been reused yet, or were dropped from the history, count as
+// censored observations; without them every kind would look hot. A kind with few samples borrows from its parent kind.
 #pragma once
 #include <array>
 #include <cstddef>
@@ -13,45 +12,45 @@
 
 namespace p2pkv::store {
 
-// Small numbers, a digit each, those that tell most first, behind a 1. Without its last digit it is the wider kind around it;
-// 1 is every block.
+// A class of blocks: a leading 1 followed by one digit per feature, most informative first. Removing the last digit gives
+// the parent kind, and 1 alone covers all blocks.
 using Kind = uint32_t;
 constexpr Kind kEverything = 1;
 constexpr unsigned kDigitBits = 4;
-constexpr Kind wider(Kind kind) { return kind >> kDigitBits; }
-constexpr Kind narrower(Kind kind, uint32_t digit) { return kind << kDigitBits | digit; }
+constexpr Kind parent_kind(Kind kind) { return kind >> kDigitBits; }
+constexpr Kind child_kind(Kind kind, uint32_t digit) { return kind << kDigitBits | digit; }
 
-constexpr size_t kSteps = 42;  // of age; the last one has no end
+constexpr size_t kSteps = 42;  // the number of age steps; the last one is unbounded
 using BySteps = std::array<double, kSteps>;
 
 size_t step_of(double age_s);
 // The age at which a step ends.
 double step_end(size_t step);
 
-// The Gittins index of a block by its step of age: reuses per second of holding it, for the best time to give up.
-// `chances`: for each step, that a block which got so old is used again within it.
+// Return a block's Gittins index for each age step: its expected reuses per second held, given the best time to evict it.
+// `chances` holds, for each step, the probability that a block that reaches the step is reused within it.
 BySteps worth_by_age(const BySteps& chances);
 
-class Reuse {
+class ReuseModel {
   public:
-    Reuse();
-    // Blocks were used again at this age.
+    ReuseModel();
+    // Record blocks that were reused at this age.
     void used(Kind kind, double age_s, double blocks) { counts_[kind].used[step_of(age_s)] += blocks; }
-    // Blocks were not used again up to this age, and nobody will know whether they are.
+    // Record blocks that left the history at this age without being reused.
     void forgotten(Kind kind, double age_s, double blocks) { counts_[kind].lasted[step_of(age_s)] += blocks; }
-    // Of a block of this kind, by its step of age, as of the last `learn`.
+    // Return the value of a block of this kind for each age step, as of the last `learn`.
     const BySteps& worth(Kind kind) const;
 
-    // Blocks that are still known have got so old so far. To be told of all before each `learn`.
-    void waits(Kind kind, double age_s, double blocks) { counts_[kind].waiting[step_of(age_s)] += blocks; }
-    // Go by all that was counted.
+    // Record blocks that have reached this age without reuse so far. Report all such blocks before each `learn`.
+    void censored(Kind kind, double age_s, double blocks) { counts_[kind].waiting[step_of(age_s)] += blocks; }
+    // Recompute the values from the recorded counts.
     void learn();
 
   private:
     struct Counts {
         BySteps used{};
-        BySteps lasted{};  // those that were not used again, by how old they got
-        BySteps waiting{};  // likewise, as of now
+        BySteps lasted{};  // blocks that left the history without reuse, by final age
+        BySteps waiting{};  // blocks not reused so far, by current age
     };
 
     std::map<Kind, Counts> counts_;

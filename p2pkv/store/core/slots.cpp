@@ -80,7 +80,7 @@ void Slots::free(uint64_t offset) {
     if (extent->free.size() == extent->occupants.size()) {
         unassign(*extent);
     } else if (!extent->partial) {
-        append(*extent);  // goes last, so that this warm slot is the next to be taken
+        append(*extent);  // the last extent is used first, so this cache-warm slot is reused next
     }
 }
 
@@ -100,7 +100,7 @@ uint64_t Slots::free_slots(const SlotSize& size) const {
     return slots;
 }
 
-// Single units from the low end, runs from the high end: small sizes leave the place of large ones whole.
+// Allocate single units from the low end and longer runs from the high end, so small sizes do not fragment large ones.
 int64_t Slots::find_run(uint32_t units) const {
     if (units == 1) {
         const auto at = std::find(by_unit_.begin(), by_unit_.end(), nullptr);
@@ -114,9 +114,9 @@ int64_t Slots::find_run(uint32_t units) const {
     return -1;
 }
 
-// Move a run of units from the pool to this size; a shorter one than it wants if the pool is in pieces.
+// Assign a run of free units to this slot size. If the pool is fragmented, the run may be shorter than preferred.
 Extent* Slots::assign(SlotSize& size) {
-    if (pool_units_ < size.units_min) return nullptr;  // what a full arena answers to every first try
+    if (pool_units_ < size.units_min) return nullptr;  // the common case in a full arena
     for (uint32_t units = size.units; units >= size.units_min; --units) {
         const int64_t at = find_run(units);
         if (at < 0) continue;
@@ -227,7 +227,7 @@ std::string Slots::problem() const {
         if (vacant == extent->occupants.size()) return "an extent is empty but not in the pool";
         for (size_t i = 0; i < extent->occupants.size(); ++i)
             if (extent->occupants[i] && extent->occupants[i]->offset != extent->base + i * slot_bytes)
-                return "a block lies in another slot than it says";
+                return "a block's offset does not match its slot";
         free_slot_bytes += (extent->slots - extent->occupants.size() + vacant) * slot_bytes;
         if (extent->partial == extent->full()) return "a free slot cannot be found";
         partial += extent->partial;

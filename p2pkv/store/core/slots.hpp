@@ -1,14 +1,14 @@
-// Which bytes of the arena are whose: extents, slots, generations. Pure arithmetic on offsets; touches no memory.
+// The slot allocator: divides the arena into extents and slots. It only computes offsets and never accesses the memory.
 //
-// The arena is cut into units. An extent is a run of adjacent units that serves slots of one size; all layouts with that
-// slot size share it. An extent whose last slot is freed goes back to the pool at once, from where any other size may
-// take it. (The slab allocator of Bonwick 1994; pages that move between classes as in memcached.)
+// The arena is divided into units. An extent is a run of adjacent units that holds slots of one size, shared by all layouts
+// with that slot size. When its last slot is freed, an extent returns to the pool, where any size may take it. (This is
+// the slab allocator of Bonwick 1994, with pages that move between classes as in memcached.)
 //
-// 1. Two taken slots never overlap; a slot lies within one extent, an extent within the arena.
-// 2. Slots come back warm: within an extent the slot freed last is taken first, and slots never used come last.
-// 3. One counter numbers every take, so a slot's generation grows at each reuse, whatever its extent served between.
+// 1. Allocated slots never overlap. A slot lies within one extent, and an extent within the arena.
+// 2. Slots are reused while cache-warm: within an extent, the most recently freed first and never-used ones last.
+// 3. A single counter numbers all allocations, so a slot's generation increases at each reuse, across size changes too.
 //
-// 16 bytes per slot that was ever used since its extent was assigned, 4 more while it is free.
+// The overhead is 16 bytes per slot used since its extent was assigned, plus 4 while the slot is free.
 #pragma once
 #include <algorithm>
 #include <cstdint>
@@ -21,11 +21,11 @@
 
 namespace p2pkv::store {
 
-constexpr uint64_t kPageBytes = 4096;  // slots begin and end on pages: sendfile, O_DIRECT and RDMA all want that
+constexpr uint64_t kPageBytes = 4096;  // slots are page-aligned, as sendfile, O_DIRECT and RDMA require
 
 struct SlotSize;
 
-// Slots of one size in a run of units. A null occupant: that slot is free; beyond their end: never used yet.
+// A run of units holding slots of one size. A null occupant is a free slot; slots beyond `occupants` were never used.
 struct Extent {
     SlotSize* size;
     uint32_t unit;
@@ -41,12 +41,12 @@ struct Extent {
     bool full() const { return free.empty() && occupants.size() == slots; }
 };
 
-// One slot size: how long its extents should be, and those that have a free slot.
+// A slot size, with its preferred extent length and the list of its extents that have a free slot.
 struct SlotSize {
     uint64_t slot_bytes;
     uint32_t units;
     uint32_t units_min;
-    Extent* last = nullptr;  // of those with a free slot: the one to take from
+    Extent* last = nullptr;  // the tail of that list, which allocations use first
 };
 
 class Slots {
@@ -54,31 +54,31 @@ class Slots {
     // Throws std::invalid_argument unless extent_bytes is a positive multiple of 4096 and fits the capacity.
     Slots(uint64_t capacity_bytes, uint64_t extent_bytes);
 
-    // Prepare for slots of this size (again: the same). Null: one such slot is larger than the arena. Takes no memory.
-    // Throws std::invalid_argument: not a positive multiple of 4096.
+    // Register a slot size without allocating; idempotent. Returns null if one slot is larger than the arena.
+    // Throws std::invalid_argument unless the size is a positive multiple of 4096.
     SlotSize* open(uint64_t slot_bytes);
 
-    // Give the block a slot that was free: sets its offset and generation. False: there is none.
+    // Allocate a slot for the block, and set its offset and generation. Returns false if no slot is free.
     bool take(SlotSize& size, const BlockRef& block);
 
-    // Where a block lay in an earlier life of these books: its extent's first unit and length, and its offset. False: that is
-    // no slot of this size, or somebody else's by now. Between the first call and `settle` nothing else may be called.
+    // Restore a block from the journal to its offset, in the extent (unit, units). Returns false if that is not a valid slot
+    // of this size, or is taken. No other method may be called between the first `put_back` and `settle`.
     bool put_back(SlotSize& size, uint32_t unit, uint32_t units, const BlockRef& block);
-    // What is between the blocks that were put back is free.
+    // Finish a restore by building the free lists from the gaps between the restored blocks.
     void settle();
     uint64_t next_generation() { return ++generation_; }
-    // All from now on are later than this one.
+    // Ensure that all future generations are greater than `last`.
     void skip_generations(uint64_t last) { generation_ = std::max(generation_, last); }
-    // The first unit of a taken slot's extent, and how many it has.
+    // Return the first unit and the unit count of the block's extent.
     std::pair<uint32_t, uint32_t> extent_of(const Block& block) const;
 
-    // Give a taken slot back. Drops the slot's reference to the block. Throws std::logic_error on a double free.
+    // Free a slot and drop its reference to the block. Throws std::logic_error on a double free.
     void free(uint64_t offset);
 
-    // The reference to this block; null if it has no slot here.
+    // Return the slot's reference to this block, or null if the block occupies no slot.
     BlockRef occupant(const Block& block) const;
 
-    // Show the occupants of units [first, end), and of the extents that reach into them, until `visit` says false.
+    // Visit the blocks of all extents that overlap units [first, end), until `visit` returns false.
     template <class Visit>
     bool each(uint32_t first, uint32_t end, Visit&& visit) const {
         for (uint32_t unit = first; unit < end;) {
@@ -96,12 +96,12 @@ class Slots {
 
     uint64_t extent_bytes() const { return extent_bytes_; }
     uint32_t units() const { return units_; }
-    // How many slots of this size can be taken before something has to go.
+    // The number of slots of this size that can be allocated without evicting.
     uint64_t free_slots(const SlotSize& size) const;
     uint64_t pool_bytes() const { return pool_units_ * extent_bytes_; }
     uint64_t free_slot_bytes() const { return free_slot_bytes_; }
 
-    // What is wrong with the books; empty when nothing is. For tests.
+    // Describe an inconsistency in the allocator, or return an empty string. For tests.
     std::string problem() const;
 
   private:

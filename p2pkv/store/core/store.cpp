@@ -34,7 +34,7 @@ void Store::publish(int table_fd, int marks_fd, uint64_t entries) {
 
 bool Store::open(uint64_t space, uint64_t block_bytes, uint64_t slot_bytes) {
     if (block_bytes == 0 || block_bytes > UINT32_MAX || block_bytes > slot_bytes)
-        throw std::invalid_argument("a block is between 1 byte and its slot long");
+        throw std::invalid_argument("block_bytes must be between 1 and the slot size, and below 4 GiB");
     const std::lock_guard lock(mutex_);
     if (spaces_.count(space) != 0) return true;
     SlotSize* slots = slots_.open(slot_bytes);
@@ -53,7 +53,7 @@ size_t Store::drop(uint64_t id) {
     Space& space = *found->second;
     const size_t count = space.listed.size();
     while (Block* block = space.listed.front()) unlist(*block);
-    space.blocks.each([](Block& block) { block.home = nullptr; });  // what is left is being written
+    space.blocks.each([](Block& block) { block.home = nullptr; });  // only reservations remain
     SizeClass& size = space.size;
     spaces_.erase(found);
     if (--size.namespaces == 0) std::erase_if(sizes_, [&](const auto& each) { return each.get() == &size; });
@@ -112,7 +112,7 @@ Ended Store::commit(Block& block, const Digest& checksum, double now) {
     if (ended != Ended::done) return ended;
     Space& space = *block.home;
     block.checksum = checksum;
-    block.proven.store(true, std::memory_order_release);
+    block.has_checksum.store(true, std::memory_order_release);
     block.used_at.store(now, kRelaxed);
     block.state.store(State::live, kRelaxed);
     space.listed.push_back(block);
@@ -160,7 +160,7 @@ size_t Store::clear(uint64_t token) {
     return parked.mapped().size();
 }
 
-// Count a reservation as over. It is still in its namespace's table, unless that was dropped.
+// Account for the end of a reservation. The block stays in its namespace's table, unless the namespace was dropped.
 Ended Store::end_writing(Block& block) {
     if (block.state.load(kRelaxed) != State::writing || slots_.occupant(block) == nullptr) return Ended::over;
     --writing_;
@@ -172,7 +172,7 @@ Ended Store::end_writing(Block& block) {
 Pinned Store::pin(uint64_t id, const std::vector<std::string_view>& keys, double ttl_s, double now, uint64_t holder) {
     const PinnedBlocks got = pin_blocks(id, keys, ttl_s, now, holder);
     Pinned out{got.lease, got.ttl_s, got.expires_at, got.considered, std::vector<Place>(keys.size())};
-    // Outside the mutex: what a pinned block is does not change.
+    // No lock is needed: these fields of a pinned block are constant.
     for (size_t i = 0; i < keys.size(); ++i)
         if (const Block* block = got.blocks[i].get())
             out.places[i] = {true, block->offset, block->length, block->generation, block->checksum};
@@ -187,7 +187,7 @@ PinnedBlocks Store::pin_blocks(uint64_t id, const std::vector<std::string_view>&
     if (drawn) LeaseIds::draw(&batch);
     std::unique_lock lock(mutex_);
     if (drawn) ids_.refill(batch);
-    while (ids_.empty()) {  // a hundred others were faster
+    while (ids_.empty()) {  // other threads used up the ids before this one got the lock
         lock.unlock();
         LeaseIds::draw(&batch);
         lock.lock();
@@ -206,7 +206,7 @@ PinnedBlocks Store::pin_blocks(uint64_t id, const std::vector<std::string_view>&
     if (hits * space->block_bytes > leases_.room(holder) ||
         hits * space->block_bytes + pinned_bytes_ > options_.pinned_bytes_max) {
         expire_locked(now);
-        out.considered = affordable(out.blocks, space->block_bytes, holder);
+        out.considered = pinnable_count(out.blocks, space->block_bytes, holder);
         for (size_t i = out.considered; i < keys.size(); ++i) {
             hits -= out.blocks[i] != nullptr;
             out.blocks[i].reset();
@@ -270,7 +270,7 @@ size_t Store::touch(uint64_t id, const std::vector<std::string_view>& keys, doub
     if (space == nullptr) return count;
     for (auto key = keys.rbegin(); key != keys.rend(); ++key) {
         if (Block* block = find_live(*space, *key)) {
-            block->used_at.store(now, kRelaxed);  // for its place in the order alone: nobody has read it
+            block->used_at.store(now, kRelaxed);  // a touch affects the LRU order but does not count as a read
             space->size.lru.access(*block);
             ++count;
         }
@@ -310,7 +310,7 @@ std::string Store::count_marks(uint64_t id, std::string_view from, size_t most, 
     if (space == nullptr) return {};
     Block* block = from.empty() ? space->listed.back() : find_live(*space, from);
     for (; block != nullptr && most != 0; --most, block = List<&Block::listed>::before(*block))
-        if (used_unasked(*block, now)) space->size.lru.access(*block);
+        if (take_direct_read(*block, now)) space->size.lru.access(*block);
     return block == nullptr ? std::string() : std::string(block->key());
 }
 
@@ -330,7 +330,7 @@ std::vector<uint64_t> Store::index_keys() const {
     return out;
 }
 
-// ---- holding and letting go
+// ---- leases and slot release
 
 void Store::end_lease(const Lease& lease) {
     for (const BlockRef& block : leases_.end(lease)) {
@@ -356,8 +356,8 @@ size_t Store::expire_locked(double now) {
     return count;
 }
 
-// How many of these entries, from the first on, can be pinned within the budgets.
-size_t Store::affordable(const Blocks& blocks, uint64_t block_bytes, uint64_t holder) const {
+// Return how many leading entries can be pinned within the holder's and the store's limits.
+size_t Store::pinnable_count(const Blocks& blocks, uint64_t block_bytes, uint64_t holder) const {
     uint64_t room = leases_.room(holder);
     const uint64_t unpinned_room = options_.pinned_bytes_max - std::min(options_.pinned_bytes_max, pinned_bytes_);
     std::unordered_set<const Block*> fresh;
@@ -377,9 +377,9 @@ void Store::use(Block& block, double now) {
     block.home->size.lru.access(block);
 }
 
-// Whether an engine has read it by itself since this was last asked: then it is as good as used now.
-bool Store::used_unasked(Block& block, double now) {
-    if (block.entry == Directory::kNowhere || !directory_->take_mark(block.entry)) return false;
+// Return whether an engine has read the block through the directory since the last check, and if so count a use.
+bool Store::take_direct_read(Block& block, double now) {
+    if (block.entry == Directory::kNoEntry || !directory_->take_mark(block.entry)) return false;
     block.uses += block.uses != UINT8_MAX;
     block.used_at.store(now, kRelaxed);
     return true;
@@ -388,9 +388,9 @@ bool Store::used_unasked(Block& block, double now) {
 // Unlist a live block and free its slot, now or when the last lease on it ends.
 void Store::unlist(Block& block) {
     Space& space = *block.home;
-    if (block.entry != Directory::kNowhere) {
+    if (block.entry != Directory::kNoEntry) {
         directory_->remove(block.entry, space.id, block.key());
-        block.entry = Directory::kNowhere;
+        block.entry = Directory::kNoEntry;
     }
     space.blocks.erase(block);
     space.listed.erase(block);
@@ -406,7 +406,7 @@ void Store::unlist(Block& block) {
     }
 }
 
-// The block may be gone afterwards: the slot's reference was perhaps the last.
+// This may destroy the block, because the slot can hold the last reference to it.
 void Store::free_slot(Block& block) {
     block.home = nullptr;
     block.state.store(State::free, kRelaxed);

@@ -1,8 +1,8 @@
-// The DRAM tier's books: which block lies in which slot of the arena, who holds it, and what has to go for a new one.
+// The block metadata store: maps blocks to arena slots, tracks leases, and evicts to make space.
 //
-// Decides about offsets and never touches the bytes. Thread-safe: one mutex, held for microseconds and never across a
-// system call of ours, so that the event loop and the I/O threads can all ask. `now` is the caller's CLOCK_MONOTONIC in
-// seconds. The rules are those of tests/unit/store/reference, this class's oracle.
+// It manages offsets and never accesses the bytes. Thread-safe, so that the event loop and the I/O threads can all call
+// it: a single mutex is held for microseconds, and never across an explicit system call. `now` is the caller's
+// CLOCK_MONOTONIC in seconds. The Python model in tests/unit/store/reference specifies the behavior.
 #pragma once
 #include <mutex>
 #include <optional>
@@ -24,7 +24,7 @@
 
 namespace p2pkv::store {
 
-// What the namespaces with one slot size share: slots, and the order of eviction among them.
+// The slots and the eviction order shared by all namespaces with the same slot size.
 struct SizeClass {
     SizeClass(SlotSize& slots, bool evict) : slots(slots), lru(evict) {}
     SlotSize& slots;
@@ -32,7 +32,7 @@ struct SizeClass {
     uint32_t namespaces = 0;
 };
 
-// One namespace: its blocks that are listed, and those that are being written.
+// A namespace, with its committed blocks and its reservations.
 struct Space {
     Space(uint64_t id, uint32_t block_bytes, SizeClass& size, uint64_t seed)
         : id(id), block_bytes(block_bytes), size(size), blocks(seed) {}
@@ -40,15 +40,15 @@ struct Space {
     const uint32_t block_bytes;
     SizeClass& size;
     Table blocks;                 // live and writing
-    List<&Block::listed> listed;  // live, the oldest put first
+    List<&Block::listed> listed;  // live blocks in insertion order
 };
 
 struct Options {
     uint64_t capacity_bytes = 0;
     uint64_t extent_bytes = 0;
-    bool evict = true;  // false: a full store answers no_space
+    bool evict = true;  // if false, a full store returns no_space
     LeaseLimits leases;
-    uint64_t pinned_bytes_max = 0;      // under all leases together, each block once
+    uint64_t pinned_bytes_max = 0;      // across all leases, counting each block once
     std::optional<uint64_t> lease_seed;  // predictable lease ids, for tests; else from the kernel
 };
 
@@ -58,10 +58,10 @@ struct Stats {
     uint64_t commits, aborts, evictions, extents_reclaimed, quarantines, leases_expired, no_space;
 };
 
-// How an end of a reservation went. `over`: it had ended already, and nothing was done: a bug in the caller.
+// The outcome of ending a reservation. `dropped`: its namespace was removed. `over`: it had already ended (a caller bug).
 enum class Ended : uint8_t { done, dropped, over };
 
-// As Pinned, but with the blocks themselves; null: not here.
+// Like Pinned, but with references to the blocks; null for a miss.
 struct PinnedBlocks {
     uint64_t lease = 0;
     double ttl_s = 0;
@@ -72,110 +72,109 @@ struct PinnedBlocks {
 
 class Store {
   public:
-    // Throws std::invalid_argument: the sizes do not fit each other.
+    // Throws std::invalid_argument if the capacity and the extent size are inconsistent.
     explicit Store(const Options& options);
     ~Store();
     Store(const Store&) = delete;
     Store& operator=(const Store&) = delete;
 
-    // ---- what the I/O threads use; each locks by itself
+    // ---- the interface for I/O threads
 
-    // Hold those of these blocks that are here, in one lease, for ttl_s (clamped). Counts as a use, the last key as the
-    // earliest. `holder` names whom the lease belongs to: limits apply per holder.
+    // Lease the requested blocks that are stored, for ttl_s (clamped). Counts as a use, in reverse key order.
+    // `holder` is the lease's owner; limits apply per holder.
     Pinned pin(uint64_t space, const std::vector<std::string_view>& keys, double ttl_s, double now, uint64_t holder);
-    // True: in force all along. A lease of another holder is left alone, and the answer is false.
+    // End a lease, and return whether it was still valid. Another holder's lease is not released, and yields false.
     bool release(uint64_t lease, double now, uint64_t holder);
-    // A slot for a block that is about to be written; commit, abort or park it, once.
+    // Reserve a slot for a new block. The caller must commit, abort or park it exactly once.
     Reserved reserve(uint64_t space, std::string_view key, double now, BlockRef* out);
-    // False: the namespace was dropped meanwhile; the slot is free and nothing was listed.
+    // Make a written block visible. Returns false, and frees the slot, if its namespace has been dropped.
     bool commit(const BlockRef& block, const Digest& checksum, double now);
     void abort(const BlockRef& block);
-    // Bytes of one block of this namespace; 0 when it is not open.
+    // The block size of a namespace in bytes; 0 if it is not open.
     uint64_t block_bytes(uint64_t space) const;
 
-    // ---- the same with more to say. The block must be alive: the caller has a reference to it.
+    // ---- variants with more detailed results. The caller must hold a reference to any block that it passes.
 
     PinnedBlocks pin_blocks(uint64_t space, const std::vector<std::string_view>& keys, double ttl_s, double now,
                             uint64_t holder);
-    // Whoever's it is. Only for a caller that trusts the one who names it.
+    // Release a lease regardless of its holder. Only for lease ids from a trusted source.
     bool release_any(uint64_t lease, double now);
-    // End the leases that are over; how many. Otherwise they end when their room is needed, by a pin or a reserve.
+    // End all expired leases and return their number. A pin or a reserve that runs out of space does this too.
     size_t expire(double now);
     Ended commit(Block& block, const Digest& checksum, double now);
     Ended abort(Block& block);
 
-    // Give a reservation up although bytes may still land in its slot; its slot is nobody's until clear(token). Tokens
-    // from 1 << 63 on are those of p2pkv.store.dram; threads that park by themselves use smaller ones.
+    // Quarantine a reservation that a transfer may still write to: its slot stays unavailable until clear(token).
+    // Tokens from 1 << 63 upward are reserved for p2pkv.store.dram; native threads use smaller ones.
     Ended park(Block& block, uint64_t token);
     size_t clear(uint64_t token);
 
     // ---- namespaces
 
-    // From now on tell engines in shared memory what is here; before anything is. Throws std::system_error.
+    // Maintain a shared-memory block directory for engines. Call this on an empty store. Throws std::system_error.
     void publish(int table_fd, int marks_fd, uint64_t entries);
     const Directory* directory() const { return directory_.get(); }
 
-    // False: a block is larger than the arena. Again: nothing changes. Throws std::invalid_argument: the slot is not whole
-    // pages, or smaller than the block.
+    // Open a namespace; idempotent. Returns false if one slot is larger than the arena. Throws std::invalid_argument if
+    // the slot is not a whole number of pages, or is smaller than the block.
     bool open(uint64_t space, uint64_t block_bytes, uint64_t slot_bytes);
-    // Forget a namespace and its blocks; how many were dropped. Leases and writers keep their slots until they end.
+    // Remove a namespace and return its number of blocks. Leased and reserved slots stay allocated until released.
     size_t drop(uint64_t space);
 
     // ---- reading
 
-    // No use is counted and nothing is held. Null: not here.
+    // Find a block without counting a use or pinning it. Returns null on a miss.
     BlockRef lookup(uint64_t space, std::string_view key) const;
-    // One byte per key: 1 = here.
+    // Return one byte per key: 1 if the block is stored.
     std::vector<uint8_t> present(uint64_t space, const std::vector<std::string_view>& keys) const;
-    // Count a use of these blocks, the last key as the earliest; how many are here.
+    // Mark blocks as recently used, in reverse key order. Returns how many of them are stored.
     size_t touch(uint64_t space, const std::vector<std::string_view>& keys, double now);
-    // Unlist a block; leases on it stay in force, and its slot is free once they end. False: it is not here.
+    // Delete a block and return whether it existed. Its slot is freed only when its leases have ended.
     bool erase(uint64_t space, std::string_view key);
     size_t count(uint64_t space) const;
-    // Of at most `limit` listed blocks, the oldest put first.
+    // Return the keys of at most `limit` blocks, in insertion order.
     std::vector<std::string> keys(uint64_t space, size_t limit) const;
-    // At most `limit` of them, the one used last first, and behind them the place to go on from (empty: that was all).
-    // A prefix comes before what follows it, as that counts as used earlier. Looks at a bounded number of blocks of all
-    // namespaces with this slot size, so there may be a place and no block. A place is a namespace's id and a key of
-    // it; empty: from the beginning. Nothing at all: the block at that place has gone.
+    // Return at most `limit` keys, most recently used first (so a prefix precedes its continuation), followed by the next
+    // page's cursor, which is empty at the end. The scan is bounded and covers all namespaces with this slot size, so a
+    // page may hold only a cursor. A cursor is a place (namespace id plus key), or empty for the first page. Returns an
+    // empty vector if the cursor's block has been evicted.
     std::vector<std::string> hot(uint64_t space, size_t limit, std::string_view from) const;
-    // Count what engines have read by themselves as used: of `most` listed blocks, from the newest, or from before the
-    // block `from`. The key to go on from; empty: that was all.
+    // Apply engines' direct reads to the LRU order, for up to `most` blocks, going from `from` (or the newest block)
+    // towards older ones. Returns the key to resume from, which is empty at the end.
     std::string count_marks(uint64_t space, std::string_view from, size_t most, double now);
 
-    // ---- what is kept elsewhere, too
+    // ---- demotion
 
-    // Of each slot size, until this share of its blocks goes next: those that do so from now on, each told once, the first to
-    // go first. Whoever copies one to elsewhere without holding it looks afterwards whether it is still here.
+    // Mark the `share` of each slot size's blocks that is next in eviction order as cold, and return the newly cold ones
+    // in that order. They are not pinned: a caller that copies one must check afterwards that it is still stored.
     Blocks cool(double share);
 
-    // ---- advice of those who know better than the order of use what will be of use. It changes that order, and nothing else.
-    // A place is a namespace's id and a key of it, as in `hot`.
+    // ---- hints from eviction policies, which only change the eviction order. A place is a namespace id plus a key.
 
-    // Blocks of one slot size: that are here, that fit without anything having to go, that go next by advice.
+    // Block counts of one slot size: stored blocks, free slots, and victims queued by `choose`.
     struct Room {
         uint64_t live, free, chosen;
     };
     Room room(uint64_t space) const;
-    // The blocks that go next when all chosen ones have gone, at most so many: their index keys and places.
+    // The index keys and places of the next LRU victims after those queued by `choose`.
     struct Next {
         std::vector<uint64_t> keys;
         std::vector<std::string> places;
     };
     Next next(uint64_t space, size_t most) const;
-    // These go next, behind those that were chosen before, until they are spared. One byte per place: 1 = so it is.
+    // Queue blocks to be evicted first, in order, unless spared later. Returns one byte per place: 1 if queued.
     std::vector<uint8_t> choose(const std::vector<std::string_view>& places);
-    // These do not go soon, as if they had been used now, the last one as the earliest. One byte per place: 1 = here.
+    // Move blocks to the most recently used end, in reverse order. Returns one byte per place: 1 if stored.
     std::vector<uint8_t> spare(const std::vector<std::string_view>& places);
 
-    // What these books say of a block that is here, for a journal (records.hpp); empty: it is not here.
+    // Return a block's journal record (records.hpp), or an empty string if the block is not stored.
     std::string record(const Block& block) const;
-    // That a block was deleted.
+    // Return the journal record for a block's deletion.
     std::string record_gone(uint64_t space, std::string_view key);
-    // Of all blocks that are here.
+    // Return the journal records of all stored blocks.
     std::string records() const;
-    // Put back what records say, in any order: of a slot and of a key the latest counts. Into new books, with their namespaces
-    // open. Trusts no record: what is damaged, or fits nowhere, is left out.
+    // Rebuild an empty store, with its namespaces open, from records in any order. The latest record for a slot or a key
+    // wins. Records are validated, and damaged or inconsistent ones are skipped.
     struct Restored {
         size_t blocks, damaged;
     };
@@ -184,16 +183,16 @@ class Store {
     // ---- the ownership log
 
     Events take_events();
-    // Index keys of all listed blocks, in no order.
+    // Return the index keys of all stored blocks, in any order.
     std::vector<uint64_t> index_keys() const;
 
-    // ---- figures and checks
+    // ---- statistics and checks
 
     Stats stats() const;
     std::vector<std::pair<uint64_t, uint64_t>> leased_bytes() const;  // by holder
-    // What is wrong with the books; empty when nothing is. O(everything). For tests.
+    // Describe an inconsistency in the metadata, or return an empty string. A full scan, for tests.
     std::string problem() const;
-    // From now on a lease does not hold its blocks in their slots: what happens when the guard is out. For tests.
+    // Let leased blocks be evicted, so that tests can check that they detect the missing guard.
     void ignore_leases_for_tests(bool ignore);
 
   private:
@@ -205,23 +204,23 @@ class Store {
     Block* find_live(const Space& space, std::string_view key) const;
     Block* at_place(std::string_view place) const;
 
-    // ---- holding and letting go
-    // Whether a lease keeps this block in its slot. The one guard between leases and reuse: all paths ask here.
+    // ---- leases and slot release
+    // Whether a lease keeps this block in its slot. Every path that reuses a slot goes through this guard.
     bool held(const Block& block) const {
         return block.pins.load(std::memory_order_relaxed) != 0 && !ignore_leases_;
     }
     void end_lease(const Lease& lease);
     bool release_locked(const Lease* lease, double now);
     size_t expire_locked(double now);
-    size_t affordable(const Blocks& blocks, uint64_t block_bytes, uint64_t holder) const;
+    size_t pinnable_count(const Blocks& blocks, uint64_t block_bytes, uint64_t holder) const;
     Ended end_writing(Block& block);
     void use(Block& block, double now);
-    bool used_unasked(Block& block, double now);
+    bool take_direct_read(Block& block, double now);
     void unlist(Block& block);
     void free_slot(Block& block);
     void evict(Block& block);
 
-    // ---- making room (room.cpp)
+    // ---- eviction (eviction.cpp)
     bool make_room(SizeClass& size, double now);
     bool reclaim_extent(SizeClass& size, const Block* own, double now);
     std::vector<Block*> empty_window(SizeClass& donor, const SizeClass& size);
@@ -231,17 +230,17 @@ class Store {
 
     mutable std::mutex mutex_;
     const Options options_;
-    const uint64_t seed_;  // of the tables
+    const uint64_t seed_;  // for the hash tables
     LeaseIds ids_;
-    // Everything below under the mutex. The slots come first, so that the blocks outlive what points to them.
+    // The mutex guards everything below. The slots come first, so that the blocks outlive all pointers to them.
     Slots slots_;
     LeaseTable leases_;
     EventQueue events_;
     std::unordered_map<uint64_t, std::unique_ptr<Space>> spaces_;
     std::vector<std::unique_ptr<SizeClass>> sizes_;  // the oldest first
     std::unordered_map<uint64_t, std::vector<Block*>> parked_;
-    Blocks chosen_cold_;  // that `cool` has to tell of
-    std::unique_ptr<Directory> directory_;  // null: engines ask for everything
+    Blocks chosen_cold_;  // made cold by `choose`, and not yet reported by `cool`
+    std::unique_ptr<Directory> directory_;  // if null, engines must request every block from the agent
     Counters counters_{};
     uint64_t live_bytes_ = 0;
     uint64_t pinned_bytes_ = 0;

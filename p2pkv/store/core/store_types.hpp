@@ -1,4 +1,4 @@
-// The store's words: what every part of it and every caller must agree on.
+// Value types shared by the store's components and its callers.
 #pragma once
 #include <array>
 #include <cstddef>
@@ -14,14 +14,14 @@ constexpr size_t kKeyBytesMax = 64;
 
 enum class State : uint8_t { free = 0, writing = 1, live = 2, unlisted = 3, parked = 4 };  // p2pkv.store.base.BlockState
 
-// One occupancy of one slot, from reservation to reuse. Read `state`, `pins` and `used_at` through the store only.
+// A block's occupancy of one slot, from reservation to reuse. Read `state`, `pins` and `used_at` only through the store.
 struct Block;
 using BlockRef = std::shared_ptr<Block>;
 
-// As in p2pkv.types.Status, as far as the store gives these answers.
+// The result of a reservation: a subset of p2pkv.types.Status.
 enum class Reserved : uint8_t { ok, exists, busy, no_space, invalid };
 
-// A block that a pin found (`hit`), as it was at that moment; it stays so for as long as the lease is in force.
+// The location and checksum of a pinned block, if `hit`. They stay valid for as long as the lease does.
 struct Place {
     bool hit = false;
     uint64_t offset = 0;
@@ -34,7 +34,7 @@ struct Pinned {
     uint64_t lease = 0;    // 0: nothing was pinned
     double ttl_s = 0;
     double expires_at = 0;
-    size_t considered = 0;  // keys from here on were not looked at: the holder's or the store's budget is spent
+    size_t considered = 0;  // later keys were skipped because the holder or the store reached its pin limit
     std::vector<Place> places;  // one per key
 };
 

@@ -1,7 +1,7 @@
-// The blocks of one namespace by key: those that are listed and those that are being written.
+// A hash table of one namespace's committed and reserved blocks, by key.
 //
-// Chained, and grown by linear hashing (Litwin 1980): an insert splits one bucket at most, so no insert ever stops the
-// I/O threads while a million entries move. 8 bytes per bucket, about one bucket per block; never shrinks.
+// It uses chaining and grows by linear hashing (Litwin 1980). An insert splits at most one bucket, so the I/O threads never
+// wait for a full rehash. It takes 8 bytes per bucket, has about one bucket per block, and never shrinks.
 #pragma once
 #include <memory>
 #include <string_view>
@@ -13,15 +13,15 @@ namespace p2pkv::store {
 
 class Table {
   public:
-    // `seed` keeps whoever chooses the keys from choosing the buckets.
+    // `seed` prevents clients from choosing keys that collide.
     explicit Table(uint64_t seed);
 
-    Block* find(std::string_view key) const;  // null: not there
-    void insert(Block& block);                // whose key is not there yet
-    void erase(Block& block);                 // which is there
+    Block* find(std::string_view key) const;  // null on a miss
+    void insert(Block& block);                // the key must not be in the table
+    void erase(Block& block);                 // the block must be in the table
     size_t size() const { return size_; }
 
-    // Every block, in no order. `visit` must not change the table.
+    // Visit every block, in any order. `visit` must not modify the table.
     template <class Visit>
     void each(Visit&& visit) const {
         for (size_t i = 0; i < buckets(); ++i)
@@ -40,8 +40,8 @@ class Table {
 
     const uint64_t seed_;
     std::vector<Segment> segments_;
-    size_t mask_ = kSegment - 1;  // buckets of this round's beginning, less one
-    size_t split_ = 0;            // how many of those have been split
+    size_t mask_ = kSegment - 1;  // the bucket count at the start of this round, minus one
+    size_t split_ = 0;            // how many of those buckets have been split
     size_t size_ = 0;
 };
 

@@ -1,8 +1,10 @@
-"""What to keep when not everything fits: policies that say which blocks go first.
+"""Eviction policies, which decide which KV blocks are evicted first from a full cache.
 
-Pure: chains and the time go in, victims come out. Nothing here has a clock, makes a system call or draws lots, so the
-same uses give the same victims. :mod:`~p2pkv.store.eviction.policy` is the contract. ``p2pkv sim-cache`` runs policies
-against traces; :mod:`~p2pkv.store.eviction.advisor` has one advise the agent's store, which evicts.
+:mod:`.policy` defines the interface; :mod:`.reuse`, :mod:`.lru` and :mod:`.s3fifo` implement it. :mod:`.advisor`
+applies a policy to the agent's store, and ``p2pkv sim-cache`` runs policies against traces.
+
+Policies are deterministic. They take the block keys of prompts and timestamps as input, and return the blocks to evict.
+They use no clock, system calls or randomness.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The contract of an eviction policy, and the policies by name."""
+"""The eviction policy interface, and lookup of policies by name."""
 
 from __future__ import annotations
 
@@ -10,58 +10,74 @@ from typing import Final
 from p2pkv.errors import InvalidArgument
 
 Key = int
-"""64 bits that stand for a block and all that is before it in its prompt: a key always follows the same one."""
+"""A 64-bit KV block ID, derived from the block's tokens and all preceding tokens. A given block ID therefore has the
+same predecessor in every prompt.
+"""
 
 POLICIES: Final = {
     "lru": "p2pkv.store.eviction.lru:Lru",
     "s3-fifo": "p2pkv.store.eviction.s3fifo:S3Fifo",
-    "ours": "p2pkv.store.eviction.ours:Ours",
+    "ours": "p2pkv.store.eviction.reuse:ReuseAware",
 }
+"""Maps the name of each built-in eviction policy, as shown in reports, to the import path of its class."""
+
+ALIASES: Final = {"reuse": "ours"}
+"""Aliases of eviction policy names.
+
+``reuse`` is an alias of ``ours``. The name ``ours`` stays canonical because it appears in JSON output.
+"""
 
 
 class Policy(ABC):
-    """Says which blocks go. All its blocks have one size: a store has a policy for each layout.
+    """Base class of eviction policies, which select the blocks to evict. Not thread-safe.
 
-    A policy that draws lots seeds a generator of its own: the same calls must give the same victims. Not thread-safe.
+    A store has one policy instance per slot size, so all blocks of an instance have the same size. A policy must be
+    deterministic: the same sequence of calls must evict the same blocks. A randomized policy must therefore seed its
+    own random number generator.
     """
 
     @abstractmethod
     def __init__(self, capacity: int) -> None:
-        """``capacity``: blocks that fit."""
+        """Create a policy for a cache that holds ``capacity`` blocks."""
 
     @abstractmethod
     def use(self, chain: Sequence[Key], now: float) -> None:
-        """A request used all blocks of its prompt, first block first, and they are cached now.
+        """Record that a request used the KV blocks in ``chain``. The eviction policy then considers these blocks
+        cached.
 
-        ``chain`` is not empty. ``now`` is in seconds, from any beginning, and never goes back.
+        ``chain`` lists the block keys of one prompt in order, and is never empty. ``now`` is a monotonic time in
+        seconds.
         """
 
     @abstractmethod
     def evict(self, count: int, now: float) -> Sequence[Key]:
-        """Choose ``count`` cached blocks; they are not cached any more.
+        """Select ``count`` cached blocks for eviction and return them. The policy no longer considers these blocks
+        cached.
 
-        Blocks of the last :meth:`use` among them are not worth their place: a store that asks before it writes need not
-        write them.
+        A policy can deny admission to a block from the latest :meth:`use` call by returning it here. A store that
+        consults the policy before writing can then skip the write.
         """
 
 
 def policy_class(name: str) -> type[Policy]:
-    """A policy of :data:`POLICIES`, or one's own as ``module:Class``.
+    """Return the policy class for a name in :data:`POLICIES` or :data:`ALIASES`, or for a custom ``module:Class``.
 
     Raises:
-        InvalidArgument: there is none of this name.
+        InvalidArgument: the name is unknown, cannot be imported, or is not a :class:`Policy`.
     """
-    place = POLICIES.get(name, name)
-    module, _, attribute = place.partition(":")
+    import_path = POLICIES.get(ALIASES.get(name, name), name)
+    module, _, attribute = import_path.partition(":")
     if not module or not attribute:
-        hint = f"Known are {', '.join(POLICIES)}; your own class is module:Class."
-        raise InvalidArgument("there is no such eviction policy", policy=name, hint=hint)
+        hint = f"Use one of {', '.join([*ALIASES, *POLICIES])}, or module:Class for a custom policy."
+        raise InvalidArgument("unknown eviction policy", policy=name, hint=hint)
     try:
         found = getattr(importlib.import_module(module), attribute)
     except (ImportError, AttributeError) as error:
         hint = "Is its directory in PYTHONPATH?"
-        raise InvalidArgument("cannot import the policy", policy=name, reason=error, hint=hint) from error
+        raise InvalidArgument("cannot import the eviction policy", policy=name, reason=error, hint=hint) from error
     if not (isinstance(found, type) and issubclass(found, Policy)):
         hint = "Derive the class from p2pkv.store.eviction.policy.Policy."
-        raise InvalidArgument("this is no eviction policy", policy=name, hint=hint)
+        raise InvalidArgument("the eviction policy is not a subclass of Policy", policy=name, hint=hint)
+    if missing := ", ".join(sorted(found.__abstractmethods__)):
+        raise InvalidArgument(f"the eviction policy does not define {missing}", policy=name)
     return found

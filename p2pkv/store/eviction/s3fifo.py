@@ -1,4 +1,4 @@
-"""S3-FIFO (Yang et al., SOSP '23): a small queue for what is new, a main one for what was used again."""
+"""The S3-FIFO eviction policy (Yang et al., SOSP '23): a small queue for new blocks, a main queue for reused ones."""
 
 from __future__ import annotations
 
@@ -9,25 +9,29 @@ from typing import Final
 from p2pkv.store.eviction.policy import Key, Policy
 
 SMALL_SHARE: Final = 0.1
-COUNTED_MAX: Final = 3
+FREQUENCY_MAX: Final = 3
 
 
 class S3Fifo(Policy):
-    """Looks at single blocks and knows nothing of chains, but takes them from their ends, which does it good."""
+    """The S3-FIFO eviction policy.
+
+    It treats blocks independently, but inserts a prompt's blocks in reverse order so that the last ones are evicted
+    first.
+    """
 
     def __init__(self, capacity: int) -> None:
         self._small_max = max(1, int(SMALL_SHARE * capacity))
         self._ghosts_max = max(1, capacity)
-        self._small: OrderedDict[Key, int] = OrderedDict()  # how often each was used since it came in
+        self._small: OrderedDict[Key, int] = OrderedDict()  # the number of uses since insertion
         self._main: OrderedDict[Key, int] = OrderedDict()
-        self._ghosts: OrderedDict[Key, None] = OrderedDict()  # went from the small queue not long ago
+        self._ghosts: OrderedDict[Key, None] = OrderedDict()  # recently evicted from the small queue
 
     def use(self, chain: Sequence[Key], now: float) -> None:
-        """See :class:`~p2pkv.store.eviction.policy.Policy`."""
+        """Increment the access count of each cached block of a prompt, and insert the blocks that are not cached."""
         for key in reversed(chain):
             queue = self._small if key in self._small else self._main
             if key in queue:
-                queue[key] = min(COUNTED_MAX, queue[key] + 1)
+                queue[key] = min(FREQUENCY_MAX, queue[key] + 1)
             elif key in self._ghosts:
                 del self._ghosts[key]
                 self._main[key] = 0
@@ -35,7 +39,7 @@ class S3Fifo(Policy):
                 self._small[key] = 0
 
     def evict(self, count: int, now: float) -> list[Key]:
-        """See :class:`~p2pkv.store.eviction.policy.Policy`."""
+        """Remove and return ``count`` blocks in S3-FIFO order."""
         return [self._evict_one() for _ in range(count)]
 
     def _evict_one(self) -> Key:

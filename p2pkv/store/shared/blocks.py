@@ -1,13 +1,15 @@
-"""Blocks in shared storage: their names, and the head by which a reader knows that it got the right one.
+"""Stores blocks as objects in shared storage: naming, headers, and eviction.
 
-An object is a head of 128 bytes and the block's bytes; docs/shared-format.md describes both. A name says the format, so
-agents of several versions can use one storage. Whoever reads proves the bytes by the checksum in the head.
+An object is a 128-byte header followed by the block's bytes; see docs/shared-format.md. Names include the format
+version, so agents of different versions can share one storage. Readers verify the bytes against the header's checksum.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 import struct
+import threading
 import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
@@ -20,42 +22,74 @@ import xxhash
 from p2pkv.index.hashing import index_keys
 from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import Pinned
+from p2pkv.store.shared.changes import ChangeSignals, read_marker, write_marker
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
-from p2pkv.store.shared.objects import Entry, Objects, WrongLength
-from p2pkv.store.shared.room import Room, leave_note, read_note
-from p2pkv.types import Layout
+from p2pkv.store.shared.objects import FORMAT, ObjectInfo, StorageBackend, WrongLength, WrongType
+from p2pkv.store.shared.room import CapacityNote, WriteAllowance, read_note, write_note
+from p2pkv.types import BLOCK_HASH_BYTES_MAX, BLOCK_HASH_BYTES_MIN, Layout
 
 log = logging.getLogger(__name__)
 
-FORMAT: Final = "v1"
 HEAD_BYTES: Final = 128
 MAGIC: Final = b"p2pkv\x00\x00\x01"
 _HEAD: Final = struct.Struct("<8sQQ16sB64s15x")
-"""Magic, namespace, length, XXH3-128 of the block, length of its hash, hash; XXH3-64 of all that follows."""
+"""Binary layout of a block object's header: magic, namespace, block length, XXH3-128 of the block, hash length, hash.
+
+An XXH3-64 checksum of these fields follows them in the object.
+"""
 NOTE: Final = f"{FORMAT}/used.json"
 LOW_MARK: Final = 0.85
-"""Of the capacity: what eviction leaves."""
+"""Low watermark: eviction reduces the shared storage's usage to this fraction of its capacity."""
 HIGH_MARK: Final = 0.9
-TURN: Final = 200
-"""Entries looked at before other threads get their turn."""
-TURN_S: Final = 0.0005
-DELETE_AT_ONCE: Final = 500
+LIST_BATCH_OBJECTS: Final = 200
+"""The number of listed objects processed before pausing to let other threads run."""
+LIST_PAUSE_S: Final = 0.0005
+DELETE_BATCH_OBJECTS: Final = 500
 LAYOUTS_MAX: Final = 4_096
-"""Layouts that are remembered as written down; one that is forgotten costs a request."""
-NAMED_MAX: Final = 1 << 21
-"""Blocks that the keeper tells of: half of what peers take of one node, who hide it whole beyond that."""
+"""Maximum number of KV cache layouts that a node remembers as already written to shared storage.
+
+Registering a layout that is not remembered costs one extra storage request.
+"""
+ANNOUNCED_BLOCKS_MAX: Final = 1 << 21
+"""Maximum number of blocks in shared storage that the leader node announces to its peers.
+
+Peers limit the number of blocks that they index per node, and ignore all blocks of a node that exceeds the limit. This
+value is half of that limit.
+"""
+MISSING_MAX: Final = 65_536
+"""Maximum number of shared-storage blocks remembered as missing or corrupt.
+
+A block's entry is removed when the block is successfully written or read.
+"""
+_NAME: Final = re.compile(rf"{FORMAT}/([0-9a-f]{{16}})/([0-9a-f]{{2}})/(\2(?:[0-9a-f]{{2}})+)")
 
 
 class SharedBlock(NamedTuple):
-    """A block that may be there."""
+    """A reference to a block in shared storage, which may or may not exist."""
 
     namespace: int
     key: bytes
     length: int
 
 
+class RejectedWrite(NamedTuple):
+    """A shared-storage write that was rejected because this node had used up its write quota.
+
+    ``note`` is the record of storage usage and write quotas that was read from shared storage before the write, or None
+    if that record was missing.
+    """
+
+    namespace: int
+    key: bytes
+    note: CapacityNote | None
+
+
 class SharedStats(msgspec.Struct):
-    """Counters since the start; ``blocks`` and ``bytes``: what was there when this node looked last."""
+    """Shared-storage I/O counters, cumulative since startup.
+
+    ``blocks`` and ``bytes`` are not cumulative. They are the totals found when this node last listed the objects in
+    shared storage.
+    """
 
     written_blocks: int = 0
     written_bytes: int = 0
@@ -67,74 +101,145 @@ class SharedStats(msgspec.Struct):
     bytes: int = 0
 
 
-class Found(NamedTuple):
-    """What is in the storage: the packed index keys of the :data:`NAMED_MAX` blocks that were used last, how many
-    blocks there are, and the bytes of all objects."""
+class SharedListing(NamedTuple):
+    """The result of listing all objects in shared storage.
+
+    ``keys`` holds the concatenated 8-byte index keys of the most recently used KV blocks, up to
+    :data:`ANNOUNCED_BLOCKS_MAX` keys. ``blocks`` is the total number of blocks, and ``bytes`` is the total size of all
+    objects.
+    """
 
     keys: bytes
     blocks: int
     bytes: int
     evicted_bytes: int = 0
-    each: int | None = None
-    """Bytes that each node may write until the next look; None: there is no limit."""
+    allowance_bytes: int | None = None
+    """Per-node write quota for shared storage in bytes, or None if writes are unlimited. The quota is renewed each time
+    the stored objects are listed.
+    """
+    oldest_s: float = 0.0
+    """Upper bound in seconds on the age of the oldest block left in shared storage after eviction."""
 
 
 class SharedStore:
-    """A :class:`~p2pkv.store.tier.LowerTier`. Thread-safe.
+    """The :class:`~p2pkv.store.tier.LowerTier` implementation for storage that all nodes share. Thread-safe.
 
     Args:
-        block_bytes: of each of a namespace's blocks.
-        bounded: nothing is written for which there may be no room; somebody has to :meth:`look` at the storage then.
-        present: which of these blocks are known to be there, one byte each.
-        on_written, on_deleted: told of a namespace's blocks, in whichever thread it was.
+        block_bytes: callback that returns the KV block size in bytes for a namespace.
+        bounded: whether to enforce per-node write quotas. If True, at least one node must call :meth:`list_and_evict`
+            regularly to renew the quotas.
+        present: callback that takes a namespace and block hashes, and returns one byte per hash. The byte is 1 if a
+            node has announced that the block is in shared storage.
+        on_written, on_deleted: callbacks that receive the namespace and hashes of written or deleted blocks. They run
+            in the thread that made the change.
+        on_missing: callback that receives the namespace and hash of a block that a read found to be missing or corrupt.
+            It runs in the reading thread.
     """
 
     def __init__(
         self,
-        objects: Objects,
+        objects: StorageBackend,
         *,
         block_bytes: Callable[[int], int],
         bounded: bool = False,
         present: Callable[[int, Sequence[bytes]], bytes] = lambda namespace, keys: bytes(len(keys)),
         on_written: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
         on_deleted: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
+        on_missing: Callable[[int, bytes], None] = lambda namespace, key: None,
     ) -> None:
         self.objects = objects
         self.backoff = Backoff("the shared storage")
         self.counters = SharedStats()
-        self.present = present
+        self.changed = False
+        """Whether this node has to call :meth:`mark_changed`, which updates the marker object that tells other nodes
+        that shared storage has changed.
+
+        Set when this node modifies the storage or uses up its write quota.
+        """
+        self._refusal: RejectedWrite | None = None
+        self._announced = present
+        self._on_missing = on_missing
+        self._missing: dict[tuple[int, bytes], bool] = {}  # whether a bad object may still be there; oldest first
+        self._missing_lock = threading.Lock()
         self._block_bytes = block_bytes
         self._on_written = on_written
         self._on_deleted = on_deleted
         self._layouts: set[int] = set()
-        self._room = Room(objects, NOTE) if bounded else None
-        self._refused: set[str] = set()  # what the log has told of
+        self._allowance = WriteAllowance(objects, NOTE) if bounded else None
+        self._failing_operations: set[str] = set()  # a listing's operations whose latest attempt failed
 
     @property
     def paused(self) -> bool:
-        """See :class:`~p2pkv.store.tier.LowerTier`, as for all that follow."""
+        """Whether the shared storage is temporarily out of use after consecutive read errors."""
         return bool(self.backoff)
 
     @property
     def full(self) -> bool:
-        return self.backoff.writes_paused or (self._room is not None and self._room.full)
+        return self.backoff.writes_paused or (self._allowance is not None and self._allowance.full)
 
-    @property
-    def without_note(self) -> bool:
-        """The last write has found no note of how much room there is: none is tried until somebody has looked."""
-        return self._room is not None and self._room.missed_note
+    def take_rejected_write(self) -> RejectedWrite | None:
+        """Return and clear the record of the most recent shared-storage write that exceeded this node's write quota.
+        Return None if there is no such record.
+        """
+        refusal, self._refusal = self._refusal, None
+        return refusal
+
+    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return one byte per key: 1 if a node has announced that the block is in shared storage, else 0.
+
+        Blocks that this node has found to be missing or corrupt are reported as 0.
+        """
+        announced = self._announced(namespace, keys)
+        if not self._missing:
+            return announced
+        return bytes(
+            stored and (namespace, key) not in self._missing for key, stored in zip(keys, announced, strict=True)
+        )
+
+    def _record_missing(self, namespace: int, key: bytes, *, bad: bool) -> None:
+        with self._missing_lock:
+            self._missing[namespace, key] = bad
+            if len(self._missing) > MISSING_MAX:
+                del self._missing[next(iter(self._missing))]
+        self._on_deleted(namespace, [key])
+
+    def _record_found(self, namespace: int, key: bytes) -> None:
+        with self._missing_lock:
+            self._missing.pop((namespace, key), None)
+
+    def _exists(self, name: str, *, wrong_type: bool = False) -> bool:
+        """Return whether the object exists. If the name refers to a non-object such as a directory, return
+        ``wrong_type``.
+        """
+        try:
+            return self.objects.exists(name)
+        except WrongType:
+            return wrong_type
+
+    def recheck(self, namespace: int, keys: Sequence[bytes]) -> int:
+        """Check whether KV blocks still exist in shared storage, and pass the missing blocks to the ``on_deleted``
+        callback. Return the number of missing blocks.
+        """
+        try:
+            removed = [key for key in keys if not self._exists(object_name(namespace, key))]
+        except OSError as error:
+            self.backoff.record_failure("read", error)
+            return 0
+        self._on_deleted(namespace, removed)
+        return len(removed)
 
     def register(self, layout: Layout) -> bool:
-        """Write down, for people, whose blocks these are."""
+        """Write the namespace's ``layout.json`` if it does not exist. Return False on a storage error."""
         if layout.namespace in self._layouts:
             return True
         name = f"{FORMAT}/{layout.namespace:016x}/layout.json"
         text = msgspec.json.format(msgspec.json.encode(layout)) + b"\n"
         try:
-            if not self.objects.exists(name):
-                self.objects.write(name, b"", memoryview(text), lambda: True)
+            with self.backoff.watch("write to", write=True):
+                if not self._exists(name):
+                    self.objects.write(name, b"", memoryview(text), lambda: True)
         except OSError as error:
-            self.backoff.failed("write to", error, write=True)
+            self.backoff.record_failure("write to", error, write=True)
             return False
         if len(self._layouts) >= LAYOUTS_MAX:
             self._layouts.clear()
@@ -142,39 +247,46 @@ class SharedStore:
         return True
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[SharedBlock]:
-        """Nothing is held: an object that goes while it is read is read to its end, or missing."""
+        """Return a reference for reading each requested KV block from shared storage.
+
+        The blocks are not locked. If a block is deleted concurrently, reading it results in a cache miss.
+        """
         length = self._block_bytes(namespace)  # 0: the layout is not known here, and good objects would seem too long
         blocks = [SharedBlock(namespace, key, length) if length else None for key in keys]
         return Pinned(0, ttl_s, time.monotonic() + ttl_s, blocks, len(keys))
 
     def release(self, lease_id: int) -> None:
-        """Nothing was held."""
+        """Do nothing: shared storage has no leases."""
 
-    def late(self) -> None:
-        self.backoff.failed("read", "no answer in time")
+    def record_timeout(self) -> None:
+        self.backoff.record_failure("read", "timed out")
 
     def read(self, block: SharedBlock, into: memoryview) -> bytes:
         head, body = memoryview(bytearray(HEAD_BYTES)), into[: block.length]
-        name = name_of(block.namespace, block.key)
+        name = object_name(block.namespace, block.key)
         try:
             renewed_at = self.objects.read(name, head, body)
+            self.backoff.record_success()
             if renewed_at is None:
-                self._on_deleted(block.namespace, [block.key])
+                self._layouts.discard(block.namespace)  # its description may have been deleted, too
+                self._record_missing(block.namespace, block.key, bad=False)
+                self._on_missing(block.namespace, block.key)
                 return b""
-            self.backoff.good()
             checksum = read_head(head, block)
             if not checksum:
-                self.bad(block.namespace, block.key)
+                self.discard_corrupt(block.namespace, block.key, "its header is wrong")
                 return b""
             if time.time() - renewed_at > self.objects.renew_s:
                 self.objects.renew(name, head, body, lambda copy: xxhash.xxh3_128_digest(copy) == checksum)
-        except WrongLength:
-            self.backoff.good()
-            self.bad(block.namespace, block.key)
+        except WrongLength as error:
+            self.backoff.record_success()
+            cause = f"it is {error.kind}" if isinstance(error, WrongType) else "its length is wrong"
+            self.discard_corrupt(block.namespace, block.key, cause)
             return b""
         except OSError as error:
-            self.backoff.failed("read", error)
+            self.backoff.record_failure("read", error)
             return b""
+        self._record_found(block.namespace, block.key)
         self.counters.read_blocks += 1
         self.counters.read_bytes += block.length
         return checksum
@@ -183,68 +295,126 @@ class SharedStore:
         self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
     ) -> bool:
         block = SharedBlock(namespace, key, self._block_bytes(namespace))
-        name = name_of(namespace, key)
+        name = object_name(namespace, key)
         try:
-            written = not self.objects.exists(name)
-            if written and not self._write(name, make_head(block, checksum), data[: block.length], still_good):
-                return False
-            self.backoff.good(write=True)
+            with self.backoff.watch("write to", write=True):
+                try:
+                    written = self._missing.get((namespace, key), False) or not self.objects.exists(name)
+                except WrongType as error:
+                    self.discard_corrupt(namespace, key, f"it is {error.kind}")
+                    written = True
+                if written and not self._write(block, make_head(block, checksum), data[: block.length], still_good):
+                    return False
+            self.backoff.record_success(write=True)
         except OSError as error:
-            self.backoff.failed("write to", error, write=True)
+            self.backoff.record_failure("write to", error, write=True)
             return False
+        self._record_found(namespace, key)
         self._on_written(namespace, [key])
         if written:
+            self.changed = True
             self.counters.written_blocks += 1
             self.counters.written_bytes += block.length
         return written
 
-    def _write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
-        if self._room is None:
+    def _write(self, block: SharedBlock, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
+        name = object_name(block.namespace, block.key)
+        if self._allowance is None:
             return self.objects.write(name, head, body, still_good)
-        size, there = len(head) + len(body), False
-        if not self._room.take(size):
+        size, stored = len(head) + len(body), False
+        if not self._allowance.take(size):
+            self._refusal = RejectedWrite(block.namespace, block.key, self._allowance.note)
+            if self._allowance.note is None:  # the storage was emptied, so the layouts' descriptions are gone too
+                self._layouts.clear()
+            self.changed = True
             return False
         try:
-            there = self.objects.write(name, head, body, still_good)
+            stored = self.objects.write(name, head, body, still_good)
         finally:
-            self._room.written(size, there)
-        return there
+            self._allowance.written(size, stored)
+        return stored
 
-    def bad(self, namespace: int, key: bytes) -> None:
+    def discard_corrupt(self, namespace: int, key: bytes, cause: str = "its checksum is wrong") -> None:
         self.counters.bad_blocks += 1
-        log.warning("a block of the shared storage has gone bad, and is deleted")
-        self._on_deleted(namespace, [key])  # at once, and also where the storage refuses to delete it
-        self.delete(namespace, [key])
+        self._on_deleted(namespace, [key])  # at once, because the delete may take long
+        log.warning("deleting a corrupt block from the shared storage: %s", cause)
+        try:
+            self.objects.delete([object_name(namespace, key)])
+        except OSError as error:
+            log.warning("cannot delete a corrupt block from the shared storage: %s", error)
+            self.backoff.record_failure("delete from", error, write=True)
+            self._record_missing(namespace, key, bad=True)
+        else:
+            self.changed = True
+            self._record_missing(namespace, key, bad=False)
+        self._on_missing(namespace, key)
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
-        """Delete blocks for everybody. Returns those that were there."""
+        """Delete blocks from the shared storage, for all nodes. Return the hashes of those that existed."""
         try:
-            there = [key for key in keys if self.objects.exists(name_of(namespace, key))]
-            self.objects.delete([name_of(namespace, key) for key in there])
+            stored = [key for key in keys if self._exists(object_name(namespace, key), wrong_type=True)]
+            self.objects.delete([object_name(namespace, key) for key in stored])
         except OSError as error:
-            self.backoff.failed("delete from", error, write=True)
+            self.backoff.record_failure("delete from", error, write=True)
             return []
-        self._on_deleted(namespace, there)
-        return there
+        self._on_deleted(namespace, stored)
+        if stored:
+            self.changed = True
+        return stored
 
     def keys(self, namespace: int) -> list[bytes]:
-        """Hashes of all blocks of a namespace. Looks at all that is there."""
+        """Return the hashes of a namespace's KV blocks in shared storage, without listing the objects of other
+        namespaces.
+        """
         try:
-            return [key for _, owner, key in self._blocks() if owner == namespace]
+            blocks = map(_parse, self.objects.names(f"{FORMAT}/{namespace:016x}"))
+            return [key for owner, key in blocks if owner == namespace]
         except OSError as error:
-            self.backoff.failed("list", error)
+            self.backoff.record_failure("list", error)
             return []
 
-    # ---- looking at all of it
+    # ---- listing and eviction
 
-    def look(self, capacity_bytes: int, keep_s: float, *, nodes: int = 1) -> Found:
-        """See what is there, and delete what is too old, or too much: what was not used for longest goes first.
+    def mark_changed(self) -> None:
+        """Update the marker object that signals a change in shared storage. This makes the leader node of every cluster
+        that uses the storage list the stored objects again.
+        """
+        self.changed = False
+        try:
+            with self.backoff.watch("write to", write=True):
+                write_marker(self.objects)
+        except OSError as error:
+            self.changed = True
+            self.backoff.record_failure("write to", error, write=True)
+        else:
+            self.backoff.record_success(write=True)
 
-        Many may do this at the same time. 0 means no limit. ``nodes``: that write to it. A storage that
-        refuses changes, being full or read-only, is looked at all the same.
+    def read_signals(self, nodes: int) -> ChangeSignals | None:
+        """Read the two small objects that indicate whether shared storage has changed: the marker that nodes overwrite
+        after a modification, and the record of total usage.
+
+        On a storage error, record the error and return None.
+        """
+        try:
+            with self.backoff.watch("read"):
+                marker, note = read_marker(self.objects), read_note(self.objects, NOTE)
+        except OSError as error:
+            self.backoff.record_failure("read", error)
+            return None
+        return ChangeSignals(marker, None if note is None else note.bytes, nodes)
+
+    def list_and_evict(self, capacity_bytes: int, keep_s: float, *, nodes: int = 1) -> SharedListing:
+        """List all objects in shared storage, evict KV blocks, and publish a new per-node write quota.
+
+        Blocks that have not been used for ``keep_s`` seconds are evicted. If usage is close to ``capacity_bytes``, the
+        least recently used blocks are evicted too. A value of 0 disables either limit. ``nodes`` is the number of nodes
+        that write to the storage.
+
+        Several nodes may call this method concurrently. The call succeeds even if the storage rejects changes because
+        it is full or read-only.
 
         Raises:
-            OSError: the storage does not answer.
+            OSError: the storage is unreachable.
         """
         now, before = time.time(), read_note(self.objects, NOTE) if capacity_bytes else None
         keys, sizes, times, total = array("Q"), array("Q"), array("d"), 0
@@ -256,87 +426,103 @@ class SharedStore:
                 sizes.append(entry.size)
                 times.append(entry.used_at)
                 oldest, largest = min(oldest, entry.used_at), max(largest, entry.size)
+        self.backoff.record_success()
         until = now - keep_s if keep_s else float("-inf")
         if capacity_bytes and total > HIGH_MARK * capacity_bytes:
             until = max(until, time_reaching(times, sizes, total - int(LOW_MARK * capacity_bytes)))
-        gone, freed = array("Q"), 0
+        removed, freed = array("Q"), 0
         if times and oldest <= until:
-            with self._unless_refused("delete from"):
-                gone, freed = self._evict(until)
+            with self._record_write_errors("delete from"):
+                removed, freed = self._evict(until)
             total -= freed
-        self.counters.blocks, self.counters.bytes = len(keys) - len(gone), total
+        self.counters.blocks, self.counters.bytes = len(keys) - len(removed), total
         each = None
         if capacity_bytes:
-            with self._unless_refused("write to"):
-                each = leave_note(
+            with self._record_write_errors("write to"):
+                each = write_note(
                     self.objects, NOTE, after=before, used=total, capacity=capacity_bytes, nodes=nodes, block=largest
                 )
-        named = without(newest(keys, times, NAMED_MAX), index_of(gone))
-        return Found(named.tobytes(), self.counters.blocks, total, freed, each)
+        announced_keys = without(newest(keys, times, ANNOUNCED_BLOCKS_MAX), index_of(removed))
+        if removed:
+            self.changed = True
+        return SharedListing(
+            announced_keys.tobytes(), self.counters.blocks, total, freed, each, max(0.0, now - max(oldest, until))
+        )
 
     @contextmanager
-    def _unless_refused(self, did: str) -> Iterator[None]:
-        """A refusal is counted, and logged once for as long as it lasts."""
+    def _record_write_errors(self, operation: str) -> Iterator[None]:
+        """Context manager that suppresses an OSError from a shared-storage write or delete, and records it as a write
+        error.
+
+        The error is not raised because the storage is still readable.
+        """
         try:
             yield
         except OSError as error:
-            self.backoff.errors += 1
-            if did not in self._refused:
-                log.error("cannot %s the shared storage: %s. It is still read.", did, error)
-            self._refused.add(did)
+            self._failing_operations.add(operation)
+            self.backoff.record_failure(operation, error, write=True)
         else:
-            self._refused.discard(did)
+            if self._failing_operations == {
+                operation
+            }:  # an idle leader has no other write that would clear the failure
+                self.backoff.record_success(write=True)
+            self._failing_operations.discard(operation)
 
-    def _blocks(self) -> Iterator[tuple[Entry, int | None, bytes]]:
+    def _blocks(self) -> Iterator[tuple[ObjectInfo, int | None, bytes]]:
         for n, entry in enumerate(self.objects.entries()):
             yield entry, *_parse(entry.name)
-            if n % TURN == 0:
-                time.sleep(TURN_S)
+            if n % LIST_BATCH_OBJECTS == 0:
+                time.sleep(LIST_PAUSE_S)
 
     def _evict(self, until: float) -> tuple[array[int], int]:
-        """Delete what was not used since then, by what the storage says now."""
-        gone, freed, names = array("Q"), 0, []
+        """List the shared storage and delete the blocks last used at or before the Unix time ``until``.
+
+        Return the index keys of the deleted blocks and the number of bytes freed.
+        """
+        removed, freed, names = array("Q"), 0, []
         for entry, namespace, key in self._blocks():
             if namespace is None or entry.used_at > until:
                 continue
-            gone.frombytes(index_keys(namespace, [key]))
+            removed.frombytes(index_keys(namespace, [key]))
             freed += entry.size
             names.append(entry.name)
-            if len(names) >= DELETE_AT_ONCE:
+            if len(names) >= DELETE_BATCH_OBJECTS:
                 self.objects.delete(names)
                 names = []
         self.objects.delete(names)
-        self.counters.evicted_blocks += len(gone)
-        return gone, freed
+        self.counters.evicted_blocks += len(removed)
+        return removed, freed
 
 
-def name_of(namespace: int, key: bytes) -> str:
-    """Of a block's object."""
+def object_name(namespace: int, key: bytes) -> str:
+    """Return the name of a block's object in shared storage."""
     name = key.hex()
     return f"{FORMAT}/{namespace:016x}/{name[:2]}/{name}"
 
 
 def _parse(name: str) -> tuple[int | None, bytes]:
-    """The block that an object of this name is; None: it is something else."""
-    parts = name.split("/")
-    if len(parts) != 4 or parts[0] != FORMAT:
+    """Parse the name of a shared-storage object into (namespace, block hash). The namespace is None if the object is
+    not a KV block.
+    """
+    match = _NAME.fullmatch(name)
+    if match is None or not BLOCK_HASH_BYTES_MIN <= len(match[3]) // 2 <= BLOCK_HASH_BYTES_MAX:
         return None, b""
-    try:
-        return int(parts[1], 16), bytes.fromhex(parts[3])
-    except ValueError:
-        return None, b""
+    return int(match[1], 16), bytes.fromhex(match[3])
 
 
 def make_head(block: SharedBlock, checksum: bytes) -> bytes:
-    """What stands before a block's bytes."""
+    """Build the header that precedes a block's bytes in its object."""
     head = _HEAD.pack(MAGIC, block.namespace, block.length, checksum, len(block.key), block.key)
     return head + xxhash.xxh3_64_digest(head)
 
 
 def read_head(head: memoryview, block: SharedBlock) -> bytes:
-    """The checksum that the block's bytes must have; nothing: this is not its head."""
-    said = bytes(head)
-    if xxhash.xxh3_64_digest(said[: _HEAD.size]) != said[_HEAD.size :]:
+    """Validate an object header and return the block's checksum.
+
+    Return ``b""`` if the header is corrupt or belongs to a different block.
+    """
+    header = bytes(head)
+    if xxhash.xxh3_64_digest(header[: _HEAD.size]) != header[_HEAD.size :]:
         return b""
-    checksum: bytes = _HEAD.unpack_from(said)[3]
-    return checksum if make_head(block, checksum) == said else b""
+    checksum: bytes = _HEAD.unpack_from(header)[3]
+    return checksum if make_head(block, checksum) == header else b""

@@ -1,7 +1,7 @@
-"""Shared blocks in an object store: S3 and what speaks its protocol, Google's, Azure's.
+"""The shared-storage backend for object stores: S3 and compatible services, Google Cloud Storage, and Azure.
 
-Credentials, region and endpoint come from the environment, as for the clouds' own tools (``AWS_ACCESS_KEY_ID``,
-``AWS_ENDPOINT_URL``, ...). An object's age is counted from when it was written, so one that is in use is written again.
+Credentials, region and endpoint come from the providers' standard environment variables (``AWS_ACCESS_KEY_ID``,
+``AWS_ENDPOINT_URL``, ...). An object's age counts from its last write, so objects in use are periodically rewritten.
 """
 
 from __future__ import annotations
@@ -16,36 +16,46 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import cached_property, partial
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Final, cast
 
-from obstore.exceptions import BaseError, UnknownConfigurationKeyError
+from obstore.exceptions import BaseError, InvalidPathError, UnknownConfigurationKeyError
 from obstore.store import S3Store, from_url
 
 from p2pkv import _native
 from p2pkv.errors import ConfigError
-from p2pkv.store.shared.objects import Entry, WrongLength
+from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength
 
 if TYPE_CHECKING:
     from obstore import GetResult
     from obstore.store import ObjectStore
 
 CHUNK_BYTES: Final = 1 << 20
-"""Copied at once: more would keep other threads waiting."""
+"""Maximum number of bytes copied in one operation. Larger copies would hold the GIL for too long."""
 RANGE_BYTES: Final = 4 << 20
-"""Larger blocks are read in ranges, side by side: one connection to an object store is much slower than the link."""
+"""Size in bytes of each range request when an object is read in parallel.
+
+Reads are parallel because a single connection to an object store is much slower than the network link.
+"""
 RANGE_THREADS: Final = 32
 TIMEOUT_S: Final = 10.0
 RETRIES: Final = 3
 LIST_CHUNK: Final = 1_000
+LIST_THREADS: Final = 16
+PARALLEL_FROM: Final = 5_000
+"""Minimum number of objects in a namespace for which the objects are listed in parallel. The work is split by the first
+byte of the block hash into 256 name prefixes.
+
+Listing objects sequentially is slow because each list request returns at most 1,000 objects.
+"""
 RENEWING_MAX: Final = 4
-"""Objects that are being written again, or wait for it."""
+"""Maximum number of running or queued object rewrites. An object is rewritten to refresh its timestamp."""
 _NO_SUCH_RANGE: Final = "416 Range Not Satisfiable"
 _CAUSE: Final = re.compile(r'InvalidCertificate\(\s*(?P<certificate>\w+)|\bOs \{[^}]*message: "(?P<system>[^"]+)"')
 
 
-class Cloud:
-    """See :class:`~p2pkv.store.shared.objects.Objects`."""
+class ObjectStoreBackend:
+    """The :class:`~p2pkv.store.shared.objects.StorageBackend` implementation for S3, Google Cloud Storage and Azure."""
 
     renew_s = 6 * 3_600.0
 
@@ -66,10 +76,10 @@ class Cloud:
         try:
             self._store = self._open()
         except (BaseError, ValueError) as error:
-            hint = (
-                "Known are a path, s3://bucket/prefix, gs://bucket/prefix, az://container/prefix and redis://host:6379."
-            )
-            raise ConfigError("shared.url names no storage", reason=_short(error), hint=hint) from error
+            hint = "Use a path, s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or redis://host:6379."
+            raise ConfigError(
+                "shared.url is not a valid storage URL", reason=_describe_error(error), hint=hint
+            ) from error
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
         size = len(head) + len(body)
@@ -88,7 +98,7 @@ class Cloud:
                     raise WrongLength(name) from error
                 raise
             if found.meta["size"] != size:
-                raise WrongLength(name)
+                raise WrongLength(name, found.meta["size"])
             reads = [self._ranges.submit(read_range, span) for span in others]
             try:
                 whole = _fill(found, head, body[:RANGE_BYTES])
@@ -105,12 +115,12 @@ class Cloud:
         self._upload(name, head, copy)
         if still_good():
             return True
-        self.delete([name])  # whoever deleted the block during the upload found no object
+        self.delete([name])  # a delete during the upload found no object to remove
         return False
 
     def _upload(self, name: str, head: bytes, body: memoryview) -> None:
         parts = [memoryview(head)] + [body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)]
-        with _as_os_errors():  # in one request: no half uploads are left behind
+        with _as_os_errors():  # a single request, so that no incomplete multipart upload is left behind
             self._store.put(name, iter(cast(list[bytes], parts)), use_multipart=False)
 
     def exists(self, name: str) -> bool:
@@ -123,13 +133,13 @@ class Cloud:
 
     def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         if not self._may_renew.acquire(blocking=False):
-            return  # the next reader does it
-        copy = _copy_of(body)  # the reader does not wait, and its memory is soon another block's
+            return  # a later read will renew the object
+        copy = _copy_of(body)  # the reader does not wait, and may reuse its buffer
         self._renewing.submit(self._renew, name, bytes(head), copy, is_whole)
 
     def _renew(self, name: str, head: bytes, copy: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         try:
-            with contextlib.suppress(OSError):  # as when there is no time for it
+            with contextlib.suppress(OSError):  # renewal is best effort
                 # Not all stores have conditional writes, so a delete during the upload itself is undone.
                 if is_whole(copy) and self.exists(name):
                     self._upload(name, head, copy)
@@ -140,24 +150,59 @@ class Cloud:
         with _as_os_errors(), contextlib.suppress(FileNotFoundError):
             try:
                 self._store.delete(names)
-            except BaseError:  # some that speak S3 have no request that deletes many objects
+            except BaseError:  # some S3-compatible stores lack bulk delete
                 if self._one_by_one is None:
                     raise
                 self._one_by_one.delete(names)
 
     @cached_property
     def _one_by_one(self) -> ObjectStore | None:
-        """The same bucket, with a request for each object that is deleted."""
+        """An S3 client with bulk delete disabled, for services that lack bulk delete. None if such a client is
+        unavailable.
+        """
         with contextlib.suppress(UnknownConfigurationKeyError):  # an older obstore
             if isinstance(self._store, S3Store):
                 return self._open(disable_bulk_delete=True)
         return None
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[ObjectInfo]:
+        last = ""
         with _as_os_errors():
-            for chunk in self._store.list(chunk_size=LIST_CHUNK):
-                for each in chunk:
-                    yield Entry(each["path"], each["size"], each["last_modified"].timestamp())
+            try:
+                for entry in self._list():
+                    last = entry.name
+                    yield entry
+            except InvalidPathError:
+                # The library rejects a whole page for one name such as "prefix//x". Go on among the names that p2pkv
+                # writes; "v1/0" sorts after "v1//" and "v1/.".
+                yield from self._list(FORMAT, max(last, f"{FORMAT}/0"))
+
+    def names(self, namespace_folder: str) -> Iterator[str]:
+        def names_in(folder: str) -> list[str]:
+            return [each["path"] for chunk in self._store.list(folder, chunk_size=LIST_CHUNK) for each in chunk]
+
+        with _as_os_errors():
+            first = [entry.name for entry in islice(self._list(namespace_folder), PARALLEL_FROM)]
+            if len(first) < PARALLEL_FROM:
+                yield from first
+                return
+            with ThreadPoolExecutor(LIST_THREADS, thread_name_prefix="p2pkv-list") as threads:
+                for names in threads.map(names_in, [f"{namespace_folder}/{byte:02x}" for byte in range(256)]):
+                    yield from names
+
+    def find(self, leaf: str) -> Iterator[str]:
+        with _as_os_errors():
+            try:
+                folders = self._store.list_with_delimiter(FORMAT)["common_prefixes"]
+            except InvalidPathError:  # see entries()
+                yield from (entry.name for entry in self.entries() if entry.name.endswith(f"/{leaf}"))
+            else:
+                yield from (f"{folder}/{leaf}" for folder in folders)
+
+    def _list(self, prefix: str | None = None, after: str | None = None) -> Iterator[ObjectInfo]:
+        for chunk in self._store.list(prefix, offset=after, chunk_size=LIST_CHUNK):
+            for each in chunk:
+                yield ObjectInfo(each["path"], each["size"], each["last_modified"].timestamp())
 
     def close(self) -> None:
         self._renewing.shutdown(wait=False, cancel_futures=True)
@@ -165,23 +210,23 @@ class Cloud:
 
 
 def _copy_of(body: memoryview) -> memoryview:
-    """Made without the GIL."""
+    """Copy a buffer without holding the GIL."""
     copy = memoryview(mmap.mmap(-1, max(1, len(body)), flags=mmap.MAP_PRIVATE))[: len(body)]
     _native.copy(copy, body)
     return copy
 
 
-def _fill(found: GetResult, *places: memoryview) -> bool:
-    """Write an answer into these, one after another. Returns whether it fills them."""
-    left = [place for place in reversed(places) if place]
+def _fill(found: GetResult, *buffers: memoryview) -> bool:
+    """Stream a response body into the given buffers, in order. Return True if all buffers were filled completely."""
+    left = [buffer for buffer in reversed(buffers) if buffer]
     for chunk in found.stream(min_chunk_size=CHUNK_BYTES):
         data = memoryview(chunk)
         while data and left:
-            place = left.pop()
-            length = min(len(data), len(place), CHUNK_BYTES)
-            place[:length], data = data[:length], data[length:]
-            if length < len(place):
-                left.append(place[length:])
+            buffer = left.pop()
+            length = min(len(data), len(buffer), CHUNK_BYTES)
+            buffer[:length], data = data[:length], data[length:]
+            if length < len(buffer):
+                left.append(buffer[length:])
     return not left
 
 
@@ -190,14 +235,16 @@ def _as_os_errors() -> Iterator[None]:
     try:
         yield
     except (BaseError, OSError) as error:
-        raise OSError(_short(error)) from error
+        raise OSError(_describe_error(error)) from error
 
 
-def _short(error: Exception) -> str:
-    """Without the library's inner life, which follows after an empty line, but for why no connection was made."""
-    said, _, inner = str(error).partition("\n\n")
-    if (cause := _CAUSE.search(inner)) is None:
-        return said
+def _describe_error(error: Exception) -> str:
+    """Return the message of an error from the ``obstore`` library, without the debug details. For a connection failure,
+    append the underlying cause.
+    """
+    message, _, details = str(error).partition("\n\n")
+    if (cause := _CAUSE.search(details)) is None:
+        return message
     if cause["certificate"] == "UnknownIssuer":
-        return f"{said}: its certificate is of an unknown authority; name the authority's file in SSL_CERT_FILE"
-    return f"{said}: {cause['system'] or 'invalid certificate, ' + cause['certificate']}"
+        return f"{message}: the server's certificate is from an unknown authority; set SSL_CERT_FILE to the CA's file"
+    return f"{message}: {cause['system'] or 'invalid certificate, ' + cause['certificate']}"

@@ -1,10 +1,11 @@
-"""Shared blocks in a directory of a file system that all nodes mount: NFS, Lustre, CephFS, EFS.
+"""The shared-storage backend for a file system that all nodes mount, such as NFS, Lustre, CephFS or EFS.
 
-A file is written beside its place and renamed into it. It is renewed by its modification time. Directories get the
-rights of the topmost one, so that agents of several users can share it.
+A file is written under a temporary name and renamed into place. Its modification time records its last use.
+Subdirectories get the root directory's permissions, so that agents running as different users can share the storage.
 
-Objects' paths are plain strings. ``pathlib`` interns each part of a path: Python 3.12 never frees those, and in other
-versions their table is built anew again and again, in the heap of one thread after the other.
+Object paths are plain strings because ``pathlib`` interns every path component, which wastes memory. Python 3.12 never
+frees interned strings. Other Python versions repeatedly reallocate the intern table, which grows the heaps of many
+threads.
 """
 
 from __future__ import annotations
@@ -12,50 +13,91 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import secrets
+import stat
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from p2pkv.store.shared.objects import Entry, WrongLength
+from p2pkv.store.mounts import MountGuard, NotMounted
+from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength, WrongType
 
 T = TypeVar("T")
 
 UNFINISHED: Final = ".new-"
 UNFINISHED_S: Final = 3_600.0
-"""A file that is not finished after so long never will be."""
+"""The age in seconds after which a temporary file counts as abandoned and is deleted."""
+_HEXADECIMAL: Final = re.compile("[0-9a-f]+")
 
 
-def _unless_gone(do: Callable[[], T]) -> T | None:
-    """What another node has deleted is no error; NFS has a word of its own for it."""
+def _ignore_missing(operation: Callable[[], T]) -> T | None:
+    """Call ``operation``, and return None if another node has deleted the file (ENOENT, or ESTALE on NFS)."""
     try:
-        return do()
+        return operation()
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ESTALE):
             raise
         return None
 
 
-class Directory:
-    """See :class:`~p2pkv.store.shared.objects.Objects`."""
+def _remove(path: str) -> None:
+    """Remove a file or an empty directory. A non-empty directory is never removed, because p2pkv does not own its
+    contents.
+    """
+    try:
+        os.unlink(path)
+    except (IsADirectoryError, PermissionError):  # some file systems report the latter for a directory
+        if not os.path.isdir(path):
+            raise
+        os.rmdir(path)
+
+
+class DirectoryBackend:
+    """The :class:`~p2pkv.store.shared.objects.StorageBackend` implementation for a directory on a shared file
+    system."""
 
     renew_s = 60.0
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, state_dir: Path | None = None) -> None:
         self._root = Path(path)
         self._top = os.path.join(self._root, "")
+        self._mount = MountGuard(path, state_dir)
+        self._mount_known = False
+
+    def _check_mounted(self) -> None:
+        """Raise OSError if the shared storage directory's file system is not mounted.
+
+        This distinguishes a missing mount from objects that do not exist.
+        """
+        if not (in_use := os.path.isdir(self._top + FORMAT)):
+            if not self._root.parent.is_dir():
+                raise FileNotFoundError(errno.ENOENT, "is it mounted?", str(self._root.parent))
+            try:
+                self._mount.check()
+            except NotMounted as error:
+                hint = f"to use the directory as it is, create {self._top}{FORMAT}/"
+                raise NotMounted(f"{error.strerror}; {hint}") from error
+        if not (in_use and self._mount_known):
+            self._mount.remember()
+            self._mount_known = True
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
-        return _unless_gone(lambda: self._read(name, head, body))
+        renewed_at = _ignore_missing(lambda: self._read(name, head, body))
+        if renewed_at is None or not self._mount_known:
+            self._check_mounted()
+        return renewed_at
 
     def _read(self, name: str, head: memoryview, body: memoryview) -> float | None:
         fd = os.open(self._top + name, os.O_RDONLY | os.O_CLOEXEC)
         try:
             status, length = os.fstat(fd), len(head) + len(body)
+            if stat.S_ISDIR(status.st_mode):
+                raise WrongType(name, "a directory")
             if status.st_size != length:
-                raise WrongLength(name)
+                raise WrongLength(name, status.st_size)
             done = os.preadv(fd, [head, body], 0)
             while done < length:
                 got = os.preadv(fd, [body[done - len(head) :]], done) if done >= len(head) else 0
@@ -71,10 +113,9 @@ class Directory:
         new = f"{os.path.dirname(path)}/{UNFINISHED}{secrets.token_hex(8)}"
         try:
             fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
-        except FileNotFoundError as error:
-            if not self._root.parent.is_dir():  # a file system that is not mounted is not filled in its place
-                raise FileNotFoundError(errno.ENOENT, "is it mounted?", str(self._root.parent)) from error
-            self._make(Path(os.path.dirname(path)))
+        except FileNotFoundError:
+            self._check_mounted()
+            self._make_directories(Path(os.path.dirname(path)))
             fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
         try:
             try:
@@ -86,16 +127,20 @@ class Directory:
                     if done:
                         rest[0] = rest[0][done:]
             finally:
-                os.close(fd)  # on NFS this is where a full disk is told
-            if still_good():
+                os.close(fd)  # NFS reports a full disk here
+            if not still_good():
+                return False
+            try:
                 os.replace(new, path)
-                return True
-            return False
+            except IsADirectoryError:
+                _ignore_missing(partial(_remove, path))
+                os.replace(new, path)
+            return True
         finally:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(new)
 
-    def _make(self, directory: Path) -> None:
+    def _make_directories(self, directory: Path) -> None:
         self._root.mkdir(exist_ok=True)
         mode = self._root.stat().st_mode & 0o7777
         for each in [*reversed(directory.parents), directory]:
@@ -105,34 +150,54 @@ class Directory:
                     each.chmod(mode)
 
     def exists(self, name: str) -> bool:
-        return _unless_gone(partial(os.stat, self._top + name)) is not None
+        if (status := _ignore_missing(partial(os.stat, self._top + name))) is not None:
+            if stat.S_ISDIR(status.st_mode):
+                raise WrongType(name, "a directory")
+            return True
+        self._check_mounted()
+        return False
 
     def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
-        with contextlib.suppress(OSError):  # another user's, or mounted read-only: it goes by when it was written
+        with contextlib.suppress(OSError):  # another user's file or a read-only mount: the write time applies
             os.utime(self._top + name)
 
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
-            _unless_gone(partial(os.unlink, self._top + name))
+            _ignore_missing(partial(_remove, self._top + name))
 
-    def entries(self) -> Iterator[Entry]:
-        yield from self._in("")
+    def entries(self) -> Iterator[ObjectInfo]:
+        self._check_mounted()
+        yield from self._walk("")
+        self._check_mounted()  # an unmount makes the rest of a listing look empty
 
-    def _in(self, prefix: str) -> Iterator[Entry]:
-        for each in _unless_gone(lambda: list(os.scandir(self._top + prefix))) or ():
+    def names(self, namespace_folder: str) -> Iterator[str]:
+        for folder in self._subfolders(namespace_folder):
+            yield from (f"{folder}/{name}" for name in _ignore_missing(partial(os.listdir, self._top + folder)) or ())
+        self._check_mounted()
+
+    def find(self, leaf: str) -> Iterator[str]:
+        yield from (f"{folder}/{leaf}" for folder in self._subfolders(FORMAT))
+        self._check_mounted()
+
+    def _subfolders(self, folder: str) -> list[str]:
+        found = _ignore_missing(lambda: list(os.scandir(self._top + folder))) or ()
+        return [f"{folder}/{each.name}" for each in found if each.is_dir() and _HEXADECIMAL.fullmatch(each.name)]
+
+    def _walk(self, prefix: str) -> Iterator[ObjectInfo]:
+        for each in _ignore_missing(lambda: list(os.scandir(self._top + prefix))) or ():
             if each.is_dir(follow_symlinks=False):
                 if not each.name.startswith("."):  # a filer's .snapshot shows every block many times
                     with contextlib.suppress(PermissionError):  # such as a volume's lost+found
-                        yield from self._in(f"{prefix}{each.name}/")
+                        yield from self._walk(f"{prefix}{each.name}/")
                 continue
-            status = _unless_gone(partial(each.stat, follow_symlinks=False))
+            status = _ignore_missing(partial(each.stat, follow_symlinks=False))
             if status is None:
                 continue
-            if not each.name.startswith(UNFINISHED):
-                yield Entry(prefix + each.name, status.st_size, status.st_mtime)
+            if not (each.name.startswith(UNFINISHED) and prefix.startswith(f"{FORMAT}/")):
+                yield ObjectInfo(prefix + each.name, status.st_size, status.st_mtime)
             elif time.time() - status.st_mtime > UNFINISHED_S:
-                with contextlib.suppress(OSError):  # left to a node that may
+                with contextlib.suppress(OSError):  # leave it to a node that has permission
                     self.delete([prefix + each.name])
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: this backend keeps no files open."""

@@ -1,7 +1,7 @@
-"""Choosing among the millions of objects of a listing, in a thread of the agent.
+"""Sort and filter lists of millions of shared-storage objects without stalling the agent.
 
-A builtin such as ``sorted`` holds the GIL until it returns, and peers suspect a node that is silent for seconds. So
-all work here is done in pieces, with a pause after each.
+A builtin such as ``sorted`` holds the GIL until it returns. If that makes the agent unresponsive for seconds, its
+gossip peers suspect that it has failed. This module therefore works in batches and pauses after each batch.
 """
 
 from __future__ import annotations
@@ -17,16 +17,20 @@ from typing import Final
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
 
-PIECE: Final = 10_000
-"""Objects worked on at once: a few milliseconds."""
+BATCH_OBJECTS: Final = 10_000
+"""The number of listed objects processed between pauses. A batch takes a few milliseconds."""
 PAUSE_S: Final = 0.0005
 
 
 def time_reaching(times: array[float], sizes: Sequence[int], wanted: int) -> float:
-    """The earliest time up to which the objects' sizes add up to ``wanted`` (above 0); infinity: they never do."""
-    runs = []  # of each piece: its times in order, and the sum of the sizes before each
-    for piece in _pieces(len(times)):
-        order = sorted(range(len(times))[piece], key=times.__getitem__)
+    """Return the earliest cutoff time such that the objects last used at or before the cutoff have a total size of at
+    least ``wanted``.
+
+    ``wanted`` must be positive. Return infinity if the total size of all objects is less than ``wanted``.
+    """
+    runs = []  # per batch: its sorted times, and the prefix sums of its sizes
+    for batch in _batches(len(times)):
+        order = sorted(range(len(times))[batch], key=times.__getitem__)
         sums = accumulate(map(sizes.__getitem__, order), initial=0)
         runs.append((array("d", map(times.__getitem__, order)), array("Q", sums)))
     if sum(sums[-1] for _, sums in runs) < wanted:
@@ -42,16 +46,16 @@ def time_reaching(times: array[float], sizes: Sequence[int], wanted: int) -> flo
 
 
 def newest(keys: array[int], times: array[float], most: int) -> array[int]:
-    """Of index keys, those that were used last."""
+    """Return the index keys of the most recently used blocks, limited to ``most`` keys."""
     if len(keys) <= most:
         return keys
     cut = time_reaching(times, b"\1" * len(keys), len(keys) - most)
-    newer = _those(keys, lambda piece: map(cut.__lt__, times[piece]))
-    return newer + _those(keys, lambda piece: map(cut.__eq__, times[piece]))[: most - len(newer)]
+    newer = _select(keys, lambda batch: map(cut.__lt__, times[batch]))
+    return newer + _select(keys, lambda batch: map(cut.__eq__, times[batch]))[: most - len(newer)]
 
 
 def index_of(keys: array[int]) -> PrefixIndex:
-    """A set of index keys that is built and asked without the GIL."""
+    """Build a set of index keys that can be filled and queried without the GIL."""
     index = PrefixIndex(max_nodes=1)
     if keys:
         index.apply(0, keys, Tier.SHARED)
@@ -59,18 +63,18 @@ def index_of(keys: array[int]) -> PrefixIndex:
 
 
 def without(keys: array[int], others: PrefixIndex) -> array[int]:
-    """Those of the index keys that are not among the others."""
-    return _those(keys, lambda piece: map(not_, others.contains_any(keys[piece])))
+    """Return the index keys that are not in ``others``."""
+    return _select(keys, lambda batch: map(not_, others.contains_any(keys[batch])))
 
 
-def _those(keys: array[int], chosen: Callable[[slice], Iterable[object]]) -> array[int]:
-    those = array("Q")
-    for piece in _pieces(len(keys)):
-        those.extend(compress(keys[piece], chosen(piece)))
-    return those
+def _select(keys: array[int], mask_of: Callable[[slice], Iterable[object]]) -> array[int]:
+    selected = array("Q")
+    for batch in _batches(len(keys)):
+        selected.extend(compress(keys[batch], mask_of(batch)))
+    return selected
 
 
-def _pieces(count: int) -> Iterator[slice]:
-    for first in range(0, count, PIECE):
-        yield slice(first, first + PIECE)
+def _batches(count: int) -> Iterator[slice]:
+    for first in range(0, count, BATCH_OBJECTS):
+        yield slice(first, first + BATCH_OBJECTS)
         time.sleep(PAUSE_S)

@@ -1,17 +1,20 @@
-"""Where shared blocks lie: objects with names, a head and a body each. One contract, a file for each kind of storage.
+"""The interface of shared-storage backends, which store named objects that consist of a header and a body.
 
-An object is there whole or not at all, and may be written again. All methods block: they are for threads. What goes
-wrong is an OSError whose text says it in the storage's own words.
+Writes are atomic and may replace an object. All methods are blocking: call them from worker threads. Failures raise
+OSError with the backend's own error message.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
+
+FORMAT: Final = "v1"
+"""The format version, which is the first path component of every object that p2pkv writes."""
 
 
-class Entry(NamedTuple):
-    """An object: the bytes that it takes, and when it was used last, as far as the storage knows (Unix seconds)."""
+class ObjectInfo(NamedTuple):
+    """An entry of a storage listing: the object's name, size in bytes, and last-use time in Unix seconds."""
 
     name: str
     size: int
@@ -19,42 +22,84 @@ class Entry(NamedTuple):
 
 
 class WrongLength(Exception):
-    """An object is there, but longer or shorter than its reader expects. The storage itself works."""
+    """Raised when a shared-storage object exists but has an unexpected length. This error does not mean that the
+    storage backend has failed.
+    """
+
+    def __init__(self, name: str, length: int | None = None) -> None:
+        super().__init__(name)
+        self.length = length
+        """The object's actual length in bytes, or None if the storage did not report it."""
 
 
-class Objects(Protocol):
-    """See the module's docstring. Thread-safe."""
+class WrongType(WrongLength):
+    """Raised when an object name refers to a non-object, such as a directory. ``kind`` describes what was found."""
+
+    def __init__(self, name: str, kind: str) -> None:
+        super().__init__(name)
+        self.kind = kind
+
+
+class StorageBackend(Protocol):
+    """A shared-storage backend: a directory, an object store or Redis. Thread-safe."""
 
     renew_s: float
-    """An object that was not renewed for so long is, when it is read."""
+    """The age in seconds beyond which reading an object also refreshes its timestamp."""
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
-        """Fill both with an object that is as long as they are. Returns when it was renewed last; None: there is no
-        such object.
+        """Read an object into the buffers ``head`` and ``body``.
+
+        Return the Unix time when the object was last written or refreshed, or None if the object does not exist.
 
         Raises:
-            WrongLength: it has another length.
+            WrongLength: the object's length differs from the combined length of the two buffers.
         """
         ...
 
     def write(self, name: str, head: bytes, body: memoryview, still_good: Callable[[], bool]) -> bool:
-        """Make or replace an object. ``still_good``: asked once ``body`` has been read; False: nothing was written."""
+        """Create or replace an object. Return True if the object was written.
+
+        ``still_good`` is a callback that returns whether the data in ``body`` is still valid. It is called after
+        ``body`` has been read. If it returns False, the write is discarded.
+        """
         ...
 
-    def exists(self, name: str) -> bool: ...
+    def exists(self, name: str) -> bool:
+        """Return whether an object with this name exists.
+
+        Raises:
+            WrongType: the name refers to a non-object, such as a directory.
+        """
+        ...
 
     def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
-        """An object is in use, so it goes later. ``head`` and ``body`` are what was read of it, not yet proven.
+        """Refresh an object's timestamp to delay its eviction.
 
-        ``is_whole``: proves a copy of ``body``, for a storage that has to write it again."""
+        ``head`` and ``body`` are the object's contents, whose checksum has not been verified yet. ``is_whole`` is a
+        callback that verifies the checksum of a buffer. A backend that refreshes the timestamp by rewriting the object
+        must first pass its copy of ``body`` to ``is_whole``.
+        """
         ...
 
     def delete(self, names: Sequence[str]) -> None:
-        """Those that are not there are no error."""
+        """Delete objects, ignoring those that do not exist."""
         ...
 
-    def entries(self) -> Iterator[Entry]:
-        """All objects; those that come or go meanwhile may be among them."""
+    def entries(self) -> Iterator[ObjectInfo]:
+        """Yield all objects. Those created or deleted during the listing may or may not be included."""
+        ...
+
+    def names(self, namespace_folder: str) -> Iterator[str]:
+        """Yield the names of the objects in one namespace's directory, without listing other namespaces. A name may be
+        yielded twice.
+        """
+        ...
+
+    def find(self, leaf: str) -> Iterator[str]:
+        """Yield the object name ``<format version>/<namespace>/<leaf>`` for each namespace in the storage.
+
+        This avoids listing the block objects. A yielded name may refer to an object that does not exist.
+        """
         ...
 
     def close(self) -> None: ...

@@ -1,6 +1,7 @@
-"""Shared blocks in Redis or Valkey, a string each. The server knows itself when each was used last.
+"""The shared-storage backend for Redis and Valkey.
 
-A URL may name a single server, any node of a cluster, or sentinels.
+Each object is stored as a Redis string, and the server tracks its last access time. The URL may point to a single
+server, any node of a Redis Cluster, or a set of Redis Sentinels.
 """
 
 from __future__ import annotations
@@ -17,21 +18,26 @@ from redis.backoff import ExponentialBackoff
 from redis.retry import Retry
 
 from p2pkv.errors import ConfigError
-from p2pkv.store.shared.objects import Entry, WrongLength
+from p2pkv.store.shared.objects import FORMAT, ObjectInfo, WrongLength, WrongType
 
 PREFIX: Final = "p2pkv:"
 TIMEOUT_S: Final = 10.0
 SENTINEL_PORT: Final = 26379
 RETRIES: Final = 2
 RECONNECT_AFTER: Final = (redis.ConnectionError, redis.TimeoutError, TimeoutError, redis.ReadOnlyError)
-"""A primary that became a replica keeps its connections, while its name leads to the new one."""
+"""Redis errors that trigger a reconnect.
+
+ReadOnlyError is included because, after a failover, the old primary keeps its connections open while the host name
+resolves to the new primary.
+"""
 SCAN_COUNT: Final = 1_000
+NOT_A_STRING: Final = "a Redis value that is not a string"
 COPY_BYTES: Final = 1 << 20
-"""Copied at once: more would keep other threads waiting."""
+"""Maximum number of bytes copied in one operation. Larger copies would hold the GIL for too long."""
 
 
-class Redis:
-    """See :class:`~p2pkv.store.shared.objects.Objects`."""
+class RedisBackend:
+    """The :class:`~p2pkv.store.shared.objects.StorageBackend` implementation for Redis and Valkey."""
 
     renew_s = float("inf")
 
@@ -42,37 +48,44 @@ class Redis:
             "socket_connect_timeout": TIMEOUT_S,
             "retry": Retry(ExponentialBackoff(), RETRIES, RECONNECT_AFTER),
         }
-        self._found: Any = None
+        self._resolved_client: Any = None
         try:
             connect = _through_sentinels if "sentinel" in urlsplit(url).scheme else redis.Redis.from_url
-            self._named: Any = connect(self._url, **self._options)
-            pool = self._named.connection_pool
+            self._configured_client: Any = connect(self._url, **self._options)
+            pool = self._configured_client.connection_pool
             pool.connection_class(**pool.connection_kwargs)  # does not connect; refuses unknown parameters of the URL
         except (TypeError, ValueError) as error:
             hint = "redis://host:6379/0, rediss:// for TLS, or redis-sentinel://host1:26379,host2:26379/mymaster"
-            raise ConfigError("shared.url names no Redis", reason=str(error), hint=hint) from error
+            raise ConfigError("shared.url is not a valid Redis URL", reason=str(error), hint=hint) from error
 
     @property
     def _client(self) -> Any:
-        """The named server, or its cluster if it says that it has one."""
-        if self._found is None:
+        """The client for the configured server, or for its cluster if the server runs in cluster mode."""
+        if self._resolved_client is None:
             try:
                 try:
-                    clustered = self._named.info("cluster").get("cluster_enabled")
+                    clustered = self._configured_client.info("cluster").get("cluster_enabled")
                 except redis.exceptions.NoPermissionError:  # INFO is among the "dangerous" commands; this is not
-                    clustered = self._named.execute_command("CLUSTER SLOTS")
-            except redis.ResponseError:  # a single server, a proxy, or a user who may not ask
+                    clustered = self._configured_client.execute_command("CLUSTER SLOTS")
+            except redis.ResponseError:  # a single server, a proxy, or a user without permission
                 clustered = False
-            self._found = redis.RedisCluster.from_url(self._url, **self._options) if clustered else self._named
-        return self._found
+            self._resolved_client = (
+                redis.RedisCluster.from_url(self._url, **self._options) if clustered else self._configured_client
+            )
+        return self._resolved_client
 
     def read(self, name: str, head: memoryview, body: memoryview) -> float | None:
         with _as_os_errors():
-            data = self._client.get(PREFIX + name)
+            try:
+                data = self._client.get(PREFIX + name)
+            except redis.ResponseError as error:
+                if "WRONGTYPE" in str(error):
+                    raise WrongType(name, NOT_A_STRING) from error
+                raise
         if data is None:
             return None
         if len(data) != len(head) + len(body):
-            raise WrongLength(name)
+            raise WrongLength(name, len(data))
         found = memoryview(data)
         head[:] = found[: len(head)]
         found = found[len(head) :]
@@ -94,54 +107,74 @@ class Redis:
 
     def exists(self, name: str) -> bool:
         with _as_os_errors():
-            return bool(self._client.exists(PREFIX + name))
+            kind = self._client.type(PREFIX + name)
+        if kind not in (b"string", b"none"):
+            raise WrongType(name, NOT_A_STRING)
+        return bool(kind == b"string")
 
     def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
-        """To read it was enough."""
+        """Do nothing: reading a key already resets its idle time."""
 
     def delete(self, names: Sequence[str]) -> None:
         with _as_os_errors():
             if names:
                 self._client.unlink(*(PREFIX + name for name in names))
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[ObjectInfo]:
         with _as_os_errors():
-            client = self._client
-            servers = [client] if client is self._named else map(client.get_redis_connection, client.get_primaries())
-            for server, keys in ((each, keys) for each in servers for keys in _scan(each)):
-                idle = _ask_of_each(server, keys, "OBJECT", "IDLETIME")
+            for server, keys in self._scan("*"):
+                idle = _run_for_each_key(server, keys, "OBJECT", "IDLETIME")
                 now = int(time.time())  # the server counts whole seconds
-                sizes = _ask_of_each(server, keys, "MEMORY", "USAGE")  # STRLEN would count as a use
+                sizes = _run_for_each_key(server, keys, "MEMORY", "USAGE")  # STRLEN would count as a use
                 if any(isinstance(size, redis.ResponseError) for size in sizes):
-                    sizes = _ask_of_each(server, keys, "STRLEN")
+                    sizes = _run_for_each_key(server, keys, "STRLEN")
                 for key, size, idle_s in zip(keys, sizes, idle, strict=True):
                     if isinstance(size, int) and size:
-                        # A server that evicts by frequency does not know the time; it evicts by itself.
+                        # A server with an LFU policy reports no idle time, but does its own eviction.
                         used_at = now - idle_s if isinstance(idle_s, int) else time.time()
-                        yield Entry(key.decode("utf-8", "replace").removeprefix(PREFIX), size, used_at)
+                        yield ObjectInfo(key.decode("utf-8", "replace").removeprefix(PREFIX), size, used_at)
+
+    def names(self, namespace_folder: str) -> Iterator[str]:
+        return self._matching(f"{namespace_folder}/*")
+
+    def find(self, leaf: str) -> Iterator[str]:
+        return self._matching(f"{FORMAT}/*/{leaf}")
+
+    def _matching(self, pattern: str) -> Iterator[str]:
+        with _as_os_errors():
+            for _, keys in self._scan(pattern):
+                yield from (key.decode("utf-8", "replace").removeprefix(PREFIX) for key in keys)
+
+    def _scan(self, pattern: str) -> Iterator[tuple[Any, list[bytes]]]:
+        """Scan Redis for keys that match a pattern, and yield (client of the server that holds the keys, batch of keys)
+        pairs.
+        """
+        client = self._client
+        for server in (
+            [client] if client is self._configured_client else map(client.get_redis_connection, client.get_primaries())
+        ):
+            keys = server.scan_iter(match=PREFIX + pattern, count=SCAN_COUNT)
+            while batch := list(itertools.islice(keys, SCAN_COUNT)):
+                yield server, batch
 
     def close(self) -> None:
-        self._named.close()
-        if self._found is not None:
-            self._found.close()
+        self._configured_client.close()
+        if self._resolved_client is not None:
+            self._resolved_client.close()
 
 
-def _scan(server: Any) -> Iterator[list[bytes]]:
-    keys = server.scan_iter(match=f"{PREFIX}*", count=SCAN_COUNT)
-    while some := list(itertools.islice(keys, SCAN_COUNT)):
-        yield some
-
-
-def _ask_of_each(server: Any, keys: Sequence[bytes], *command: str) -> list[object]:
-    """An answer or an error for each key."""
-    asked = server.pipeline(transaction=False)
+def _run_for_each_key(server: Any, keys: Sequence[bytes], *command: str) -> list[object]:
+    """Run a command for each key in one pipeline. Return a reply or an error per key."""
+    pipeline = server.pipeline(transaction=False)
     for key in keys:
-        asked.execute_command(*command, key)
-    return list(asked.execute(raise_on_error=False))
+        pipeline.execute_command(*command, key)
+    return list(pipeline.execute(raise_on_error=False))
 
 
 def _through_sentinels(url: str, **options: Any) -> Any:
-    """The primary of ``redis-sentinel://[user:password@]host[:port],.../name[/db][?sentinel_password=...]``."""
+    """Return a client for the primary that a Redis Sentinel URL names.
+
+    The URL's form is ``redis-sentinel://[user:password@]host[:port],.../name[/db][?sentinel_password=...]``."""
     parts = urlsplit(url)
     hosts = [urlsplit(f"//{each}") for each in parts.netloc.rpartition("@")[2].split(",")]
     name, _, db = parts.path.strip("/").partition("/")

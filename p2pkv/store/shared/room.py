@@ -1,7 +1,10 @@
-"""How much more each node may write to shared storage, so that it stays below its capacity however quickly blocks come.
+"""Per-node write quotas that keep shared storage below its capacity at any write rate.
 
-Whoever has looked at the whole storage leaves a note there. A node reads it before every write, and counts what it has
-written since that look began. Half of what is free is dealt out, because some may still write by the note before.
+After scanning the storage, a node writes a small object (:class:`CapacityNote`) that states how many bytes each node
+may write. Every node reads this quota before each write, and compares it with the bytes that the node has written since
+the scan began.
+
+The quotas add up to only half of the free space, because some nodes may still be writing under the previous quota.
 """
 
 from __future__ import annotations
@@ -14,77 +17,102 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.store.shared.objects import Objects, WrongLength
+from p2pkv.store.shared.objects import StorageBackend, WrongLength
 
 NOTE_BYTES: Final = 256
-"""All notes are as long, so that they are read in one request; docs/shared-format.md describes them."""
-REMEMBERED: Final = 16
-"""Notes that a node knows again."""
+"""Size in bytes of the shared-storage object that records total usage and the per-node write quota.
+
+The size is fixed so that the object can be read in one request. See docs/shared-format.md.
+"""
+NOTES_REMEMBERED: Final = 16
+"""Maximum number of recent shared-storage write quotas that a node remembers.
+
+For each quota, the node records how many bytes it had written when it first read that quota.
+"""
 FULL_S: Final = 1.0
-"""After a refusal nothing is tried for so long."""
+"""Time in seconds for which a node pauses writes to shared storage after using up its write quota."""
 
 
-class Note(msgspec.Struct, frozen=True):
-    """Left after a look. ``after``: the note that was there when the look began."""
+class CapacityNote(msgspec.Struct, frozen=True):
+    """A record of shared-storage usage and the per-node write quota. It is written to the storage after each scan of
+    the stored objects.
+
+    ``look`` is the ID of this record, and ``after`` is the ID of the previous record.
+    """
 
     look: str
     after: str
     bytes: int
     each: int
-    """Bytes that each node may write from the beginning of this look to the next note."""
+    """Per-node write quota for shared storage, in bytes. Writes count against the quota from the start of the storage
+    scan that produced it.
+    """
 
 
-def read_note(objects: Objects, name: str) -> Note | None:
-    """The last one; None: there is none, or it is not one."""
+def read_note(objects: StorageBackend, name: str) -> CapacityNote | None:
+    """Read the shared-storage object that records total usage and the per-node write quota. Return None if the object
+    is missing or malformed.
+    """
     text = bytearray(NOTE_BYTES)
     try:
         if objects.read(name, memoryview(bytearray()), memoryview(text)) is None:
             return None
-        return msgspec.json.decode(text, type=Note)
+        return msgspec.json.decode(text, type=CapacityNote)
     except (WrongLength, msgspec.DecodeError):
         return None
 
 
-def leave_note(
-    objects: Objects, name: str, *, after: Note | None, used: int, capacity: int, nodes: int, block: int
+def write_note(
+    objects: StorageBackend, name: str, *, after: CapacityNote | None, used: int, capacity: int, nodes: int, block: int
 ) -> int:
-    """Deal out what is free to so many nodes, a whole block each at least. Returns what each gets."""
+    """Compute the per-node write quota, publish it in shared storage together with the current usage, and return the
+    quota in bytes.
+
+    The quota is ``free space / (2 * nodes)``. If the free space can hold one KV block per node, the quota is raised to
+    at least the size of one block.
+    """
     free = max(0, capacity - used)
     each = max(free // (2 * nodes), block if free >= nodes * block else 0)
-    note = Note(secrets.token_hex(8), after.look if after is not None else "", used, each)
+    note = CapacityNote(secrets.token_hex(8), after.look if after is not None else "", used, each)
     text = msgspec.json.encode(note).ljust(NOTE_BYTES)
     objects.write(name, b"", memoryview(text), lambda: True)
     return each
 
 
-class Room:
-    """What this node may write. Thread-safe."""
+class WriteAllowance:
+    """Tracks this node's writes to shared storage against its write quota. Thread-safe."""
 
-    def __init__(self, objects: Objects, name: str) -> None:
+    def __init__(self, objects: StorageBackend, name: str) -> None:
         self._objects = objects
         self._name = name
         self._lock = threading.Lock()
-        self._seen: deque[tuple[str, int]] = deque([("", 0)], maxlen=REMEMBERED)  # notes; bytes written before them
+        self._seen: deque[tuple[str, int]] = deque(
+            [("", 0)], maxlen=NOTES_REMEMBERED
+        )  # notes; bytes written before them
         self._taken = 0
         self._writing = 0
         self._full_until = 0.0
-        self.missed_note = False
-        """The last write has found none."""
+        self.note: CapacityNote | None = None
+        """The record of storage usage and write quota that was read from shared storage before the latest write
+        attempt, or None.
+        """
 
     @property
     def full(self) -> bool:
-        """Nothing could be written a moment ago."""
+        """Whether a write to shared storage was recently rejected for exceeding this node's write quota."""
         return time.monotonic() < self._full_until
 
     def take(self, size: int) -> bool:
-        """Whether so much may be written now; if so, :meth:`written` has to follow.
+        """Reserve ``size`` bytes of this node's shared-storage write quota.
+
+        Return True if the bytes were reserved. The caller must then call :meth:`written` when the write has finished.
 
         Raises:
-            OSError: the storage does not answer.
+            OSError: the storage is unreachable.
         """
         note = read_note(self._objects, self._name)
         with self._lock:
-            self.missed_note = note is None
+            self.note = note
             if note is None or self._since(note) + size > note.each:
                 self._full_until = time.monotonic() + FULL_S
                 return False
@@ -92,15 +120,20 @@ class Room:
             self._writing += size
             return True
 
-    def written(self, size: int, there: bool) -> None:
-        """A write has ended. ``there``: with an object."""
+    def written(self, size: int, stored: bool) -> None:
+        """Record that a write to shared storage has finished. If ``stored`` is False, return the reserved bytes to this
+        node's write quota.
+        """
         with self._lock:
             self._writing -= size
-            if not there:
+            if not stored:
                 self._taken -= size
 
-    def _since(self, note: Note) -> int:
-        """Bytes that this node has written since the look of this note began, or more."""
+    def _since(self, note: CapacityNote) -> int:
+        """Return an upper bound on the number of bytes that this node has used of the write quota in ``note``.
+
+        The bound includes all writes since the start of the shared-storage scan that produced ``note``.
+        """
         if all(look != note.look for look, _ in self._seen):
             self._seen.append((note.look, self._taken - self._writing))
         return self._taken - next((taken for look, taken in self._seen if look == note.after), self._seen[0][1])

@@ -1,23 +1,28 @@
-"""From ``shared.url`` to its storage."""
+"""Validate ``shared.url`` and open the storage backend that it names."""
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 from p2pkv.errors import ConfigError
-from p2pkv.store.shared.objects import Objects
+from p2pkv.extras import install_hint
+from p2pkv.store.shared.objects import StorageBackend
 
 _SERVER: Final = re.compile(r"[\w.-]+:\d{2,5}")
 _REDIS: Final = ("redis", "valkey", "unix")
 _PARAMETER: Final = re.compile(r"(?<=password=)[^&]+")
 _LOGIN: Final = re.compile(r"(?:[^:/@]*://(?=[^/@]*:)|(?:redis|valkey)[^:/]*://)(.*)@", re.DOTALL | re.IGNORECASE)
-"""Up to the last @, as it was meant: for a parser of URLs a password ends at its first / ? or #."""
+"""Regex that matches a URL's credentials up to the last "@".
+
+A standard URL parser is not used because it would cut off the password at the first "/", "?" or "#".
+"""
 
 
 def without_password(url: str) -> str:
-    """The URL as people may see it."""
+    """Return the URL with its password masked, for logs and status output."""
     url = _PARAMETER.sub("***", url)
     if (login := _LOGIN.match(url)) is None:
         return url
@@ -25,8 +30,8 @@ def without_password(url: str) -> str:
     return f"{url[: login.start(1)]}{user + colon if colon else ''}***{url[login.end(1) :]}"
 
 
-def _refuse_logins(url: str) -> None:
-    """Those that would be misread, and then be shown in errors or sent to another host."""
+def _check_credentials(url: str) -> None:
+    """Reject URL credentials that would be misparsed, and then leak into errors or be sent to the wrong host."""
     if (login := _LOGIN.match(_PARAMETER.sub("", url))) is None:
         return
     if not url.lower().startswith(_REDIS):
@@ -38,42 +43,46 @@ def _refuse_logins(url: str) -> None:
     raise ConfigError("the password in shared.url cannot be used", url=without_password(url), hint=hint)
 
 
-def _refuse_slips(url: str) -> None:
-    """What would be taken for something else than was meant."""
+def _check_common_mistakes(url: str) -> None:
+    """Reject common mistakes in ``shared.url`` that would select the wrong storage, and suggest a correction."""
     scheme, host, path, *_ = urlsplit(url)
-    host, meant = host.rpartition("@")[2], ""
+    host, suggestion = host.rpartition("@")[2], ""
     if _SERVER.fullmatch(url.rsplit("/", 1)[-1]) and "://" not in url:  # a bare host:port, made an absolute path
-        meant = f"redis://{url.rsplit('/', 1)[-1]}"
+        suggestion = f"redis://{url.rsplit('/', 1)[-1]}"
     elif scheme == "file" and host not in ("", "localhost"):
-        meant = f"file:///{host}{path}"
+        suggestion = f"file:///{host}{path}"
     elif scheme == "s3" and ":" in host:
-        meant = f"s3:/{path} and AWS_ENDPOINT_URL=http://{host} in the environment"
-    if meant:
-        raise ConfigError("shared.url names no storage", url=without_password(url), hint=f"Perhaps {meant} is meant.")
+        suggestion = f"s3:/{path} and AWS_ENDPOINT_URL=http://{host} in the environment"
+    if suggestion:
+        raise ConfigError(
+            "shared.url is not a valid storage URL", url=without_password(url), hint=f"Did you mean {suggestion}?"
+        )
 
 
-def open_objects(url: str) -> Objects:
-    """The storage that a URL names, or the directory of a path. Asks nothing of it yet.
+def open_backend(url: str, state_dir: Path | None = None) -> StorageBackend:
+    """Create the storage backend for a URL or directory path, without contacting the storage.
+
+    ``state_dir`` is where a directory's mount is recorded across restarts.
 
     Raises:
-        ConfigError: this is no such URL, or its library is missing.
+        ConfigError: the URL is invalid, or the backend's library is not installed.
     """
-    _refuse_logins(url)
-    _refuse_slips(url)
+    _check_credentials(url)
+    _check_common_mistakes(url)
     scheme = urlsplit(url).scheme
     if not scheme or scheme == "file":
-        from p2pkv.store.shared.directory import Directory
+        from p2pkv.store.shared.directory import DirectoryBackend
 
-        return Directory(url if not scheme else urlsplit(url).path)
+        return DirectoryBackend(url if not scheme else urlsplit(url).path, state_dir)
     try:
         if scheme.startswith(_REDIS):
-            from p2pkv.store.shared.redis import Redis
+            from p2pkv.store.shared.redis import RedisBackend
 
-            return Redis(url)
-        from p2pkv.store.shared.cloud import Cloud
+            return RedisBackend(url)
+        from p2pkv.store.shared.cloud import ObjectStoreBackend
 
-        return Cloud(url)
+        return ObjectStoreBackend(url)
     except ImportError as error:
         raise ConfigError(
-            "the library for this storage is missing", scheme=scheme, hint="pip install 'p2pkv[shared]'"
+            "the client library for shared.url is not installed", scheme=scheme, hint=install_hint("shared")
         ) from error

@@ -1,3 +1,5 @@
+"""Tests of the AIBrix connector under AIBrix's own cache manager."""
+
 import asyncio
 import json
 import random
@@ -39,7 +41,7 @@ def region(size=BLOCK_BYTES):
 
 
 @modes
-def test_prompts_are_put_twice_and_read_from_anywhere_on(start, cell, mode):
+def test_prompts_can_be_stored_twice_and_read_from_any_offset(start, cell, mode):
     a, b, chance = start(AIBrix, "a", **mode), start(AIBrix, "b", **mode), random.Random(0)
     prompts = [new_prompt(chance.randint(1, 32)) for _ in range(25)]
     for prompt in prompts * 2:
@@ -98,15 +100,15 @@ def test_it_works_behind_a_placement_of_aibrixs_meta_service(start, cell, tmp_pa
         assert b.load(prompt) == prompt.blocks[:5]
 
 
-def test_a_connector_made_outside_a_cache_is_refused_and_not_given_the_last_caches_blocks(start, cell):
+def test_connector_created_outside_a_cache_is_rejected(start, cell):
     start(AIBrix, "a")
     ours = {"socket": cell.a.socket, "model": "other", "revision": "1"}
     with variables(aibrix.VARIABLES, ours), pytest.raises(ConfigError, match="type and size"):
         Connector.create(ConnectorConfig(aibrix.NAME, "namespace", "partition", executor=None))
 
 
-def test_every_status_code_is_met(start, cell, monkeypatch):
-    monkeypatch.setattr(store, "REST_S", 0.0)
+def test_every_status_code_is_returned(start, cell, monkeypatch):
+    monkeypatch.setattr(store, "BACKOFF_S", 0.0)
     patient, hasty, met = start(AIBrix, "a"), start(AIBrix, "a", deadline_ms=300), {}
     backend = patient.manager._l2_cache._backend
     met["NOT_FOUND"] = run(patient, backend.get(b"key", region()))
@@ -125,7 +127,7 @@ def test_every_status_code_is_met(start, cell, monkeypatch):
     assert {name: status.error_code for name, status in met.items()} == StatusCodes.__members__
 
 
-def test_the_weights_are_those_of_the_vllm_around_it_or_must_be_named(start, tmp_path):
+def test_weights_come_from_vllm_or_from_the_options(start, tmp_path):
     def inside(seed):
         with set_current_vllm_config(make_config(make_model(tmp_path, seed=seed))):
             return start(AIBrix, "a", p2pkv_revision="", p2pkv_model="")
@@ -137,7 +139,7 @@ def test_the_weights_are_those_of_the_vllm_around_it_or_must_be_named(start, tmp
 
 
 @pytest.mark.parametrize("what", ["adapters", "weights", "images", "embeddings"])
-def test_what_its_keys_do_not_tell_apart_is_refused(start, tmp_path, what):
+def test_settings_that_make_keys_ambiguous_are_rejected(start, tmp_path, what):
     config = make_config(make_model(tmp_path))
     config.lora_config = LoRAConfig() if what == "adapters" else None
     config.weight_transfer_config = WeightTransferConfig() if what == "weights" else None
@@ -148,7 +150,7 @@ def test_what_its_keys_do_not_tell_apart_is_refused(start, tmp_path, what):
 
 
 @pytest.mark.parametrize("uses", ["NOTHING", "MPUT_MGET", "ZERO_COPY"])
-def test_aibrixs_own_connector_for_priskv_runs_unchanged_but_for_its_import(cell, monkeypatch, uses):
+def test_aibrix_priskv_connector_runs_with_only_its_import_changed(cell, monkeypatch, uses):
     monkeypatch.setitem(sys.modules, "priskv", priskv)
     monkeypatch.setitem(sys.modules, "priskv.priskv_client", priskv.priskv_client)
     for each in ("MPUT_MGET", "ZERO_COPY"):

@@ -1,4 +1,4 @@
-"""Every connector in every case of the kit."""
+"""Runs every case of the conformance kit against every connector."""
 
 from functools import partial
 

@@ -1,6 +1,7 @@
-"""Running engines on the CPU with the commands of the docs: one computes a prompt, one of another node pulls it."""
+"""Runs real engines on the CPU with the documented commands: one computes a prompt, another node fetches it."""
 
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -10,9 +11,10 @@ from pathlib import Path
 import pytest
 import requests
 
-from p2pkv.demo.cluster import Cluster, answers
+from p2pkv.demo.cluster import Cluster, responds_ok
 from p2pkv.demo.measure import complete, prompt_of
 from p2pkv.demo.processes import Child, free_ports
+from p2pkv.scheduler.engines.load import read_load
 from p2pkv.testing.cell import metric, wait_until
 
 pytestmark = pytest.mark.timeout(900)
@@ -20,6 +22,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 HICACHE, LINKER, TOKENS = 0, 1, 1024
 PROMPT = prompt_of(1, TOKENS + 8)
 ADMIN = {"headers": {"Authorization": "Bearer test"}, "timeout": 300}
+SGLANG = ("-m", "tests.conformance.replicas.sglang_on_cpu")
 ON_CPU = (
     "--device cpu --dtype float32 --attention-backend torch_native --sampling-backend pytorch --grammar-backend none "
     "--max-total-tokens 8192 --context-length 2048 --skip-tokenizer-init --skip-server-warmup --sleep-on-idle "
@@ -42,10 +45,10 @@ def llama(tmp_path_factory):
 def launch(tmp_path):
     children = []
 
-    def launched(agent, *arguments):
+    def launched(agent, *arguments, **variables):
         env = {"P2PKV_SOCKET": agent.socket, "SGLANG_USE_CPU_ENGINE": "1", "SGLANG_HOST_IP": "127.0.0.1"}
         log, env["TORCHDYNAMO_DISABLE"] = tmp_path / f"{len(children)}.log", "1"
-        children.append(Child("server", [sys.executable, *map(str, arguments)], log, env))
+        children.append(Child("server", [sys.executable, *map(str, arguments)], log, env | variables))
         return children[-1]
 
     yield launched
@@ -58,9 +61,9 @@ def sglangs(cell, launch, model, *ways, more=()):
     servers = {}
     for agent, way, port in zip((cell.a, cell.b), ways, free_ports(2), strict=True):
         flags = [*command("sglang.md", way)[3:], *ON_CPU.split(), "--model-path", model, "--port", port, *more]
-        servers[f"http://127.0.0.1:{port}"] = launch(agent, "-m", "tests.conformance.replicas.sglang_on_cpu", *flags)
+        servers[f"http://127.0.0.1:{port}"] = launch(agent, *SGLANG, *flags)
     for url, child in servers.items():
-        child.wait_until(lambda url=url: answers(f"{url}/model_info"), 600)
+        child.wait_until(lambda url=url: responds_ok(f"{url}/model_info"), 600)
     return list(servers)
 
 
@@ -75,6 +78,12 @@ def generate(url, prompt):
     return answer["output_ids"], answer["meta_info"]["cached_tokens"]
 
 
+def held_tokens(cell, model, prompt):
+    """Return how many tokens of a prompt each node holds, by the keys that an agent computes."""
+    answer = post(f"{cell.a.http}/v1/score", model=model, token_ids=prompt)
+    return {each["node"]: each["depth"] * each["block_tokens"] for each in answer["candidates"]}
+
+
 def stores(cell, blocks, work, *arguments):
     def known():
         return metric(cell.a, "p2pkv_blocks") + metric(cell.b, "p2pkv_blocks")
@@ -87,25 +96,54 @@ def stores(cell, blocks, work, *arguments):
 
 @pytest.mark.long
 def test_sglang_with_hicache_and_with_the_linker_pull_from_each_other(cell, launch, llama):
-    a, b = sglangs(cell, launch, llama, HICACHE, LINKER, more=["--admin-api-key=test"])
+    a, b = sglangs(cell, launch, llama, HICACHE, LINKER, more=["--admin-api-key=test", "--enable-metrics"])
     for holder, reader, prompt in ((a, b, PROMPT), (b, a, PROMPT[::-1])):
         tokens, cached = stores(cell, 16, generate, holder, prompt)
         assert (cached, generate(reader, prompt)) == (0, (tokens, TOKENS))
+        load = read_load(requests.get(f"{holder}/metrics", **ADMIN).text)
+        assert held_tokens(cell, load.cache, prompt)[f"{load.node:016x}"] == TOKENS
     assert post(f"{b}/update_weights_from_disk", model_path=str(llama))["success"]
     assert generate(b, PROMPT)[1] == 0
     route, backend = f"{a}/hicache/storage-backend", command("sglang.md", HICACHE)[-1]
     wait_until(lambda: requests.delete(route, **ADMIN).ok, "the backend is not detached")
     again = {"hicache_storage_backend": "dynamic", "hicache_storage_backend_extra_config_json": backend}
-    assert "may have other weights" in requests.put(route, json=again, **ADMIN).text
+    assert "may have been updated" in requests.put(route, json=again, **ADMIN).text
 
 
 @pytest.mark.long
-def test_sglang_with_a_second_pool_for_sliding_windows(cell, launch, llama):
+@pytest.mark.parametrize("way", [HICACHE, LINKER], ids=["hicache", "linker"])
+def test_sglang_with_a_second_pool_for_sliding_windows(cell, launch, llama, way):
     layers = json.loads((llama / "config.json").read_text())["num_hidden_layers"]
     hybrid = {"is_hybrid_swa": True, "hybrid_layer_pattern": [1, 0] * (layers // 2), "sliding_window": 1280}
-    a, b = sglangs(cell, launch, llama, HICACHE, HICACHE, more=["--json-model-override-args", json.dumps(hybrid)])
+    a, b = sglangs(cell, launch, llama, way, way, more=["--json-model-override-args", json.dumps(hybrid)])
     tokens, _ = stores(cell, 2 * 16, generate, a, PROMPT)
+    assert max(held_tokens(cell, str(llama), PROMPT).values()) == TOKENS
     assert generate(b, PROMPT) == (tokens, TOKENS)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", [HICACHE, LINKER], ids=["hicache", "linker"])
+def test_sglang_with_tensor_parallelism_across_two_nodes(cell, launch, llama, way):
+    *ports, rendezvous = free_ports(3)
+    flags = [*command("sglang.md", way)[3:], *ON_CPU.split(), "--model-path", llama, "--tp-size=2", "--nnodes=2"]
+    flags += [f"--dist-init-addr=127.0.0.1:{rendezvous}", f"--weight-version={way}"]
+    cpus = os.sched_getaffinity(0)
+    env = {"GLOO_SOCKET_IFNAME": "lo", "SGLANG_CPU_OMP_THREADS_BIND": f"{min(cpus)}|{max(cpus)}"}
+    leader, _ = (
+        launch(agent, *SGLANG, *flags, "--node-rank", node, "--port", port, **env)
+        for node, (agent, port) in enumerate(zip((cell.a, cell.b), ports, strict=True))
+    )
+    url = f"http://127.0.0.1:{ports[0]}"
+    leader.wait_until(lambda: responds_ok(f"{url}/model_info"), 600)
+
+    def after_flush():
+        wait_until(lambda: requests.post(f"{url}/flush_cache", **ADMIN).ok, "SGLang's own cache is not flushed")
+        return generate(url, PROMPT)
+
+    tokens, _ = stores(cell, 2 * 16, generate, url, PROMPT)
+    assert after_flush() == (tokens, TOKENS)
+    with cell.killed(cell.b):
+        assert after_flush() == (tokens, 0)
 
 
 @pytest.mark.long
@@ -118,7 +156,7 @@ def test_vllm_with_lmcaches_server(cell, launch, llama):
                 "--l1-size-gb=0.25", "--no-l1-use-lazy", "--supported-transfer-mode=engine_driven",
                 "--port", port, "--http-port", http, "--prometheus-port", metrics,
             )  # fmt: skip
-            server.wait_until(lambda http=http: answers(f"http://127.0.0.1:{http}/healthcheck"), 120)
+            server.wait_until(lambda http=http: responds_ok(f"http://127.0.0.1:{http}/healthcheck"), 120)
             transfer = {
                 "kv_connector": "LMCacheMPConnector",
                 "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
@@ -134,5 +172,6 @@ def test_vllm_with_lmcaches_server(cell, launch, llama):
             cluster.start_replica(None, name=f"replica {port}", flags=flags)
         cluster.wait_for(*cluster.replicas)
         cold = stores(cell, 4, complete, cluster.replicas[0].url, PROMPT)
+        assert max(held_tokens(cell, str(llama), PROMPT).values()) == TOKENS
         pulled = complete(cluster.replicas[1].url, PROMPT)
         assert (pulled.tokens, pulled.cached_tokens) == (cold.tokens, TOKENS)

@@ -1,3 +1,5 @@
+"""Tests of the SGLang connectors under SGLang's own pools, controller and radix tree."""
+
 import functools
 import sys
 from types import SimpleNamespace
@@ -13,8 +15,10 @@ from tests.conformance.replicas.sglang import BEFORE_1_0, PAGE, HiCache, Linker
 # isort: split
 from sglang.srt.arg_groups.fields.model import Model
 from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
+from sglang.srt.mem_cache.cache_init_params import CacheInitParams
 from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
+from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler
 from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
 from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool
 from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
@@ -23,7 +27,9 @@ from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.srt.server_args import ServerArgs
 
 from p2pkv.connectors.sglang import pools
-from p2pkv.connectors.sglang.arguments import DECIDES, DECIDES_IF_SET, digest_of_arguments
+from p2pkv.connectors.sglang.arguments import AFFECTS_KV, AFFECTS_KV_IF_SET, digest_of_arguments
+from p2pkv.connectors.sglang.pool_groups import pool_group
+from p2pkv.connectors.sglang.ranks import AttentionGroup, ParallelRank
 
 both = pytest.mark.parametrize("kind", [HiCache, Linker])
 since_1_0 = pytest.mark.skipif(BEFORE_1_0, reason="needs SGLang 1.0")
@@ -51,10 +57,10 @@ def computed(cell):
 
 def test_every_argument_of_the_model_is_classified():
     names = {name for name in Model.__annotations__ if not name.startswith(CHANGE_NO_KV)}
-    assert {name for name in names if f"model.{name}" not in DECIDES_IF_SET} == {*DECIDES, *NAME_THE_WEIGHTS}
+    assert {name for name in names if f"model.{name}" not in AFFECTS_KV_IF_SET} == {*AFFECTS_KV, *NAME_THE_WEIGHTS}
 
 
-@pytest.mark.parametrize("path", DECIDES_IF_SET)
+@pytest.mark.parametrize("path", AFFECTS_KV_IF_SET)
 def test_an_argument_that_is_set_changes_the_layout(path):
     name = path.rpartition(".")[2]
     if BEFORE_1_0 and name not in ServerArgs.__annotations__:
@@ -73,17 +79,17 @@ def test_an_upgrade_of_p2pkv_keeps_the_layout_of_usual_arguments():
 
 @both
 @pytest.mark.parametrize("version", [None, "1.0.2"])
-def test_a_version_that_was_not_tested_is_warned_of(start, monkeypatch, caplog, kind, version):
+def test_untested_version_logs_a_warning(start, monkeypatch, caplog, kind, version):
     if version:
         monkeypatch.setattr(pools, "__version__", version)
     start(kind, "a")
     assert ("tested with SGLang" in caplog.text) == bool(version)
 
 
-def test_an_engine_whose_updates_of_weights_cannot_be_seen_is_refused(start, monkeypatch):
+def test_sglang_without_weight_update_hooks_is_rejected(start, monkeypatch):
     monkeypatch.setitem(sys.modules, "sglang.srt.managers.scheduler", SimpleNamespace())
     monkeypatch.delattr(weight_updater.WeightUpdater, "begin_weight_update")
-    with pytest.raises(ConfigError, match="cannot see when"):
+    with pytest.raises(ConfigError, match="cannot detect weight updates"):
         start(Linker, "a")
 
 
@@ -111,7 +117,7 @@ def test_pages_are_equal_after_a_restart_with_sglangs_fault_injector(start, cell
     assert 0 < sum(map(len, loaded)) < 80 * 6
 
 
-def test_what_the_linker_has_offered_loads_though_both_agents_die(start, cell, computed):
+def test_offered_blocks_load_after_both_agents_die(start, cell, computed):
     prompt = computed(start(Linker, "a"))
 
     def die():
@@ -141,7 +147,7 @@ def test_adapters_and_salts_keep_requests_apart(start, computed, kind, namespace
         {"enable_deterministic_inference": True},
     ],
 )
-def test_other_settings_are_other_kv(start, computed, other):
+def test_different_settings_do_not_share(start, computed, other):
     prompt = computed(start(HiCache, "a"))
     assert start(HiCache, "b", **other).prefill(prompt) == []
 
@@ -156,7 +162,7 @@ def test_ranks_share_only_where_they_have_the_same_heads(start, computed):
 
 
 @pytest.mark.parametrize("name", [PoolName.MAMBA, PoolName.DRAFT])
-def test_beside_mla_each_rank_gets_its_own_state_and_its_own_heads_of_a_drafter(start, cell, name):
+def test_mla_ranks_keep_their_own_state_and_draft_heads(start, cell, name):
     def move(agent, rank, stores):
         backend = start(HiCache, agent, mla=True, rank=rank, ranks=2).controller.storage_backend
         if name == PoolName.MAMBA:
@@ -184,7 +190,7 @@ def test_ranks_do_not_share_mla_pages_that_also_hold_a_drafters_heads(start, com
 
 
 @since_1_0
-def test_beside_mla_every_rank_is_asked_to_store_its_heads_of_a_drafter(start):
+def test_every_mla_rank_stores_its_draft_heads(start):
     controller = start(HiCache, "a", mla=True, rank=1, ranks=2).controller
     drafter = SimpleNamespace(host_pool=start(HiCache, "a", rank=1, ranks=2).host)
     controller.mem_pool_host = SimpleNamespace(entry_map={PoolName.DRAFT: drafter})
@@ -192,7 +198,7 @@ def test_beside_mla_every_rank_is_asked_to_store_its_heads_of_a_drafter(start):
     assert HybridCacheController.should_backup(controller, PoolTransfer(PoolName.DRAFT))
 
 
-def test_pools_with_names_of_the_models_own_are_kept_apart(start):
+def test_custom_named_pools_are_kept_apart(start):
     replica = start(HiCache, "a")
     backend, names = replica.controller.storage_backend, ("window_128", "window_4096")
     pages = [PoolTransfer(name, torch.arange(PAGE), keys=["key"]) for name in names]
@@ -202,7 +208,7 @@ def test_pools_with_names_of_the_models_own_are_kept_apart(start):
     assert backend.batch_get_v2(pages) == {"window_128": [True], "window_4096": [False]}
 
 
-def test_a_host_pool_with_scales_beside_its_pages_is_refused(start):
+def test_mxfp8_host_pool_is_rejected(start):
     replica = start(HiCache, "a")
     replica.host.k_scale_host = torch.zeros(1)  # SGLang builds such a pool only on an accelerator
     with pytest.raises(ConfigError, match="--kv-cache-dtype"):
@@ -220,7 +226,7 @@ def test_a_host_pool_with_scales_beside_its_pages_is_refused(start):
         ),
     ],
 )
-def test_what_cannot_work_is_refused_by_name(start, arguments, named):
+def test_unsupported_arguments_are_rejected_by_name(start, arguments, named):
     with pytest.raises((ConfigError, ValueError), match=named):
         start(Linker, "a", **arguments)
 
@@ -230,9 +236,43 @@ def test_a_linker_is_not_attached_again_because_the_weights_may_have_changed(sta
         start(Linker, "a").new_linker()
 
 
-def test_the_linker_refuses_ranks_that_have_different_tokens_of_a_page(start):
-    with get_parallel().override(attn_dcp_size=2), pytest.raises((ConfigError, ValueError), match="--dcp-size"):
+def test_linker_rejects_pipeline_parallelism():
+    with pytest.raises(ConfigError, match="--pp-size"):
+        AttentionGroup(CacheInitParams(False, None, None, PAGE, pp_size=2))
+
+
+def test_linker_rejects_dcp_groups_that_span_attention_groups(start):
+    with pytest.raises((ConfigError, ValueError), match="consecutive attention-TP ranks"):
         start(Linker, "a", mla=True, ranks=2, dcp_size=2)
+
+
+def test_linker_rejects_a_pool_description_that_ignores_dcp(start, monkeypatch):
+    replica = start(Linker, "a")
+    params = CacheInitParams(False, None, replica.allocator, 2 * PAGE, mtp_draft_device_pools=(replica.pool,))
+    monkeypatch.setattr(linker_pool_assembler, "resolve_hybrid_device_pool_group", lambda **_: replica.linker._group)
+    with get_parallel().override(attn_dcp_size=2), pytest.raises(ConfigError, match="does not map its pages"):
+        pool_group(params, replica.tree.components)
+
+
+def test_mla_ranks_share_a_shard_with_the_same_position_in_other_dcp_groups():
+    shards = [ParallelRank(0, 1, 0, 1, rank, 4, dcp_size=2).shard(replicated=True) for rank in range(4)]
+    assert shards == [ParallelRank(0, 1, 0, 1, rank, 2, dcp_size=2) for rank in (0, 1, 0, 1)]
+
+
+def test_hicache_stores_the_side_states_of_a_checkpoint(start):
+    backend = start(HiCache, "a").controller.storage_backend
+    state = MambaStateBufferInfo(
+        conv=(torch.zeros(2, 4, 8, 4),),
+        temporal=torch.zeros(2, 4, 2, 16, 16),
+        extra_checkpoint_buffers=(torch.zeros(4, 6, dtype=torch.int64),),
+    )
+    pool = MambaPoolHost(state, 2.0, 0, device_capacity=3, pin_memory=False, layout="page_first")
+    backend.register_mem_host_pool_v2(pool, PoolName.MAMBA)
+    for slot in range(4):
+        pool.set_from_flat_data_page(slot, torch.randint_like(pool.get_data_page(slot), 127))
+    backend.batch_set_v2([PoolTransfer(PoolName.MAMBA, torch.tensor([0, 1]), keys=["a", "b"])])
+    backend.batch_get_v2([PoolTransfer(PoolName.MAMBA, torch.tensor([3, 2]), keys=["a", "b"])])
+    assert all(torch.equal(pool.get_data_page(slot), pool.get_data_page(3 - slot)) for slot in (0, 1))
 
 
 def loads_weights():
@@ -253,7 +293,7 @@ def test_nothing_is_loaded_or_stored_after_weights_were_changed_in_place(start, 
     assert start(kind, "b").prefill(computed(updated)) == []
 
 
-def test_a_prefix_ends_where_any_pool_of_a_hybrid_model_does(start):
+def test_hybrid_prefix_ends_at_the_shortest_pool(start):
     replica, keys = start(HiCache, "a"), list("abcdef")
     backend = replica.controller.storage_backend
 

@@ -1,3 +1,5 @@
+"""Tests of the TensorRT-LLM connector against a stand-in for the engine."""
+
 import pytest
 
 from p2pkv.errors import ConfigError
@@ -11,7 +13,7 @@ def test_ranks_get_their_own_parts_of_a_chunked_prefill(start):
     assert start(TensorRT, "a", ranks=1).prefill(prompt) == []
 
 
-def test_what_was_promised_loads_though_the_agent_dies(start, cell):
+def test_reported_hit_loads_after_the_agent_dies(start, cell):
     (replica := start(TensorRT, "a")).prefill(prompt := new_prompt())
 
     def die():
@@ -22,12 +24,12 @@ def test_what_was_promised_loads_though_the_agent_dies(start, cell):
 
 
 @pytest.mark.parametrize("field", [{"lora_task_id": 0}, {"cache_salt": "salt"}, {"multimodal_hashes": [[1]]}])
-def test_requests_whose_tokens_do_not_say_all_are_kept_apart(start, field):
+def test_requests_with_non_token_inputs_do_not_share(start, field):
     replica, one, other = start(TensorRT, "a"), new_prompt(), new_prompt()
     assert replica.prefill(one) == replica.prefill(one, **field) == []
     assert replica.prefill(other, **field) == replica.prefill(other) == []
 
 
-def test_what_cannot_be_shared_is_refused_by_name(start):
+def test_unsupported_settings_are_rejected_by_name(start):
     with pytest.raises(ConfigError, match="enable_partial_reuse"):
         start(TensorRT, "a", enable_partial_reuse=True)

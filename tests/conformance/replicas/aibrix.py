@@ -49,6 +49,6 @@ class AIBrix:
 
 
 def split(prompt, first=0, last=None):
-    """Prefix and query."""
+    """Split a prompt into AIBrix's prefix and query."""
     tokens = TokenListView(prompt.tokens[: last * BLOCK_TOKENS if last else -1])
     return tokens[: first * BLOCK_TOKENS] if first else None, tokens[first * BLOCK_TOKENS :]

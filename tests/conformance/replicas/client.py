@@ -1,4 +1,4 @@
-"""The smallest connector that passes."""
+"""The smallest connector that passes the conformance kit."""
 
 import contextlib
 

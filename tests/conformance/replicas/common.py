@@ -21,7 +21,7 @@ def hashes(prompt):
 
 
 def options(setup):
-    """The type of the KV is no option: a connector has to find it out."""
+    """Return a replica's connector options. They omit the KV dtype, which the connector must detect."""
     return {name: value for name, value in setup._asdict().items() if name != "dtype"}
 
 

@@ -1,7 +1,7 @@
 import ctypes
 
 from p2pkv.connectors import priskv
-from p2pkv.connectors.store import leading
+from p2pkv.connectors.store import count_leading
 from p2pkv.testing import BLOCK_BYTES
 from tests.conformance.replicas.common import hashes, options, variables
 
@@ -18,7 +18,7 @@ class PrisKV:
     def prefill(self, prompt):
         keys = [f"{self.dtype}/{key.hex()}" for key in hashes(prompt)]  # values have no type
         ctypes.memset(self.memory, 0, ctypes.sizeof(self.memory))
-        hits = leading(code == 0 for code in self.client.mget(keys, self.sgls[: len(keys)], [0] * len(keys))[1])
+        hits = count_leading(code == 0 for code in self.client.mget(keys, self.sgls[: len(keys)], [0] * len(keys))[1])
         for at in range(hits, len(keys)):
             self.memory[at].raw = prompt.blocks[at]
         self.client.mset(keys[hits:], self.sgls[hits : len(keys)])

@@ -32,6 +32,11 @@ BACKEND = {"backend_name": "p2pkv", "module_path": "p2pkv.connectors.sglang", "c
 LINKER = {"linker": "P2PKVLinker", "linker_module_path": "p2pkv.connectors.sglang"}
 
 
+def _key(prompt, is_bigram=False, **namespace):
+    """Whole pages of a prompt. Its last token only completes the last bigram."""
+    return RadixKey(array("q", prompt.tokens if is_bigram else prompt.tokens[:-1]), is_bigram=is_bigram, **namespace)
+
+
 class _Replica:
     def __init__(self, setup, mla=False, rank=0, ranks=1, options=None, **arguments):
         arguments = {"model_path": model_folder(setup.model, setup.revision), "page_size": PAGE} | arguments
@@ -59,7 +64,7 @@ class HiCache(_Replica):
         self.close = self.controller.detach_storage_backend
 
     def prefill(self, prompt, **namespace):
-        controller, key = self.controller, RadixKey(array("q", prompt.tokens[:-1]), **namespace)
+        controller, key = self.controller, _key(prompt, **namespace)
         self.host.kv_buffer.zero_()
         indices, tokens = self.host.alloc(len(key)), 0
         controller.prefetch("request", key)

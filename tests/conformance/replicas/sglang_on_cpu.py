@@ -27,15 +27,29 @@ def _copy(src_layers, dst_layers, src_indices, dst_indices, page_size):
         target[dst_indices] = source[src_indices]
 
 
+def _copy_to_pages(src_ptrs, dst_ptrs, src_indices, dst_indices, page_size):
+    layers = len(src_ptrs) // len(dst_ptrs)
+    for at, source in enumerate(src_ptrs):
+        dst_ptrs[at // layers][dst_indices // page_size, at % layers, dst_indices % page_size] = source[src_indices]
+
+
+def _copy_from_pages(src_ptrs, dst_ptrs, src_indices, dst_indices, layer_id, page_size):
+    for source, target in zip(src_ptrs, dst_ptrs, strict=True):
+        target[dst_indices] = source[src_indices // page_size, layer_id, src_indices % page_size]
+
+
 sys.meta_path.append(_Absent())
 sys.modules["sglang.srt.multimodal.exact_gpu_image_preprocess"] = MagicMock()  # 1.0's scheduler; needs torchvision
 if __name__ in ("__main__", "__mp_main__"):
     sys.modules["vllm"] = None  # or SGLang takes kernels from it
 
-from sglang.srt.mem_cache.pool_host import common, mha  # noqa: E402
+from sglang.srt.mem_cache.pool_host import common, mamba, mha, mla  # noqa: E402
 
 common._cuda_host_register = lambda *_: None
-mha.transfer_kv_direct = _copy
+for module in (mamba, mha, mla):
+    module.transfer_kv_direct = _copy
+    module.transfer_kv_all_layer_direct_lf_pf = _copy_to_pages
+    module.transfer_kv_per_layer_direct_pf_lf = _copy_from_pages
 
 if __name__ == "__main__":
     from sglang.launch_server import prepare_server_args, run_server

@@ -11,7 +11,7 @@ MODELS = Path(_folder.name)
 
 @functools.cache
 def model_folder(model, revision):
-    """Revisions differ in nothing but a weight."""
+    """Write a model directory. Revisions differ only in one weight."""
     (folder := MODELS / revision / model).mkdir(parents=True)
     (folder / "config.json").write_text("{}")
     save_file({"norm": tensor_of((model + revision).encode())}, folder / "model.safetensors")

@@ -1,11 +1,11 @@
-"""The engines of ``tests/vllm`` with the kit's KV."""
+"""Adapts the engines of ``tests/vllm`` to the conformance kit."""
 
 import uuid
 import zlib
 
 from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 
-from p2pkv.connectors.store import leading
+from p2pkv.connectors.store import count_leading
 from p2pkv.testing import BLOCK_TOKENS
 from tests.conformance.replicas.common import hashes
 from tests.conformance.replicas.tensors import MODELS, bytes_of, fill, tensor_of
@@ -30,7 +30,7 @@ class Tier(Engine):
     def prefill(self, prompt):
         keys = [make_offload_key(each, 0) for each in hashes(prompt)]
         request = self.request(uuid.uuid4().hex, keys)
-        hits = leading(found is LookupResult.HIT for found in self.settled(request, keys))
+        hits = count_leading(found is LookupResult.HIT for found in self.settled(request, keys))
         loaded = [self.memory[slot].tobytes() for slot in self.manager.prepare_load(keys[:hits], request).chunk_ids]
         self.manager.complete_load(keys[:hits], request)
         new = [at for at, found in enumerate(self.settled(request, keys)) if found is LookupResult.MISS]

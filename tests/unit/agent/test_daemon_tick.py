@@ -1,4 +1,4 @@
-"""The agent's housekeeping goes on, whatever breaks in a part of it, and its stop leaves nothing half done."""
+"""Periodic maintenance survives a failing component, and shutdown completes a drain."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pkv.agent import daemon
 from p2pkv.agent.daemon import Agent
 from p2pkv.config import Config
 
-PARTS = ["blocks", "corruption", "kept_estimates", "history", "prefixes", "recordings", "hbm", "engines"]
+PARTS = 3
 
 
 class Part:
@@ -27,18 +27,14 @@ class Part:
             raise RuntimeError("a bug")
 
 
-@pytest.mark.parametrize("broken", PARTS)
-async def test_a_part_that_breaks_is_logged_and_costs_the_others_nothing(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, broken: str
+@pytest.mark.parametrize("broken", range(PARTS))
+async def test_failing_tick_is_logged_and_others_still_run(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, broken: int
 ) -> None:
     monkeypatch.setattr(daemon, "TICK_S", 0.0)
-    agent = Agent(Config())
-    parts = [Part(name == broken) for name in PARTS]
-    for name, part in zip(PARTS, parts, strict=True):
-        setattr(agent, name, part)
-    agent.hbm = SimpleNamespace(leases=agent.hbm)
-    ticking = asyncio.create_task(agent._tick())
-    async with asyncio.timeout(5):
+    parts = [Part(position == broken) for position in range(PARTS)]
+    ticking = asyncio.create_task(daemon._run_ticks([part.tick for part in parts]))
+    async with asyncio.timeout(30):
         while not ticking.done() and min(part.ticks for part in parts) < 3:
             await asyncio.sleep(0)
     assert not ticking.done()
@@ -46,13 +42,13 @@ async def test_a_part_that_breaks_is_logged_and_costs_the_others_nothing(
     assert "Part.tick failed" in caplog.text and "RuntimeError: a bug" in caplog.text
 
 
-async def test_an_agent_that_is_being_drained_finishes_that_before_it_stops() -> None:
+async def test_stop_waits_for_a_drain_in_progress() -> None:
     agent: Any = Agent(Config())
     agent.config = SimpleNamespace(peer=SimpleNamespace(hand_over_s=5.0))
-    agent.draining = True
-    agent.drain, agent.engines = mock.AsyncMock(), SimpleNamespace(draining=False, in_flight=0)
-    agent.network, agent.store, agent.kept_estimates = mock.Mock(), mock.Mock(), mock.AsyncMock()
-    agent.hbm = SimpleNamespace(leases=[])
-    agent.store.stats.return_value.leases = 0
+    agent.state.begin_drain()
+    agent.ops, agent.plane = mock.AsyncMock(), mock.Mock()
+    agent.plane.engines.in_flight, agent.plane.hbm.leases = 0, []
+    agent.plane.transfers.estimates_file = mock.AsyncMock()
+    agent.plane.store.stats.return_value.leases = 0
     await agent.stop()
-    agent.drain.hand_over.assert_awaited_once_with(5.0)
+    agent.ops.drain.hand_over.assert_awaited_once_with(5.0)

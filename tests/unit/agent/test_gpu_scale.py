@@ -8,15 +8,14 @@ from typing import Any
 
 import pytest
 
-from p2pkv.agent import sources as sources_module
-from p2pkv.agent.cost_model import PROBE_S, TRY_AGAIN_S, CostModel, race_s
-from p2pkv.agent.holders import HERE, IN_PAGES, ON_DISK
-from p2pkv.agent.sources import Sources
-from p2pkv.transport.estimates import RateSample
-from p2pkv.transport.peers import Peers
-from p2pkv.transport.plan import STEPS, Estimate, Limit, Plan, Prefill, Source
-from p2pkv.transport.schedule import PIECE_S, Schedule
-from p2pkv.transport.tcp import split
+from p2pkv.agent.peers import probes as sources_module
+from p2pkv.agent.peers.probes import SourceMonitor
+from p2pkv.fetch.cost_model import PROBE_INTERVAL_S, PROBE_S, CostModel, recompute_deadlines_s
+from p2pkv.fetch.estimates import RateSample
+from p2pkv.fetch.health import PeerHealth
+from p2pkv.fetch.plan import IN_ARENA, IN_PAGES, ON_DISK, STEPS, Estimate, Plan, PlanLimit, Prefill, Source
+from p2pkv.fetch.schedule import BATCH_S, Schedule
+from p2pkv.transport.tcp.transport import split
 from p2pkv.types import Tier
 
 BLOCK = 5 << 20
@@ -26,9 +25,9 @@ PREFILL = Prefill(16 / 25_000, 0.0, 0.005)
 PEER, OTHER = Source(7, Tier.DRAM), Source(8, Tier.DRAM)
 
 
-def transfer(peers: Peers, source: Source, size: int, bytes_per_s: float, first_byte_s: float = 0.0005) -> None:
-    peers.began(source, size)
-    peers.ended(source, size, RateSample(first_byte_s, first_byte_s + size / bytes_per_s, size))
+def transfer(peers: PeerHealth, source: Source, size: int, bytes_per_s: float, first_byte_s: float = 0.0005) -> None:
+    peers.on_pull_started(source, size)
+    peers.on_pull_ended(source, size, RateSample(first_byte_s, first_byte_s + size / bytes_per_s, size))
 
 
 class Node:
@@ -36,13 +35,13 @@ class Node:
 
     def __init__(self, rates: dict[Source, float], spread: float = 0.0) -> None:
         self.now = 0.0
-        self.peers = Peers(
+        self.peers = PeerHealth(
             lambda source: Estimate(0.001, rates[source], spread=spread),
             heard_at=lambda node: 0.0,
             clock=lambda: self.now,
         )
         self.model = CostModel(
-            self.peers, link_bytes_per_s=400e9, salt=1, try_one=lambda namespace, key: None,
+            self.peers, link_bytes_per_s=400e9, salt=1, probe_block=lambda namespace, key: None,
             clock=lambda: self.now,
         )  # fmt: skip
 
@@ -51,19 +50,19 @@ class Node:
 
     def probe(self, sources: list[list[Source]]) -> Sequence[bytes]:
         hashes = [position.to_bytes(8) for position in range(len(sources))]
-        return self.model.refuse(self.plan(sources), 1, hashes, sources, block_bytes=BLOCK)
+        return self.model.record_recompute(self.plan(sources), 1, hashes, sources, block_bytes=BLOCK)
 
 
 @pytest.mark.parametrize(("here", "blocks"), [(0, 2_000), (1_200, 2_000), (1_600, 2_000), (LONG - 20, LONG)])
 def test_a_local_prefix_does_not_count_against_a_fast_peer(here: int, blocks: int) -> None:
-    planned = Node({PEER: 50e9}).plan([[HERE]] * here + [[PEER]] * (blocks - here))
-    assert (planned.stop, planned.limit) == (blocks, Limit.COMPLETE)
+    planned = Node({PEER: 50e9}).plan([[IN_ARENA]] * here + [[PEER]] * (blocks - here))
+    assert (planned.stop, planned.limit) == (blocks, PlanLimit.COMPLETE)
 
 
 @pytest.mark.parametrize("here", [100, 5_000, LONG - 20])
-def test_a_slow_peer_is_refused_behind_a_local_prefix_of_any_length(here: int) -> None:
-    planned = Node({PEER: 1.25e9}).plan([[HERE]] * here + [[PEER]] * (LONG - here))
-    assert (planned.stop, planned.limit) == (here, Limit.RECOMPUTE)
+def test_slow_peer_is_rejected_behind_any_local_prefix(here: int) -> None:
+    planned = Node({PEER: 1.25e9}).plan([[IN_ARENA]] * here + [[PEER]] * (LONG - here))
+    assert (planned.stop, planned.limit) == (here, PlanLimit.RECOMPUTE)
 
 
 def test_a_system_prompt_is_pulled_although_it_is_a_small_part_of_a_long_prompt() -> None:
@@ -86,11 +85,11 @@ def test_a_long_prompt_is_striped_evenly_in_a_bounded_number_of_steps() -> None:
 
 @pytest.mark.parametrize("blocks", [64, 256, 2_000, LONG])
 @pytest.mark.parametrize("streams", [4, 16])
-def test_a_pull_on_parallel_streams_that_runs_as_planned_is_not_given_up(blocks: int, streams: int) -> None:
+def test_on_schedule_pull_on_parallel_streams_is_not_abandoned(blocks: int, streams: int) -> None:
     rate = 12.5e9
     planned = Node({PEER: rate}).plan([[PEER]] * blocks)
     assert planned.stop == blocks
-    deadlines, piece = race_s(planned, blocks, PREFILL), int(PIECE_S * rate / BLOCK)
+    deadlines, piece = recompute_deadlines_s(planned, blocks, PREFILL), int(BATCH_S * rate / BLOCK)
     for first in range(0, blocks, piece):
         count = min(piece, blocks - first)
         for run in split(count, BLOCK, 8 << 20, streams):
@@ -112,9 +111,9 @@ def test_probes_of_a_thousand_slow_peers_leave_the_link_free() -> None:
     peers = [Source(node, Tier.DRAM) for node in range(2, 1_002)]
     node, probed = Node(dict.fromkeys(peers, 1.25e9)), 0
     for peer in peers:
-        node.now += TRY_AGAIN_S / len(peers)
+        node.now += PROBE_INTERVAL_S / len(peers)
         probed += len(node.probe([[peer]] * 100))
-    assert 0 < probed * BLOCK < 0.12 * TRY_AGAIN_S * 1.25e9
+    assert 0 < probed * BLOCK < 0.12 * PROBE_INTERVAL_S * 1.25e9
 
 
 def test_a_disk_is_probed_while_the_blocks_before_its_own_come_from_a_peer() -> None:
@@ -139,24 +138,24 @@ def test_the_time_that_a_peer_takes_to_stage_blocks_counts_for_every_block() -> 
 
 
 @pytest.mark.parametrize("block_bytes", [BLOCK, 80 << 20, 1 << 30])
-def test_pieces_from_an_unmeasured_peer_grow_to_full_size(block_bytes: int) -> None:
+def test_batches_from_an_unmeasured_peer_grow_to_full_size(block_bytes: int) -> None:
     schedule = Schedule(
-        lambda source: Estimate(0.001, 50e9, spread=0.5), block_bytes=block_bytes, piece_bytes_max=lambda: 1 << 39
+        lambda source: Estimate(0.001, 50e9, spread=0.5), block_bytes=block_bytes, batch_bytes_max=lambda: 1 << 39
     )
     schedule.offer(range(LONG), [PEER])
     sizes = []
     for _ in range(7):
         piece = schedule.next(0.0)
         assert piece is not None
-        schedule.asked(piece)
-        schedule.landed(piece, piece.positions, 0.0)
+        schedule.requested(piece)
+        schedule.received(piece, piece.positions, 0.0)
         schedule.withdraw(piece.positions)
         schedule.ended(piece)
         sizes.append(len(piece.positions))
-    assert (sizes[0], sizes[-1]) == (1, int(PIECE_S * 50e9) // block_bytes)
+    assert (sizes[0], sizes[-1]) == (1, int(BATCH_S * 50e9) // block_bytes)
 
 
-def make_sources(monkeypatch: pytest.MonkeyPatch, *, tcp: float, rdma: float) -> Sources:
+def make_sources(monkeypatch: pytest.MonkeyPatch, *, tcp: float, rdma: float) -> SourceMonitor:
     """Build the sources of a host with these links. Only PEER is reached over RDMA."""
     monkeypatch.setattr(sources_module, "known_link_bytes_per_s", lambda host, rdma: tcp)
     monkeypatch.setattr(sources_module, "link_bytes_per_s", lambda host, has_rdma: max(tcp, rdma))
@@ -167,21 +166,21 @@ def make_sources(monkeypatch: pytest.MonkeyPatch, *, tcp: float, rdma: float) ->
     transports: Any = SimpleNamespace(
         rdma=bool(rdma), tcp="tcp", setup_s=lambda node: 0.0, pick=lambda node: "nixl" if node == PEER.node else "tcp"
     )
-    return Sources(network, transports, "10.0.0.1")
+    return SourceMonitor(network, transports, "10.0.0.1")
 
 
 def test_an_unmeasured_peer_is_estimated_by_the_path_that_its_blocks_take(monkeypatch: pytest.MonkeyPatch) -> None:
     sources = make_sources(monkeypatch, tcp=12.5e9, rdma=400e9)
     transfer(sources.peers, ON_DISK, 100 * BLOCK, 6e9)
-    rates = [sources.stranger(source).bytes_per_s for source in (PEER, OTHER, Source(PEER.node, Tier.SSD))]
+    rates = [sources.default_estimate(source).bytes_per_s for source in (PEER, OTHER, Source(PEER.node, Tier.SSD))]
     assert rates == pytest.approx([50e9, 12.5e9, 6e9])
 
 
 def test_where_the_link_speed_is_unknown_a_new_peer_is_like_the_measured_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     sources = make_sources(monkeypatch, tcp=0.0, rdma=0.0)
-    assert sources.stranger(OTHER).bytes_per_s == 1.25e9
+    assert sources.default_estimate(OTHER).bytes_per_s == 1.25e9
     transfer(sources.peers, PEER, 100 * BLOCK, 20e9)
-    assert sources.stranger(OTHER).bytes_per_s == pytest.approx(20e9)
+    assert sources.default_estimate(OTHER).bytes_per_s == pytest.approx(20e9)
 
 
 def test_pages_of_a_local_replica_are_used_before_they_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:

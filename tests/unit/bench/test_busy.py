@@ -1,4 +1,4 @@
-"""``p2pkv bench busy`` with a scene that needs no engine: the order of things, and the claims."""
+"""Tests for the phase order and targets of ``p2pkv bench busy``, using fake engines."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ import pytest
 from p2pkv.bench import busy
 
 
-class Pulled(NamedTuple):
+class PullResult(NamedTuple):
     ttft_s: float = 0.5
     prompt_tokens: int = 4096
     from_peer_tokens: int = 4096
-    right: bool = True
+    tokens_match: bool = True
 
 
 @dataclass
 class Fake:
-    """Notes what is asked of it; pulls while busy take ``busy_s``."""
+    """Fake engines that record calls. While the source is busy, pulls take ``busy_s``."""
 
     busy_s: float = 0.6
     dead_tokens: int = 4096
@@ -33,13 +33,13 @@ class Fake:
     def fill(self, prompts: int) -> None:
         self.did.append(f"fill {prompts}")
 
-    def pull(self) -> Pulled:
+    def pull(self) -> PullResult:
         self.did.append("pull")
         self.pulls += 1
-        return Pulled(
+        return PullResult(
             ttft_s=self.busy_s if self.state == "busy" else 0.5,
             from_peer_tokens=self.dead_tokens if self.state == "dead" else 4096,
-            right=self.pulls - 1 != self.wrong_at,
+            tokens_match=self.pulls - 1 != self.wrong_at,
         )
 
     @contextlib.contextmanager
@@ -61,24 +61,24 @@ class Fake:
         self.did.append("kill")
 
 
-def test_idle_is_measured_on_both_sides_of_busy_and_death_comes_last() -> None:
-    scene = Fake()
-    measured = busy.run(scene, quick=True)
-    assert [row.source for row in measured.rows if isinstance(row, busy.BusyPull)] == [
+def test_phase_order() -> None:
+    engines = Fake()
+    measured = busy.run(engines, quick=True)
+    assert [row.source for row in measured.rows if isinstance(row, busy.BusyRow)] == [
         "idle", "busy", "busy", "idle", "stopped", "dead",
     ]  # fmt: skip
-    assert scene.did == ["fill 6", *["pull"] * 3, "rest", "pull", "stop", "pull", "kill", "pull"]
+    assert engines.did == ["fill 6", *["pull"] * 3, "rest", "pull", "stop", "pull", "kill", "pull"]
     assert measured.ok
 
 
 @pytest.mark.parametrize(
-    ("scene", "broken"),
+    ("engines", "broken"),
     [
         (Fake(busy_s=0.8), "busy.ttft_over_idle"),
         (Fake(dead_tokens=3840), "busy.dead.pulled"),
         (Fake(wrong_at=2), "busy.wrong_answers"),
     ],
 )
-def test_each_claim_fails_by_itself(scene: Fake, broken: str) -> None:
-    measured = busy.run(scene, quick=True)
-    assert [claim.id for claim in measured.claims if not claim.ok] == [broken]
+def test_each_target_fails_independently(engines: Fake, broken: str) -> None:
+    measured = busy.run(engines, quick=True)
+    assert [target.id for target in measured.claims if not target.ok] == [broken]

@@ -1,4 +1,4 @@
-"""Nothing stays behind of a benchmark that is ended: not a stopped engine, not a namespace."""
+"""Tests that an interrupted benchmark leaves no stopped engine or network namespace behind."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from p2pkv.bench import faults, netns
-from p2pkv.bench.report import Report
+from p2pkv.bench import faults
+from p2pkv.bench.harness import netns
+from p2pkv.bench.harness.report import Report
 from p2pkv.cli.app import command
 from p2pkv.demo.processes import Child, group_of
 from p2pkv.errors import P2PKVError
@@ -46,8 +47,8 @@ def gone(pid: int, within_s: float) -> bool:
 
 
 @pytest.mark.parametrize("may_be_stopped", [True, False])
-def test_an_engine_that_stands_still_ends_with_a_killed_benchmark(tmp_path: Path, may_be_stopped: bool) -> None:
-    """All of its processes. Other children are told to end, which they would never hear."""
+def test_stopped_engine_dies_with_a_killed_benchmark(tmp_path: Path, may_be_stopped: bool) -> None:
+    """The whole process group must die. A stopped process could never handle the usual SIGTERM."""
     command_line = [sys.executable, "-c", PARENT, str(tmp_path / "log"), "stopped" if may_be_stopped else ""]
     with subprocess.Popen(command_line, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
@@ -61,14 +62,14 @@ def test_an_engine_that_stands_still_ends_with_a_killed_benchmark(tmp_path: Path
                 os.kill(pid, signal.SIGKILL)
 
 
-def test_a_child_that_may_be_stopped_ends_as_others_do(tmp_path: Path) -> None:
+def test_stoppable_child_stops_normally(tmp_path: Path) -> None:
     child = Child("engine", ["sleep", "600"], tmp_path / "log", may_be_stopped=True)
     child.signal(signal.SIGSTOP)
     assert child.stop() == -signal.SIGTERM
     assert gone(child.pid, 0.0)
 
 
-def test_sigterm_is_an_interrupt_to_a_benchmark_that_has_to_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sigterm_interrupts_a_benchmark_so_it_cleans_up(monkeypatch: pytest.MonkeyPatch) -> None:
     cleaned_up = []
     before = signal.getsignal(signal.SIGTERM)
 
@@ -87,15 +88,15 @@ def test_sigterm_is_an_interrupt_to_a_benchmark_that_has_to_clean_up(monkeypatch
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-def test_namespaces_of_processes_that_are_gone_are_told_by_their_names(tmp_path: Path) -> None:
+def test_orphaned_namespaces_are_recognized_by_name(tmp_path: Path) -> None:
     (tmp_path / "12").mkdir()
     names = ["p2pkv-12-0", "p2pkv-13-0", "p2pkv-13-switch", "p2pkv-13-mine", "p2pkv", "p2pkv-x-1", "other-13-0"]
     assert netns.left_behind(names, tmp_path) == ["p2pkv-13-0", "p2pkv-13-switch"]
 
 
 @pytest.mark.root
-@pytest.mark.skipif(bool(netns.missing()), reason="no network namespaces here")
-def test_a_new_network_removes_what_a_killed_one_left() -> None:
+@pytest.mark.skipif(bool(netns.unavailable_reason()), reason="no network namespaces here")
+def test_new_network_removes_orphaned_namespaces() -> None:
     with subprocess.Popen(["true"]) as dead:
         pass
     left = f"p2pkv-{dead.pid}-0"
@@ -109,7 +110,7 @@ def test_a_new_network_removes_what_a_killed_one_left() -> None:
     assert network.names[0] not in {path.name for path in netns.NAMED.iterdir()}
 
 
-def test_a_command_that_fails_says_what_to_do() -> None:
-    with pytest.raises(P2PKVError, match="a command failed") as failed:
+def test_failed_command_has_a_hint() -> None:
+    with pytest.raises(P2PKVError, match="a network setup command failed") as failed:
         netns.run("false")
     assert "tbf" in failed.value.hint

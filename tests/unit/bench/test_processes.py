@@ -1,4 +1,4 @@
-"""The processes beside the agents, and the command's exit codes."""
+"""Tests for the benchmarks' child processes and the command's exit codes."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import pytest
 from click.testing import CliRunner
 
 from p2pkv.bench import fetch
-from p2pkv.bench.child import Child, environment
-from p2pkv.bench.hosts import Hosts
-from p2pkv.bench.raw_tcp import RawTcp
-from p2pkv.bench.report import Report, at_most, make_report
+from p2pkv.bench.harness.child import Child, environment
+from p2pkv.bench.harness.hosts import Hosts
+from p2pkv.bench.harness.raw_tcp import RawTcp
+from p2pkv.bench.harness.report import Report, at_most, make_report
 from p2pkv.cli.app import command
 from p2pkv.errors import Unavailable
 
@@ -24,19 +24,19 @@ def test_raw_tcp_fills_the_callers_buffers() -> None:
         assert tcp.read(buffers[:1]) > 0
 
 
-def test_a_child_that_ends_is_an_error_and_not_a_hang() -> None:
-    with Child("raw_tcp", "not a number") as child, pytest.raises(Unavailable, match="ended"):
+def test_exited_child_raises_instead_of_hanging() -> None:
+    with Child("harness.raw_tcp", "not a number") as child, pytest.raises(Unavailable, match="exited"):
         child.line()
 
 
-def test_settings_of_this_process_do_not_reach_the_agents(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_p2pkv_variables_are_not_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PKV_STORE_CAPACITY", "1MiB")
     assert "P2PKV_STORE_CAPACITY" not in environment()
     assert environment({"A": "b"})["A"] == "b"
 
 
 @pytest.mark.parametrize(("value", "check", "code"), [(1.0, True, 0), (3.0, True, 1), (3.0, False, 0)])
-def test_the_exit_code_says_that_a_claim_does_not_hold_if_asked(
+def test_check_flag_sets_the_exit_code_for_a_missed_target(
     monkeypatch: pytest.MonkeyPatch, value: float, check: bool, code: int
 ) -> None:
     def run(**_: object) -> Report:

@@ -1,4 +1,4 @@
-"""``p2pkv sim-cache``: what it reads, what it counts, and that nobody beats the optimum."""
+"""Tests for ``p2pkv sim-cache``: trace parsing, hit counting and the optimal policy."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pkv import cli
-from p2pkv.bench import sim_cache as bench
-from p2pkv.bench.trace import Request, read
-from p2pkv.cli.sim_cache import blocks_of, policies_of
+from p2pkv.bench.harness.trace import Request, read
+from p2pkv.bench.sim import cache as bench
+from p2pkv.cli.sim_cache import parse_policies, parse_sizes
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import POLICIES, Key, policy_class
 
 
 def talks(seed: int = 1, requests: int = 800) -> list[Request]:
-    """Talks behind one system prompt that go on at their own pace, or end; and documents that nobody asks for again."""
-    rng, now, chains, asked = random.Random(seed), 0.0, [[0]], list[Request]()
+    """Generate conversations that share a system prompt, mixed with documents that are requested only once."""
+    rng, now, chains, requested = random.Random(seed), 0.0, [[0]], list[Request]()
     for number in range(requests):
         now += rng.expovariate(1.0)
         talk = chains.pop(rng.randrange(max(0, len(chains) - 12), len(chains))) if rng.random() < 0.6 else [0]
         first = 1_000 * (number + 1)
         chain = talk + list(range(first, first + rng.choice([1, 3, 30])))
-        asked.append(Request(now, list(chain)))
+        requested.append(Request(now, list(chain)))
         chains = [*chains, chain]
-    return asked
+    return requested
 
 
 def quiet(_: int) -> None:
@@ -56,7 +56,7 @@ def test_no_policy_beats_the_optimum(name: str, size: int) -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(st.integers(0, 1), min_size=1, max_size=3), min_size=1, max_size=7), st.integers(0, 3))
-def test_the_optimum_is_the_best_of_all_ways_to_evict(paths: list[list[int]], size: int) -> None:
+def test_optimum_matches_exhaustive_search(paths: list[list[int]], size: int) -> None:
     trace = [
         Request(0.0, [int("1" + "".join(map(str, path[: end + 1]))) for end in range(len(path))]) for path in paths
     ]
@@ -87,7 +87,7 @@ def write(path: Path, lines: Sequence[str]) -> Path:
 
 
 @pytest.mark.parametrize("name", ["trace.jsonl", "trace.jsonl.gz"])
-def test_a_trace_is_read_in_the_order_of_its_times(tmp_path: Path, name: str) -> None:
+def test_trace_is_sorted_by_time(tmp_path: Path, name: str) -> None:
     lines = ['{"timestamp": 2000, "input_length": 9, "hash_ids": [1, 2]}', "", '{"timestamp": 500, "hash_ids": ["a"]}']
     lines.append('{"timestamp": 1, "hash_ids": []}')
     assert read(write(tmp_path / name, lines)) == [Request(0.5, [2]), Request(2.0, [0, 1])]
@@ -106,14 +106,14 @@ def test_a_trace_is_read_in_the_order_of_its_times(tmp_path: Path, name: str) ->
         "[1, 2]",
     ],
 )
-def test_a_line_that_is_no_request_is_named(tmp_path: Path, line: str) -> None:
+def test_invalid_trace_line_is_reported(tmp_path: Path, line: str) -> None:
     path = write(tmp_path / "trace.jsonl", ['{"timestamp": 0, "hash_ids": [7, 8]}', line])
     with pytest.raises(InvalidArgument, match="line 2 ") as refused:
         read(path)
     assert refused.value.hint and refused.value.context["path"] == path
 
 
-def test_what_cannot_be_read_is_said(tmp_path: Path) -> None:
+def test_unreadable_trace_is_reported(tmp_path: Path) -> None:
     whole = write(tmp_path / "whole.gz", ['{"timestamp": 0, "hash_ids": [7, 8]}'] * 50).read_bytes()
     (tmp_path / "cut.gz").write_bytes(whole[:-12])
     (tmp_path / "empty").write_bytes(b"")
@@ -123,16 +123,14 @@ def test_what_cannot_be_read_is_said(tmp_path: Path) -> None:
 
 
 def test_sizes_are_shares_or_blocks() -> None:
-    assert blocks_of("10%, 7,0.01%,0.5%,7", 1_000) == [1, 5, 7, 100]
+    assert parse_sizes("10%, 7,0.01%,0.5%,7", 1_000) == [1, 5, 7, 100]
     for wrong in ("", "0", "-1%", "101%", "2000", "nan%", "ten", "5%5", "1,,2"):
         with pytest.raises(InvalidArgument):
-            blocks_of(wrong, 1_000)
+            parse_sizes(wrong, 1_000)
 
 
 @pytest.mark.parametrize("where", [[], ["--store"]])
-def test_the_command_prints_every_size_and_draws_them(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], where: list[str]
-) -> None:
+def test_cli_prints_and_plots_every_size(tmp_path: Path, capsys: pytest.CaptureFixture[str], where: list[str]) -> None:
     lines = [json.dumps({"timestamp": 1e3 * at_s, "hash_ids": chain}) for at_s, chain in talks(requests=300)]
     trace, plot = write(tmp_path / "trace.jsonl.gz", lines), tmp_path / "plot.svg"
     with pytest.raises(SystemExit) as ended:
@@ -141,7 +139,7 @@ def test_the_command_prints_every_size_and_draws_them(
     report = json.loads(capsys.readouterr().out)
     assert report["rows"][0]["blocks"] == 100
     assert all(list(row["hit_percent"]) == [*POLICIES, "optimum", "endless"] for row in report["rows"])
-    assert {claim["id"] for claim in report["claims"]} == {"sim_cache.way", "sim_cache.behind_lru"}
+    assert {target["id"] for target in report["claims"]} == {"sim_cache.way", "sim_cache.behind_lru"}
     assert plot.read_text().count("<polyline") == len(POLICIES) + 2
 
 
@@ -152,8 +150,8 @@ class Lazy(Lru):
         return []
 
 
-def test_a_policy_that_does_not_evict_is_named() -> None:
+def test_policy_that_evicts_nothing_is_reported() -> None:
     with pytest.raises(InvalidArgument, match="Lazy"):
         bench.hits(talks(requests=50), Lazy(5), 5, 0, quiet)
     with pytest.raises(InvalidArgument):
-        policies_of(" , ")
+        parse_policies(" , ")

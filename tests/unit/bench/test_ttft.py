@@ -1,4 +1,4 @@
-"""What the report on times to first token says, of made-up engines."""
+"""Tests for the sampling, targets and plot of ``p2pkv bench ttft``, using fake engines."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from p2pkv.bench import ttft
-from p2pkv.bench.progress import Progress
+from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.ttft_plot import svg
 
 
 @dataclass
-class Asked:
+class TtftPair:
     with_s: float
     without_s: float
     from_peer_tokens: int
@@ -23,7 +23,7 @@ class Asked:
 
 
 class Scene:
-    """Computing takes a millisecond for each token; pulling a bit for each token."""
+    """Fake engines for which prefill takes 1 ms per token and a fetch moves 100 kbit per token."""
 
     def __init__(
         self, *, slower: float = 0.0, slow_from: int = 0, first: float = 0.0, questions: int = 0, right: bool = True
@@ -37,22 +37,22 @@ class Scene:
         self.rates.append(bits_per_s)
         self._changed = True
 
-    def ask(self, tokens: int) -> Asked:
+    def measure_hit(self, tokens: int) -> TtftPair:
         pulled = tokens * 1e5 / self.rates[-1]
         computed = tokens / 1000
         if self._changed and self._first:
             self._changed = False
-            return Asked(computed * self._first, computed, 0, self._right)
+            return TtftPair(computed * self._first, computed, 0, self._right)
         if pulled < computed:
-            return Asked(pulled, computed, tokens, self._right)
+            return TtftPair(pulled, computed, tokens, self._right)
         slower = self._slower if tokens >= self._slow_from else 0.0
-        return Asked(computed * (1.0 + slower), computed, 0, self._right)
+        return TtftPair(computed * (1.0 + slower), computed, 0, self._right)
 
-    def ask_cold(self, tokens: int) -> Asked:
+    def measure_miss(self, tokens: int) -> TtftPair:
         self._asked += self._questions
-        return Asked(tokens / 1000, tokens / 1000, 0)
+        return TtftPair(tokens / 1000, tokens / 1000, 0)
 
-    def questions_to_peers(self) -> int:
+    def peer_requests(self) -> int:
         return self._asked
 
 
@@ -62,21 +62,23 @@ def points_of(scene: Scene, **options: bool) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("slower", [0.2, 0.0, -0.04])
-def test_all_prompts_of_a_speed_near_the_limit_are_asked_more_often_the_quick_ones_too(slower: float) -> None:
+def test_all_points_of_a_speed_near_the_limit_are_resampled(slower: float) -> None:
     for rate in ttft.RATES:
         points = [p for p in points_of(Scene(slower=slower, slow_from=2048)) if p["mbit_s"] == rate / 1e6]
-        near = any(p["ratio"] > ttft.DOUBT for p in points)
+        near = any(p["ratio"] > ttft.RESAMPLE_RATIO for p in points)
         assert near is (rate <= 1e8)
-        more = {tokens: ttft.MORE_LONG.get(tokens, ttft.MORE) if near else 0 for tokens in ttft.TOKENS}
+        more = {
+            tokens: ttft.EXTRA_SAMPLES_LONG.get(tokens, ttft.EXTRA_SAMPLES) if near else 0 for tokens in ttft.TOKENS
+        }
         assert {p["tokens"]: p["repeats"] for p in points} == {t: ttft.REPEATS + more[t] for t in ttft.TOKENS}
 
 
-def test_a_point_that_is_slow_stays_slow_however_often_it_is_asked() -> None:
+def test_resampling_does_not_hide_a_slow_point() -> None:
     report = ttft.run(Scene(slower=0.2), progress=Progress())
-    assert {claim.id for claim in report.claims if not claim.ok} == {"ttft.never_slower"}
+    assert {target.id for target in report.claims if not target.ok} == {"ttft.never_slower"}
 
 
-def test_the_first_prompt_after_each_change_of_the_link_is_shown_by_itself() -> None:
+def test_first_prompt_after_a_link_change_is_reported() -> None:
     scene = Scene(first=3.0)
     points = points_of(scene, quick=True)
     for rate in ttft.RATES_QUICK:
@@ -86,10 +88,10 @@ def test_the_first_prompt_after_each_change_of_the_link_is_shown_by_itself() -> 
 
 
 def claims(scene: Scene) -> dict[str, bool]:
-    return {claim.id: claim.ok for claim in ttft.run(scene, quick=True, progress=Progress()).claims}
+    return {target.id: target.ok for target in ttft.run(scene, quick=True, progress=Progress()).claims}
 
 
-def test_every_point_is_measured_and_its_medians_are_compared() -> None:
+def test_every_point_is_measured_and_medians_are_compared() -> None:
     scene = Scene()
     report = ttft.run(scene, quick=True, progress=Progress())
     assert scene.rates == [*ttft.RATES_QUICK, ttft.RATES_QUICK[0]]
@@ -109,14 +111,20 @@ def test_every_point_is_measured_and_its_medians_are_compared() -> None:
         (Scene(right=False), "ttft.wrong_answers"),
     ],
 )
-def test_a_promise_that_is_broken_shows(scene: Scene, broken: str) -> None:
+def test_missed_target_is_reported(scene: Scene, broken: str) -> None:
     assert [name for name, ok in claims(scene).items() if not ok] == [broken]
 
 
-def test_the_plot_has_a_line_for_each_speed() -> None:
+def test_plot_has_a_line_per_speed() -> None:
     rows = msgspec.to_builtins(ttft.run(Scene(), quick=True, progress=Progress()))["rows"]
     drawn = ElementTree.fromstring(svg(rows))
     lines = [each for each in drawn.iter() if each.tag.endswith("polyline")]
     assert len(lines) == len(ttft.RATES_QUICK)
     texts = [each.text for each in drawn.iter() if each.tag.endswith("text")]
     assert "10 Gb/s" in texts and "10 Mb/s" in texts and "256" in texts
+
+
+def test_chosen_lengths_and_rates_replace_the_default_grid() -> None:
+    report = ttft.run(Scene(), lengths=[1024, 256], rates=[1e8, 1e9], progress=Progress())
+    points = [(row.tokens, row.mbit_s) for row in report.rows if row.mbit_s]
+    assert points == [(256, 1000), (1024, 1000), (256, 100), (1024, 100)]

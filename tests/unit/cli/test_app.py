@@ -1,4 +1,4 @@
-"""The command line: lazy, fast, and errors that say what to do."""
+"""The CLI entry point: lazy imports, help, exit codes and error output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def toy(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """A subcommand ``toy`` whose module is made up here."""
+    """Register a fake subcommand named ``toy``."""
     module = ModuleType("p2pkv.cli.toy")
     monkeypatch.setitem(sys.modules, "p2pkv.cli.toy", module)
     monkeypatch.setitem(COMMANDS, "toy", "A command of this test.")
@@ -138,7 +138,7 @@ def test_a_command_chooses_its_exit_code(toy: ModuleType) -> None:
     assert end.value.code == 7
 
 
-def test_an_unforeseen_error_is_not_swallowed(toy: ModuleType) -> None:
+def test_unexpected_exception_propagates(toy: ModuleType) -> None:
     def fail() -> None:
         raise ZeroDivisionError
 
@@ -147,6 +147,6 @@ def test_an_unforeseen_error_is_not_swallowed(toy: ModuleType) -> None:
         cli.main(["toy"])
 
 
-def test_seeds_of_one_flag_are_separated_by_commas_as_elsewhere() -> None:
+def test_seed_flag_accepts_comma_separated_list() -> None:
     shown = run("agent", "--seed", "a:1,b:2", "--seed", "[::1]:3", "--show-config")
     assert json.loads(shown.stdout)["peer"]["seeds"] == ["a:1", "b:2", "[::1]:3"]

@@ -1,4 +1,4 @@
-"""``p2pkv doctor``: each check on a host that is well and on one that is not, and the report."""
+"""``p2pkv doctor``: each check on a healthy and a faulty host, and the report."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from typing import Literal
 import click
 import pytest
 
-from p2pkv.cli import doctor, endpoint, main
+from p2pkv.cli import endpoint, main
 from p2pkv.cli.checks import host, memory, network, transport
 from p2pkv.cli.checks.base import Check, Group, Status, ok, run_checks, size
-from p2pkv.cli.checks.needed import needed
+from p2pkv.cli.checks.needed import startup_checks
+from p2pkv.cli.ops import doctor
 from p2pkv.config import Config, Store, Transport
 from p2pkv.errors import ConfigError
 from p2pkv.store.memory import HUGETLB_POOL, THP, AvailableMemory
@@ -27,7 +28,7 @@ Fake = Callable[[dict[str, str]], Path]
 
 @pytest.fixture
 def fake(tmp_path: Path) -> Fake:
-    """Another host's ``/proc`` or ``/sys``: makes the named files and returns their root."""
+    """Create a fake ``/proc`` or ``/sys`` with the given files, and return its root."""
 
     def make(files: dict[str, str]) -> Path:
         for name, text in files.items():
@@ -43,19 +44,19 @@ class TestMemory:
     @pytest.mark.parametrize(
         ("capacity", "status"), [("25%", Status.OK), ("8GiB", Status.FAIL), ("1%", Status.WARN), ("64MiB", Status.WARN)]
     )
-    def test_the_arena_is_held_against_available_memory(self, capacity: str, status: Status) -> None:
+    def test_arena_is_compared_with_available_memory(self, capacity: str, status: Status) -> None:
         check = memory.check_arena(Store(capacity=capacity), AvailableMemory(4 * GIB, "MemAvailable"))
         assert check.status is status
         assert bool(check.hint) == (status is not Status.OK)
 
-    def test_memory_that_cannot_be_locked_fails_only_where_locking_is_asked_for(self) -> None:
+    def test_unlockable_memory_fails_only_with_lock_memory(self) -> None:
         no, yes = (lambda _: False), (lambda _: True)
         assert memory.check_memory_lock(Store(), GIB, no).status is Status.WARN
         assert memory.check_memory_lock(Store(lock_memory=True), GIB, no).status is Status.FAIL
         assert memory.check_memory_lock(Store(lock_memory=True), GIB, yes).status is Status.OK
 
     def test_limits_on_memory_are_found_by_trying(self) -> None:
-        """In a process of its own: a limit cannot be raised again."""
+        """Runs in a subprocess, because a lowered hard limit cannot be raised again."""
         program = (
             "import resource as r, sys\n"
             "from p2pkv.cli.checks import memory\n"
@@ -93,7 +94,7 @@ class TestMemory:
         check = memory.check_huge_pages(Store(huge_pages="auto"), GIB, root, lambda: True)
         assert check.status is Status.OK and "MADV_COLLAPSE" in check.value
 
-    def test_memfd_and_shared_memory_are_looked_at_for_real(self, tmp_path: Path) -> None:
+    def test_memfd_and_dev_shm_on_this_host(self, tmp_path: Path) -> None:
         assert memory.check_memfd().status is Status.OK
         assert "free" in memory.check_dev_shm(tmp_path).value
         assert memory.check_dev_shm(tmp_path / "gone").status is Status.WARN
@@ -138,7 +139,7 @@ class TestHost:
         assert "somaxconn" not in check.hint
         assert "tcp_rmem" not in check.hint
 
-    def test_a_namespace_that_shows_no_limits_is_no_reason_to_worry(self, fake: Fake) -> None:
+    def test_namespace_without_sysctls_passes(self, fake: Fake) -> None:
         assert host.check_kernel(fake({})).status is Status.OK
 
 
@@ -152,30 +153,30 @@ class TestNetwork:
             assert network.check_port("127.0.0.1", port, "peer.port", running=True).status is Status.OK
         assert network.check_port("127.0.0.1", 0, "peer.port").status is Status.OK
 
-    def test_what_a_running_agent_has_taken_does_not_fail(self, tmp_path: Path) -> None:
+    def test_resources_of_running_agent_pass(self, tmp_path: Path) -> None:
         config = Config(store=Store(capacity="1000TiB", lock_memory=True, huge_pages="huge"), state_dir=":memory:")
         wanted = {"arena", "memory lock", "huge pages"}
         for running, failed in (("", wanted), (str(tmp_path / "agent.sock"), set())):
-            checks = run_checks(needed(config, running=running))
+            checks = run_checks(startup_checks(config, running=running))
             assert {check.name for check in checks if check.status is Status.FAIL} & wanted == failed
 
-    def test_a_socket_that_another_user_may_not_open_is_an_agents(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_permission_error_counts_as_listening_agent(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def connect(*_: object) -> None:
             raise PermissionError
 
         monkeypatch.setattr(socket.socket, "connect", connect)
-        assert network.agent_answers("agent.sock")
+        assert network.agent_is_listening("agent.sock")
 
     def test_an_address_of_another_host_names_the_setting(self) -> None:
-        check = network.check_port("192.0.2.1", 65_000, "http.port")  # TEST-NET-1, nobody's
+        check = network.check_port("192.0.2.1", 65_000, "http.port")  # TEST-NET-1, never a local address
         assert check.status is Status.FAIL
         assert "http.host" in check.hint
 
-    def test_the_socket_may_lie_in_a_directory_that_is_still_to_be_made(self, tmp_path: Path) -> None:
+    def test_socket_directory_need_not_exist(self, tmp_path: Path) -> None:
         check = network.check_socket(str(tmp_path / "a" / "b" / "agent.sock"))
         assert check.status is Status.OK
 
-    def test_a_place_that_takes_no_sockets_fails_for_root_too(self, tmp_path: Path) -> None:
+    def test_directory_without_socket_support_fails_for_root_too(self, tmp_path: Path) -> None:
         assert network.check_socket("/proc/p2pkv/agent.sock").status is Status.FAIL
         assert network.check_socket(str(tmp_path / "agent.sock")).status is Status.OK
         assert not list(tmp_path.iterdir()), "the attempt left something behind"
@@ -196,10 +197,10 @@ class TestNetwork:
         path = str(tmp_path / "agent.sock")
         with socket.socket(socket.AF_UNIX) as server:
             server.bind(path)
-            assert not network.agent_answers(path)
+            assert not network.agent_is_listening(path)
             server.listen()
-            assert network.agent_answers(path)
-        assert not network.agent_answers(path)
+            assert network.agent_is_listening(path)
+        assert not network.agent_is_listening(path)
         assert "stale" in network.check_socket(path).value
 
 
@@ -214,17 +215,19 @@ class TestTransport:
             (1, Status.WARN, Status.FAIL),
         ],
     )
-    def test_nixl_fails_only_where_it_is_asked_for(
+    def test_missing_nixl_fails_only_if_required(
         self, monkeypatch: pytest.MonkeyPatch, answer: object, auto: Status, wanted: Status
     ) -> None:
-        """None: the process dies; 1: it says something else."""
+        """With None the probe process dies; with 1 it prints unexpected output."""
         says = f"print({json.dumps(answer)!r})" if answer is not None else "import os; os.kill(os.getpid(), 9)"
         monkeypatch.setattr(transport, "NIXL_PROBE", says)
         assert transport.check_nixl(Transport()).status is auto
         assert transport.check_nixl(Transport(kind="nixl")).status is wanted
 
     def test_the_probe_answers_whether_nixl_is_there_or_not(self) -> None:
-        assert set(transport.probe_nixl()) == {"wheel", "error"}
+        answer = transport.probe_nixl()
+        assert set(answer) == {"wheel", "error"}
+        assert "probe process died" not in answer["error"]
 
     def test_rdma_ports_are_read_from_sysfs(self, fake: Fake, tmp_path: Path) -> None:
         assert "no device" in transport.check_rdma(tmp_path).value
@@ -253,7 +256,7 @@ class TestReport:
         for word in ("arena", "not installed", "-> Install it.", "FAIL peer port", "1 ok, 1 warnings, 1 failures"):
             assert word in text
 
-    def test_a_check_that_breaks_is_a_finding_and_the_others_go_on(self) -> None:
+    def test_raising_check_fails_and_others_still_run(self) -> None:
         def broken() -> Check:
             raise ZeroDivisionError("oh")
 
@@ -290,7 +293,7 @@ class TestReport:
         assert bool(end.value.code) == bool(failed)
         assert {"arena", "memfd", "nixl", "python", "peer port"} <= {check["name"] for check in report["checks"]}
 
-    def test_it_judges_this_nodes_configuration(self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def test_doctor_uses_this_nodes_configuration(self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         (tmp_path / "p2pkv.yaml").write_text("http: {port: 7}\npeer: {port: 8}\n")
         monkeypatch.setattr(endpoint, "SYSTEM_FILE", tmp_path / "p2pkv.yaml")
         monkeypatch.delenv("P2PKV_CONFIG", raising=False)

@@ -1,4 +1,4 @@
-"""How ``p2pkv doctor --gpu`` judges measurements that only real hardware produces, and which options it refuses."""
+"""``p2pkv doctor --gpu``: interpretation of simulated hardware measurements, and option validation."""
 
 from __future__ import annotations
 
@@ -72,9 +72,9 @@ def test_eight_ranks_get_the_blocks_of_llama_70b_in_pages_of_their_own():
     ("arguments", "text"),
     [
         ("--peer node", "require --gpu"),
-        ("--gpu --cluster", "exclude each other"),
-        ("--gpu --hold 5 --peer node", "exclude each other"),
-        ("--gpu --devices 0 --host-ranks 1", "exclude each other"),
+        ("--gpu --cluster", "are mutually exclusive"),
+        ("--gpu --hold 5 --peer node", "are mutually exclusive"),
+        ("--gpu --devices 0 --host-ranks 1", "are mutually exclusive"),
         ("--gpu --devices 0,0", "distinct GPU indexes"),
         ("--gpu --devices first", "distinct GPU indexes"),
         ("--gpu --size 0", "--size must be"),

@@ -1,4 +1,4 @@
-"""How commands reach an agent: which one, with which token, and what they make of answers that are no agent's."""
+"""The CLI's HTTP client: agent selection, tokens, TLS, and responses from servers that are not agents."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.agent.tokens import EVICT
+from p2pkv.agent.http.auth import EVICT
 from p2pkv.cli import endpoint, main
 from p2pkv.cli.endpoint import Endpoint
 from p2pkv.config import Http
@@ -20,7 +20,7 @@ MINE = "mine-mine-mine-mine-mine"
 
 
 class Scripted(ThreadingHTTPServer):
-    """Answers everything in the same way, and keeps what it was shown."""
+    """An HTTP server that returns one fixed response and records what requests sent."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -44,7 +44,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scripted]:
-    """This node's, by its settings."""
+    """Start a scripted server and configure it as the local agent."""
     (tmp_path / "tokens").write_text(f"operator alice {MINE}\n")
     with Scripted() as server:
         (tmp_path / "p2pkv.yaml").write_text(f"http: {{port: {server.server_port}, tokens: {tmp_path}/tokens}}\n")
@@ -56,7 +56,7 @@ def agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scripted]
         server.shutdown()
 
 
-def test_only_this_nodes_agent_is_shown_the_nodes_token(agent: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_file_is_used_only_for_local_agent(agent: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
     Endpoint("").post("/v1/evict", {}, EVICT)
     other = Endpoint(f"127.0.0.1:{agent.server_port}")
     other.post("/v1/evict", {}, EVICT)
@@ -66,26 +66,26 @@ def test_only_this_nodes_agent_is_shown_the_nodes_token(agent: Scripted, monkeyp
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n<html>", b"SSH-2.0-OpenSSH\r\n", b""])
-def test_who_is_no_agent_is_named_as_that(agent: Scripted, answer: bytes) -> None:
+def test_non_agent_server_is_reported_as_unreachable(agent: Scripted, answer: bytes) -> None:
     agent.answer = answer
-    with pytest.raises(AgentUnavailable, match="no agent answers"):
+    with pytest.raises(AgentUnavailable, match="the agent is unreachable"):
         Endpoint("").get("/v1/cell")
 
 
-def test_an_answer_that_lacks_something_is_no_agents(agent: Scripted, capsys: pytest.CaptureFixture[str]) -> None:
+def test_response_with_missing_field_is_rejected(agent: Scripted, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["status"])
-    assert "not what an agent answers" in capsys.readouterr().err
+    assert "unexpected response from the agent" in capsys.readouterr().err
 
 
-def test_an_agent_that_has_too_much_to_do_may_be_asked_again(agent: Scripted) -> None:
+def test_http_503_raises_busy(agent: Scripted) -> None:
     agent.answer = b'HTTP/1.1 503 Busy\r\n\r\n{"error": "more is asked than is worked on", "hint": "later"}'
     with pytest.raises(Busy, match="more is asked"):
         Endpoint("").get("/v1/cell")
 
 
 @pytest.mark.parametrize("command", ["lookup", "explain"])
-def test_questions_go_to_this_nodes_agent_and_its_notes_are_printed(
+def test_queries_use_local_agent_and_print_notes(
     agent: Scripted, command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -93,7 +93,7 @@ def test_questions_go_to_this_nodes_agent_and_its_notes_are_printed(
     assert (ended.value.code, *capsys.readouterr()) == (0, "{}\n", "note: one is left out\n")
 
 
-def test_this_nodes_agent_need_not_prove_its_name_nor_the_command_who_it_is(tmp_path: Path) -> None:
+def test_local_agent_tls_needs_no_hostname_or_client_certificate(tmp_path: Path) -> None:
     certificate, key = Authority(tmp_path, "authority").issue("node1.example")
     Path(key).unlink()
     http = Http(host="10.0.0.5", tls_certificate=certificate, tls_key=key)

@@ -1,4 +1,4 @@
-"""What doctor, and a starting agent, say of the HTTP endpoint's tokens and certificates."""
+"""Startup and doctor checks of the HTTP endpoint's tokens and certificates."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def tokens(tmp_path: Path) -> str:
     return str(tmp_path / "tokens")
 
 
-def test_tokens_that_others_can_read_or_hear_are_a_warning(tokens: str, tmp_path: Path) -> None:
+def test_readable_or_unencrypted_tokens_warn(tokens: str, tmp_path: Path) -> None:
     assert check_http(Http()).status is Status.OK
     assert check_http(Http(tokens=tokens)).status is Status.OK
     heard = check_http(Http(tokens=tokens, host="0.0.0.0"))
@@ -34,12 +34,12 @@ def test_tokens_that_others_can_read_or_hear_are_a_warning(tokens: str, tmp_path
     assert "chmod o=,g-w" in check_http(sealed).hint
 
 
-def test_what_is_not_good_keeps_an_agent_from_starting(tokens: str, tmp_path: Path) -> None:
+def test_invalid_http_settings_prevent_startup(tokens: str, tmp_path: Path) -> None:
     Path(tokens).write_text(LINE + "operator bob\n")
     with pytest.raises(ConfigError, match="line=2"):
         check_http(Http(tokens=tokens))
     with pytest.raises(ConfigError, match="certificates"):
         check_http(Http(tls_certificate=tokens, tls_key=tokens))
     for half in ({"http.tls_key": "k"}, {"http.tls_authority": "a"}):
-        with pytest.raises(ConfigError, match="go together"):
+        with pytest.raises(ConfigError, match="must be set together"):
             load(environ={}, overrides=half.items())

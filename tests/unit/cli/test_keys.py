@@ -1,4 +1,4 @@
-"""``p2pkv keys``: a key file is made once, and rotated in three steps; nothing ever shows a secret."""
+"""``p2pkv keys``: key generation and three-step rotation, without ever printing a secret."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def keys(capsys: pytest.CaptureFixture[str], *arguments: Any, code: int = 0) -> 
     return answer
 
 
-def test_a_rotation_from_its_beginning_to_its_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_full_rotation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "keys"
     first = keys(capsys, "generate", "--file", path)["in_use"]
     assert path.stat().st_mode & 0o777 == 0o600
@@ -33,41 +33,39 @@ def test_a_rotation_from_its_beginning_to_its_end(tmp_path: Path, capsys: pytest
     assert keys(capsys, "list", "--file", path) == {"in_use": second, "installed": [second]}
 
 
-def test_a_key_goes_from_one_file_to_another(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_install_imports_key_from_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, other = tmp_path / "one", tmp_path / "other"
     first = keys(capsys, "generate", "--file", one)["in_use"]
     keys(capsys, "generate", "--file", other)
     assert first in keys(capsys, "install", "--file", other, "--from", one)["installed"]
 
 
-def test_a_new_key_goes_to_the_other_nodes_before_it_is_used(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_new_key_is_distributed_before_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, other = tmp_path / "one", tmp_path / "other"
     first = keys(capsys, "generate", "--file", one)["in_use"]
     other.write_bytes(one.read_bytes())
     both = keys(capsys, "install", "--file", one)["installed"]
     assert keys(capsys, "install", "--file", other, "--from", one) == {"in_use": first, "installed": both}
-    assert keys(capsys, "install", "--file", other, "--from", one)["installed"] == both  # once more does no harm
+    assert keys(capsys, "install", "--file", other, "--from", one)["installed"] == both  # idempotent
     for path in (one, other):
         assert keys(capsys, "use", "--file", path)["in_use"] == both[1]
 
 
-def test_making_a_key_says_that_others_need_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_install_reminds_to_distribute_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     keys(capsys, "generate", "--file", tmp_path / "keys")
     with pytest.raises(SystemExit):
         main(["keys", "install", "--file", str(tmp_path / "keys")])
     assert "install --from" in capsys.readouterr().err
 
 
-def test_the_key_in_use_can_be_had_by_itself(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_in_use_prints_only_active_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first = keys(capsys, "generate", "--file", tmp_path / "keys")["in_use"]
     with pytest.raises(SystemExit):
         main(["keys", "list", "--in-use", "--file", str(tmp_path / "keys")])
     assert capsys.readouterr().out == f"{first}\n"
 
 
-def test_what_cannot_be_is_refused_with_a_hint(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_operations_fail_with_hint(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "keys"
     only = keys(capsys, "generate", "--file", path)["in_use"]
     for arguments in (

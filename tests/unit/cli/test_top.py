@@ -1,10 +1,10 @@
-"""One look of ``p2pkv top``: the busiest nodes fit on the screen, whatever nodes are called."""
+"""Rendering of a ``p2pkv top`` snapshot: ordering, screen height and escaping of node names."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from p2pkv.cli.top import look
+from p2pkv.cli.ops.top import render
 
 
 def node(number: int, **changes: Any) -> dict[str, Any]:
@@ -24,16 +24,21 @@ def cell(nodes: list[dict[str, Any]], flows: list[tuple[int, int, float]]) -> di
     return {"cell": "c", "nodes": nodes, "flows": rows, "flowing_bytes_per_s": sum(rate for _, _, rate in flows)}
 
 
-def test_a_look_fits_the_screen_and_begins_with_the_busiest() -> None:
-    lines = look(cell([node(n) for n in range(200)], [(150, 151, 2e9), (7, 8, 1e6)]), 24)
+def test_snapshot_fits_screen_and_lists_busiest_first() -> None:
+    lines = render(cell([node(n) for n in range(200)], [(150, 151, 2e9), (7, 8, 1e6)]), 24)
     assert len(lines) <= 24
-    assert "200 of 200 nodes, 2.0 GB/s" in lines[0]
+    assert "200 of 200 nodes, throughput 2.0 GB/s" in lines[0]
     assert lines[3].startswith("10.0.0.15") and "50 %" in lines[3] and "2.0 GB/s" in lines[3]
     assert "10.0.0.151:7841 000000 <- 10.0.0.150:7841 000000  2.0 GB/s" in lines
-    assert any("more that are less busy" in line for line in lines)
+    assert any("more nodes" in line for line in lines)
 
 
-def test_names_of_others_cannot_write_to_the_terminal() -> None:
-    lines = look(cell([node(0), node(1, address="\x1b[2J\n", vitals=None, state="unreachable")], []), 24)
+def test_node_names_cannot_inject_escape_codes() -> None:
+    lines = render(cell([node(0), node(1, address="\x1b[2J\n", vitals=None, state="unreachable")], []), 24)
     assert all(line.isprintable() for line in lines)
     assert "1 of 2 nodes" in lines[0]
+
+
+def test_routers_are_marked() -> None:
+    lines = render(cell([node(0), node(1, vitals=None, router=True)], []), 24)
+    assert ["router" in line for line in lines if line.startswith("10.0.0.")] == [False, True]

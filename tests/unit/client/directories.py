@@ -1,4 +1,4 @@
-"""An arena with its directory, and an agent that gives both out and says nothing more."""
+"""Test doubles: an arena with a directory, and an agent that shares both but never responds to requests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Held:
             self.store.commit(place, bytes(16), 0.0)
 
     def reader(self) -> _native.DirectoryReader:
-        """The directory as an engine reads it."""
+        """Return a directory reader like an engine's."""
         mapped = []
         for descriptor, writable in zip(self.files.descriptors(), (False, True), strict=True):
             mapped.append(_native.Mapping(descriptor, os.fstat(descriptor).st_size, writable))
@@ -47,9 +47,9 @@ class Held:
 
 
 class Silent:
-    """Listens at ``path``, introduces itself to whoever comes, and answers nothing else.
+    """A fake agent at ``path`` that completes the handshake and ignores all requests.
 
-    Up to protocol 4 an agent passes a second socket, behind the arena's descriptor.
+    Up to protocol 4, an agent passes a second socket after the arena's descriptor.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Silent:
             second = [theirs.fileno()] if self._protocol < 5 else []
             self.second_sockets.append(ours)
             ready = CODEC.encode(Ready(self._protocol, 1, 1, arena_bytes, 10_000), 1)
-            with theirs, contextlib.suppress(OSError):  # who connected may have gone again
+            with theirs, contextlib.suppress(OSError):  # the client may have disconnected
                 socket.send_fds(peer, [ready], [arena_fd, *second, *directory])
 
     def close(self) -> None:

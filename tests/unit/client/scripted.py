@@ -29,14 +29,14 @@ def content(slot: int) -> bytes:
 
 
 def got(*slots: int, lease: int = 1, ttl_ms: int = 60_000, first: int = 0, more: bool = False) -> Got:
-    """Keys from ``first`` on lie in these slots."""
+    """Build a GOT response that places the keys from index ``first`` in the given slots."""
     indices = list(range(first, first + len(slots)))
     extents = [Extent(slot * BLOCK, BLOCK) for slot in slots]
     return Got(lease, ttl_ms, indices, bytes(len(slots)), bytes(len(slots)), extents, more)
 
 
 class Introduced(Connection):
-    """A connection behind its introduction."""
+    """A connection whose handshake is already complete."""
 
     def __init__(self, sock: socket.socket, arena: Any, directory: _native.DirectoryReader | None) -> None:
         self.arena = memoryview(arena)
@@ -45,7 +45,7 @@ class Introduced(Connection):
 
 
 class Agent:
-    """Slot ``i`` of its arena is ``content(i)``. It stands in for the client's link, too."""
+    """A scripted agent whose arena slot ``i`` holds ``content(i)``. It also stands in for the client's link."""
 
     deadline_ms = int(LONG_S * 1000)
 
@@ -72,13 +72,13 @@ class Agent:
     def ask(
         self, count: int = 1, seconds: float = LONG_S, keys: list[bytes] | None = None
     ) -> tuple[Future[list[Status]], list[bytearray]]:
-        """A get in a thread of its own."""
+        """Start a get in a background thread."""
         keys = [KEY] * count if keys is None else keys
         out = [bytearray(self.cache.layout.block_bytes) for _ in keys]
         return self.threads.submit(self.cache.get_statuses, keys, out, int(seconds * 1000)), out
 
     def hear(self) -> tuple[int, msgspec.Struct]:
-        """The next thing that the engine says."""
+        """Return the next message from the client."""
         while not self._heard:
             data = self.sock.recv(1 << 16)
             assert data, "the engine has gone"
@@ -87,7 +87,7 @@ class Agent:
         return frame.request_id, CODEC.decode(frame)
 
     def asked(self) -> tuple[int, Get]:
-        """The next GET."""
+        """Return the next GET request."""
         request_id, get = self.hear()
         while isinstance(get, ReleaseLease):
             request_id, get = self.hear()

@@ -1,4 +1,4 @@
-"""A client that is used before a fork() and on both sides of it."""
+"""Using a client in both the parent and the child after fork()."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def agent() -> Iterator[AgentProcess]:
 
 @contextlib.contextmanager
 def child(work: Callable[[], bool]) -> Iterator[None]:
-    """A child of this process that does something meanwhile, and says whether it went well."""
+    """Run a function in a forked child, and check that it succeeded."""
     process = os.fork()
     if process == 0:
         good = False
         try:
             good = work()
         finally:
-            os._exit(0 if good else 1)  # without what pytest does at the end
+            os._exit(0 if good else 1)  # skip pytest's teardown
     try:
         yield
     finally:
@@ -47,7 +47,7 @@ def child(work: Callable[[], bool]) -> Iterator[None]:
 
 
 def put_and_read(cache: Cache, who: int, for_s: float = 1.0) -> bool:
-    """Whether every block that is said to be stored is what was put; each is of one byte, repeated."""
+    """Return whether every stored block reads back correctly. Each block repeats a single byte."""
     stored = []
     until = time.monotonic() + for_s
     while time.monotonic() < until:
@@ -59,7 +59,7 @@ def put_and_read(cache: Cache, who: int, for_s: float = 1.0) -> bool:
     return all(cache.get_into([key], [out]) == [True] and out == bytes([who]) * BLOCK for key in stored[-300:])
 
 
-def test_parent_and_child_get_their_own_answers_and_keep_their_own_bytes(agent: AgentProcess) -> None:
+def test_parent_and_child_do_not_mix_responses_or_data(agent: AgentProcess) -> None:
     with AgentClient(agent.socket) as client:
         cache = client.open(LAYOUT)
         assert cache.put(new_keys(1), [bytes(BLOCK)]) == [True]
@@ -67,7 +67,7 @@ def test_parent_and_child_get_their_own_answers_and_keep_their_own_bytes(agent: 
             assert put_and_read(cache, 1)
 
 
-def test_a_child_works_although_other_threads_were_in_the_middle_of_calls(agent: AgentProcess) -> None:
+def test_child_works_after_fork_during_concurrent_calls(agent: AgentProcess) -> None:
     with AgentClient(agent.socket) as client:
         cache = client.open(LAYOUT)
         stop = threading.Event()
@@ -90,7 +90,7 @@ def test_a_child_works_although_other_threads_were_in_the_middle_of_calls(agent:
                 thread.join()
 
 
-def test_a_region_works_in_the_child_and_the_parents_jobs_are_the_parents(agent: AgentProcess) -> None:
+def test_child_inherits_regions_but_not_jobs(agent: AgentProcess) -> None:
     with AgentClient(agent.socket) as client:
         cache = client.open(LAYOUT)
         fd = os.memfd_create("test-engine")
@@ -123,8 +123,8 @@ def attached(agent: AgentProcess) -> int:
     return len(json.loads(agent.http("/v1/nodes")[1])["self"]["engines"])
 
 
-def test_a_child_that_never_uses_the_client_keeps_nothing_of_the_agents(agent: AgentProcess) -> None:
-    """Neither the parent's connection, once the parent has left, nor the arena's memory, once the agent has."""
+def test_idle_child_retains_no_agent_resources(agent: AgentProcess) -> None:
+    """The child keeps neither the parent's connection open nor an exited agent's arena mapped."""
     eventually(lambda: attached(agent) == 0, why="the agent sees the clients of earlier tests go")
 
     def mappings() -> set[str]:

@@ -1,4 +1,4 @@
-"""Gets of blocks that the arena's directory does not show: what is said, what counts, and how they wait."""
+"""Gets that go through the agent: requests, response validation and waiting."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import select
 import signal
 import socket
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -43,10 +42,10 @@ def agent() -> Iterator[Agent]:
     made.close()
 
 
-# --- what is said
+# --- requests and responses
 
 
-def test_a_get_names_its_keys_and_how_long_it_waits(agent: Agent) -> None:
+def test_get_sends_keys_and_deadline(agent: Agent) -> None:
     keys = [bytes([n]) * (8 + n) for n in range(20)]
     asked, out = agent.ask(keys=keys)
     request_id, heard = agent.asked()
@@ -58,7 +57,7 @@ def test_a_get_names_its_keys_and_how_long_it_waits(agent: Agent) -> None:
     assert out == [content(slot) for slot in range(20)]
 
 
-def test_blocks_come_in_parts_and_each_lease_is_given_back(agent: Agent) -> None:
+def test_multipart_response_releases_each_lease(agent: Agent) -> None:
     asked, out = agent.ask(3)
     request_id, _ = agent.asked()
     agent.say(request_id, got(7, 8, lease=3, more=True))
@@ -69,7 +68,7 @@ def test_blocks_come_in_parts_and_each_lease_is_given_back(agent: Agent) -> None
     assert out == [content(7), content(8), content(9)]
 
 
-def test_an_answer_may_come_byte_by_byte(agent: Agent) -> None:
+def test_response_may_arrive_byte_by_byte(agent: Agent) -> None:
     asked, out = agent.ask()
     request_id, _ = agent.asked()
     for byte in CODEC.encode(got(1), request_id):
@@ -78,7 +77,7 @@ def test_an_answer_may_come_byte_by_byte(agent: Agent) -> None:
     assert out == [content(1)]
 
 
-def test_the_largest_lawful_answer_is_read(agent: Agent) -> None:
+def test_largest_valid_response_is_read(agent: Agent) -> None:
     asked, _ = agent.ask(GET_KEYS)
     request_id, _ = agent.asked()
     missed = bytes([Status.MISS]) * GET_KEYS
@@ -87,8 +86,8 @@ def test_the_largest_lawful_answer_is_read(agent: Agent) -> None:
     assert asked.result() == [Status.MISS] * GET_KEYS
 
 
-def test_many_threads_get_their_own_blocks_whatever_the_order(agent: Agent) -> None:
-    """Who reads the socket hands over what is not its own, and passes the reading on."""
+def test_concurrent_gets_receive_their_own_blocks(agent: Agent) -> None:
+    """The leader thread dispatches other threads' responses and then hands over leadership."""
     rounds, engines = 60, 8
 
     def engine(number: int) -> None:
@@ -120,7 +119,7 @@ def local() -> Iterator[tuple[Agent, Held]]:
     held.files.close()
 
 
-def test_what_the_directory_shows_is_copied_without_a_message(local: tuple[Agent, Held]) -> None:
+def test_directory_hits_send_no_request(local: tuple[Agent, Held]) -> None:
     agent, held = local
     out = [bytearray(4096) for _ in held.keys]
     assert agent.cache.get_into(held.keys, out) == [True] * 4
@@ -129,7 +128,7 @@ def test_what_the_directory_shows_is_copied_without_a_message(local: tuple[Agent
     assert agent.hears_nothing()
 
 
-def test_only_what_the_directory_does_not_show_is_asked_for(local: tuple[Agent, Held]) -> None:
+def test_only_directory_misses_are_requested(local: tuple[Agent, Held]) -> None:
     agent, held = local
     new = [b"n" * 16, b"o" * 16]
     keys = [held.keys[0], new[0], held.keys[1], new[1]]
@@ -143,7 +142,7 @@ def test_only_what_the_directory_does_not_show_is_asked_for(local: tuple[Agent, 
     assert [out[0], out[2], out[3]] == [held.keys[0] * 256, held.keys[1] * 256, arena[8192:12288]]
 
 
-def test_a_directory_does_not_make_wrong_arguments_good(local: tuple[Agent, Held]) -> None:
+def test_arguments_are_validated_with_directory(local: tuple[Agent, Held]) -> None:
     agent, held = local
     keys, good = held.keys[:1], [bytearray(4096)]
     wrong: list[tuple[object, object]] = [
@@ -164,22 +163,22 @@ def test_a_directory_does_not_make_wrong_arguments_good(local: tuple[Agent, Held
     assert agent.hears_nothing()
 
 
-# --- what does not count
+# --- invalid and late responses
 
 
-def test_a_lease_that_had_run_out_makes_its_blocks_late(agent: Agent) -> None:
+def test_expired_lease_gives_timeout(agent: Agent) -> None:
     asked, _ = agent.ask(2)
     request_id, _ = agent.asked()
     agent.say(request_id, got(1, lease=5, more=True), got(2, lease=6, ttl_ms=0, first=1))
     assert asked.result() == [Status.OK, Status.TIMEOUT]
 
 
-def test_an_answer_that_comes_too_late_is_given_back(agent: Agent) -> None:
+def test_late_response_lease_is_released(agent: Agent) -> None:
     late, out = agent.ask(seconds=0.02)
     request_id, _ = agent.asked()
     assert late.result() == [Status.TIMEOUT]
     agent.say(request_id, got(3, lease=77))
-    other, _ = agent.ask()  # somebody has to read the socket
+    other, _ = agent.ask()  # some thread has to read the socket
     other_id, _ = agent.asked()
     assert agent.hear() == (0, ReleaseLease(77))
     assert other_id != request_id and out == [bytes(BLOCK)]
@@ -187,7 +186,7 @@ def test_an_answer_that_comes_too_late_is_given_back(agent: Agent) -> None:
     assert other.result() == [Status.OK]
 
 
-def test_an_arena_that_was_cut_off_is_a_loss_and_not_the_end() -> None:
+def test_truncated_arena_gives_lost_without_crash() -> None:
     fd = os.memfd_create("arena")
     os.ftruncate(fd, 4 * 4096)
     agent = Agent(LAYOUT.replace(block_bytes=4096), _native.Mapping(fd, 4 * 4096, True))
@@ -209,18 +208,19 @@ HERE, OK = Extent(0, BLOCK), bytes([Status.OK])
         (Got(1, 9999, [0], b"", b"", [HERE], False), "differ in length"),
         (Got(1, 9999, [0], OK, b"", [], False), "differ in length"),
         (Got(1, 9999, [], OK, b"", [HERE], False), "differ in length"),
-        (Got(1, 9999, [1], OK, b"", [HERE], False), "nobody asked for"),
-        (Got(1, 9999, [0], bytes([max(Status) + 1]), b"", [HERE], False), "nobody asked for"),
-        (Got(1, 9999, [0], OK, b"", [Extent(0, BLOCK - 1)], False), "where it cannot be"),
-        (Got(1, 9999, [0], OK, b"", [Extent((SLOTS - 1) * BLOCK + 1, BLOCK)], False), "where it cannot be"),
-        (Got(1, 9999, [0], OK, b"", [Extent(MASK64, BLOCK)], False), "where it cannot be"),
-        (Got(0, 9999, [0], OK, b"", [HERE], False), "does not hold it"),
-        (Ok(), "unexpected answer to GET"),
+        (Got(1, 9999, [1], OK, b"", [HERE], False), "invalid block index or status"),
+        (Got(1, 9999, [0], bytes([max(Status) + 1]), b"", [HERE], False), "invalid block index or status"),
+        (Got(1, 9999, [0], OK, b"", [Extent(0, BLOCK - 1)], False), "wrong size or outside the arena"),
+        (
+            Got(1, 9999, [0], OK, b"", [Extent((SLOTS - 1) * BLOCK + 1, BLOCK)], False),
+            "wrong size or outside the arena",
+        ),
+        (Got(1, 9999, [0], OK, b"", [Extent(MASK64, BLOCK)], False), "wrong size or outside the arena"),
+        (Got(0, 9999, [0], OK, b"", [HERE], False), "without a lease"),
+        (Ok(), "unexpected response to GET"),
     ],
 )
-def test_an_answer_that_makes_no_sense_is_a_miss_and_breaks_the_connection(
-    agent: Agent, lie: msgspec.Struct, complaint: str
-) -> None:
+def test_malformed_response_is_miss_and_breaks_connection(agent: Agent, lie: msgspec.Struct, complaint: str) -> None:
     asked, out = agent.ask()
     request_id, _ = agent.asked()
     agent.say(request_id, lie)
@@ -248,7 +248,7 @@ spoilt = st.tuples(st.integers(0, 6), json_like).map(
 
 @settings(max_examples=300, deadline=None)
 @given(body=spoilt | st.binary(max_size=200), number=st.sampled_from([EngineType.GOT, EngineType.ERROR, 200]))
-def test_whatever_the_agent_says_a_block_is_the_blocks_bytes_or_a_miss(body: bytes, number: int) -> None:
+def test_any_response_gives_correct_block_or_miss(body: bytes, number: int) -> None:
     agent = Agent()
     asked, [out] = agent.ask()
     request_id, _ = agent.asked()
@@ -259,15 +259,15 @@ def test_whatever_the_agent_says_a_block_is_the_blocks_bytes_or_a_miss(body: byt
         [status] = asked.result()
         slots = [content(slot) for slot in range(SLOTS)]
         assert status != Status.OK or bytes(out) in slots or any(out in a + b for a, b in itertools.pairwise(slots))
-    except InvalidArgument:  # an ERROR may say so
+    except InvalidArgument:  # an ERROR response may raise this
         assert number == EngineType.ERROR
     agent.close()
 
 
-# --- how it waits
+# --- waiting
 
 
-def test_a_busy_agent_is_a_miss_and_what_came_before_counts(agent: Agent) -> None:
+def test_busy_agent_is_miss_but_earlier_parts_count(agent: Agent) -> None:
     asked, out = agent.ask(2)
     request_id, _ = agent.asked()
     agent.say(request_id, got(1, more=True), EngineError("busy", "too much", []))
@@ -275,7 +275,7 @@ def test_a_busy_agent_is_a_miss_and_what_came_before_counts(agent: Agent) -> Non
     assert agent.live.broken is None
 
 
-def test_a_callers_own_fault_is_an_error(agent: Agent) -> None:
+def test_invalid_request_raises(agent: Agent) -> None:
     asked, _ = agent.ask()
     request_id, _ = agent.asked()
     agent.say(request_id, EngineError("invalid", "the namespace has not been opened", []))
@@ -283,7 +283,7 @@ def test_a_callers_own_fault_is_an_error(agent: Agent) -> None:
         asked.result()
 
 
-def test_whoever_waits_hears_that_the_agent_has_gone(agent: Agent) -> None:
+def test_disconnect_wakes_waiters(agent: Agent) -> None:
     asked = [agent.ask(2)[0] for _ in range(5)]
     ids = [agent.asked()[0] for _ in asked]
     agent.say(ids[0], got(1, more=True))
@@ -293,7 +293,7 @@ def test_whoever_waits_hears_that_the_agent_has_gone(agent: Agent) -> None:
     assert agent.ask()[0].result() == [Status.LOST]
 
 
-def test_closing_wakes_whoever_waits(agent: Agent) -> None:
+def test_close_wakes_waiters(agent: Agent) -> None:
     asked = [agent.ask()[0] for _ in range(3)]
     for _ in asked:
         agent.asked()
@@ -301,7 +301,7 @@ def test_closing_wakes_whoever_waits(agent: Agent) -> None:
     assert [each.result() for each in asked] == [[Status.LOST]] * 3
 
 
-def test_so_many_may_be_unanswered_and_no_more(agent: Agent) -> None:
+def test_in_flight_requests_are_bounded(agent: Agent) -> None:
     asked = [agent.ask()[0] for _ in range(IN_FLIGHT_MAX)]
     ids = [agent.asked()[0] for _ in asked]
     assert agent.cache.get_statuses([KEY], [bytearray(BLOCK)]) == [Status.LOST]
@@ -311,10 +311,10 @@ def test_so_many_may_be_unanswered_and_no_more(agent: Agent) -> None:
 
 
 LARGE = [bytes(64)] * GET_KEYS
-"""A get of these is 264 KiB: more than the socket takes."""
+"""Keys for a 264 KiB GET request, which exceeds the socket buffer."""
 
 
-def test_a_long_get_is_asked_in_parts_until_its_deadline(agent: Agent) -> None:
+def test_long_get_is_batched_until_deadline(agent: Agent) -> None:
     asked, _ = agent.ask(GET_KEYS + 1)
     for count in GET_KEYS, 1:
         request_id, get = agent.asked()
@@ -325,8 +325,8 @@ def test_a_long_get_is_asked_in_parts_until_its_deadline(agent: Agent) -> None:
     assert set(agent.ask(keys=3 * LARGE, seconds=0.01)[0].result()) == {Status.TIMEOUT}
 
 
-def test_a_get_that_the_agent_has_read_by_half_is_finished_later(agent: Agent) -> None:
-    """To break the connection would end loads that the agent still works on."""
+def test_partially_sent_get_is_completed_later(agent: Agent) -> None:
+    """Breaking the connection would fail loads that the agent is still running."""
     assert set(agent.ask(keys=LARGE, seconds=0.01)[0].result()) == {Status.TIMEOUT}
     waiting, _ = agent.ask()
     assert agent.asked()[1].keys == LARGE
@@ -336,12 +336,11 @@ def test_a_get_that_the_agent_has_read_by_half_is_finished_later(agent: Agent) -
     assert waiting.result() == [Status.OK]
 
 
-def test_whoever_waits_for_another_one_to_send_keeps_its_own_deadline(agent: Agent) -> None:
+def test_waiting_for_another_sender_honors_deadline(agent: Agent) -> None:
     sending, _ = agent.ask(keys=LARGE)
     assert select.select([agent.sock], [], [], LONG_S)[0]
-    began = time.monotonic()
     assert agent.cache.get_into([KEY], [bytearray(BLOCK)], 100) == [False]
-    assert time.monotonic() - began < LONG_S / 3
+    assert not sending.done(), "it waited for the other call"
     agent.live.close("enough")
     assert set(sending.result()) == {Status.LOST}
 
@@ -352,13 +351,13 @@ class Stop(Exception):
 
 @contextlib.contextmanager
 def signals() -> Iterator[None]:
-    """This thread gets signals all the time, whose handler raises Stop in what is done here."""
+    """Send this thread a stream of signals whose handler raises Stop inside the code under test."""
     inside, over = threading.Event(), threading.Event()
     here = threading.get_ident()
 
     def stop(_: int, frame: FrameType | None) -> None:
         outer = frame
-        while outer is not None:  # what these raise is ignored
+        while outer is not None:  # exceptions in these frames would be ignored
             if outer.f_code.co_name == "__del__" or outer.f_code.co_filename == weakref.__file__:
                 return
             outer = outer.f_back

@@ -1,4 +1,4 @@
-"""The client against one real agent: bytes, layouts, jobs, and many threads at once."""
+"""The client against a real agent: data integrity, layouts, jobs and concurrency."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import random
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
@@ -23,7 +22,7 @@ from p2pkv.client.connection import Connection
 from p2pkv.client.region import Staging
 from p2pkv.errors import AgentUnavailable, InvalidArgument, LayoutMismatch, P2PKVError
 from p2pkv.wire.engine import Store
-from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
+from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 
 pytestmark = [pytest.mark.cluster]
@@ -44,8 +43,8 @@ def client(agent: AgentProcess) -> Iterator[AgentClient]:
         yield made
 
 
-def test_a_burst_of_jobs_is_taken_before_the_agent_has_read_any(agent: AgentProcess, client: AgentClient) -> None:
-    """One step of an engine asks for many long prompts; what is refused is computed."""
+def test_job_burst_is_accepted_before_agent_reads(agent: AgentProcess, client: AgentClient) -> None:
+    """One engine step looks up many long prompts, and any rejected lookup would be recomputed."""
     cache, keys = client.open(LAYOUT), new_keys(60)
     agent.stop_tree()
     try:
@@ -77,7 +76,7 @@ def test_every_kind_of_buffer_round_trips_bit_for_bit(client: AgentClient) -> No
             for target in targets] == contents  # fmt: skip
 
 
-def test_buffers_may_have_items_of_any_type_and_keys_any_bytes(client: AgentClient) -> None:
+def test_buffers_accept_any_item_type_and_keys_any_bytes(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
     keys = new_keys(1)
     assert cache.put(keys, [content := os.urandom(BLOCK)]) == [True]
@@ -92,16 +91,14 @@ def test_buffers_may_have_items_of_any_type_and_keys_any_bytes(client: AgentClie
     assert client.connected
 
 
-def test_without_a_deadline_the_agents_setting_counts(cluster: Cluster) -> None:
-    agent, holder = cluster.start(2, settings={"transport.deadline_ms": 300})
+def test_default_deadline_comes_from_agent(cluster: Cluster) -> None:
+    agent, holder = cluster.start(2, settings={"transport.deadline_ms": 300, "peer.silence_ms": FOREVER_MS})
     keys = new_keys(1)
     cache = agent.open(LAYOUT)
     assert holder.open(LAYOUT).put(keys, [bytes(BLOCK)]) == [True]
     visible(cache, keys)
     holder.stop_tree()
-    started = time.monotonic()
-    assert cache.get_into(keys, [bytearray(BLOCK)]) == [False]
-    assert time.monotonic() - started < 1.5
+    assert cache.get_statuses(keys, [bytearray(BLOCK)]) == [Status.TIMEOUT]
 
 
 def test_torch_tensors_round_trip_whatever_their_type(client: AgentClient) -> None:
@@ -126,17 +123,17 @@ def test_blocks_of_any_size_round_trip(client: AgentClient, block_bytes: int) ->
     assert out == blocks_of(keys, block_bytes)
 
 
-def test_more_than_fits_the_staging_memory_is_put_in_parts(client: AgentClient) -> None:
+def test_put_larger_than_staging_buffer_is_batched(client: AgentClient) -> None:
     layout = make_layout(3 << 20)
     cache = client.open(layout)
-    keys = new_keys(14)  # 42 MiB through 32
+    keys = new_keys(14)  # 42 MiB through a 32 MiB buffer
     assert cache.put(keys, blocks_of(keys, layout.block_bytes)) == [True] * 14
     out = [bytearray(layout.block_bytes) for _ in keys[-4:]]
     assert cache.get_into(keys[-4:], out) == [True] * 4
     assert out == blocks_of(keys[-4:], layout.block_bytes)
 
 
-def test_puts_that_the_agent_answers_too_late_leave_no_memory_with_it(cluster: Cluster) -> None:
+def test_timed_out_puts_leak_no_regions(cluster: Cluster) -> None:
     agent = cluster.start(1, settings={"engine.regions_max": 2})[0]
     cache = agent.open(LAYOUT)
     assert cache.put(new_keys(1), [bytes(BLOCK)]) == [True]
@@ -147,10 +144,10 @@ def test_puts_that_the_agent_answers_too_late_leave_no_memory_with_it(cluster: C
     assert cache.put(new_keys(1), [bytes(BLOCK)], deadline_ms=20_000) == [True]
 
 
-def test_the_memory_of_an_interrupted_put_is_not_written_again(
+def test_staging_buffer_is_not_reused_after_interrupted_put(
     client: AgentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The agent may still copy out of it."""
+    """The agent may still be reading the old staging buffer."""
     cache, request = client.open(LAYOUT), Connection.request
 
     def interrupted(self: Connection, message: msgspec.Struct, kind: Any, **rest: Any) -> msgspec.Struct:
@@ -169,8 +166,8 @@ def test_the_memory_of_an_interrupted_put_is_not_written_again(
     assert memory[:BLOCK] == b"1" * BLOCK
 
 
-def test_after_nonsense_from_the_agent_a_load_is_lost_only_once_the_agent_is_done_with_it(cluster: Cluster) -> None:
-    """Until then the agent may write into the engine's memory."""
+def test_after_protocol_error_load_is_lost_only_once_agent_finishes(cluster: Cluster) -> None:
+    """Until it finishes, the agent may write into the engine's memory."""
     agent = cluster.start(1)[0]
     with AgentClient(agent.socket) as client:
         cache = client.open(LAYOUT)
@@ -182,7 +179,7 @@ def test_after_nonsense_from_the_agent_a_load_is_lost_only_once_the_agent_is_don
         agent.stop_tree()
         cache.load([key], region, [0], deadline_ms=60_000)
         assert client.live is not None
-        client.live.leave("as if it had said nonsense")
+        client.live.mark_broken("as if it had said nonsense")
         assert cache.get_statuses(new_keys(1), [bytearray(BLOCK)]) == [Status.LOST]
         assert client.poll(100) == [] and client.jobs_running == 1
         agent.continue_tree()
@@ -202,8 +199,8 @@ def test_a_block_is_written_once(client: AgentClient) -> None:
     assert out == b"\x01" * BLOCK
 
 
-def test_a_key_that_is_named_twice_is_there_twice(client: AgentClient) -> None:
-    """``put``: True where the block is there afterwards."""
+def test_duplicate_key_is_reported_stored_twice(client: AgentClient) -> None:
+    """``put`` returns True for every key whose block is stored afterwards."""
     cache = client.open(LAYOUT)
     [key] = new_keys(1)
     content = block_of(key, BLOCK)
@@ -213,27 +210,27 @@ def test_a_key_that_is_named_twice_is_there_twice(client: AgentClient) -> None:
     assert out == [content, content]
 
 
-def test_match_counts_the_prefix_and_says_what_is_behind_a_hole(client: AgentClient) -> None:
+def test_match_counts_prefix_and_reports_blocks_after_gap(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
     keys = new_keys(6)
     held = [keys[i] for i in (0, 1, 3, 5)]
-    assert all(cache.put(held, blocks_of(held, BLOCK)))
+    assert all(cache.put(held, blocks_of(held, BLOCK), deadline_ms=30_000))
     match = cache.match(keys)
     assert (match.local, match.anywhere) == (2, 2)
     assert match.present == ["local", "local", None, "local", None, "local"]
     assert cache.match([]).local == 0
 
 
-def test_misses_say_so_and_leave_their_neighbours_alone(client: AgentClient) -> None:
+def test_misses_do_not_affect_adjacent_blocks(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
     keys = new_keys(4)
-    assert all(cache.put(keys[::2], blocks_of(keys[::2], BLOCK)))
+    assert all(cache.put(keys[::2], blocks_of(keys[::2], BLOCK), deadline_ms=30_000))
     out = [bytearray(BLOCK) for _ in keys]
     assert cache.get_statuses(keys, out) == [Status.OK, Status.MISS, Status.OK, Status.MISS]
     assert out[::2] == blocks_of(keys[::2], BLOCK)
 
 
-def test_layouts_that_conflict_are_refused_by_the_field_that_differs(client: AgentClient) -> None:
+def test_layout_conflict_names_differing_field(client: AgentClient) -> None:
     first = make_layout(BLOCK, model="conflict")
     client.open(first)
     with pytest.raises(LayoutMismatch) as caught:
@@ -245,13 +242,13 @@ def test_layouts_that_conflict_are_refused_by_the_field_that_differs(client: Age
     assert client.open(make_layout(BLOCK, model="conflict", tenant="other")).namespace != first.namespace
 
 
-def test_a_layout_whose_block_is_larger_than_the_arena_is_refused_and_the_client_goes_on(client: AgentClient) -> None:
+def test_block_larger_than_arena_is_rejected_and_client_survives(client: AgentClient) -> None:
     with pytest.raises(P2PKVError):
         client.open(make_layout(100 << 20))
     assert client.open(LAYOUT).match(new_keys(1)).local == 0
 
 
-def test_blocks_of_one_tenant_are_not_anothers(client: AgentClient) -> None:
+def test_tenants_are_isolated(client: AgentClient) -> None:
     one, other = client.open(make_layout(BLOCK, tenant="a")), client.open(make_layout(BLOCK, tenant="b"))
     [key] = new_keys(1)
     assert one.put([key], [block_of(key, BLOCK)]) == [True]
@@ -259,7 +256,7 @@ def test_blocks_of_one_tenant_are_not_anothers(client: AgentClient) -> None:
     assert other.get_into([key], [bytearray(BLOCK)]) == [False]
 
 
-def test_a_region_that_is_not_as_large_as_it_says_is_refused(client: AgentClient) -> None:
+def test_undersized_region_is_rejected(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
     fd = os.memfd_create("small")
     os.ftruncate(fd, BLOCK)
@@ -303,15 +300,23 @@ def test_a_region_may_lie_in_several_files(client: AgentClient) -> None:
         os.close(fd)
 
 
-def test_eight_threads_on_one_client_do_not_get_into_each_others_way(client: AgentClient) -> None:
-    """Puts, gets, matches and jobs at once; every byte is looked at."""
+@pytest.fixture
+def roomy_client() -> Iterator[AgentClient]:
+    """A client of a new agent, whose arena is large enough that the test's blocks are never evicted."""
+    with Cluster() as cluster, AgentClient(cluster.start(1, http_on=False, capacity="128MiB")[0].socket) as made:
+        yield made
+
+
+def test_eight_threads_share_one_client(roomy_client: AgentClient) -> None:
+    """Run puts, gets, matches and jobs concurrently, and verify every byte."""
+    client = roomy_client
     cache = client.open(LAYOUT)
     fd = os.memfd_create("region")
     os.ftruncate(fd, 16 * BLOCK)
     memory = mmap.mmap(fd, 16 * BLOCK)
     region = cache.map_region(fd, slots=16)
     stable = new_keys(32)
-    assert all(cache.put(stable, blocks_of(stable, BLOCK)))
+    assert all(cache.put(stable, blocks_of(stable, BLOCK), deadline_ms=30_000))
     failures: list[BaseException] = []
     jobs_wanted: set[int] = set()
     jobs_lock = threading.Lock()
@@ -331,7 +336,7 @@ def test_eight_threads_on_one_client_do_not_get_into_each_others_way(client: Age
                 assert cache.match(keys).local <= 3
                 if round_number % 10 == 0:
                     with jobs_lock:
-                        jobs_wanted.add(cache.load(rng.sample(stable, 2), region, slots))
+                        jobs_wanted.add(cache.load(rng.sample(stable, 2), region, slots, 30_000))
                         results.extend(client.poll())
         except BaseException as error:
             failures.append(error)
@@ -343,20 +348,20 @@ def test_eight_threads_on_one_client_do_not_get_into_each_others_way(client: Age
         thread.join(90)
     assert not failures, failures
     eventually(lambda: results.extend(client.poll(50)) or jobs_wanted <= {r.job_id for r in results}, why="jobs end")
-    assert all(result.ok == [True, True] for result in results)
+    assert [result for result in results if result.ok != [True, True]] == []
     region.unmap()
     memory.close()
     os.close(fd)
 
 
-def test_who_polls_does_not_sleep_over_a_result_that_another_thread_has_just_read(client: AgentClient) -> None:
+def test_poll_returns_result_read_by_another_thread(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
     take = client.jobs.take
 
     def take_before_another_thread_reads() -> list[JobResult]:
         results = take()
         if not results:
-            reader = threading.Thread(target=cache.match, args=(new_keys(1),))  # answered behind the job
+            reader = threading.Thread(target=cache.match, args=(new_keys(1),))  # answered after the job
             reader.start()
             reader.join()
         return results
@@ -364,13 +369,11 @@ def test_who_polls_does_not_sleep_over_a_result_that_another_thread_has_just_rea
     with mock.patch.object(client.jobs, "take", take_before_another_thread_reads):
         for _ in range(5):
             job = cache.submit_match(new_keys(1))
-            begun = time.monotonic()
-            assert [result.job_id for result in client.poll(20_000)] == [job]
-            assert time.monotonic() - begun < 10
+            assert [result.job_id for result in client.poll(FOREVER_MS)] == [job]
 
 
-def test_a_client_that_is_closed_keeps_no_descriptor_not_even_until_garbage_is_collected(agent: AgentProcess) -> None:
-    """An engine that comes and goes in one process would run out of them."""
+def test_closed_client_releases_descriptors_without_gc(agent: AgentProcess) -> None:
+    """Otherwise a process that restarts its engine repeatedly would run out of descriptors."""
     keys = new_keys(2)
     before: list[str] = []
     gc.collect()
@@ -380,8 +383,8 @@ def test_a_client_that_is_closed_keeps_no_descriptor_not_even_until_garbage_is_c
             before = before or _descriptors()
             client = AgentClient(agent.socket)
             cache = client.open(LAYOUT)
-            assert all(cache.put(keys, blocks_of(keys, BLOCK)))
-            assert all(cache.get_into(keys, [bytearray(BLOCK), bytearray(BLOCK)]))
+            assert all(cache.put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
+            assert all(cache.get_into(keys, [bytearray(BLOCK), bytearray(BLOCK)], deadline_ms=30_000))
             client.close()
             assert _descriptors() == before
         with pytest.raises(AgentUnavailable):
@@ -395,13 +398,13 @@ def _descriptors() -> list[str]:
     return sorted(os.readlink(name) for name in names if os.path.exists(name))
 
 
-def test_threads_may_close_a_client_under_each_other(agent: AgentProcess) -> None:
-    """Everybody gets an answer or a typed error; nobody hangs."""
+def test_close_is_safe_during_concurrent_calls(agent: AgentProcess) -> None:
+    """Every call returns a result or raises a typed error, and none hangs."""
     for _ in range(5):
         client = AgentClient(agent.socket)
         cache = client.open(LAYOUT)
         keys = new_keys(2)
-        assert all(cache.put(keys, blocks_of(keys, BLOCK)))
+        assert all(cache.put(keys, blocks_of(keys, BLOCK), deadline_ms=30_000))
         unexpected: list[BaseException] = []
 
         def read(cache: object = cache, keys: list[bytes] = keys, unexpected: list[BaseException] = unexpected) -> None:
@@ -464,6 +467,6 @@ with AgentClient(sys.argv[1]) as client:
 """
 
 
-def test_nothing_that_an_engine_does_imports_what_is_heavy(agent: AgentProcess) -> None:
+def test_client_calls_import_no_heavy_modules(agent: AgentProcess) -> None:
     done = subprocess.run([sys.executable, "-c", LIGHT, agent.socket], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

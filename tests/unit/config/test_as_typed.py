@@ -1,4 +1,4 @@
-"""Settings as people type and save them: taken where the meaning is clear, else refused by key, place and remedy."""
+"""Settings in the forms that users type: accepted if unambiguous, else rejected with key, source and fix."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pkv.config import Config, Given, load, service_variables
+from p2pkv.config import Config, SettingValue, load, service_variables
 from p2pkv.errors import ConfigError
 
 NOTHING: dict[str, str] = {}
@@ -73,7 +73,7 @@ def test_a_value_means_the_same_in_the_file_the_environment_and_a_flag(
 @pytest.mark.parametrize(
     "text", ["", "# nothing yet\n", "peer:\n", "peer:\n  # port: 1\nstore:\n", "peer:\n  seeds:\n    # - a:1\n"]
 )
-def test_what_is_commented_out_leaves_the_defaults(tmp_path: Path, text: str) -> None:
+def test_commented_out_settings_keep_defaults(tmp_path: Path, text: str) -> None:
     assert from_file(tmp_path, text) == Config()
 
 
@@ -91,12 +91,12 @@ def test_what_is_commented_out_leaves_the_defaults(tmp_path: Path, text: str) ->
         b'{\n\t"peer": {"rack": "Z\\u00fcrich", "port": 7999},\n\t"store": {"capacity": "1GiB"}\n}\n',
     ],
 )
-def test_a_file_is_read_however_an_editor_saves_it(tmp_path: Path, data: bytes) -> None:
+def test_file_is_read_in_any_encoding_and_line_ending(tmp_path: Path, data: bytes) -> None:
     config = from_file(tmp_path, data)
     assert (config.peer.rack, config.peer.port, config.store.capacity) == ("Zürich", 7999, "1GiB")
 
 
-def test_what_show_config_prints_is_a_configuration_file(tmp_path: Path) -> None:
+def test_show_config_output_is_valid_configuration(tmp_path: Path) -> None:
     config = from_file(tmp_path, SAMPLE + "http:\n  tokenizers: [m=/t.json]\n")
     assert from_file(tmp_path, json.dumps(msgspec.to_builtins(config), indent=2), "c.json") == config
 
@@ -129,7 +129,7 @@ def test_what_show_config_prints_is_a_configuration_file(tmp_path: Path) -> None
         ("state_dir: $P2PKV_NO_SUCH_NAME/x\n", ["state_dir", "$P2PKV_NO_SUCH_NAME"]),
     ],
 )
-def test_a_wrong_line_is_named_with_what_would_be_right(tmp_path: Path, text: str | bytes, words: list[str]) -> None:
+def test_invalid_line_is_reported_with_allowed_values(tmp_path: Path, text: str | bytes, words: list[str]) -> None:
     with pytest.raises(ConfigError) as caught:
         from_file(tmp_path, text)
     for word in words:
@@ -140,19 +140,17 @@ def test_a_wrong_variable_or_flag_is_named() -> None:
     with pytest.raises(ConfigError, match="variable P2PKV_PEER_PORT"):
         load(environ={"P2PKV_PEER_PORT": "x"})
     with pytest.raises(ConfigError, match="--peer-port"):
-        load(environ=NOTHING, overrides=[Given("peer.port", 99_999, "--peer-port")])
+        load(environ=NOTHING, overrides=[SettingValue("peer.port", 99_999, "--peer-port")])
 
 
-def test_the_parts_of_a_rule_between_settings_are_named_with_their_places(tmp_path: Path) -> None:
+def test_conflicting_settings_are_reported_with_sources(tmp_path: Path) -> None:
     (tmp_path / "c.yaml").write_text("peer:\n  port: 7000\n")
     with pytest.raises(ConfigError) as caught:
         load(tmp_path / "c.yaml", environ={"P2PKV_HTTP_PORT": "7000"})
     assert "c.yaml, line 2" in str(caught.value) and "P2PKV_HTTP_PORT" in str(caught.value)
 
 
-def test_home_and_variables_are_filled_in_wherever_a_path_is_given(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_paths_expand_home_and_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     config = from_file(
         tmp_path,
@@ -167,7 +165,7 @@ def test_home_and_variables_are_filled_in_wherever_a_path_is_given(
 
 
 def service(name: str, port: int, port_name: str = "") -> dict[str, str]:
-    """What Kubernetes gives every pod for a Service, as its documentation lists it."""
+    """Return the variables that Kubernetes documents injecting into every pod for a Service."""
     prefix, address = name.upper().replace("-", "_"), "10.0.0.1"
     each = f"{prefix}_PORT_{port}_TCP"
     found = {
@@ -181,13 +179,13 @@ def service(name: str, port: int, port_name: str = "") -> dict[str, str]:
 @pytest.mark.parametrize(
     "name", ["p2pkv", "p2pkv-peer", "p2pkv-http", "p2pkv-store", "p2pkv-agent", "p2pkv-config", "p2pkv-a-b"]
 )
-def test_the_variables_of_a_kubernetes_service_are_no_settings(name: str) -> None:
+def test_kubernetes_service_variables_are_ignored(name: str) -> None:
     variables = service(name, 7840, "metrics")
     assert load(environ=variables) == Config()
     assert service_variables(variables) == sorted(variables)
 
 
-def test_a_port_that_somebody_set_counts_beside_a_service_of_that_name() -> None:
+def test_explicit_port_variable_applies_despite_service_of_same_name() -> None:
     variables = service("p2pkv-peer", 7841) | {"P2PKV_PEER_PORT": "7999"}
     assert load(environ=variables).peer.port == 7999
     assert "P2PKV_PEER_PORT" not in service_variables(variables)

@@ -1,6 +1,4 @@
-"""Configuration: YAML, then environment, then flags; what is wrong is named, with its source and what would be
-right.
-"""
+"""Configuration loading: precedence of YAML, environment and flags, value parsing, and error messages."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from p2pkv.paths import default_socket_path
 NOTHING: dict[str, str] = {}
 
 
-def test_without_anything_the_defaults_hold() -> None:
+def test_defaults_apply_without_sources() -> None:
     assert load(environ=NOTHING) == Config()
 
 
@@ -68,7 +66,7 @@ def test_a_file_named_by_flag_replaces_the_one_of_the_environment(tmp_path: Path
         ("transport: {quarantine_s: .inf}", ["transport.quarantine_s"]),
     ],
 )
-def test_what_is_wrong_in_a_file_is_named(tmp_path: Path, yaml: str, words: list[str]) -> None:
+def test_invalid_file_content_is_reported(tmp_path: Path, yaml: str, words: list[str]) -> None:
     file = tmp_path / "c.yaml"
     file.write_text(yaml)
     with pytest.raises(ConfigError) as caught:
@@ -77,12 +75,12 @@ def test_what_is_wrong_in_a_file_is_named(tmp_path: Path, yaml: str, words: list
         assert word in str(caught.value), str(caught.value)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=re.escape(str(tmp_path / "no.yaml"))):
         load(tmp_path / "no.yaml", environ=NOTHING)
 
 
-def test_yaml_makes_no_objects(tmp_path: Path) -> None:
+def test_yaml_object_tags_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "c.yaml"
     file.write_text("state_dir: !!python/object/apply:os.getcwd []\n")
     with pytest.raises(ConfigError):
@@ -90,17 +88,17 @@ def test_yaml_makes_no_objects(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["P2PKV_STORE_CAPCITY", "P2PKV_STORE", "P2PKV_NONSENSE", "P2PKV_", "P2PKV_PEER_"])
-def test_a_variable_that_is_no_setting_is_refused(name: str) -> None:
+def test_unknown_variable_is_rejected(name: str) -> None:
     with pytest.raises(ConfigError, match=name):
         load(environ={name: "1"})
 
 
-def test_other_programs_variables_are_not_looked_at() -> None:
+def test_unrelated_variables_are_ignored() -> None:
     assert load(environ={"P2PKVX": "1", "PATH": "/bin", "p2pkv_store_capacity": "1GiB"}) == Config()
 
 
 @pytest.mark.parametrize("key", ["store.capcity", "store", "a.b.c", "", "."])
-def test_a_flag_that_is_no_setting_is_refused(key: str) -> None:
+def test_unknown_flag_setting_is_rejected(key: str) -> None:
     with pytest.raises(ConfigError):
         load(environ=NOTHING, overrides=[(key, "1")])
 
@@ -138,7 +136,7 @@ def test_sizes(text: str | int, size: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "MiB", "-1", "1e3", "1,5GiB", "1 GiB extra", "0x10", "ten", "1..5M", "25%", "NaN"]
 )
-def test_what_is_no_size(text: str) -> None:
+def test_invalid_sizes(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_size(text)
 
@@ -149,7 +147,7 @@ def test_percentages(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["0%", "-1%", "101%", "x%", "%", "nan%", "inf%"])
-def test_what_is_no_percentage(text: str) -> None:
+def test_invalid_percentages(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_size(text, percent_of=1000)
 
@@ -170,7 +168,7 @@ def test_addresses(text: str, pair: tuple[str, int]) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "host", ":1", "h:", "h:0", "h:65536", "h:-1", "h:a", "h:1 2", "h:²"])
-def test_what_is_no_address(text: str) -> None:
+def test_invalid_addresses(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_address(text)
 
@@ -189,7 +187,7 @@ def test_loopback() -> None:
     assert not any(map(is_loopback, ["0.0.0.0", "::", "10.0.0.1", "example.org", ""]))
 
 
-def test_the_socket_has_a_place_for_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_socket_path_exists_for_every_user(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("P2PKV_SOCKET", "XDG_RUNTIME_DIR"):
         monkeypatch.delenv(name, raising=False)
     assert default_socket_path().endswith("agent.sock")

@@ -1,4 +1,4 @@
-"""Engines find the agent's socket, whichever environment the two were started in."""
+"""Engines find the agent's socket even if the two run in different environments."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pkv.paths import default_socket_path, default_state_dir, find_socket
 
 
 class Places:
-    """A host's places for sockets, with agents that listen there."""
+    """A fake host's socket locations, on which tests can start listeners."""
 
     def __init__(self, root: Path, exits: ExitStack) -> None:
         self._exits = exits
@@ -45,7 +45,7 @@ def places(monkeypatch: pytest.MonkeyPatch) -> Iterator[Places]:
         yield made
 
 
-def test_a_services_agent_is_found_from_a_login_shell(places: Places) -> None:
+def test_system_service_agent_is_found_from_login_shell(places: Places) -> None:
     path = places.agent(places.system)
     assert find_socket() == path != default_socket_path()
 
@@ -55,30 +55,30 @@ def test_a_users_agent_without_a_runtime_directory_is_found(places: Places) -> N
     assert find_socket() == path
 
 
-def test_an_agent_that_was_killed_does_not_hide_one_that_runs(places: Places) -> None:
+def test_stale_socket_does_not_hide_running_agent(places: Places) -> None:
     places.agent(places.runtime / "p2pkv", killed=True)
     path = places.agent(places.system)
     assert find_socket() == path
 
 
-def test_of_two_agents_the_users_own_one_is_taken(places: Places) -> None:
+def test_users_own_agent_is_preferred(places: Places) -> None:
     places.agent(places.system)
     path = places.agent(places.runtime / "p2pkv")
     assert find_socket() == path
 
 
-def test_without_an_agent_the_place_is_where_one_would_listen(places: Places) -> None:
+def test_without_agent_default_path_is_returned(places: Places) -> None:
     assert find_socket() == default_socket_path() == str(places.runtime / "p2pkv" / "agent.sock")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
-def test_a_directory_that_somebody_else_made_in_tmp_is_no_place(places: Places) -> None:
+def test_tmp_directory_of_another_user_is_ignored(places: Places) -> None:
     path = Path(places.agent(places.temporary / f"p2pkv-{os.geteuid()}"))
     os.chown(path.parent, 61_001, -1)
     assert find_socket() == default_socket_path() != str(path)
 
 
-def test_the_environments_word_is_the_only_place(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_overrides_search(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
     places.agent(places.system)
     monkeypatch.setenv("P2PKV_ENGINE_SOCKET", "/an/agents")
     assert find_socket() == "/an/agents"
@@ -96,11 +96,11 @@ def test_a_service_listens_in_the_runtime_directory_that_it_was_given(
     assert default_socket_path() == f"{places.system}/agent.sock"
 
 
-def test_state_has_a_place_for_users_without_a_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_directory_for_user_without_home(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
     monkeypatch.setattr(os, "geteuid", lambda: 61_001)
     monkeypatch.setenv("HOME", "/home/a")
     assert default_state_dir() == "/home/a/.local/state/p2pkv"
     monkeypatch.delenv("HOME")
-    monkeypatch.setattr(os, "getuid", lambda: 61_001)  # whom no user database knows
+    monkeypatch.setattr(os, "getuid", lambda: 61_001)  # a UID without a passwd entry
     assert default_state_dir() == "/var/lib/p2pkv"

@@ -1,4 +1,4 @@
-"""Settings whose mechanism is gone: old configurations still start an agent, and the log names them once."""
+"""Obsolete settings: old configurations still start an agent, which logs each such setting once."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_old_settings_are_accepted_from_every_source(tmp_path: Path) -> None:
 def test_the_log_names_each_given_old_setting_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for name in ("refuse", "set_up_logging"):
+    for name in ("check_startup", "set_up_logging"):
         monkeypatch.setattr(command, name, lambda *_: None)
     monkeypatch.setattr(command.process, "run", lambda *_: None)
     monkeypatch.setattr(command.process, "fill_standard_descriptors", lambda: None)

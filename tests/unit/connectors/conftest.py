@@ -1,4 +1,4 @@
-"""A hand-written stand-in for the agent, behind the connector's client seam: what it was told, and what it answers."""
+"""A fake agent client for the tier's unit tests, which records requests and lets tests control the responses."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 
 from p2pkv.errors import AgentUnavailable, Busy, P2PKVError
 from p2pkv.types import Layout, Status
-from p2pkv.wire.engine_types import Pace
+from p2pkv.wire.engine_types import PrefillRate
 
 
 @dataclass
 class Update:
-    """One finished job, as ``client.poll()`` gives it."""
+    """One finished job, as ``client.poll()`` returns it."""
 
     job_id: int
     kind: str
@@ -48,7 +48,7 @@ class Region:
 
 
 class FakeCache:
-    """One namespace. Blocks live in ``agent.blocks[namespace]``; ``agent.at_peers`` says which are only at a peer."""
+    """One namespace. Blocks are in ``agent.blocks[namespace]``; ``agent.at_peers`` lists those that are remote."""
 
     def __init__(self, agent: FakeAgent, layout: Layout) -> None:
         self.agent = agent
@@ -62,9 +62,9 @@ class FakeCache:
         self.agent.regions.append(region)
         return region
 
-    def submit_match(self, keys: Sequence[bytes], *, pace: Pace, first: int, before: Sequence[bytes]) -> int:
+    def submit_match(self, keys: Sequence[bytes], *, pace: PrefillRate, first: int, before: Sequence[bytes]) -> int:
         self.agent.before.append(list(before))
-        self.agent.paces.append(pace)
+        self.agent.prefill_rates.append(pace)
         self.agent.questions.append(list(keys))
         sources = [None if key in self.agent.sooner_computed else self._source(key) for key in keys]
         statuses = self._statuses(keys, sources)
@@ -84,8 +84,10 @@ class FakeCache:
 
         return self.agent.begin(copy)
 
-    def load(self, keys: Sequence[bytes], region: Region, slots: Sequence[int], *, deadline_ms: int, pace: Pace) -> int:
-        self.agent.paces.append(pace)
+    def load(
+        self, keys: Sequence[bytes], region: Region, slots: Sequence[int], *, deadline_ms: int, pace: PrefillRate
+    ) -> int:
+        self.agent.prefill_rates.append(pace)
 
         def copy(job: int) -> Update:
             missing = self.agent.gone | self.agent.sooner_computed
@@ -119,16 +121,16 @@ class FakeCache:
 
 @dataclass
 class FakeAgent:
-    """The client's side of an agent. Jobs run when :meth:`run` is called, so a test decides what is in flight."""
+    """A fake ``AgentClient``. Jobs run only in :meth:`run`, so a test controls what is in flight."""
 
     blocks: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
     at_peers: set[bytes] = field(default_factory=set)
-    gone: set[bytes] = field(default_factory=set)  # promised by match, missing when loaded
+    gone: set[bytes] = field(default_factory=set)  # reported as hits, but missing when loaded
     sooner_computed: set[bytes] = field(default_factory=set)
     prefetched: list[list[bytes]] = field(default_factory=list)
     questions: list[list[bytes]] = field(default_factory=list)
     before: list[list[bytes]] = field(default_factory=list)
-    paces: list[Pace] = field(default_factory=list)
+    prefill_rates: list[PrefillRate] = field(default_factory=list)
     waited_ms: list[float] = field(default_factory=list)
     answers_while_waited: bool = False
     opened: list[Layout] = field(default_factory=list)
@@ -175,7 +177,7 @@ class FakeAgent:
             self._done.append(work(job))
 
     def die(self) -> None:
-        """Go away with every unfinished job."""
+        """Simulate an agent crash, which loses every unfinished job."""
         while self._waiting:
             job, work = self._waiting.popleft()
             answer = work(job)
@@ -184,7 +186,7 @@ class FakeAgent:
         self.refusal = AgentUnavailable("gone")
 
     def fill_queue(self) -> None:
-        """From now on every submit is refused as too much."""
+        """Reject all further submissions as if the queue were full."""
         self.refusal = Busy("full")
 
 

@@ -1,4 +1,4 @@
-"""The CPU offloading worker against vLLM's own region and transfer specs. Runs where vLLM is (.venv-vllm)."""
+"""Tests of the CPU offloading worker with vLLM's own region and transfer specs. Requires vLLM."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def make_worker() -> Iterator[Callable[..., Worker]]:
     names = count()
 
     def make(*, blocks_per_chunk: int = 1, groups: int = 1) -> Worker:
-        """Two layers per group, each its own tensor, every block filled with its own number."""
+        """Build a KV cache with two layers per group, in which every block is filled with its own number."""
         tensors = [torch.zeros(BLOCKS, PAGE, dtype=torch.int8) for _ in range(2 * groups)]
         for i, tensor in enumerate(tensors):
             for block in range(BLOCKS):
@@ -76,7 +76,7 @@ def run(worker: CpuOffloadingWorker, job: int, start: Callable[[], bool]) -> Non
 
 
 @pytest.mark.parametrize("blocks_per_chunk", [1, 2, 3])
-def test_what_was_stored_is_loaded_into_other_blocks(make_worker: Callable[..., Worker], blocks_per_chunk: int) -> None:
+def test_stored_blocks_load_into_other_blocks(make_worker: Callable[..., Worker], blocks_per_chunk: int) -> None:
     worker, tensors = make_worker(blocks_per_chunk=blocks_per_chunk)
     blocks = list(range(6))
     chunks = CPULoadStoreSpec([5, 2, 7, 1, 0, 3][: 6 // blocks_per_chunk])
@@ -110,7 +110,7 @@ def test_groups_move_only_their_own_layers(make_worker: Callable[..., Worker]) -
     ]
 
 
-def test_placements_skip_empty_groups_and_refuse_what_does_not_fit() -> None:
+def test_placements_skip_empty_groups_and_reject_wrong_chunk_counts() -> None:
     found = list(placements(engine([7, 8], sizes=[0, 2], indices=[5, 1]), np.array([3, 4], dtype=np.int32), 2))
     assert found == [[], [(7, 3, 1), (8, 4, 0)]]
     with pytest.raises(ValueError, match="too few"):
@@ -119,7 +119,7 @@ def test_placements_skip_empty_groups_and_refuse_what_does_not_fit() -> None:
         list(placements(engine([7]), np.array([3, 4], dtype=np.int32), 2))
 
 
-def test_a_copy_that_fails_is_reported_and_the_next_one_runs(make_worker: Callable[..., Worker]) -> None:
+def test_failed_copy_is_reported_and_the_next_one_runs(make_worker: Callable[..., Worker]) -> None:
     worker, _ = make_worker()
     worker.submit_store(1, engine([0, 1]), CPULoadStoreSpec([0, CHUNKS + 1]))
     worker.submit_store(2, engine([0]), CPULoadStoreSpec([0]))

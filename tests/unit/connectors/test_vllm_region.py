@@ -1,4 +1,4 @@
-"""The files that an engine's memory lies in, found from the memory alone."""
+"""Tests of finding the files that back vLLM's primary tier, given only its memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pkv.connectors._vllm_region import region_files
+from p2pkv.connectors.vllm.tier.region import region_files
 from p2pkv.errors import ConfigError
 
 ROW = 4096
@@ -22,7 +22,7 @@ def rows_of(memory: mmap.mmap, row_bytes: int = ROW) -> memoryview:
 
 
 def in_files(*files: tuple[int, int]) -> mmap.mmap:
-    """Files of so many rows one behind the other, as vLLM maps them: over the pages of an anonymous one."""
+    """Map files with these row counts back to back over an anonymous mapping, as vLLM does."""
     libc_mmap = ctypes.CDLL(None, use_errno=True).mmap
     libc_mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
     libc_mmap.restype = ctypes.c_void_p
@@ -36,7 +36,7 @@ def in_files(*files: tuple[int, int]) -> mmap.mmap:
     return memory
 
 
-def test_each_file_is_named_with_its_rows_in_their_order(tmp_path: Path) -> None:
+def test_files_are_listed_in_order_with_their_row_counts(tmp_path: Path) -> None:
     files = [(os.open(tmp_path / f"region.{n}", os.O_RDWR | os.O_CREAT), rows) for n, rows in enumerate([3, 1, 2])]
     memory = in_files(*files)
     with region_files(rows_of(memory)) as found:
@@ -51,12 +51,12 @@ def test_each_file_is_named_with_its_rows_in_their_order(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("unlinked", [False, True])
-def test_memory_whose_file_has_no_name_any_more_is_found_by_its_descriptor(tmp_path: Path, unlinked: bool) -> None:
+def test_unlinked_file_is_found_by_its_descriptor(tmp_path: Path, unlinked: bool) -> None:
     fd = os.open(tmp_path / "region", os.O_RDWR | os.O_CREAT) if unlinked else os.memfd_create("region")
     memory = in_files((fd, 4))
     if unlinked:
         os.unlink(tmp_path / "region")
-        (tmp_path / "region").write_bytes(bytes(4 * ROW))  # another file of that name is not it
+        (tmp_path / "region").write_bytes(bytes(4 * ROW))  # a new file with the same name must not be used
     with region_files(rows_of(memory)) as [(found, rows)]:
         assert (os.fstat(found).st_ino, rows) == (os.fstat(fd).st_ino, 4)
     os.close(fd)
@@ -64,7 +64,7 @@ def test_memory_whose_file_has_no_name_any_more_is_found_by_its_descriptor(tmp_p
         pass
 
 
-def test_what_the_agent_could_not_map_row_by_row_is_refused() -> None:
+def test_private_or_misaligned_memory_is_rejected() -> None:
     with pytest.raises(ConfigError, match="shared memory"), region_files(memoryview(np.zeros((4, ROW), np.int8))):
         pass
     fds = [os.memfd_create("a"), os.memfd_create("b")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pkv.connectors._vllm_scan import SCAN_KEYS, ScanLimiter
+from p2pkv.connectors.vllm.tier.window_scan import SCAN_KEYS, ScanLimiter
 
 WINDOW = 2
 KEYS = [b"%d" % n for n in range(100_000)]
@@ -34,7 +34,7 @@ def test_only_a_long_scan_waits_for_the_full_attention_hit() -> None:
     assert scheduler.scanned[-1] == len(KEYS), "the result is that of vLLM's whole scan"
 
 
-def test_a_long_scan_ends_at_the_first_stretch_that_is_pending() -> None:
+def test_long_scan_stops_at_the_first_pending_range() -> None:
     ScanLimiter(scheduler := Scheduler(prefix=5, window=None))
     assert scheduler._maximal_prefix_lookup() == 5
     assert scheduler._sliding_window_lookup(KEYS, WINDOW) is None

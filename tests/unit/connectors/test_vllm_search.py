@@ -1,4 +1,4 @@
-"""The search for the longest loadable prefix, against a scan of every end."""
+"""Tests of the search for the longest loadable prefix, compared with brute force."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from p2pkv.connectors.vllm_pages import search as module
-from p2pkv.connectors.vllm_pages.search import GroupBlocks, PrefixSearch
+from p2pkv.connectors.vllm.paged import search as module
+from p2pkv.connectors.vllm.paged.search import GroupBlocks, PrefixSearch
 from p2pkv.wire.limits import KEYS_MAX
 
 DEEPSEEK_V4 = [(256, 0), (64, 128), (8, 128), (4, 8)]
-"""Tokens of each group's block, and of its window. A negative window is chunked local attention."""
+"""Each group's block size and window, in tokens. A negative window means chunked local attention."""
 
 
 def groups_of(sizes: Sequence[tuple[int, int]], tokens: int) -> list[GroupBlocks]:
@@ -24,7 +24,7 @@ def groups_of(sizes: Sequence[tuple[int, int]], tokens: int) -> list[GroupBlocks
 
 
 def run(search: PrefixSearch, have: int, holds: Callable[[int, int], bool]) -> list[int]:
-    """Answer all questions. Returns the number of keys in each round."""
+    """Answer every query of a search, and return the number of keys in each round."""
     rounds = []
     while questions := search.advance(have):
         rounds.append(0)
@@ -37,7 +37,7 @@ def run(search: PrefixSearch, have: int, holds: Callable[[int, int], bool]) -> l
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_it_finds_what_a_scan_of_every_end_finds(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_matches_brute_force(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEYS_MAX", 9)
     monkeypatch.setattr(module, "WINDOW_KEYS_FIRST", 2)
     rng = random.Random(seed)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.connectors._vllm_sizes import GroupSize, blocks_per_chunk, pool_chunks, require_chunk_fits
+from p2pkv.connectors.vllm.common.sizes import GroupSize, blocks_per_chunk, pool_chunks, require_chunk_fits
 from p2pkv.errors import ConfigError
 from p2pkv.types import BLOCK_BYTES_MAX
 

@@ -1,4 +1,4 @@
-"""The vLLM tier against vLLM's own types, with a fake agent behind the client seam. Runs where vLLM is (.venv-vllm)."""
+"""Tests of ``P2PKVTier`` with vLLM's own types and a fake agent. Requires vLLM."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ with warnings.catch_warnings():
     from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
     from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
-    from p2pkv.connectors import _vllm_metrics as metrics
-    from p2pkv.connectors import _vllm_session as session
-    from p2pkv.connectors import _vllm_transfers as transfers
-    from p2pkv.connectors import vllm as module
     from p2pkv.connectors.vllm import P2PKVTier
+    from p2pkv.connectors.vllm.common import metrics
+    from p2pkv.connectors.vllm.tier import manager as module
+    from p2pkv.connectors.vllm.tier import session, transfers
+    from p2pkv.connectors.vllm.tier.hints import wants_prefetch
 
 HIT, MISS, RETRY = LookupResult.HIT, LookupResult.MISS, LookupResult.RETRY
 SLOTS, ROW = 16, 4096
@@ -38,7 +38,7 @@ KEYS = [make_offload_key(h, 0) for h in HASHES]
 
 
 class Clock:
-    """Stands in for the ``time`` module: time passes when the test, or a sleep, says so."""
+    """A fake ``time`` module, which advances only when the test advances it or the code sleeps."""
 
     now = 100.0
     on_sleep: Callable[[], None] = staticmethod(lambda: None)
@@ -51,9 +51,13 @@ class Clock:
         self.on_sleep()
 
 
+def nonzero(series: dict[Any, Any]) -> dict[Any, Any]:
+    return {labels: value for labels, value in series.items() if value}
+
+
 @dataclass
 class Engine:
-    """A tier with the memory it shares, and vLLM's side of the conversation."""
+    """A tier with its shared memory, and methods that call it as vLLM does."""
 
     tier: P2PKVTier
     memory: np.ndarray[Any, Any]
@@ -69,7 +73,7 @@ class Engine:
         return context
 
     def lookups(self, context: ReqContext, keys: Sequence[bytes] = tuple(KEYS)) -> list[LookupResult]:
-        """What one scheduler step does: results first, then every key."""
+        """Do what one scheduler step does: collect results, then look up every key."""
         self.tier.get_finished_jobs()
         return [self.tier.lookup(key, context) for key in keys]
 
@@ -88,7 +92,8 @@ class Engine:
 
     def counted(self, name: str) -> dict[tuple[str, ...], float]:
         stats = self.tier.get_stats()
-        return dict(stats.data["data"].get(name, {})) if stats is not None else {}
+        series = stats.data["data"].get(name, {}) if stats is not None else {}
+        return nonzero(series) if name in metrics.zeroed_counters().data["data"] else dict(series)
 
     def hold_everywhere(self, hashes: Sequence[bytes], *, peer: Sequence[bytes] = ()) -> None:
         for layout in self.agent.opened:
@@ -137,9 +142,7 @@ def start(
 # --- lookups ---
 
 
-def test_a_request_is_asked_for_with_one_message_and_answered_from_then_on(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_request_is_looked_up_with_one_query(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES[:3])
     request = engine.request("a")
@@ -150,9 +153,7 @@ def test_a_request_is_asked_for_with_one_message_and_answered_from_then_on(
     assert agent.questions == [HASHES]
 
 
-def test_the_agent_is_told_of_the_whole_prompt_though_the_engine_has_its_beginning(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_query_includes_the_prefix_that_the_engine_already_has(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.lookups(engine.request("a"), KEYS[3:])
     assert (agent.questions, agent.before) == ([HASHES[3:]], [HASHES[:3]])
@@ -164,9 +165,7 @@ def test_an_open_lookup_does_not_keep_an_idle_engine_stepping(start: Callable[..
     assert not engine.tier.has_pending_work()
 
 
-def test_no_answer_within_the_deadline_is_a_miss_also_if_it_comes_later(
-    start: Callable[..., Engine], agent: Any, clock: Clock
-) -> None:
+def test_response_after_the_deadline_is_still_a_miss(start: Callable[..., Engine], agent: Any, clock: Clock) -> None:
     engine = start(lookup_deadline_ms=50)
     engine.hold_everywhere(HASHES)
     request = engine.request("a")
@@ -178,7 +177,7 @@ def test_no_answer_within_the_deadline_is_a_miss_also_if_it_comes_later(
     assert engine.counted(metrics.LOOKUP_FAILURES) == {("timeout",): 8}
 
 
-def test_without_vllms_private_positions_each_key_is_asked_for_alone(start: Callable[..., Engine], agent: Any) -> None:
+def test_keys_are_queried_singly_without_vllms_private_positions(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
     request = ReqContext(req_id="a")
@@ -202,10 +201,10 @@ def test_each_group_has_its_own_namespace_and_keys_lose_their_group_number(
     assert agent.questions == [HASHES[:2], HASHES[:2]]
 
 
-def test_a_long_prompt_is_asked_for_with_one_message_in_each_step(
+def test_long_prompt_sends_one_query_per_step(
     start: Callable[..., Engine], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.connectors.vllm.KEYS_MAX", 3)
+    monkeypatch.setattr(module, "KEYS_MAX", 3)
     engine = start()
     engine.hold_everywhere(HASHES)
     request = engine.request("a")
@@ -217,7 +216,7 @@ def test_a_long_prompt_is_asked_for_with_one_message_in_each_step(
     assert engine.lookups(request) == [HIT] * 8
 
 
-def test_a_scheduled_or_preempted_request_is_asked_for_again(start: Callable[..., Engine], agent: Any) -> None:
+def test_scheduled_or_preempted_request_is_looked_up_again(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     request = engine.request("a")
     engine.lookups(request)
@@ -230,8 +229,8 @@ def test_a_scheduled_or_preempted_request_is_asked_for_again(start: Callable[...
     assert engine.lookups(request) == [HIT] * 8
 
 
-def test_a_preempted_request_that_goes_on_holds_up_nobody(start: Callable[..., Engine], agent: Any) -> None:
-    """vLLM 0.32 names new and preempted requests after a step, and none that it goes on with."""
+def test_resumed_request_releases_its_slots(start: Callable[..., Engine], agent: Any) -> None:
+    """vLLM 0.32 reports new and preempted requests after a step, but not resumed ones."""
     engine = start()
     engine.hold_everywhere(HASHES)
     a, b, c = (engine.request(name) for name in "abc")
@@ -247,7 +246,7 @@ def test_a_preempted_request_that_goes_on_holds_up_nobody(start: Callable[..., E
     assert engine.lookups(c) == [HIT] * 8
 
 
-def test_a_request_that_runs_needs_no_room_whoever_tells(start: Callable[..., Engine], agent: Any) -> None:
+def test_running_request_releases_its_slots(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
     requests = [engine.request(name) for name in "abc"]
@@ -260,12 +259,12 @@ def test_a_request_that_runs_needs_no_room_whoever_tells(start: Callable[..., En
     assert engine.lookups(requests[2]) == [HIT] * 8
 
 
-def test_without_a_session_for_its_weights_an_engine_neither_asks_nor_loads(
+def test_no_lookups_or_loads_while_weights_are_unverified(
     start: Callable[..., Engine], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
-    monkeypatch.setattr(engine.tier._weights, "use", lambda: None)  # in doubt, on a thread that may not ask
+    monkeypatch.setattr(engine.tier._weights, "use", lambda: None)  # unverified, and not on the engine's thread
     request = engine.request("a")
     assert engine.lookups(request) == [MISS] * 8
     load = engine.job(request, KEYS[:1], [0], load=True)
@@ -273,7 +272,7 @@ def test_without_a_session_for_its_weights_an_engine_neither_asks_nor_loads(
     assert not agent.questions
 
 
-def test_vllms_hit_source_says_where_the_block_is(start: Callable[..., Engine], agent: Any) -> None:
+def test_cache_hit_source_distinguishes_local_from_peer(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES[:2], peer=[HASHES[1]])
     request = engine.request("a")
@@ -289,14 +288,12 @@ def test_vllms_hit_source_says_where_the_block_is(start: Callable[..., Engine], 
 
 
 def hinted(*action_types: str, version: str = "1.0") -> KvHintsEnvelope:
-    """As Dynamo's router says it; the source is nobody's, and has to stay so."""
+    """Build a hint as Dynamo's router does. Its source address must never be contacted."""
     payload = {"source_control_endpoint": "tcp://192.0.2.1:1", "block_hashes": [1]}
     return KvHintsEnvelope("0.1", "m", [KvHintAction("a", each, version, payload) for each in action_types])
 
 
-def test_blocks_that_a_router_wants_here_are_prefetched_from_peers_that_have_them(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_prefetch_hint_fetches_blocks_from_peers(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES[:4], peer=HASHES[1:4])
     agent.sooner_computed.add(HASHES[3])
@@ -304,11 +301,13 @@ def test_blocks_that_a_router_wants_here_are_prefetched_from_peers_that_have_the
     engine.lookups(request)
     agent.run()
     assert engine.lookups(request)[:5] == [HIT, HIT, HIT, MISS, MISS]
+    assert wants_prefetch(request.kv_hints)
+    engine.tier.prefetch(KEYS, request)
     assert agent.prefetched == [HASHES[1:4]]
     assert not engine.tier.has_pending_work()
     agent.run()
     engine.finished()
-    assert not engine.tier._prefetches and not engine.tier._hinted
+    assert not engine.tier._prefetches
 
 
 @pytest.mark.parametrize(
@@ -321,7 +320,7 @@ def test_blocks_that_a_router_wants_here_are_prefetched_from_peers_that_have_the
         {"kv_transfer_params": {"remote_kv_source": {"remote_host": "192.0.2.1", "remote_port": 1}}},
     ],
 )
-def test_other_hints_and_nonsense_change_nothing(
+def test_unknown_and_malformed_hints_are_ignored(
     start: Callable[..., Engine], agent: Any, fields: dict[str, Any]
 ) -> None:
     engine = start()
@@ -330,30 +329,29 @@ def test_other_hints_and_nonsense_change_nothing(
     engine.lookups(request)
     agent.run()
     assert engine.lookups(request)[:3] == [HIT, HIT, MISS]
-    assert not agent.prefetched
+    assert not wants_prefetch(request.kv_hints)
 
 
-def test_hints_are_bounded_and_those_of_blocks_that_nobody_has_cost_nothing(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_prefetch_hints_are_bounded_and_skip_missing_blocks(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
-    hint = hinted("kv.prefetch")
-    engine.lookups(engine.request("nobody", kv_hints=hint))
+    engine.lookups(request := engine.request("missing"))
     agent.run()
     engine.finished()
+    engine.tier.prefetch(KEYS, request)
     assert not agent.prefetched
     engine.hold_everywhere(HASHES, peer=HASHES)
-    for number in range(3 * module.PREFETCHES_MAX):
-        engine.lookups(engine.request(f"r{number}", kv_hints=hint))
+    engine.lookups(request := engine.request("held"))
     agent.run()
     engine.finished()
+    for _ in range(3 * module.PREFETCHES_MAX):
+        engine.tier.prefetch(KEYS, request)
     assert len(agent.prefetched) == module.PREFETCHES_MAX
 
 
 # --- jobs ---
 
 
-def test_stored_blocks_come_back_into_other_slots(start: Callable[..., Engine], agent: Any) -> None:
+def test_stored_blocks_load_into_other_slots(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     request = engine.request("a")
     for slot in range(3):
@@ -372,9 +370,7 @@ def test_stored_blocks_come_back_into_other_slots(start: Callable[..., Engine], 
     assert not engine.tier.has_pending_work()
 
 
-def test_a_block_that_does_not_come_is_a_miss_for_that_request_and_no_other(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_failed_load_is_a_miss_for_that_request_only(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
     request, other = engine.request("a"), engine.request("b")
@@ -387,7 +383,7 @@ def test_a_block_that_does_not_come_is_a_miss_for_that_request_and_no_other(
     result = engine.finished()[load]
     assert not result.success
     assert result.successful_keys == [KEYS[0], KEYS[2]]
-    # vLLM does not ask for the loaded ones while its primary tier has them; if it lost them, they are not loaded twice.
+    # vLLM does not look up blocks that its primary tier has. If it evicts them, they are not loaded again.
     assert engine.lookups(request, KEYS[:4]) == [MISS, MISS, MISS, HIT]
     engine.step_ends(preempted=["a"])
     engine.lookups(request)
@@ -398,7 +394,7 @@ def test_a_block_that_does_not_come_is_a_miss_for_that_request_and_no_other(
     assert engine.counted(metrics.LOAD_FAILURES) == {("missing",): 1}
 
 
-def test_a_job_of_two_groups_ends_when_both_parts_have(start: Callable[..., Engine], agent: Any) -> None:
+def test_job_with_two_groups_finishes_after_both_parts(start: Callable[..., Engine], agent: Any) -> None:
     engine = start(groups=2)
     request = engine.request("a")
     other_group = make_offload_key(HASHES[0], 1)
@@ -410,7 +406,7 @@ def test_a_job_of_two_groups_ends_when_both_parts_have(start: Callable[..., Engi
     assert stored == [5, 6]
 
 
-def test_a_full_queue_answers_at_once_that_nothing_was_stored(start: Callable[..., Engine], agent: Any) -> None:
+def test_store_fails_immediately_when_the_queue_is_full(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     request = engine.request("a")
     agent.fill_queue()
@@ -456,9 +452,7 @@ def test_draining_waits_for_every_job(start: Callable[..., Engine], agent: Any, 
     assert engine.finished()[store].success
 
 
-def test_after_a_reset_whose_weights_nobody_can_tell_no_older_block_is_seen(
-    start: Callable[..., Engine], agent: Any, clock: Clock
-) -> None:
+def test_reset_with_unknown_weights_hides_older_blocks(start: Callable[..., Engine], agent: Any, clock: Clock) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
     opened = threading.Event()
@@ -476,7 +470,7 @@ def test_after_a_reset_whose_weights_nobody_can_tell_no_older_block_is_seen(
     assert engine.lookups(request) == [MISS] * 8
 
 
-def test_changed_weights_never_wait_for_an_agent_that_hangs_and_the_log_says_who_shares(
+def test_weight_change_never_blocks_on_a_hung_agent_and_is_logged(
     start: Callable[..., Engine], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[str] = []
@@ -498,12 +492,10 @@ def test_changed_weights_never_wait_for_an_agent_that_hangs_and_the_log_says_who
     engine.tier._session._thread.join(10)
     assert engine.tier._session.current.caches[0].layout == agent.opened[-1]
     assert len({layout.revision for layout in agent.opened}) == 3, "the weights of the start, and twice others"
-    assert told == [session.SHARED, session.ALONE]
+    assert told == [session.SHARED_MESSAGE, session.PRIVATE_MESSAGE]
 
 
-def test_an_engine_whose_weights_never_change_goes_on_sharing_after_a_reset(
-    start: Callable[..., Engine], agent: Any, clock: Clock
-) -> None:
+def test_sharing_survives_a_reset_if_weights_are_fixed(start: Callable[..., Engine], agent: Any, clock: Clock) -> None:
     engine = start(new_weights_on_reset=False)
     engine.hold_everywhere(HASHES)
     engine.tier.drain_jobs()
@@ -513,7 +505,7 @@ def test_an_engine_whose_weights_never_change_goes_on_sharing_after_a_reset(
     assert engine.lookups(request) == [HIT] * 8
 
 
-def test_shutdown_leaves_an_agent_that_does_not_answer(start: Callable[..., Engine], agent: Any, clock: Clock) -> None:
+def test_shutdown_does_not_wait_for_a_hung_agent(start: Callable[..., Engine], agent: Any, clock: Clock) -> None:
     engine = start()
     engine.job(engine.request("a"), KEYS[:1], [0], load=False)
     before = clock.now
@@ -565,7 +557,7 @@ def test_an_unknown_option_is_an_error_that_names_the_nearest(start: Callable[..
 # --- metrics ---
 
 
-def test_everything_reported_is_defined_with_its_labels(start: Callable[..., Engine], agent: Any) -> None:
+def test_every_reported_metric_is_defined_with_its_labels(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES[:2], peer=HASHES[:1])
     request = engine.request("a")
@@ -578,7 +570,7 @@ def test_everything_reported_is_defined_with_its_labels(start: Callable[..., Eng
     engine.finished()
     stats = engine.tier.get_stats()
     assert stats is not None
-    observed = stats.data["data"]
+    observed = {name: nonzero(series) for name, series in stats.data["data"].items()}
     definitions = P2PKVTier.build_metric_definitions({})
     for name, values in observed.items():
         for labels in values:
@@ -590,7 +582,7 @@ def test_everything_reported_is_defined_with_its_labels(start: Callable[..., Eng
     assert engine.tier.get_stats() is None
 
 
-def test_blocks_that_are_sooner_computed_are_not_counted_as_missing(start: Callable[..., Engine], agent: Any) -> None:
+def test_blocks_cheaper_to_recompute_are_not_counted_as_misses(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES[:4], peer=HASHES[:4])
     agent.sooner_computed = set(HASHES[2:4])
@@ -605,16 +597,14 @@ def test_blocks_that_are_sooner_computed_are_not_counted_as_missing(start: Calla
     engine.finished()
     stats = engine.tier.get_stats()
     assert stats is not None
-    assert stats.data["data"][metrics.LOOKUP_BLOCKS] == {("peer",): 2, ("recompute",): 2, ("miss",): 4}
-    assert stats.data["data"][metrics.LOAD_FAILURES] == {("recompute",): 1, ("missing",): 1}
+    assert nonzero(stats.data["data"][metrics.LOOKUP_BLOCKS]) == {("peer",): 2, ("recompute",): 2, ("miss",): 4}
+    assert nonzero(stats.data["data"][metrics.LOAD_FAILURES]) == {("recompute",): 1, ("missing",): 1}
 
 
-# --- waiting for answers, and what computing takes ---
+# --- lookup timeouts and the prefill rate ---
 
 
-def test_an_agent_that_hangs_is_waited_for_by_one_request_only(
-    start: Callable[..., Engine], agent: Any, clock: Clock
-) -> None:
+def test_only_one_request_waits_for_a_hung_agent(start: Callable[..., Engine], agent: Any, clock: Clock) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
     first = engine.request("first")
@@ -632,9 +622,7 @@ def test_an_agent_that_hangs_is_waited_for_by_one_request_only(
     assert engine.counted(metrics.LOOKUP_FAILURES) == {("timeout",): 8, ("busy",): 8}
 
 
-def test_an_answer_is_waited_for_no_longer_than_computing_the_blocks_would_take(
-    start: Callable[..., Engine], agent: Any, clock: Clock
-) -> None:
+def test_lookup_timeout_is_bounded_by_prefill_time(start: Callable[..., Engine], agent: Any, clock: Clock) -> None:
     engine = start()
     for number in range(6):
         computed(engine, f"r{number}", KEYS, 0.01 * len(KEYS))
@@ -648,9 +636,7 @@ def test_an_answer_is_waited_for_no_longer_than_computing_the_blocks_would_take(
     assert engine.lookups(request) == [MISS] * 8
 
 
-def test_an_answer_that_comes_within_the_steps_patience_needs_no_other_step(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_response_within_the_wait_budget_needs_no_extra_step(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES[:2])
     agent.answers_while_waited = True
@@ -658,7 +644,7 @@ def test_an_answer_that_comes_within_the_steps_patience_needs_no_other_step(
     assert engine.lookups(context)[:3] == [LookupResult.HIT, LookupResult.HIT, LookupResult.MISS]
 
 
-def test_a_step_waits_so_long_in_all_and_not_for_each_request(start: Callable[..., Engine], agent: Any) -> None:
+def test_wait_budget_is_per_step_not_per_request(start: Callable[..., Engine], agent: Any) -> None:
     engine = start(lookup_wait_ms=2.0)
     for number in range(100):
         engine.lookups(engine.request(f"r{number}"), [bytes([number]) * 16 + bytes(4)])
@@ -672,14 +658,14 @@ def test_a_step_waits_so_long_in_all_and_not_for_each_request(start: Callable[..
     assert len([wait for wait in agent.waited_ms if wait > 0]) > waits
 
 
-def test_patience_of_nothing_never_waits(start: Callable[..., Engine], agent: Any) -> None:
+def test_zero_wait_budget_never_blocks(start: Callable[..., Engine], agent: Any) -> None:
     engine = start(lookup_wait_ms=0)
     engine.lookups(engine.request("r"))
     assert not any(agent.waited_ms)
 
 
 def computed(engine: Engine, name: str, keys: Sequence[bytes], seconds: float) -> None:
-    """A request that is scheduled, takes so long, and offers its blocks."""
+    """Schedule a request, let its prefill time pass, and offer its blocks."""
     context = engine.request(name, keys)
     engine.step_ends(new=[name])
     engine.clock.now += seconds
@@ -688,39 +674,35 @@ def computed(engine: Engine, name: str, keys: Sequence[bytes], seconds: float) -
     engine.tier.on_request_finished(context)
 
 
-def test_the_pace_is_that_of_full_attention_blocks_although_a_window_is_stored_first(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_prefill_rate_uses_the_full_attention_group(start: Callable[..., Engine], agent: Any) -> None:
     engine, full = start(groups=2, windowed=[0]), [make_offload_key(h, 1) for h in HASHES]
     for number in range(6):
         computed(engine, f"r{number}", [KEYS[0], *full], 0.1 * len(full))
     agent.run()
     engine.lookups(engine.request("asks", full), full)
-    assert agent.paces[-1].block_us == pytest.approx(100_000, rel=0.01)
+    assert agent.prefill_rates[-1].block_us == pytest.approx(100_000, rel=0.01)
 
 
-def test_what_blocks_take_goes_along_with_questions_and_loads(start: Callable[..., Engine], agent: Any) -> None:
+def test_prefill_rate_is_sent_with_lookups_and_loads(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     for number in range(6):
         computed(engine, f"r{number}", KEYS, 0.1 * len(KEYS))
     agent.run()
     engine.lookups(engine.request("asks"))
-    assert agent.paces[-1].block_us == pytest.approx(100_000, rel=0.01)
+    assert agent.prefill_rates[-1].block_us == pytest.approx(100_000, rel=0.01)
     engine.job(engine.request("loads"), KEYS, list(range(len(KEYS))), load=True)
-    assert agent.paces[-1].block_us == pytest.approx(100_000, rel=0.01)
+    assert agent.prefill_rates[-1].block_us == pytest.approx(100_000, rel=0.01)
 
 
-def test_where_costs_are_not_to_decide_the_agent_is_told_of_none(start: Callable[..., Engine], agent: Any) -> None:
+def test_prefill_rate_is_not_sent_without_cost_aware(start: Callable[..., Engine], agent: Any) -> None:
     engine = start(cost_aware=False)
     for number in range(6):
         computed(engine, f"r{number}", KEYS, 0.1 * len(KEYS))
     engine.lookups(engine.request("asks"))
-    assert {pace.block_us for pace in agent.paces} == {0}
+    assert {pace.block_us for pace in agent.prefill_rates} == {0}
 
 
-def test_a_question_that_the_socket_cannot_take_waits_for_the_next_step(
-    start: Callable[..., Engine], agent: Any
-) -> None:
+def test_query_is_retried_next_step_when_the_socket_is_full(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
     first, second = engine.request("a"), engine.request("b")
@@ -734,7 +716,7 @@ def test_a_question_that_the_socket_cannot_take_waits_for_the_next_step(
     assert engine.lookups(second) == [HIT] * 8
 
 
-def test_a_step_that_outlasts_the_deadline_still_finds_its_answer(start: Callable[..., Engine], agent: Any) -> None:
+def test_response_is_read_during_a_step_longer_than_the_deadline(start: Callable[..., Engine], agent: Any) -> None:
     engine = start()
     engine.hold_everywhere(HASHES)
     request = engine.request("a")
@@ -744,7 +726,7 @@ def test_a_step_that_outlasts_the_deadline_still_finds_its_answer(start: Callabl
     assert engine.tier.lookup(KEYS[1], request) is HIT
 
 
-def test_the_parts_of_a_long_load_follow_as_earlier_ones_end(
+def test_parts_of_a_long_load_are_sent_as_earlier_ones_finish(
     start: Callable[..., Engine], agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfers, "KEYS_PER_MESSAGE", 3)

@@ -1,4 +1,4 @@
-"""Which weights an engine holds, told from its calls to its workers. Needs no vLLM, only what comes with it."""
+"""Tests of detecting weight changes from an engine's calls to its workers. They need only vLLM's dependencies."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import pytest
 
 pytest.importorskip("cloudpickle", reason="comes with vLLM: run this with .venv-vllm (`make vllm`)")
 
-from p2pkv.connectors._vllm_workers import OWN, Workers
+from p2pkv.connectors.vllm.common.workers import PRIVATE_PREFIX, EngineWorkers
 
 
 class Executor:
-    """vLLM's, with one worker, whose parameters add up to ``checksum``."""
+    """A fake vLLM executor with one worker, whose parameters have the checksum ``checksum``."""
 
     is_sleeping = False
 
     def __init__(self) -> None:
         self.checksum = "a"
-        self.asked: list[bool] = []  # whether for the checksum, too
+        self.asked: list[bool] = []  # per call: whether a checksum was requested
 
     def collective_rpc(self, method: Any, timeout: Any = None, args: tuple[Any, ...] = ()) -> list[Any]:
         if isinstance(method, str):
@@ -32,9 +32,9 @@ class Executor:
     def execute_model(self, scheduler_output: Any) -> None: ...
 
 
-def test_parameters_are_added_up_once_at_the_start_and_when_they_may_have_changed() -> None:
+def test_weights_are_checksummed_at_startup_and_after_possible_changes() -> None:
     executor = Executor()
-    weights = Workers(executor).weights
+    weights = EngineWorkers(executor).weights
     assert (weights.use(), executor.asked) == ("", [True])
     executor.checksum = "b"
     weights.reset(emptied=True)
@@ -42,9 +42,9 @@ def test_parameters_are_added_up_once_at_the_start_and_when_they_may_have_change
     assert str(weights.use()).startswith("memory-")
 
 
-def test_an_executor_that_is_wrapped_already_can_be_watched_again() -> None:
+def test_already_hooked_executor_can_be_hooked_again() -> None:
     executor = Executor()
-    first, second = Workers(executor).weights, Workers(executor).weights
+    first, second = EngineWorkers(executor).weights, EngineWorkers(executor).weights
     executor.checksum = "b"
     executor.collective_rpc("update_weights")
     first.reset(emptied=True)
@@ -52,30 +52,30 @@ def test_an_executor_that_is_wrapped_already_can_be_watched_again() -> None:
     assert first.use() == second.use() != ""
 
 
-def test_weights_that_never_change_are_never_added_up() -> None:
+def test_fixed_weights_are_never_checksummed() -> None:
     executor = Executor()
-    weights = Workers(executor, weights_change=False).weights
+    weights = EngineWorkers(executor, weights_change=False).weights
     executor.collective_rpc("update_weights")
     weights.reset(emptied=True)
     assert (weights.use(), executor.asked) == ("", [False])
 
 
 @pytest.mark.parametrize("weights_change", [True, False])
-def test_another_adapter_under_the_same_name_and_path_ends_the_sharing(tmp_path: Path, weights_change: bool) -> None:
+def test_replaced_adapter_stops_sharing(tmp_path: Path, weights_change: bool) -> None:
     executor = Executor()
-    weights = Workers(executor, weights_change=weights_change).weights
+    weights = EngineWorkers(executor, weights_change=weights_change).weights
     file = tmp_path / "adapter_model.bin"
     for content in (b"one", b"one", b"two"):
         assert weights.use() == ""
         file.write_bytes(content)
         adapter = SimpleNamespace(lora_name="sql", lora_path=str(tmp_path), load_inplace=False)
         executor.collective_rpc("add_lora", args=(adapter,))
-    assert str(weights.use()).startswith(OWN)
+    assert str(weights.use()).startswith(PRIVATE_PREFIX)
 
 
-def test_only_the_engines_thread_asks_the_workers() -> None:
+def test_only_the_engine_thread_calls_the_workers() -> None:
     executor = Executor()
-    weights = Workers(executor).weights
+    weights = EngineWorkers(executor).weights
     names: list[str | None] = []
 
     def elsewhere() -> None:

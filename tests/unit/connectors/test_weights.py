@@ -1,4 +1,4 @@
-"""Weights are told apart by their bytes, of every tensor and in every format."""
+"""Tests of the weights fingerprint, for every tensor and file format."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def safetensors(path: Path, tensors: dict[str, bytes], *, rows: int = 0) -> None
 def pytorch(path: Path, tensors: dict[str, bytes]) -> None:
     with zipfile.ZipFile(path, "w") as archive:
         for name, data in tensors.items():
-            archive.writestr(zipfile.ZipInfo(f"archive/data/{name}"), data)  # no time of its own
+            archive.writestr(zipfile.ZipInfo(f"archive/data/{name}"), data)  # with a fixed timestamp
 
 
 def opaque(path: Path, tensors: dict[str, bytes]) -> None:
@@ -58,7 +58,7 @@ def test_a_fine_tune_that_touches_a_large_tensor_everywhere_changes_the_fingerpr
     assert module.weights_fingerprint(tmp_path / "one") != module.weights_fingerprint(tmp_path / "tuned")
 
 
-def test_one_token_with_another_embedding_changes_the_fingerprint(tmp_path: Path) -> None:
+def test_one_changed_token_embedding_changes_the_fingerprint(tmp_path: Path) -> None:
     rows, width = 5000, 1024
     tuned = bytearray(rows * width)
     tuned[4321 * width : 4322 * width] = b"x" * width
@@ -68,14 +68,14 @@ def test_one_token_with_another_embedding_changes_the_fingerprint(tmp_path: Path
     assert module.weights_fingerprint(tmp_path / "one") != module.weights_fingerprint(tmp_path / "tuned")
 
 
-def test_a_file_that_is_no_safetensors_is_sampled_all_the_same(tmp_path: Path) -> None:
+def test_invalid_safetensors_file_is_still_sampled(tmp_path: Path) -> None:
     for name, data in (("one", b"\xff" * 9000), ("other", b"\xff" * 8999 + b"x"), ("short", b"abc")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "model.safetensors").write_bytes(data)
     assert len({module.weights_fingerprint(tmp_path / name) for name in ("one", "other", "short")}) == 3
 
 
-def test_a_model_of_many_tensors_is_read_in_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_model_is_sampled_within_the_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "SAMPLED_BYTES", 1 << 20)
     read = []
     pread = module.os.pread
@@ -86,7 +86,7 @@ def test_a_model_of_many_tensors_is_read_in_part(tmp_path: Path, monkeypatch: py
     assert sum(read) <= 1 << 20
 
 
-def test_a_folder_without_weights_is_refused_and_says_what_to_set(tmp_path: Path) -> None:
+def test_directory_without_weights_is_rejected_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no weights") as error:
         module.weights_fingerprint(tmp_path)
     assert "revision" in error.value.hint

@@ -1,4 +1,4 @@
-"""Which Python the demo's engines run on, wherever p2pkv was installed, and what is said when it cannot be used."""
+"""Tests for how the demo finds a Python interpreter with vLLM, and for its errors when none is usable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pkv.errors import ConfigError
 
 @pytest.fixture(autouse=True)
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As from a wheel: no checkout around the package, and none in the working directory."""
+    """Emulate a wheel install, with no checkout around the package or in the working directory."""
     monkeypatch.delenv("P2PKV_VLLM_PYTHON", raising=False)
     monkeypatch.setattr(cluster, "__file__", str(tmp_path / "site-packages" / "p2pkv" / "demo" / "cluster.py"))
     monkeypatch.chdir(tmp_path)
@@ -30,28 +30,28 @@ def add_vllm(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(directory), root]))
 
 
-def test_vllm_that_is_installed_beside_p2pkv_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vllm_in_the_current_environment_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add_vllm(tmp_path, monkeypatch)
     assert find_vllm_python() == Path(sys.executable)
 
 
-def test_without_vllm_the_error_says_how_to_get_it() -> None:
+def test_missing_vllm_has_an_install_hint() -> None:
     with pytest.raises(ConfigError, match="no vLLM was found") as caught:
         find_vllm_python()
     assert "pip install vllm" in caught.value.hint and "P2PKV_VLLM_PYTHON" in caught.value.hint
 
 
-def test_an_environment_that_lacks_something_is_refused_by_what_it_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_modules_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PKV_VLLM_PYTHON", sys.executable)
     monkeypatch.setattr(cluster, "ENGINE_MODULES", ("json", "not_there", "p2pkv"))
     with pytest.raises(ConfigError, match="lacks not_there"):
         find_vllm_python()
 
 
-def test_a_python_that_is_not_there_or_does_not_run_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_or_broken_interpreter_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PKV_VLLM_PYTHON", str(tmp_path / "python"))
-    with pytest.raises(ConfigError, match="names no file"):
+    with pytest.raises(ConfigError, match="does not exist"):
         find_vllm_python()
     (tmp_path / "python").write_text("")
-    with pytest.raises(ConfigError, match="does not run"):
+    with pytest.raises(ConfigError, match="cannot run"):
         find_vllm_python()

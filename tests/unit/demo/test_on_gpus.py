@@ -1,4 +1,4 @@
-"""The demo's choices on a GPU host: replicas can share one GPU, and they pull although recomputing is faster."""
+"""Tests for the demo on a GPU host: replicas can share one GPU, and they fetch even if recomputing is faster."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import pytest
 
 from p2pkv.demo import cluster
 from p2pkv.demo.cluster import AgentNode, Cluster, Connector, kv_cache_bytes
-from p2pkv.demo.report import Run
-from p2pkv.demo.run import judge
+from p2pkv.demo.report import PromptRun
+from p2pkv.demo.run import make_report
 
 
 @pytest.mark.parametrize("connector", Connector)
-def test_all_replicas_fit_on_one_gpu_and_pull_regardless_of_cost(
+def test_replicas_fit_on_one_gpu_and_fetch_regardless_of_cost(
     connector: Connector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster, "gpus", lambda: 1)
@@ -30,17 +30,17 @@ def test_all_replicas_fit_on_one_gpu_and_pull_regardless_of_cost(
     assert ("P2PKVConnector" in command) == (connector is Connector.PAGES)
 
 
-def test_the_kv_cache_holds_the_context_of_a_real_model(tmp_path: Path) -> None:
+def test_kv_cache_fits_a_real_models_context(tmp_path: Path) -> None:
     llama_8b = {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "hidden_size": 4096}
     (tmp_path / "config.json").write_text(json.dumps({"text_config": llama_8b}))
     assert kv_cache_bytes(tmp_path) == 2 * cluster.MODEL_TOKENS_MAX * (256 << 10)
 
 
-def test_a_pull_that_is_slower_than_recomputing_fails_only_where_ttft_is_judged() -> None:
+def test_slow_pull_fails_only_if_ttft_is_checked() -> None:
     common = {"prompt": 0, "replica": "B", "from_local_tokens": 0, "bytes_moved": 0, "pull_s": 0.0, "tokens": [1]}
     runs = [
-        Run(how="recomputed", ttft_s=0.02, cached_tokens=0, from_peer_tokens=0, **common),
-        Run(how="pulled", ttft_s=0.05, cached_tokens=4096, from_peer_tokens=4096, **common),
+        PromptRun(how="recomputed", ttft_s=0.02, cached_tokens=0, from_peer_tokens=0, **common),
+        PromptRun(how="pulled", ttft_s=0.05, cached_tokens=4096, from_peer_tokens=4096, **common),
     ]
-    assert judge(runs, 4096, asked="auto", used="tcp", block_tokens=16, judge_ttft=False).ok
-    assert not judge(runs, 4096, asked="auto", used="tcp", block_tokens=16).ok
+    assert make_report(runs, 4096, asked="auto", used="tcp", block_tokens=16, judge_ttft=False).ok
+    assert not make_report(runs, 4096, asked="auto", used="tcp", block_tokens=16).ok

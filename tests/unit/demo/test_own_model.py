@@ -1,4 +1,4 @@
-"""The demo with a model that its user brings along."""
+"""Tests for the demo with a user-supplied model."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from p2pkv.demo.cluster import MODEL_TOKENS_MAX, context_tokens, make_model
         ({}, MODEL_TOKENS_MAX),
     ],
 )
-def test_requests_are_not_longer_than_the_model_takes(tmp_path: Path, config: dict[str, object], tokens: int) -> None:
+def test_context_is_limited_to_the_models_maximum(tmp_path: Path, config: dict[str, object], tokens: int) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config))
     assert context_tokens(tmp_path) == tokens
 
 
-def test_a_model_in_several_files_is_taken_as_it_is(tmp_path: Path) -> None:
+def test_sharded_model_is_used_unchanged(tmp_path: Path) -> None:
     for name in ("config.json", "model-00001-of-00002.safetensors", "model.safetensors.index.json"):
         (tmp_path / name).write_text("{}")
     assert make_model(Path(sys.executable), tmp_path) == tmp_path

@@ -1,4 +1,4 @@
-"""Children of the demo: what is shown of one that failed, and that nothing of one that was killed is left."""
+"""Tests for the demo's child processes: failure reports, cleanup, environment and ports."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if __name__ == "__main__":
 
 @pytest.fixture
 def children() -> Iterator[list[Child]]:
-    """Killed afterwards."""
+    """Yield a list of children that are killed after the test."""
     made: list[Child] = []
     yield made
     for child in made:
@@ -37,7 +37,7 @@ def children() -> Iterator[list[Child]]:
 
 
 def said(child: Child, deadline_s: float = 30.0) -> str:
-    """The first line that a child prints."""
+    """Wait for a child's first output line and return it."""
     deadline = time.monotonic() + deadline_s
     while "\n" not in child.log.read_text():
         assert child.alive and time.monotonic() < deadline, child.log.read_text()
@@ -46,9 +46,7 @@ def said(child: Child, deadline_s: float = 30.0) -> str:
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-def test_a_killed_child_leaves_no_process_and_no_shared_memory(
-    tmp_path: Path, children: list[Child], stopped: bool
-) -> None:
+def test_killed_child_leaves_no_process_or_shared_memory(tmp_path: Path, children: list[Child], stopped: bool) -> None:
     script = tmp_path / "leaver.py"
     script.write_text(LEAVER)
     child = Child("leaver", [sys.executable, str(script)], tmp_path / "log")
@@ -82,9 +80,7 @@ time.sleep(600)
 """
 
 
-def test_a_child_that_ends_without_removing_what_it_shared_leaves_nothing_either(
-    tmp_path: Path, children: list[Child]
-) -> None:
+def test_shared_memory_leaked_on_exit_is_removed(tmp_path: Path, children: list[Child]) -> None:
     script = tmp_path / "unmapper.py"
     script.write_text(UNMAPPER)
     child = Child("unmapper", [sys.executable, str(script)], tmp_path / "log")
@@ -95,7 +91,7 @@ def test_a_child_that_ends_without_removing_what_it_shared_leaves_nothing_either
     assert not left.exists()
 
 
-def test_a_stopped_child_ends_when_it_is_asked_to(tmp_path: Path, children: list[Child]) -> None:
+def test_stopped_child_can_be_terminated(tmp_path: Path, children: list[Child]) -> None:
     child = Child(
         "sleeper", [sys.executable, "-c", "import time; print(1, flush=True); time.sleep(600)"], tmp_path / "log"
     )
@@ -105,19 +101,19 @@ def test_a_stopped_child_ends_when_it_is_asked_to(tmp_path: Path, children: list
     assert child.stop() == -signal.SIGTERM
 
 
-def test_a_failure_shows_the_cause_however_far_up_it_stands(tmp_path: Path) -> None:
+def test_log_tail_includes_earlier_errors(tmp_path: Path) -> None:
     noise = f"for i in range({2 * LOG_LINES}): print('line', i)"
     program = f"print('ValueError: the cause'); {noise}".replace("; for", "\nfor") + "\nraise SystemExit(3)"
     child = Child("failing", [sys.executable, "-c", program], tmp_path / "log")
     with pytest.raises(ProcessFailed) as caught:
         child.wait_until(lambda: False, 30.0)
     lines = str(caught.value).splitlines()
-    assert lines[0].startswith("failing ended with code 3")
+    assert lines[0].startswith("failing exited with code 3")
     assert lines[1] == "ValueError: the cause"
     assert f"line {2 * LOG_LINES - 1}" in lines
 
 
-def test_settings_of_p2pkv_do_not_reach_a_child(
+def test_p2pkv_variables_are_not_inherited(
     tmp_path: Path, children: list[Child], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("P2PKV_VLLM_PYTHON", "somewhere")
@@ -150,9 +146,7 @@ def test_cpu_time_counts_descendants(tmp_path: Path, children: list[Child]) -> N
     assert cpu_seconds(2**22 + 1) == 0.0  # beyond any process id
 
 
-def test_timers_of_a_child_and_of_what_it_starts_may_be_as_late_as_it_was_told(
-    tmp_path: Path, children: list[Child]
-) -> None:
+def test_timer_slack_applies_to_child_and_descendants(tmp_path: Path, children: list[Child]) -> None:
     show = "print(open('/proc/self/timerslack_ns').read().strip(), flush=True)"
     outer = f"import subprocess, sys; sys.exit(subprocess.call([sys.executable, '-c', {show!r}]))"
     ours = Path("/proc/self/timerslack_ns").read_text()
@@ -163,7 +157,7 @@ def test_timers_of_a_child_and_of_what_it_starts_may_be_as_late_as_it_was_told(
 
 
 @pytest.mark.parametrize(("kernels", "ours"), [("15000\t60999\n", range(15_000)), ("1024\t65535\n", range(65_536))])
-def test_free_ports_are_none_that_the_kernel_hands_out_where_there_are_such(tmp_path, kernels, ours):
+def test_free_ports_avoid_the_ephemeral_range(tmp_path, kernels, ours):
     (tmp_path / "sys/net/ipv4").mkdir(parents=True)
     (tmp_path / "sys/net/ipv4/ip_local_port_range").write_text(kernels)
     ports = set(free_ports(50, tmp_path))
@@ -171,7 +165,7 @@ def test_free_ports_are_none_that_the_kernel_hands_out_where_there_are_such(tmp_
     assert all(port in ours for port in ports)
 
 
-def test_a_port_in_use_is_not_free(monkeypatch):
+def test_port_in_use_is_not_free(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         monkeypatch.setattr("p2pkv.demo.processes.PORTS", [taken.getsockname()[1]])
         monkeypatch.setattr("p2pkv.demo.processes.PORTS_TRIED", 1)

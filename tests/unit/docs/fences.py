@@ -1,4 +1,4 @@
-"""Fenced blocks of a Markdown page, with the marker that stands before them.
+"""Parse the fenced code blocks of a Markdown page and the test markers that precede them.
 
 A block is run by a test when the line before it is ``<!-- test -->`` (shell) or, in ``docs/client.md``, unless it is
 ``<!-- no test: why -->`` (Python). ``<!-- test: cluster -->`` says that the page starts agents, and
@@ -20,7 +20,7 @@ FENCE = re.compile(
 
 @dataclass(frozen=True)
 class Block:
-    """One fenced block; ``line`` is that of its first line of text, from 1."""
+    """A fenced code block. ``line`` is the 1-based number of its first content line."""
 
     page: Path
     line: int
@@ -34,7 +34,7 @@ class Block:
         return self.marker.startswith("test")
 
     def commands(self) -> str:
-        """The block as a script: of a ``console`` block the lines after ``$``, without what they print."""
+        """Return the block as a script. For a ``console`` block, keep the commands and drop their output."""
         if self.language != "console":
             return self.text
         lines, open_line = [], False
@@ -46,7 +46,7 @@ class Block:
 
 
 def blocks(page: Path) -> list[Block]:
-    """Every fenced block of a page, in order."""
+    """Return a page's fenced blocks in order."""
     text = page.read_text(encoding="utf-8")
     found = []
     for match in FENCE.finditer(text):

@@ -1,4 +1,4 @@
-"""What the documentation tells a reader to type works: commands are run, names of commands and targets exist."""
+"""Run the documentation's examples, and check that the subcommands and make targets that it names exist."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _name(page: Path) -> str:
 
 
 def _story_pages() -> list[object]:
-    """Pages with tested shell blocks, marked ``cluster`` where they start agents."""
+    """Return the pages with tested shell blocks, marked ``cluster`` if they start agents."""
     found: list[object] = []
     for page in PAGES:
         tested = [block for block in blocks(page) if block.tested]
@@ -45,28 +45,28 @@ def _story_pages() -> list[object]:
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A directory with a short name (a Unix socket's path has 107 bytes), removed afterwards."""
+    """Yield a temporary directory with a short path, because Unix socket paths are limited to 107 bytes."""
     directory = Path(tempfile.mkdtemp(prefix="p2pkv-"))
     yield directory
     shutil.rmtree(directory, ignore_errors=True)
 
 
 def _environment(place: Path) -> dict[str, str]:
-    """A reader's shell: this interpreter's commands first on the path, nothing of p2pkv set."""
+    """Return a clean environment with this interpreter's scripts first on PATH and no P2PKV_ variables."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("P2PKV_")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{kept.get('PATH', '')}"
     return kept | {"PATH": path, "HOME": str(place), "XDG_RUNTIME_DIR": str(place), "XDG_STATE_HOME": str(place)}
 
 
 def _movable(text: str, place: Path, ports: dict[str, int]) -> str:
-    """The text with this test's own ports for the default ones and its own directory for /tmp."""
+    """Replace the default ports and /tmp in ``text`` with this test's ports and directory."""
     text = re.sub(r"\b78[45]\d\b", lambda port: str(ports.setdefault(port[0], 0) or port[0]), text)
     return text.replace("/tmp/", f"{place}/")
 
 
 @pytest.mark.parametrize("page", _story_pages())
 def test_the_commands_of_a_page_work_in_order(page: Path, place: Path) -> None:
-    """All tested blocks of a page are one shell session, as they are for a reader."""
+    """All tested blocks of a page run in one shell session, as they would for a reader."""
     tested = [block for block in blocks(page) if block.tested]
     named = sorted({port for block in tested for port in re.findall(r"\b78[45]\d\b", block.text)})
     ports = dict(zip(named, free_ports(len(named)), strict=True))
@@ -82,7 +82,7 @@ def test_the_commands_of_a_page_work_in_order(page: Path, place: Path) -> None:
 
 
 def _run(script: str, place: Path) -> subprocess.CompletedProcess[str]:
-    """Run a script in a process group of its own, which is gone afterwards whatever it left behind."""
+    """Run a script in its own process group, and kill the group afterwards."""
     shown = place / "shown"
     with shown.open("w+") as output:
         shell = subprocess.Popen(
@@ -109,7 +109,7 @@ def _run(script: str, place: Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def agent(place: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """An agent that runs, and whose socket P2PKV_SOCKET names: what docs/client.md takes for granted."""
+    """Start an agent and point P2PKV_SOCKET at it, as docs/client.md assumes."""
     path = str(place / "agent.sock")
     ports = ["--peer-port", "0", "--http-port", "0"]
     command = [sys.executable, "-m", "p2pkv.cli", "agent", "--socket", path, "--capacity", "256MiB", *ports]

@@ -1,4 +1,4 @@
-"""What people copy to attach vLLM: every --kv-transfer-config that is shown, and the table of the tier's options."""
+"""Check the documented vLLM ``--kv-transfer-config`` values and the table of tier options."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from p2pkv.connectors._vllm_options import TierOptions
+from p2pkv.connectors.vllm.common.options import TierOptions
 from tests.unit.docs.transfer_configs import transfer_configs
 
 PAGE = Path(__file__).parents[3] / "docs" / "engines.md"
@@ -24,7 +24,7 @@ def test_a_config_that_is_shown_is_json_and_needs_no_sizes(place: str, text: str
         assert config["kv_load_failure_policy"] == "recompute"
         return
     assert config["kv_connector"] == "P2PKVOffloadingConnector"
-    assert "kv_connector_extra_config" not in config, "one line serves every model"
+    assert "kv_connector_extra_config" not in config, "the same config must work for every model"
 
 
 def test_every_option_of_the_tier_is_on_the_page_with_its_default() -> None:

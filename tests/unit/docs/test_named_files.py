@@ -1,4 +1,4 @@
-"""Source files that the docs name are there."""
+"""Every source file that the documentation names exists."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever is woken finds a section: for every alert, and for everything that status and doctor can find."""
+"""The runbook has a section for every alert and for every finding of ``p2pkv status`` and ``p2pkv doctor``."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ def test_every_alert_has_its_section() -> None:
     assert anchors and {anchor.partition("#")[2] for anchor in anchors} <= SECTIONS
 
 
-def test_every_finding_has_its_section_and_no_other_is_left() -> None:
-    code = "".join((ROOT / "p2pkv" / "agent" / f"{name}.py").read_text() for name in ("findings", "cell_findings"))
-    found = set(re.findall(r'Finding\(\s*"([a-z-]+)"', code)) | {"layouts-differ", "hash-seeds-differ"}
+def test_runbook_sections_match_findings() -> None:
+    code = "".join(path.read_text() for path in (ROOT / "p2pkv" / "agent" / "diagnostics").glob("*.py"))
+    computed = {"layouts-differ", "hash-seeds-differ", "disk-failing"}  # not literal arguments of Finding
+    found = set(re.findall(r'Finding\(\s*"([a-z-]+)"', code)) | computed
     assert len(found) > 12
     assert SECTIONS - {"p2pkv-agent-down"} == {f"p2pkv-{name}" for name in found}

@@ -1,4 +1,4 @@
-"""The pages for operators say what the agent really takes."""
+"""The documented settings, example configurations and systemd unit are current and valid."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ EXAMPLES = [
 ]
 
 
-def test_the_tables_of_all_settings_are_todays() -> None:
+def test_settings_tables_are_up_to_date() -> None:
     page = (DOCS / "configuration.md").read_text()
     written = runpy.run_path(str(ROOT / "scripts" / "write_configuration.py"))["written"]
     assert written(page) == page, "run scripts/write_configuration.py"
 
 
-def test_the_helm_charts_schema_has_todays_settings() -> None:
+def test_helm_schema_settings_are_up_to_date() -> None:
     schema = (ROOT / "helm" / "p2pkv" / "values.schema.json").read_text()
     written = runpy.run_path(str(ROOT / "scripts" / "write_configuration.py"))["with_settings"]
     assert written(schema) == schema, "run scripts/write_configuration.py"
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda block: f"{block.page.name}:{block.line}")
-def test_configurations_on_pages_are_good(example: Block, tmp_path: Path) -> None:
+def test_documented_configurations_are_valid(example: Block, tmp_path: Path) -> None:
     (tmp_path / "c.yaml").write_text(example.text)
     load(tmp_path / "c.yaml", environ={})
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-def test_systemd_takes_the_unit_of_the_install_page(tmp_path: Path) -> None:
+def test_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
     [unit] = [block for block in blocks(DOCS / "install.md") if "unit" in block.options]
     path = tmp_path / "p2pkv.service"
     path.write_text(unit.text.replace("/opt/p2pkv/bin/p2pkv", "/bin/true"))

@@ -1,4 +1,4 @@
-"""Certificates for tests: an authority, and what it signs."""
+"""A certificate authority for TLS tests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DAY = datetime.timedelta(days=1)
 
 
 class Authority:
-    """Signs certificates, and has its own in ``path``."""
+    """A test CA that issues certificates. Its own certificate is stored at ``path``."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self.path = directory / f"{name}.pem"
@@ -29,7 +29,7 @@ class Authority:
     def issue(
         self, name: str, *, usages: Sequence[x509.ObjectIdentifier] = (), ends: datetime.timedelta = DAY
     ) -> tuple[str, str]:
-        """Paths of a certificate and its key. ``usages``: what it is good for; none = everything."""
+        """Issue a certificate and return its path and its key's path. Empty ``usages`` allows every key usage."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         certificate = self._sign(subject, key.public_key(), authority=False, usages=usages, ends=ends)

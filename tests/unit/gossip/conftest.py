@@ -1,4 +1,4 @@
-"""Cards, layouts and networks, and the loops that the driver's tests run on."""
+"""Fixtures for the gossip tests: node metadata, layouts, peer networks and event loops."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 import uvloop
 
 from p2pkv.types import Layout
-from p2pkv.wire.peer import Address, Card
+from p2pkv.wire.peer import Address, NodeMetadata
 from tests.unit.gossip.network import Node
 
 
-def make_card(node: int = 2, epoch: int = 1, *, host: str = "10.0.0.2", instance: int = 1, **more: Any) -> Card:
+def make_card(node: int = 2, epoch: int = 1, *, host: str = "10.0.0.2", instance: int = 1, **more: Any) -> NodeMetadata:
     fields: dict[str, Any] = {"http": "", "host_id": "", "layouts": [], "transports": ["tcp"]}
     fields.update(more)
-    return Card(node=node, epoch=epoch, address=Address(host, 7841), instance=instance, **fields)
+    return NodeMetadata(node=node, epoch=epoch, address=Address(host, 7841), instance=instance, **fields)
 
 
 def make_layout(**fields: Any) -> Layout:
@@ -35,7 +35,7 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 
 
 @pytest.fixture
-def card() -> Callable[..., Card]:
+def card() -> Callable[..., NodeMetadata]:
     return make_card
 
 

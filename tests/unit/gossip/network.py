@@ -1,4 +1,4 @@
-"""Peer networks on real sockets: loopback, any free ports, quick timers."""
+"""A test node: a PeerNetwork on a free loopback port, with short timers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DEADLINE_S = 30.0
 
 
 class Node:
-    """A network with what it is built from, and a way to wait for something to become true of it."""
+    """A PeerNetwork with its ownership log and index, and helpers for waiting and for simulating a crash."""
 
     def __init__(self, card: Any, *, cell: str = "test", **settings: Any) -> None:
         fast = {"port": 0, "members_max": 63, "heartbeat_ms": 50, "flush_ms": 10, "silence_ms": 1_000}
@@ -47,31 +47,29 @@ class Node:
         self.log.record(keys, Tier.DRAM, time.monotonic())
 
     def keys_of(self, other: Node) -> set[int]:
-        """What is shown here of another's entries."""
+        """Return the keys of another node that lookups on this node can see."""
         view = self.net.peer(other.node)
         if view is None or not view.alive:
             return set()
         return {k for _, packed in self.index.snapshot(view.slot) for k in unpack_keys(packed)}
 
-    async def until(self, what: Callable[[], bool], deadline_s: float = DEADLINE_S) -> float:
-        """Wait for a condition, looked at after every frame and change; returns the seconds it took."""
-        start = time.monotonic()
+    async def until(self, condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -> None:
+        """Wait until a condition holds, checking it after every peer change and every 20 ms."""
         async with asyncio.timeout(deadline_s):
-            while not what():
+            while not condition():
                 self.changed.clear()
                 try:
                     async with asyncio.timeout(0.02):
                         await self.changed.wait()
                 except TimeoutError:
                     pass
-        return time.monotonic() - start
 
     def vanish(self) -> None:
-        """As kill -9 would: every socket is reset, nothing is said."""
+        """Simulate ``kill -9``: reset every socket without sending LEAVE."""
         net: Any = self.net
         net._stopping = net._control._stopping = True
         net._timer.cancel()
-        for tasks in (net._tasks, net._control._lobby):
+        for tasks in (net._tasks, net._control._handshakes):
             for task in tasks._running:
                 task.cancel()
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Who is reached at an address."""
+"""Tests of looking up a cell member by its address."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from p2pkv.gossip.cell import Cell, Member
 
 
 @pytest.mark.parametrize("nodes", [(1, 2), (2, 1)])
-def test_an_agent_that_lost_its_identity_takes_the_place_of_the_one_before(nodes: tuple[int, int]) -> None:
-    """Until that is forgotten both are members, and only one of them answers."""
+def test_most_recently_seen_member_owns_the_address(nodes: tuple[int, int]) -> None:
+    """After a restart with a new identity, both ids are members until the old one is purged."""
     members = [Member(node, 1, 7, 0, 0, float(node), "10.0.0.1:7841", b"", 0, 0, -1.0) for node in (*nodes,)] + [
         Member(9, 1, 7, 0, 0, 9.0, "10.0.0.9:7841", b"", 0, 0, -1.0)
     ]

@@ -1,4 +1,4 @@
-"""Discovery finds seeds; a fake resolver and a fake announcement stand in for the network."""
+"""Tests of seed discovery through static addresses, DNS and zeroconf, mostly with fake resolvers."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from p2pkv.types import NodeId
 from p2pkv.wire.peer import Address
 
 
-class Finds:
-    """Collects what a source names, and lets a test wait for it."""
+class SeedCollector:
+    """Collects the seed lists that a discovery source reports, and lets a test wait for the next one."""
 
     def __init__(self) -> None:
         self.queue: asyncio.Queue[list[Address]] = asyncio.Queue()
@@ -39,17 +39,17 @@ class Finds:
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dns_seeds, "ALONE_S", 0.01)
-    monkeypatch.setattr(dns_seeds, "LOOK_S", 0.01)
+    monkeypatch.setattr(dns_seeds, "POLL_INTERVAL_S", 0.01)
 
 
 def named(*names: str, alone: Callable[[], bool] = lambda: True) -> NamedSeeds:
     return NamedSeeds(names, key="peer.dns", alone=alone)
 
 
-async def test_ip_addresses_are_named_at_once_and_names_when_they_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    finds, found = Finds(), asyncio.Event()
+async def test_ip_seeds_are_reported_immediately_and_names_once_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
+    finds, found = SeedCollector(), asyncio.Event()
     resolve = dns_seeds.resolve
 
     async def slowly(address: Address) -> list[Address]:
@@ -76,7 +76,7 @@ async def test_dns_follows_the_records_and_keeps_them_while_the_resolver_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answers: list[Any] = [OSError("no such name"), ["10.0.0.1"], ["10.0.0.1"], OSError("down"), ["10.0.0.2", "::2"]]
-    finds = Finds()
+    finds = SeedCollector()
 
     async def resolve(address: Address) -> list[Address]:
         assert address == Address("peers.svc", 7841)
@@ -95,7 +95,7 @@ async def test_dns_follows_the_records_and_keeps_them_while_the_resolver_fails(
 
 
 async def test_dns_resolves_a_real_name() -> None:
-    finds = Finds()
+    finds = SeedCollector()
     source = named("localhost:7841")
     await source.start(finds)
     addresses = await finds.next()
@@ -103,7 +103,7 @@ async def test_dns_resolves_a_real_name() -> None:
     await source.stop()
 
 
-async def test_names_are_looked_up_often_only_by_a_node_that_is_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lookups_are_frequent_only_without_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_up, alone = asyncio.Queue[str](), True
 
     async def resolve(address: Address) -> list[Address]:
@@ -112,19 +112,19 @@ async def test_names_are_looked_up_often_only_by_a_node_that_is_alone(monkeypatc
 
     monkeypatch.setattr(dns_seeds, "resolve", resolve)
     source = named("peers.svc:7841", alone=lambda: alone)
-    await source.start(Finds())
+    await source.start(SeedCollector())
     for _ in range(3):
         await asyncio.wait_for(looked_up.get(), 10.0)
     alone = False
     with pytest.raises(TimeoutError):
-        for _ in range(3):  # one may have been on its way
+        for _ in range(3):  # one lookup may already be in flight
             await asyncio.wait_for(looked_up.get(), 0.5)
     alone = True
     await asyncio.wait_for(looked_up.get(), 10.0)
     await source.stop()
 
 
-async def test_a_lonely_node_is_warned_that_its_seeds_name_leads_nowhere(
+async def test_unresolvable_seed_name_warns_without_peers(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def resolve(address: Address) -> list[Address]:
@@ -133,7 +133,7 @@ async def test_a_lonely_node_is_warned_that_its_seeds_name_leads_nowhere(
     monkeypatch.setattr(dns_seeds, "resolve", resolve)
     source = named("pers.svc:7841")
     with caplog.at_level(logging.WARNING):
-        await source.start(Finds())
+        await source.start(SeedCollector())
         async with asyncio.timeout(10.0):
             while "pers.svc" not in caplog.text:
                 await asyncio.sleep(0.01)
@@ -141,7 +141,7 @@ async def test_a_lonely_node_is_warned_that_its_seeds_name_leads_nowhere(
 
 
 class NameServer(asyncio.DatagramProtocol):
-    """Answers SRV questions for one name over UDP, and says of all others that they do not exist."""
+    """A fake DNS server that answers SRV queries for one name, and NXDOMAIN for all others."""
 
     name = dns.name.from_text("_peers._udp.p2pkv.svc.")
 
@@ -164,20 +164,20 @@ class NameServer(asyncio.DatagramProtocol):
         self.transport.sendto(answer.to_wire(), addr)
 
 
-async def test_srv_records_name_hosts_and_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_srv_records_give_hosts_and_ports(monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
     transport, server = await loop.create_datagram_endpoint(NameServer, local_addr=("127.0.0.1", 0))
     resolver = dns.asyncresolver.Resolver(configure=False)
     resolver.nameservers, resolver.port = ["127.0.0.1"], transport.get_extra_info("sockname")[1]
     monkeypatch.setattr(dns.asyncresolver, "Resolver", lambda: resolver)
-    finds = Finds()
+    finds = SeedCollector()
     source = named("_peers._udp.p2pkv.svc")
     try:
         await source.start(finds)
         assert await finds.next() == [Address("10.0.0.1", 7841), Address("10.0.0.2", 7842)]
         server.records.pop()
         assert await finds.next() == [Address("10.0.0.2", 7842)]
-        with pytest.raises(OSError, match="there is no"):
+        with pytest.raises(OSError, match="does not exist"):
             await resolve_services("_other._udp.p2pkv.svc")
     finally:
         await source.stop()
@@ -196,7 +196,7 @@ def test_announcements_of_other_cells_and_our_own_are_not_seeds() -> None:
 
 
 async def test_two_agents_find_each_other_by_zeroconf_on_loopback() -> None:
-    finds = [Finds(), Finds()]
+    finds = [SeedCollector(), SeedCollector()]
     sources = [ZeroconfSeeds(cell="c", node=NodeId(i + 1), address=Address("127.0.0.1", 7_000 + i)) for i in range(2)]
     try:
         for source, find in zip(sources, finds, strict=True):

@@ -1,4 +1,4 @@
-"""Bad input on the peer port: whatever strangers send, they are closed in time and nobody else notices."""
+"""Tests of malformed input on the peer port: the connection is closed promptly, and other peers are unaffected."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ import pytest
 
 from p2pkv.config import Peer
 from p2pkv.errors import P2PKVError
-from p2pkv.gossip import net
-from p2pkv.gossip.control import UNINTRODUCED_MAX
+from p2pkv.gossip.auth.keyring import public
+from p2pkv.gossip.auth.sealed import Incarnation, Sealer
+from p2pkv.gossip.auth.tickets import hello_ticket
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.gossip.handshake import HELLO_BYTES_MAX
-from p2pkv.gossip.keyring import public
-from p2pkv.gossip.sealed import Incarnation, Sealer
-from p2pkv.gossip.tickets import hello_ticket
+from p2pkv.gossip.net import sockets
+from p2pkv.gossip.net.control import PENDING_HANDSHAKES_MAX
+from p2pkv.gossip.net.handshake import HELLO_BYTES_MAX
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER, PROTOCOL_MAX, FrameDecoder, encode
-from p2pkv.wire.peer import CODEC, Address, Card, Hello, PeerError, PeerType, Pin, Released, Welcome
+from p2pkv.wire.peer import CODEC, Address, Hello, NodeMetadata, PeerError, PeerType, Pin, Released, Welcome
 
 CLOSED_WITHIN_S = 20.0
 FUZZ_SEED = 20_260_101
@@ -35,7 +35,7 @@ async def network() -> AsyncIterator[PeerNetwork]:
     one = PeerNetwork(
         settings=Peer(port=0, members_max=7, handshake_ms=400, heartbeat_ms=50, silence_ms=500, flush_ms=10),
         cell="test",
-        card=Card(1, 1, Address("", 0), "", "", [], []),
+        card=NodeMetadata(1, 1, Address("", 0), "", "", [], []),
         log=OwnershipLog(1),
         index=PrefixIndex(max_nodes=8, max_entries=1_000),
     )
@@ -51,8 +51,8 @@ async def connect(network: PeerNetwork) -> socket.socket:
     return sock
 
 
-async def rest(sock: socket.socket) -> bytes:
-    """All that still comes until the other side closes, which must be soon."""
+async def read_to_eof(sock: socket.socket) -> bytes:
+    """Read everything until the other side closes the connection, which must happen within the timeout."""
     loop, got = asyncio.get_running_loop(), b""
     async with asyncio.timeout(CLOSED_WITHIN_S):
         while True:
@@ -65,8 +65,8 @@ async def rest(sock: socket.socket) -> bytes:
             got += piece
 
 
-async def introduced(network: PeerNetwork, **fields: Any) -> socket.socket:
-    """A stranger that has said a good HELLO."""
+async def connect_with_hello(network: PeerNetwork, **fields: Any) -> socket.socket:
+    """Connect as a non-member and send a valid HELLO."""
     sock = await connect(network)
     await asyncio.get_running_loop().sock_sendall(sock, CODEC.encode(good_hello(network, **fields)))
     return sock
@@ -76,19 +76,19 @@ SEALER = Sealer(public(), "test", Incarnation(9, 1, 1))
 
 
 def good_hello(network: PeerNetwork, **fields: Any) -> Hello:
-    """With a ticket, which is good once."""
+    """Return a HELLO with a valid single-use ticket."""
     return hello_of(STRANGER, ticket=hello_ticket(SEALER, network.cell.incarnation), **fields)
 
 
-def hello_of(card: Card, **fields: Any) -> Hello:
+def hello_of(card: NodeMetadata, **fields: Any) -> Hello:
     return msgspec.structs.replace(Hello(1, 1, "test", "control", card), **fields)
 
 
-# Nobody listens at its address, so nothing comes of dialing it back.
-STRANGER = Card(9, 1, Address("127.0.0.1", 1), "", "", [], [], 1)
+# Nothing listens at this address, so connecting back to it fails.
+STRANGER = NodeMetadata(9, 1, Address("127.0.0.1", 1), "", "", [], [], 1)
 
 
-def bad_first_frames(card: Card) -> dict[str, bytes]:
+def bad_first_frames(card: NodeMetadata) -> dict[str, bytes]:
     good = CODEC.encode(hello_of(card))
     return {
         "an HTTP request": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -118,20 +118,20 @@ UNFINISHED = {"a HELLO that ends in the middle", "half a header", "nothing"}
 
 
 @pytest.mark.parametrize("name", list(bad_first_frames(STRANGER)))
-async def test_a_bad_first_frame_is_closed_in_time(network: PeerNetwork, name: str) -> None:
+async def test_bad_first_frame_closes_connection(network: PeerNetwork, name: str) -> None:
     data = bad_first_frames(STRANGER)[name]
     sock = await connect(network)
     try:
         await asyncio.get_running_loop().sock_sendall(sock, data)
-        answer = await rest(sock)
+        answer = await read_to_eof(sock)
     finally:
         sock.close()
     errors = net_frames(answer)
     assert all(isinstance(error, PeerError) for error in errors)
-    # What can be seen to be wrong is refused with a reason; what is only unfinished runs into the deadline.
+    # Invalid input is rejected with an error, whereas incomplete input runs into the timeout.
     assert bool(errors) == (name not in UNFINISHED)
     assert not network.peers()
-    await still_serves(network)
+    await assert_still_serves(network)
 
 
 async def test_random_bytes_never_break_the_listener(network: PeerNetwork) -> None:
@@ -151,56 +151,56 @@ async def test_random_bytes_never_break_the_listener(network: PeerNetwork) -> No
         except OSError:
             pass  # closed already
         sock.close()
-    await still_serves(network)
+    await assert_still_serves(network)
 
 
-async def test_random_bytes_after_a_good_hello_are_closed_with_a_reason(network: PeerNetwork) -> None:
+async def test_garbage_after_hello_gets_protocol_error(network: PeerNetwork) -> None:
     rng = random.Random(FUZZ_SEED)
     loop = asyncio.get_running_loop()
     for _ in range(40):
-        sock = await introduced(network)
+        sock = await connect_with_hello(network)
         kind = rng.choice((PeerType.BYE, PeerType.RELEASE, PeerType.WELCOME, PeerType.PIN, 77, PeerType.GOT))
         length = rng.randrange(1, 40)
         frame = HEADER.pack(length, 1, kind, 0, 0) + b"\xc1" * length
         await loop.sock_sendall(sock, frame if rng.random() < 0.8 else b"\xff" * 16)
-        messages = net_frames(await rest(sock))
+        messages = net_frames(await read_to_eof(sock))
         sock.close()
         assert isinstance(messages[0], Welcome)
         assert isinstance(messages[-1], PeerError) and messages[-1].code == "protocol"
     assert network.stats()["malformed"] == 40
-    await still_serves(network)
+    await assert_still_serves(network)
 
 
-async def test_a_frame_over_the_limit_is_refused_before_it_is_buffered(network: PeerNetwork) -> None:
-    sock = await introduced(network)
+async def test_oversized_frame_is_rejected_before_buffering(network: PeerNetwork) -> None:
+    sock = await connect_with_hello(network)
     await asyncio.get_running_loop().sock_sendall(sock, HEADER.pack(BODY_BYTES_MAX + 1, 1, PeerType.PIN, 0, 1))
-    assert isinstance(net_frames(await rest(sock))[-1], PeerError)
+    assert isinstance(net_frames(await read_to_eof(sock))[-1], PeerError)
     sock.close()
 
 
-async def test_an_answer_from_a_reader_is_a_violation(network: PeerNetwork) -> None:
-    sock = await introduced(network)
+async def test_reply_from_requesting_side_is_protocol_error(network: PeerNetwork) -> None:
+    sock = await connect_with_hello(network)
     await asyncio.get_running_loop().sock_sendall(sock, CODEC.encode(Released(True)))
-    assert net_frames(await rest(sock))[-1].code == "protocol"
+    assert net_frames(await read_to_eof(sock))[-1].code == "protocol"
     sock.close()
 
 
-async def test_a_ticket_is_good_once(network: PeerNetwork) -> None:
+async def test_ticket_is_single_use(network: PeerNetwork) -> None:
     hello = CODEC.encode(good_hello(network))
     loop = asyncio.get_running_loop()
     first = await connect(network)
     await loop.sock_sendall(first, hello)
     async with asyncio.timeout(CLOSED_WITHIN_S):
-        assert isinstance(CODEC.decode(await net.read_frame(first, HELLO_BYTES_MAX)), Welcome)
+        assert isinstance(CODEC.decode(await sockets.read_frame(first, HELLO_BYTES_MAX)), Welcome)
     again = await connect(network)
     await loop.sock_sendall(again, hello)
-    assert net_frames(await rest(again))[0].code == "key"
+    assert net_frames(await read_to_eof(again))[0].code == "key"
     for sock in (first, again):
         sock.close()
 
 
-async def test_messages_of_who_is_no_member_are_counted_and_dropped(network: PeerNetwork) -> None:
-    sock = await introduced(network)
+async def test_non_member_messages_are_counted_and_dropped(network: PeerNetwork) -> None:
+    sock = await connect_with_hello(network)
     loop = asyncio.get_running_loop()
     rng = random.Random(FUZZ_SEED)
     for kind in range(30):
@@ -212,54 +212,56 @@ async def test_messages_of_who_is_no_member_are_counted_and_dropped(network: Pee
     sock.close()
 
 
-async def test_a_crowd_that_dials_at_once_waits_its_turn(network: PeerNetwork) -> None:
-    crowd = [socket.create_connection(("127.0.0.1", network.port)) for _ in range(3 * UNINTRODUCED_MAX)]
-    for _ in range(2 * UNINTRODUCED_MAX):  # one is accepted in each turn, and none has spoken yet
+async def test_connection_burst_waits_in_backlog(network: PeerNetwork) -> None:
+    burst = [socket.create_connection(("127.0.0.1", network.port)) for _ in range(3 * PENDING_HANDSHAKES_MAX)]
+    for _ in range(2 * PENDING_HANDSHAKES_MAX):  # each loop iteration accepts one connection; none has sent data yet
         await asyncio.sleep(0)
-    for sock in crowd:
+    for sock in burst:
         sock.setblocking(False)
         sock.send(bytes(64))
     try:
-        await asyncio.gather(*(rest(sock) for sock in crowd))
+        await asyncio.gather(*(read_to_eof(sock) for sock in burst))
     finally:
-        for sock in crowd:
+        for sock in burst:
             sock.close()
     assert not network.stats().get("unintroduced_refused")
 
 
-async def test_a_crowd_that_says_nothing_is_bounded_and_goes(
+async def test_idle_unauthenticated_connections_are_bounded(
     network: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.gossip.control.LOBBY_PAUSES_MAX", 2)  # well within this network's handshake_ms
-    crowd = [socket.create_connection(("127.0.0.1", network.port)) for _ in range(UNINTRODUCED_MAX + 16)]  # at once
-    for sock in crowd:
+    monkeypatch.setattr("p2pkv.gossip.net.control.ACCEPT_PAUSES_MAX", 2)  # well within this network's handshake_ms
+    burst = [
+        socket.create_connection(("127.0.0.1", network.port)) for _ in range(PENDING_HANDSHAKES_MAX + 16)
+    ]  # at once
+    for sock in burst:
         sock.setblocking(False)
     try:
-        await asyncio.gather(*(rest(sock) for sock in crowd))
+        await asyncio.gather(*(read_to_eof(sock) for sock in burst))
     finally:
-        for sock in crowd:
+        for sock in burst:
             sock.close()
     assert network.stats()["unintroduced_refused"] >= 1
-    await still_serves(network)
+    await assert_still_serves(network)
 
 
 @pytest.mark.parametrize("answer", [None, b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x00" * 12, bytes(range(64)), b""])
-async def test_an_owner_that_answers_nonsense_or_nothing_is_left(network: PeerNetwork, answer: bytes | None) -> None:
+async def test_handshake_fails_on_invalid_or_missing_reply(network: PeerNetwork, answer: bytes | None) -> None:
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     loop = asyncio.get_running_loop()
 
     async def answers() -> None:
-        there, _ = await loop.sock_accept(listener)
-        with there:
-            there.setblocking(False)
-            assert isinstance(CODEC.decode(await net.read_frame(there, HELLO_BYTES_MAX)), Hello)
+        accepted, _ = await loop.sock_accept(listener)
+        with accepted:
+            accepted.setblocking(False)
+            assert isinstance(CODEC.decode(await sockets.read_frame(accepted, HELLO_BYTES_MAX)), Hello)
             if answer is None:
                 await asyncio.sleep(60)
             elif answer:
-                await loop.sock_sendall(there, answer)
+                await loop.sock_sendall(accepted, answer)
             else:
-                there.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     task = asyncio.ensure_future(answers())
     try:
@@ -269,7 +271,7 @@ async def test_an_owner_that_answers_nonsense_or_nothing_is_left(network: PeerNe
     finally:
         task.cancel()
         listener.close()
-    await still_serves(network)
+    await assert_still_serves(network)
 
 
 def addr(listener: socket.socket) -> Address:
@@ -280,12 +282,12 @@ def net_frames(data: bytes) -> list[Any]:
     return [CODEC.decode(frame) for frame in FrameDecoder().feed(data)]
 
 
-async def still_serves(network: PeerNetwork) -> None:
-    """A well-behaved reader gets its welcome, whatever happened before."""
+async def assert_still_serves(network: PeerNetwork) -> None:
+    """Assert that the network still answers a valid HELLO with WELCOME."""
     sock = await connect(network)
     hello = CODEC.encode(good_hello(network, role="data"))
     await asyncio.get_running_loop().sock_sendall(sock, hello)
     async with asyncio.timeout(CLOSED_WITHIN_S):
-        frame = await net.read_frame(sock, HELLO_BYTES_MAX)
+        frame = await sockets.read_frame(sock, HELLO_BYTES_MAX)
     assert isinstance(CODEC.decode(frame), Welcome)
     sock.close()

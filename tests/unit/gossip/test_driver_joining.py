@@ -1,4 +1,4 @@
-"""Nodes that cannot join, and nodes that must: real sockets on loopback."""
+"""Tests of joining a cell and of diagnosing join failures, over real loopback sockets."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import msgspec
 import pytest
 
 from p2pkv.demo.processes import free_ports
-from p2pkv.gossip import driver, joining, keyfile
-from p2pkv.gossip.joining import Why
-from p2pkv.gossip.keyring import Key, Keyring
+from p2pkv.gossip import driver, joining
+from p2pkv.gossip.auth import keyfile
+from p2pkv.gossip.auth.keyring import Key, Keyring
+from p2pkv.gossip.joining import JoinFailure
 from p2pkv.gossip.own_address import own_host
 from p2pkv.types import Tier
 from p2pkv.wire.peer import LAYOUTS_MAX
@@ -21,48 +22,48 @@ from tests.unit.gossip.network import Node
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "SLOW_TICK_S", 0.05)
-    monkeypatch.setattr(joining, "PATIENCE_S", 0.2)
-    monkeypatch.setattr(joining, "ROUND_S", 0.5)
+    monkeypatch.setattr(joining, "PROBE_AFTER_S", 0.2)
+    monkeypatch.setattr(joining, "PROBE_INTERVAL_S", 0.5)
 
 
-async def unmet(joiner: Node) -> joining.Unmet:
+async def unmet(joiner: Node) -> joining.UnmetSeed:
     await joiner.until(lambda: bool(joiner.net.unmet_seeds()))
     assert joiner.net.peers() == []
     return joiner.net.unmet_seeds()[0]
 
 
-async def test_a_seed_that_is_down_is_named(nodes: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_seed_that_is_down_is_reported(nodes: Any, caplog: pytest.LogCaptureFixture) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     seed = await unmet(await nodes(1, address))
-    assert (seed.address, seed.why) == (address, Why.REFUSED)
-    assert f"seed {address} does not let this node in: nobody listens there" in caplog.text
+    assert (seed.address, seed.why) == (address, JoinFailure.REFUSED)
+    assert f"cannot join through seed {address}: connection refused" in caplog.text
 
 
 @pytest.mark.parametrize("joiners", ["none", "another"])
-async def test_both_sides_say_that_the_key_is_not_the_same(
+async def test_both_sides_report_key_mismatch(
     nodes: Any, tmp_path: Any, caplog: pytest.LogCaptureFixture, joiners: str
 ) -> None:
     keyfile.write(tmp_path / "seeds", Keyring([Key(b"1" * 32)]))
     keyfile.write(tmp_path / "another", Keyring([Key(b"2" * 32)]))
     a = await nodes(1, keys=str(tmp_path / "seeds"))
     b = await nodes(2, a, keys=str(tmp_path / "another") if joiners == "another" else "")
-    assert (await unmet(b)).why is Why.KEY
-    assert f"seed {a.address} does not let this node in: it does not accept this node's key" in caplog.text
-    assert "refused 127.0.0.1: 0000000000000002 at 127.0.0.1 does not prove that it has the cell's key" in caplog.text
+    assert (await unmet(b)).why is JoinFailure.KEY
+    assert f"cannot join through seed {a.address}: the seed rejected this node's cell key" in caplog.text
+    assert "connection from 127.0.0.1: node 0000000000000002 at 127.0.0.1 failed authentication" in caplog.text
 
 
-async def test_both_sides_say_that_they_are_of_two_cells(nodes: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_both_sides_report_cell_mismatch(nodes: Any, caplog: pytest.LogCaptureFixture) -> None:
     a = await nodes(1, cell="blue")
     b = await nodes(2, a, cell="green")
-    assert (await unmet(b)).why is Why.CELL
-    assert "is of cell 'green', this is cell 'blue'" in caplog.text
+    assert (await unmet(b)).why is JoinFailure.CELL
+    assert "belongs to cell 'green', but this node belongs to cell 'blue'" in caplog.text
     assert b.net.counters["refused_by_peer_cell"] >= 1
 
 
 @pytest.mark.parametrize(("node", "epoch"), [(2, 5), (2, 4), (1, 5), (1, 6)])
-async def test_both_sides_say_that_an_identity_is_used_twice(
+async def test_both_sides_report_duplicate_identity(
     nodes: Any, caplog: pytest.LogCaptureFixture, node: int, epoch: int
 ) -> None:
     seed = await nodes(1, epoch=5, silence_ms=30_000)
@@ -70,13 +71,13 @@ async def test_both_sides_say_that_an_identity_is_used_twice(
     await seed.until(lambda: any(peer.alive for peer in seed.net.peers()))
     twin = await nodes(node, seed, epoch=epoch, silence_ms=30_000)
     await twin.until(lambda: bool(twin.net.unmet_seeds()))
-    assert twin.net.unmet_seeds()[0].why is Why.STALE
-    assert f"{node:016x} at 127.0.0.1 has the identity of another process" in caplog.text
+    assert twin.net.unmet_seeds()[0].why is JoinFailure.STALE
+    assert f"{node:016x} at 127.0.0.1 uses the same node id as another running agent" in caplog.text
 
 
 @asynccontextmanager
 async def tcp_only(to: Node) -> AsyncIterator[str]:
-    """An address that leads to a node, but not for datagrams: as through a firewall."""
+    """Yield an address that forwards only TCP to a node, like a firewall that blocks UDP."""
 
     async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(65_536):
@@ -94,45 +95,43 @@ async def tcp_only(to: Node) -> AsyncIterator[str]:
         server.close()
 
 
-async def test_both_sides_say_that_only_datagrams_are_lost(nodes: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_both_sides_report_blocked_udp(nodes: Any, caplog: pytest.LogCaptureFixture) -> None:
     a = await nodes(1)
     async with tcp_only(a) as address:
         b = await nodes(2, address)
-        assert (await unmet(b)).why is Why.DATAGRAMS
-        assert f"seed {address} does not let this node in: it answers over TCP, but datagrams" in caplog.text
-        assert "0000000000000002 at 127.0.0.1 has the cell's key, but datagrams between" in caplog.text
+        assert (await unmet(b)).why is JoinFailure.DATAGRAMS
+        assert f"cannot join through seed {address}: the seed responds over TCP, but UDP datagrams" in caplog.text
+        assert "0000000000000002 at 127.0.0.1 connects over TCP, but its UDP datagrams are being dropped" in caplog.text
 
 
-async def test_a_member_that_is_heard_but_not_reached_over_tcp_is_named(
-    nodes: Any, layout: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Its metadata is too long for a datagram, so it is not shown either."""
+async def test_blocked_tcp_to_member_is_reported(nodes: Any, layout: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The member's metadata is too large for a datagram, so without TCP the member never becomes alive."""
     a = await nodes(1, card_fields={"layouts": [layout(revision=f"{n:040x}") for n in range(40)]})
-    a.net._control.accept(False)  # its port takes connections and nobody reads them
+    a.net._control.accept(False)  # the kernel still completes connections, but the agent does not accept them
     b = await nodes(2, a, handshake_ms=200)
-    await b.until(lambda: "no answer in time" in caplog.text)
-    assert f"let TCP port {a.net.port} through, as UDP is" in caplog.text and not b.net.peer(1).alive
+    await b.until(lambda: "over TCP: timed out" in caplog.text)
+    assert f"the firewall allows TCP port {a.net.port}" in caplog.text and not b.net.peer(1).alive
     a.net._control.accept(True)
     await b.until(lambda: b.net.peer(1).alive and len(b.net.peer(1).card.layouts) == 40)
 
 
-async def test_a_seed_whose_node_is_met_at_another_address_is_no_trouble(
-    nodes: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_seed_known_at_another_address_is_not_reported(nodes: Any, caplog: pytest.LogCaptureFixture) -> None:
     a = await nodes(1)
     async with tcp_only(a) as address:
         b = await nodes(2, a, address)
         await b.until(lambda: b.net.peer(1) is not None and b.net.peer(1).alive)
         await b.until(lambda: b.net.counters["refused_by_peer_datagrams"] >= 2)
-        assert b.net.unmet_seeds() == [] and "does not let this node in" not in caplog.text
-        assert "datagrams between it and this node are lost" not in caplog.text
+        assert b.net.unmet_seeds() == [] and "cannot join through seed" not in caplog.text
+        assert "UDP datagrams are being dropped" not in caplog.text
 
 
-@pytest.mark.parametrize(("answer", "why"), [(b"", Why.MUTE), (b"HTTP/1.1 400 Bad Request\r\n\r\n", Why.STRANGER)])
-async def test_what_is_no_agents_peer_port_is_named(
-    nodes: Any, answer: bytes, why: Why, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("answer", "why"), [(b"", JoinFailure.MUTE), (b"HTTP/1.1 400 Bad Request\r\n\r\n", JoinFailure.STRANGER)]
+)
+async def test_non_agent_service_is_reported(
+    nodes: Any, answer: bytes, why: JoinFailure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "ANSWER_S", 0.3)
+    monkeypatch.setattr(joining, "PROBE_TIMEOUT_S", 0.3)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
@@ -148,7 +147,7 @@ async def test_what_is_no_agents_peer_port_is_named(
         server.close()
 
 
-async def test_peers_with_as_many_layouts_as_there_may_be_meet_and_learn_of_new_ones(nodes: Any, layout: Any) -> None:
+async def test_peers_with_maximum_layouts_join_and_update(nodes: Any, layout: Any) -> None:
     many = [
         layout(model="an-organisation/a-model-with-an-ordinary-name", revision=f"{n:040x}") for n in range(LAYOUTS_MAX)
     ]
@@ -160,12 +159,12 @@ async def test_peers_with_as_many_layouts_as_there_may_be_meet_and_learn_of_new_
     await b.until(lambda: b.keys_of(a) == set(range(1_000, 1_300)))
     await a.until(lambda: a.net.peer(2) is not None and a.net.peer(2).alive)
     assert b.net.peer(1).card.layouts == many and a.net.peer(2).card.layouts == many[:8]
-    assert all(layouts == LAYOUTS_MAX for alive, layouts in seen if alive), "never visible half-known"
+    assert all(layouts == LAYOUTS_MAX for alive, layouts in seen if alive), "never alive without its full metadata"
     b.net.set_card(msgspec.structs.replace(b.net.card, layouts=many[:9]))
     await a.until(lambda: len(a.net.peer(2).card.layouts) == 9)
 
 
-async def test_a_node_that_listens_on_all_addresses_names_one_that_can_be_dialed(nodes: Any) -> None:
+async def test_wildcard_listener_advertises_reachable_address(nodes: Any) -> None:
     for number, host in enumerate(("0.0.0.0", "::"), 1):
         one = await nodes(number, host=host, insecure=True)
         assert one.net.card.address.host == own_host(host)
@@ -175,7 +174,7 @@ async def test_a_node_that_listens_on_all_addresses_names_one_that_can_be_dialed
         assert one.net.peer(10 + number).address.host == "127.0.0.1"
 
 
-async def test_a_node_of_both_families_and_one_of_ipv4_are_one_cell(nodes: Any) -> None:
+async def test_dual_stack_and_ipv4_nodes_form_one_cell(nodes: Any) -> None:
     both = await nodes(1, host="::", insecure=True)
     four = await nodes(2, both)
     await both.until(lambda: both.net.peer(2) is not None and both.net.peer(2).alive)
@@ -185,8 +184,8 @@ async def test_a_node_of_both_families_and_one_of_ipv4_are_one_cell(nodes: Any) 
     (await four.net.open_data(1, 5.0)).close()
 
 
-async def test_a_node_that_comes_back_at_another_address_is_found_with_what_it_has_now(nodes: Any) -> None:
-    """As a pod does whose state is on a volume: killed, or with a goodbye."""
+async def test_node_restarted_at_new_address_is_synced(nodes: Any) -> None:
+    """A pod with its state on a volume restarts at a new address, after a crash or a graceful shutdown."""
     a = await nodes(1)
     b = await nodes(2, a)
     for epoch in range(1, 5):

@@ -1,4 +1,4 @@
-"""Which address of this host others can dial."""
+"""Tests of choosing the address to advertise when the agent listens on all interfaces."""
 
 from __future__ import annotations
 
@@ -31,23 +31,23 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_interface_with_the_default_route_is_the_one(host: Path) -> None:
+def test_default_route_interface_is_preferred(host: Path) -> None:
     assert own_host("0.0.0.0", proc=host) == own_host("::", proc=host) == "10.0.0.7"
 
 
-def test_a_host_without_ipv4_has_its_global_address(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ipv6_only_host_uses_global_address(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(own_address, "interface_address", lambda _: "")
     assert own_host("::", proc=host) == "fd00::2"
     assert own_host("0.0.0.0", proc=host) == "127.0.0.1", "there is no other"
 
 
-def test_a_seed_says_which_network_the_cell_is_in(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_to_seed_selects_the_address(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sources: dict[Any, str] = {(socket.AF_INET, "10.0.2.9"): "10.0.2.7", (socket.AF_INET6, "fd00::9"): "fd00::2"}
     monkeypatch.setattr(own_address, "_source_for", lambda *asked: sources.get(asked, ""))
     assert own_host("0.0.0.0", ["10.0.3.1", "10.0.2.9"], host) == "10.0.2.7"
     assert own_host("::", ["fd00::9"], host) == "fd00::2"
-    assert own_host("0.0.0.0", ["fd00::9"], host) == "10.0.0.7", "it is not reached from here"
+    assert own_host("0.0.0.0", ["fd00::9"], host) == "10.0.0.7", "an IPv4 listener ignores IPv6 seeds"
 
 
-def test_towards_loopback_it_is_loopback() -> None:
+def test_loopback_seed_selects_loopback() -> None:
     assert own_host("0.0.0.0", ["127.0.0.1"]) == "127.0.0.1"

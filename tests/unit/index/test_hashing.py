@@ -1,4 +1,4 @@
-"""Hashing: vLLM's recipes byte for byte, index keys, packed keys, and set checksums."""
+"""Tests of vLLM's block hashes (byte for byte), index keys and packed keys."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.index import _core, hashing
 from p2pkv.index.hashing import LoraAdapter, VllmHasher, index_keys, parse_hashes, salted, unpack_keys
 from p2pkv.index.vllm_hashes import pack_tokens, packed_index_keys
-from p2pkv.types import MASK64, SPACE_OF_DIGESTS, VLLM_ALGORITHMS, Layout, mix64
+from p2pkv.types import DIGEST_NAMESPACE_BIT, MASK64, VLLM_ALGORITHMS, Layout, mix64
 from tests.unit.index.keys_oracle import index_hash, index_key
 
 VECTORS = json.loads((Path(__file__).parent / "vectors" / "vllm_hashes.json").read_text(encoding="utf-8"))["cases"]
 PROMPTS = [case for case in VECTORS if not case["mm"]]
-"""Of images vLLM hashes what only engines see."""
+"""The vectors without images. vLLM hashes image content, which only engines see."""
 U64 = st.integers(0, MASK64)
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=4096)
 
@@ -54,8 +54,8 @@ def test_blocks_of_any_size_are_pickled_as_python_does(block_tokens: int) -> Non
 
 
 @given(st.binary(max_size=300))
-def test_sha256_is_pythons(data: bytes) -> None:
-    """Through a chain of one block whose parent is the data."""
+def test_native_sha256_matches_hashlib(data: bytes) -> None:
+    """Check the native SHA-256 with a one-block chain whose parent is the random data."""
     root = data[:255]
     expected = hashlib.sha256(pickle.dumps((root, (1, 2), None), protocol=5)).digest()
     assert VllmHasher("sha256", none_hash=root).block_hashes([1, 2], 2) == [expected]
@@ -68,7 +68,7 @@ def test_extra_keys_and_tokens_are_written_in_canonical_cbor(text: str, token: i
     assert hasher.block_hashes([token, 1], 2, lora=LoraAdapter(text, "/p")) == [hashlib.sha256(data).digest()]
 
 
-def test_the_vectors_tell_the_recipes_apart() -> None:
+def test_vectors_differ_between_algorithms() -> None:
     plain = [c["hashes"][0] for c in VECTORS if c["name"].startswith("plain")]
     assert len(set(plain)) == len(VLLM_ALGORITHMS) == 4
     assert [len(h) // 2 for h in plain] == [32, 32, 16, 16]
@@ -93,27 +93,27 @@ def test_tokens_may_come_as_any_array_of_integers(make: Any) -> None:
 
 
 @pytest.mark.parametrize("bad", [[1.0, 2.0], [True, 2], [np.int64(1), 2], "ab"])
-def test_tokens_that_would_silently_hash_to_something_else_are_refused(bad: Any) -> None:
+def test_non_integer_tokens_are_rejected(bad: Any) -> None:
     with pytest.raises(InvalidArgument, match="plain integers"):
         VllmHasher("sha256").block_hashes(bad, 2)
 
 
-def test_a_recipe_whose_seed_vllm_draws_at_random_needs_one() -> None:
+def test_xxhash_requires_a_seed() -> None:
     with pytest.raises(InvalidArgument, match="PYTHONHASHSEED"):
         VllmHasher("xxhash")
 
 
-def test_an_unknown_recipe_names_the_known_ones() -> None:
+def test_unknown_algorithm_error_lists_the_supported_ones() -> None:
     with pytest.raises(InvalidArgument, match="sha256_cbor"):
         VllmHasher("md5")
 
 
-def test_blocks_without_tokens_are_refused() -> None:
+def test_zero_block_size_is_rejected() -> None:
     with pytest.raises(InvalidArgument):
         VllmHasher().block_hashes([1], 0)
 
 
-def test_a_chunk_is_known_by_its_last_block_and_an_unfinished_one_not_at_all() -> None:
+def test_chunk_key_is_its_last_blocks_key_and_partial_chunks_have_none() -> None:
     hashes = VllmHasher().packed_hashes(bytes(4 * 5), 1)
     assert [*unpack_keys(packed_index_keys(1, hashes.every(2)))] == [*unpack_keys(packed_index_keys(1, hashes))][1::2]
 
@@ -132,7 +132,7 @@ def test_batch_index_keys_equal_the_definition(namespace: int, hashes: list[byte
 
 
 @pytest.mark.parametrize("algorithm", [*VLLM_ALGORITHMS, ""])
-def test_blocks_whose_hashes_begin_or_end_alike_are_different_ones_to_the_index(algorithm: str) -> None:
+def test_hashes_with_a_common_prefix_or_suffix_get_distinct_keys(algorithm: str) -> None:
     namespace = LAYOUT.replace(hash_algo=algorithm).namespace
     names = [b"block %010d" % i for i in range(64)]
     if algorithm:  # digests end in 64 random bits, whatever a truncated one may begin with
@@ -143,7 +143,7 @@ def test_blocks_whose_hashes_begin_or_end_alike_are_different_ones_to_the_index(
 
 
 @pytest.mark.parametrize("algorithm", VLLM_ALGORITHMS)
-def test_the_index_knows_digests_by_the_numbers_of_vllms_kv_events(algorithm: str) -> None:
+def test_digest_keys_match_the_integers_in_vllm_kv_events(algorithm: str) -> None:
     namespace = LAYOUT.replace(hash_algo=algorithm).namespace
     digests = VllmHasher(algorithm, "0").block_hashes(range(64), 16)
     numbers = [int.from_bytes(digest[-8:], "big") for digest in digests]
@@ -152,13 +152,15 @@ def test_the_index_knows_digests_by_the_numbers_of_vllms_kv_events(algorithm: st
 
 
 @given(U64, st.lists(st.binary(min_size=8, max_size=64)), st.lists(U64))
-def test_written_hashes_have_the_keys_of_their_bytes(namespace: int, hashes: list[bytes], numbers: list[int]) -> None:
+def test_parsed_hashes_have_the_same_keys_as_their_bytes(
+    namespace: int, hashes: list[bytes], numbers: list[int]
+) -> None:
     assert salted(parse_hashes([h.hex() for h in hashes]), namespace) == index_keys(namespace, hashes)
-    order = "big" if namespace & SPACE_OF_DIGESTS else "little"
+    order = "big" if namespace & DIGEST_NAMESPACE_BIT else "little"
     assert salted(parse_hashes(numbers), namespace) == index_keys(namespace, [n.to_bytes(8, order) for n in numbers])
 
 
-def test_index_keys_refuse_what_is_no_block_hash() -> None:
+def test_index_keys_rejects_invalid_hashes() -> None:
     with pytest.raises(InvalidArgument):
         hashing.index_keys(0, [b"1234567"])
     with pytest.raises(TypeError):
@@ -168,7 +170,7 @@ def test_index_keys_refuse_what_is_no_block_hash() -> None:
 
 
 @given(U64)
-def test_mix64_is_the_same_in_both_languages(x: int) -> None:
+def test_native_mix64_matches_python(x: int) -> None:
     assert _core.mix64(x) == mix64(x)
 
 
@@ -188,7 +190,7 @@ def test_keys_pack_and_unpack(keys: list[int]) -> None:
     assert list(hashing.unpack_keys(packed)) == keys
 
 
-def test_packing_refuses_what_is_no_key() -> None:
+def test_packing_rejects_invalid_keys() -> None:
     for bad in (-1, 1 << 64):
         with pytest.raises(InvalidArgument):
             hashing.pack_keys([bad])

@@ -1,4 +1,4 @@
-"""Token ids out of JSON text: the same numbers as a JSON parser's, or nothing."""
+"""Tests that the native token reader returns the same numbers as a JSON parser, or nothing."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ U32 = st.one_of(st.integers(0, (1 << 32) - 1), st.integers(0, 9), st.integers(9_
 
 
 @given(st.lists(U32), st.sampled_from([(",", ":"), (", ", ": "), (" ,\n", ":\t")]), st.booleans())
-def test_numbers_are_those_of_a_json_parser(tokens: list[int], separators: tuple[str, str], last: bool) -> None:
+def test_tokens_match_a_json_parser(tokens: list[int], separators: tuple[str, str], last: bool) -> None:
     fields = {"count": 7, "tokens": tokens} | ({} if last else {"more": "x" * 20})
     text = json.dumps(fields, separators=separators).encode()
     found = token_field(text, b"tokens")
@@ -26,6 +26,6 @@ def test_numbers_are_those_of_a_json_parser(tokens: list[int], separators: tuple
 @pytest.mark.parametrize(
     "number", ["01", "0012345", "-1", "1e3", "1.5", "4294967296", "99999999999", "", "x", "1 2", "\xb1"]
 )
-@pytest.mark.parametrize("behind", ["]}", ', 1, 2, 3, 4], "more": "xxxxxxxxxx"}'])
-def test_what_is_no_token_is_left_to_who_parses_it_all(number: str, behind: str) -> None:
-    assert token_field(f'{{"tokens": [5, {number}{behind}'.encode("latin-1"), b"tokens") is None
+@pytest.mark.parametrize("suffix", ["]}", ', 1, 2, 3, 4], "more": "xxxxxxxxxx"}'])
+def test_invalid_tokens_are_left_to_the_full_parser(number: str, suffix: str) -> None:
+    assert token_field(f'{{"tokens": [5, {number}{suffix}'.encode("latin-1"), b"tokens") is None

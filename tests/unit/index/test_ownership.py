@@ -1,4 +1,4 @@
-"""Ownership logs by examples: what an owner says and when."""
+"""Tests of which changes an ownership log publishes, and when."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.bench.index_reference import entries_checksum
+from p2pkv.bench.index.reference import entries_checksum
 from p2pkv.errors import InvalidArgument
 from p2pkv.index.hashing import pack_keys, unpack_keys
 from p2pkv.index.ownership import Delta, OwnershipLog
@@ -36,14 +36,14 @@ def test_a_change_is_held_200_ms_from_the_first_change_of_its_key() -> None:
     assert (delta.epoch, delta.seq) == (1, 1)
 
 
-def test_what_comes_and_goes_untold_is_never_mentioned() -> None:
+def test_block_evicted_before_publication_is_never_sent() -> None:
     log = OwnershipLog(1)
     log.record([7], Tier.DRAM, 0.0)
     log.record([7], Tier.GONE, 0.1)
     assert log.poll(1.0) == [] and log.seq == 0
 
 
-def test_what_has_gone_is_told_at_once_and_takes_what_was_held_of_the_key_with_it() -> None:
+def test_removal_is_published_at_once_and_cancels_the_pending_change() -> None:
     log, _ = log_with([7])
     log.record([7], Tier.SSD, 1.0)
     log.record([7], Tier.GONE, 1.01)
@@ -53,7 +53,7 @@ def test_what_has_gone_is_told_at_once_and_takes_what_was_held_of_the_key_with_i
     assert entries(log.poll(1.22)[0]) == [(Tier.DRAM, [8])]
 
 
-def test_deltas_are_bounded_and_what_is_left_comes_next() -> None:
+def test_deltas_are_bounded_and_the_rest_follows() -> None:
     log = OwnershipLog(1, keys_per_delta=10)
     log.record(range(35), Tier.DRAM, -1.0)
     deltas = [delta for _ in range(4) for delta in log.poll(0.0, deltas_max=2)]
@@ -61,7 +61,7 @@ def test_deltas_are_bounded_and_what_is_left_comes_next() -> None:
     assert [d.seq for d in deltas] == [1, 2, 3, 4]
 
 
-def test_the_newest_blocks_are_told_first() -> None:
+def test_newest_blocks_are_published_first() -> None:
     log = OwnershipLog(1, keys_per_delta=10)
     for key in range(30):
         log.record([key], Tier.DRAM, key / 1e3)
@@ -69,31 +69,31 @@ def test_the_newest_blocks_are_told_first() -> None:
     assert entries(newest) == [(Tier.DRAM, [25, 26, 27, 28, 29])]
 
 
-def test_half_of_what_is_told_is_for_what_has_gone_and_neither_half_waits_for_the_other() -> None:
+def test_additions_and_removals_each_get_half_of_the_budget() -> None:
     log = OwnershipLog(1, keys_per_delta=10)
     log.record(range(100), Tier.DRAM, -1.0)
     log.poll(0.0)
     log.record(range(100), Tier.GONE, 1.0)
     log.record(range(100, 200), Tier.DRAM, 0.0)
-    told = entries(log.poll(1.0, deltas_max=1)[0])
-    assert told == [(Tier.GONE, [0, 1, 2, 3, 4]), (Tier.DRAM, [195, 196, 197, 198, 199])]
+    replica = entries(log.poll(1.0, deltas_max=1)[0])
+    assert replica == [(Tier.GONE, [0, 1, 2, 3, 4]), (Tier.DRAM, [195, 196, 197, 198, 199])]
 
 
-def test_a_store_that_changes_faster_than_its_log_may_tell_is_known_by_its_fair_share() -> None:
-    """4,000 blocks, 400 new ones a step, 500 changes told a step: 250 of each 400 can be known, at every moment."""
+def test_overloaded_log_publishes_a_steady_share_of_the_store() -> None:
+    """With 400 new blocks and a budget of 500 changes per step, 250 of every 400 blocks should be published."""
     log = OwnershipLog(1, hold_ms=0, keys_per_delta=100)
-    known = []
+    shares = []
     for step in range(100):
         log.record(range(max(0, step - 10) * 400, max(0, step - 9) * 400), Tier.GONE, step)
         log.record(range(step * 400, (step + 1) * 400), Tier.DRAM, step)
         log.poll(step, deltas_max=5)
-        known.append(len(log) / 4_000)
-    assert min(known[10:]) > 0.6, "a share of 62 %, and no swinging around it"
-    there = {key for _, keys in log._published.snapshot(0) for key in unpack_keys(keys)}
-    assert there <= set(range(90 * 400, 100 * 400)), "nothing that has gone is still in it"
+        shares.append(len(log) / 4_000)
+    assert min(shares[10:]) > 0.6, "the share should stay near 62 % without oscillating"
+    published_keys = {key for _, keys in log._published.snapshot(0) for key in unpack_keys(keys)}
+    assert published_keys <= set(range(90 * 400, 100 * 400)), "evicted blocks should no longer be published"
 
 
-def test_the_checksum_is_that_of_the_set_after_the_delta() -> None:
+def test_checksum_covers_the_set_after_the_delta() -> None:
     log, (one,) = log_with([1, 2, 3])
     assert one.checksum == entries_checksum(pack_keys([1, 2, 3]), Tier.DRAM)
     log.record([2], Tier.GONE, 1.0)
@@ -105,17 +105,17 @@ def test_the_checksum_is_that_of_the_set_after_the_delta() -> None:
     assert log.poll(2.0)[0].checksum == 0
 
 
-def test_settings_of_a_log_are_checked() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for bad in ({"hold_ms": -1}, {"keys_per_delta": 0}, {"keys_per_delta": 157}):
         with pytest.raises(InvalidArgument):
             OwnershipLog(1, **bad)
 
 
-def test_a_log_that_begins_anew_tells_all_that_it_has_once_more() -> None:
+def test_restart_republishes_all_entries() -> None:
     log, _ = log_with([1, 2, 3])
-    log.record([4], Tier.SSD, 1.0)  # held
-    log.record([2], Tier.SSD, 1.0)  # held, and published as something else
-    log.record([3], Tier.GONE, 1.0)  # not told yet
+    log.record([4], Tier.SSD, 1.0)  # pending
+    log.record([2], Tier.SSD, 1.0)  # pending, and published in another tier
+    log.record([3], Tier.GONE, 1.0)  # removal not published yet
     log.restart(9)
     assert (log.epoch, log.seq, len(log), log.checksum) == (9, 0, 0, 0)
     (delta,) = log.poll(1.0)
@@ -128,27 +128,25 @@ def test_a_log_that_begins_anew_tells_all_that_it_has_once_more() -> None:
     st.lists(st.tuples(st.integers(0, 20), st.sampled_from(list(Tier)), st.floats(0, 0.3))),
     st.booleans(),
 )
-def test_the_deltas_of_a_log_add_up_to_the_last_words_on_every_key(
-    words: list[tuple[int, Tier, float]], anew: bool
-) -> None:
-    """Whoever applies them in order has what was recorded last, and the checksum that each says."""
-    log, told, last, now = OwnershipLog(1, keys_per_delta=3), PrefixIndex(max_nodes=1), {}, 0.0
+def test_deltas_add_up_to_the_latest_tier_of_every_key(changes: list[tuple[int, Tier, float]], restart: bool) -> None:
+    """A peer that applies the deltas in order matches each checksum, and ends with the recorded state."""
+    log, replica, last, now = OwnershipLog(1, keys_per_delta=3), PrefixIndex(max_nodes=1), {}, 0.0
 
-    def hear(deltas: list[Delta]) -> None:
+    def apply_deltas(deltas: list[Delta]) -> None:
         for delta in deltas:
             for tier, keys in zip(Tier, delta.keys_by_tier, strict=False):
-                told.apply(0, keys, tier)
-            assert told.checksum(0) == delta.checksum
+                replica.apply(0, keys, tier)
+            assert replica.checksum(0) == delta.checksum
 
-    for key, tier, wait in words:
+    for key, tier, wait in changes:
         log.record([key], tier, now)
         last[key] = tier
         now += wait
-        hear(log.poll(now, deltas_max=2))
-    if anew:
+        apply_deltas(log.poll(now, deltas_max=2))
+    if restart:
         log.restart(2)
-        told.remove_node(0)
+        replica.remove_node(0)
     while deltas := log.poll(now + 1.0):
-        hear(deltas)
-    found = {key: tier for tier, keys in told.snapshot(0) for key in unpack_keys(keys)}
+        apply_deltas(deltas)
+    found = {key: tier for tier, keys in replica.snapshot(0) for key in unpack_keys(keys)}
     assert found == {key: tier for key, tier in last.items() if tier is not Tier.GONE}

@@ -1,4 +1,4 @@
-"""The prefix index by examples: what its words mean, and what it does with odd input. Core and reference both."""
+"""Example-based tests of the prefix index's semantics and input validation, for both the core and the reference."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pkv.bench.index_reference import ReferenceIndex
+from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.errors import InvalidArgument, OutOfSpace, P2PKVError
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import Holder, NodeMatch, PrefixIndex
@@ -21,7 +21,7 @@ CHAIN = pack_keys(range(100, 110))
 
 
 def keys(*positions: int) -> bytes:
-    """Packed keys of these positions of the chain."""
+    """Return the packed keys at these positions of the chain."""
     return pack_keys(100 + p for p in positions)
 
 
@@ -35,10 +35,10 @@ def index(make: Callable[..., Index]) -> Index:
     return make()
 
 
-# --- what the words mean
+# --- semantics
 
 
-def test_depth_ends_at_the_first_hole_and_comes_back_with_the_block(index: Index) -> None:
+def test_depth_ends_at_the_first_gap_and_recovers(index: Index) -> None:
     index.apply(1, CHAIN, Tier.DRAM)
     index.apply(1, keys(4), Tier.GONE)
     assert index.match(CHAIN).depth == 4
@@ -46,13 +46,13 @@ def test_depth_ends_at_the_first_hole_and_comes_back_with_the_block(index: Index
     assert index.match(CHAIN).depth == 10
 
 
-def test_what_lies_behind_a_hole_is_told_when_asked_for(index: Index) -> None:
+def test_beyond_reports_blocks_after_a_gap(index: Index) -> None:
     index.apply(1, keys(0, 1, 4, 5, 9), Tier.DRAM)
     assert list(index.match(CHAIN)) == [NodeMatch(1, 2, (0, 2, 0, 0), held=2, resume=10)]
     assert list(index.match(CHAIN, beyond=True)) == [NodeMatch(1, 2, (0, 2, 0, 0), held=5, resume=4)]
 
 
-def test_a_node_without_the_first_block_has_a_row_only_beyond(index: Index) -> None:
+def test_node_without_the_first_block_is_listed_only_with_beyond(index: Index) -> None:
     index.apply(1, keys(3), Tier.HBM)
     assert len(index.match(CHAIN)) == 0
     assert not list(index.match(CHAIN))
@@ -64,7 +64,7 @@ def test_tiers_split_the_prefix_and_add_up_to_its_depth(index: Index) -> None:
     index.apply(7, keys(0, 1, 2), Tier.HBM)
     index.apply(7, keys(3, 4), Tier.DRAM)
     index.apply(7, keys(5), Tier.SHARED)
-    index.apply(7, keys(7, 8), Tier.SSD)  # behind the hole: not part of the prefix
+    index.apply(7, keys(7, 8), Tier.SSD)  # after the gap: not part of the prefix
     row = index.match(CHAIN)[0]
     assert row.by_tier == (3, 2, 0, 1)
     assert (row.depth, row.by_tier[Tier.DRAM - 1]) == (6, 2)
@@ -80,7 +80,7 @@ def test_deepest_first_then_lowest_slot(index: Index) -> None:
         match[4]
 
 
-def test_the_last_word_about_a_key_wins_and_counts_as_a_change_only_if_it_is_one(index: Index) -> None:
+def test_apply_counts_only_real_changes(index: Index) -> None:
     assert index.apply(1, keys(0, 1), Tier.DRAM) == 2
     assert index.apply(1, keys(0, 1), Tier.DRAM) == 0
     assert index.apply(1, keys(0), Tier.SSD) == 1
@@ -89,12 +89,12 @@ def test_the_last_word_about_a_key_wins_and_counts_as_a_change_only_if_it_is_one
     assert index.snapshot(1) == [(Tier.DRAM, keys(1))]
 
 
-def test_repeated_keys_in_a_chain_are_positions_of_their_own(index: Index) -> None:
+def test_repeated_keys_in_a_chain_count_as_separate_positions(index: Index) -> None:
     index.apply(1, keys(0), Tier.DRAM)
     assert index.match(keys(0, 0, 0, 1)).depth == 3
 
 
-def test_hidden_nodes_are_in_no_answer_but_keep_up(index: Index) -> None:
+def test_hidden_nodes_are_excluded_but_still_updated(index: Index) -> None:
     index.apply(1, CHAIN, Tier.DRAM)
     index.apply(2, keys(0), Tier.DRAM)
     index.hide(1, True)
@@ -130,7 +130,7 @@ def test_replace_leaves_exactly_what_was_given(index: Index) -> None:
     assert index.checksum(1) == 0
 
 
-def test_holders_go_round_the_ring_of_slots_from_the_start_given(index: Index) -> None:
+def test_holders_wrap_around_from_the_start_slot(index: Index) -> None:
     for node in (3, 5, 8):
         index.apply(node, keys(0, 1), Tier.DRAM)
     index.apply(5, keys(1), Tier.SSD)
@@ -139,7 +139,7 @@ def test_holders_go_round_the_ring_of_slots_from_the_start_given(index: Index) -
     assert index.holders(keys(1), start=5)[0][0] == Holder(5, Tier.SSD)
 
 
-def test_without_a_start_every_holder_gets_its_turn(index: Index) -> None:
+def test_default_start_rotates_through_all_holders(index: Index) -> None:
     for node in range(20):
         index.apply(node, keys(0), Tier.DRAM)
     firsts = {index.holders(keys(0))[0][0].node for _ in range(20)}
@@ -147,7 +147,7 @@ def test_without_a_start_every_holder_gets_its_turn(index: Index) -> None:
     assert len(index.holders(keys(0))[0]) == 16
 
 
-def test_reach_is_what_all_can_give_together(index: Index) -> None:
+def test_reach_is_the_combined_prefix_of_all_nodes(index: Index) -> None:
     index.apply(1, keys(0, 1, 4), Tier.DRAM)
     index.apply(2, keys(2, 3, 6), Tier.DRAM)
     assert index.reach(CHAIN) == 5
@@ -175,7 +175,7 @@ def test_the_empty_chain_has_an_empty_answer(index: Index) -> None:
 
 
 @pytest.mark.parametrize("node", [-1, 8, 1 << 40])
-def test_slots_out_of_range_are_refused_everywhere(make: Callable[..., Index], node: int) -> None:
+def test_slots_out_of_range_are_rejected(make: Callable[..., Index], node: int) -> None:
     index = make(max_nodes=8)
     calls: list[Callable[[], object]] = [
         lambda: index.apply(node, CHAIN, Tier.DRAM),
@@ -193,7 +193,7 @@ def test_slots_out_of_range_are_refused_everywhere(make: Callable[..., Index], n
 
 
 @pytest.mark.parametrize("tier", [-1, 5, 255])
-def test_tiers_out_of_range_are_refused(index: Index, tier: int) -> None:
+def test_tiers_out_of_range_are_rejected(index: Index, tier: int) -> None:
     with pytest.raises(InvalidArgument):
         index.apply(1, CHAIN, tier)
     with pytest.raises(InvalidArgument):
@@ -204,12 +204,12 @@ def test_tiers_out_of_range_are_refused(index: Index, tier: int) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, -1, 257])
-def test_a_limit_on_holders_must_be_a_small_number(index: Index, limit: int) -> None:
+def test_holder_limit_out_of_range_is_rejected(index: Index, limit: int) -> None:
     with pytest.raises(InvalidArgument):
         index.holders(CHAIN, limit=limit)
 
 
-def test_the_bound_on_entries_holds_and_does_not_hinder_changes(make: Callable[..., Index]) -> None:
+def test_entry_limit_blocks_only_new_entries(make: Callable[..., Index]) -> None:
     index = make(max_entries=3)
     index.apply(1, keys(0, 1), Tier.DRAM)
     with pytest.raises(OutOfSpace):
@@ -235,7 +235,7 @@ BAD_BUFFERS: list[Any] = [
 
 
 @pytest.mark.parametrize("bad", BAD_BUFFERS, ids=[str(i) for i in range(len(BAD_BUFFERS))])
-def test_buffers_that_are_no_packed_keys_are_refused(bad: Any) -> None:
+def test_buffers_of_other_types_are_rejected(bad: Any) -> None:
     index = PrefixIndex()
     calls: list[Callable[[], object]] = [
         lambda: index.apply(1, bad, Tier.DRAM),
@@ -252,7 +252,7 @@ def test_buffers_that_are_no_packed_keys_are_refused(bad: Any) -> None:
 
 
 @pytest.mark.parametrize("bad", [None, 5, [1, 2], "12345678"])
-def test_what_is_no_buffer_is_a_type_error(bad: Any) -> None:
+def test_non_buffer_raises_type_error(bad: Any) -> None:
     index = PrefixIndex()
     with pytest.raises(TypeError):
         index.match(bad)
@@ -260,7 +260,7 @@ def test_what_is_no_buffer_is_a_type_error(bad: Any) -> None:
         index.replace(1, bad)
 
 
-def test_every_kind_of_packed_keys_is_taken() -> None:
+def test_every_packed_key_buffer_type_is_accepted() -> None:
     numbers = range(100, 110)
     region = mmap.mmap(-1, mmap.PAGESIZE)
     region[:80] = CHAIN
@@ -282,18 +282,18 @@ def test_every_kind_of_packed_keys_is_taken() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "entries"), [(0, 1), (-1, 1), (1 << 25, 1), (1, 0)])
-def test_impossible_bounds_are_refused(nodes: int, entries: int) -> None:
+def test_invalid_limits_are_rejected(nodes: int, entries: int) -> None:
     with pytest.raises(InvalidArgument):
         PrefixIndex(nodes, entries)
 
 
-def test_errors_are_ours() -> None:
+def test_native_errors_are_p2pkv_errors() -> None:
     assert issubclass(InvalidArgument, P2PKVError)
     with pytest.raises(P2PKVError, match=r"tier 9 is not within 0\.\.4"):
         PrefixIndex().apply(0, b"", 9)
 
 
-# --- the core's own
+# --- the C++ core only
 
 
 def test_a_whole_fleet_may_hold_one_key() -> None:
@@ -319,11 +319,13 @@ def test_a_million_keys_in_one_call() -> None:
     assert index.replace(1, [(Tier.SSD, chain[:1000])]) == distinct - len(np.unique(chain[:1000]))
     assert index.stats().memory_bytes < 1 << 20  # the table has shrunk again
     assert index.match(chain).depth == 1000
-    assert index.apply(1, chain, Tier.SSD) == distinct - len(np.unique(chain[:1000])), "into memory that was given back"
+    assert index.apply(1, chain, Tier.SSD) == distinct - len(np.unique(chain[:1000])), (
+        "reinsertion into released memory"
+    )
     assert index.match(chain).depth == 1 << 20
 
 
-def test_stats_count_what_is_there() -> None:
+def test_stats_count_nodes_keys_and_entries() -> None:
     index = PrefixIndex()
     for node in range(3):
         index.apply(node, keys(0), Tier.DRAM)
@@ -335,7 +337,7 @@ def test_stats_count_what_is_there() -> None:
     assert stats.memory_bytes > 0
 
 
-def test_what_eviction_leaves_of_many_pages_is_gathered_in_a_few() -> None:
+def test_sparse_pages_are_compacted() -> None:
     index, oracle = PrefixIndex(), ReferenceIndex()
     chain = np.random.default_rng(2).integers(0, 1 << 63, size=6_400, dtype=np.uint64)
     evicted = np.delete(chain, slice(7, None, 64))
@@ -354,22 +356,22 @@ def test_what_eviction_leaves_of_many_pages_is_gathered_in_a_few() -> None:
     assert index.match(chain).depth == len(chain)
 
 
-def test_a_chain_is_found_whole_whatever_pieces_it_came_in() -> None:
+def test_chain_is_found_however_it_was_split() -> None:
     rng = np.random.default_rng(3)
     index = PrefixIndex()
     chain = rng.integers(0, 1 << 63, size=1_000, dtype=np.uint64)
     cuts = np.sort(rng.choice(1_000, size=40, replace=False))
-    pieces = np.split(chain, cuts)
-    for piece in [pieces[i] for i in rng.permutation(len(pieces))]:
-        index.apply(int(rng.integers(1, 3)), piece, Tier.DRAM)  # either of two nodes, in any order
-    for piece in pieces:
-        index.apply(3, piece.copy(), Tier.HBM)
+    batches = np.split(chain, cuts)
+    for batch in [batches[i] for i in rng.permutation(len(batches))]:
+        index.apply(int(rng.integers(1, 3)), batch, Tier.DRAM)  # either of two nodes, in any order
+    for batch in batches:
+        index.apply(3, batch.copy(), Tier.HBM)
     row = next(row for row in index.match(chain, beyond=True) if row.node == 3)
     assert row == NodeMatch(3, 1_000, (1_000, 0, 0, 0), 1_000, 1_000)
     assert index.reach(chain) == 1_000
 
 
-def test_memory_is_given_back_when_a_node_leaves() -> None:
+def test_memory_is_released_when_nodes_are_removed() -> None:
     index = PrefixIndex()
     chains = np.random.default_rng(4).integers(0, 1 << 63, size=(3, 50_000), dtype=np.uint64)
     for node, chain in enumerate(chains):

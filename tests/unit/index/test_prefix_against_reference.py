@@ -1,4 +1,4 @@
-"""Core and reference side by side: whatever is done to both, every answer is the same."""
+"""Differential tests: the C++ index and the reference must give the same results after any operations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from p2pkv.bench.index_reference import ReferenceIndex
+from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import MASK64, Tier
@@ -18,10 +18,10 @@ from p2pkv.types import MASK64, Tier
 pytestmark = pytest.mark.deep
 
 NODES = st.sampled_from([0, 1, 2, 3, 4, 5, 255, 65_535])
-# Few keys, so that nodes meet; the two that a careless table would use as markers among them.
+# Few keys, so that nodes overlap. 0 and MASK64 are included because a hash table might use them as sentinels.
 KEY_POOL = [0, MASK64, *range(1, 30)]
 FEW = st.lists(st.sampled_from(KEY_POOL), max_size=24)
-# Runs of one long chain: they fill pages of 64 keys, make holes in them, and leave too little of them to keep.
+# Runs of one long chain, which fill pages of 64 keys, leave gaps in them, and trigger compaction.
 LONG = [n << 32 for n in range(1, 401)]
 RUNS = st.builds(lambda at, length: LONG[at : at + length], st.integers(0, 399), st.integers(1, 150))
 KEYS = st.one_of(FEW, RUNS, st.lists(RUNS, max_size=3).map(lambda runs: [key for run in runs for key in run]))
@@ -34,10 +34,10 @@ def sets(index: PrefixIndex | ReferenceIndex, node: int) -> dict[Tier, bytes]:
 
 
 class SideBySide(RuleBasedStateMachine):
-    """Every rule does one thing to both; every answer must agree, whenever it is asked for."""
+    """Applies each operation to both indexes, and checks that all query results agree."""
 
     operations = 0
-    """Of all machines so far: benchmarks/index_operations.py does a million."""
+    """The number of operations across all instances. benchmarks/index_operations.py runs until it is a million."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class SideBySide(RuleBasedStateMachine):
         self.oracle.hide(node, hidden)
 
     @rule(chain=KEYS, beyond=st.booleans(), limit=st.integers(1, 6), start=NODES)
-    def ask(self, chain: list[int], beyond: bool, limit: int, start: int) -> None:
+    def query(self, chain: list[int], beyond: bool, limit: int, start: int) -> None:
         packed = pack_keys(chain)
         assert self.core.match(packed, beyond=beyond) == self.oracle.match(packed, beyond=beyond)
         assert self.core.holders(packed, limit=limit, start=start) == self.oracle.holders(
@@ -86,7 +86,7 @@ class SideBySide(RuleBasedStateMachine):
             assert sets(self.core, node) == sets(self.oracle, node)
 
     @invariant()
-    def same_answer_about_everything(self) -> None:
+    def same_matches(self) -> None:
         for chain in (pack_keys(KEY_POOL), pack_keys(LONG)):
             assert self.core.match(chain, beyond=True) == self.oracle.match(chain, beyond=True)
 
@@ -96,8 +96,8 @@ TestSideBySide.settings = settings(max_examples=60, stateful_step_count=40, dead
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_chains_that_come_go_and_change_tiers_through_growth_and_shrinking(seed: int) -> None:
-    """Buckets that are split and joined, pages that are filled, emptied, gathered from and used again."""
+def test_core_matches_reference_while_growing_and_shrinking(seed: int) -> None:
+    """Exercise bucket splits and merges, and pages that are filled, emptied, compacted and reused."""
     rng = random.Random(seed)
     core, oracle = PrefixIndex(), ReferenceIndex()
     chains = [[rng.getrandbits(64) for _ in range(200)] for _ in range(12)]
@@ -111,11 +111,11 @@ def test_chains_that_come_go_and_change_tiers_through_growth_and_shrinking(seed:
             tier = Tier.GONE if rng.random() < (0.8 if phase == 1 else 0.2) else Tier(rng.randint(1, 4))
             assert core.apply(node, run, tier) == oracle.apply(node, run, tier)
             if rng.random() < 0.05:
-                gone = rng.randrange(12)
-                assert core.remove_node(gone) == oracle.remove_node(gone)
+                removed = rng.randrange(12)
+                assert core.remove_node(removed) == oracle.remove_node(removed)
             if rng.random() < 0.1:
-                asked = pack_keys(rng.choice(chains)[: rng.choice((1, 50, 200))])
-                assert core.match(asked) == oracle.match(asked)
+                prefix = pack_keys(rng.choice(chains)[: rng.choice((1, 50, 200))])
+                assert core.match(prefix) == oracle.match(prefix)
         for chain in chains:
             packed = pack_keys(chain)
             assert core.match(packed, beyond=True) == oracle.match(packed, beyond=True)

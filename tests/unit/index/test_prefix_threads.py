@@ -1,11 +1,11 @@
-"""Readers beside a writer: never a torn answer, and at rest the same answer as the reference."""
+"""Tests that concurrent readers never see a torn row, and that concurrent writers lose no changes."""
 
 from __future__ import annotations
 
 import random
 import threading
 
-from p2pkv.bench.index_reference import ReferenceIndex
+from p2pkv.bench.index.reference import ReferenceIndex
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
@@ -14,7 +14,7 @@ STABLE = 0
 CHAIN = random.Random(7).sample(range(1 << 62), 256)
 
 
-def test_readers_beside_a_writer_see_whole_rows_and_never_lose_what_does_not_change() -> None:
+def test_concurrent_readers_see_consistent_rows_and_all_stable_entries() -> None:
     core, oracle = PrefixIndex(), ReferenceIndex()
     packed = pack_keys(CHAIN)
     for index in (core, oracle):

@@ -1,4 +1,4 @@
-"""An owner without an agent, and readers that are raw sockets: what the tests of the native server share."""
+"""Fixtures for the native server's tests: a block server without an agent, and readers on raw sockets."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ from p2pkv.wire.peer import CODEC, GOT_RECORD, Get, PeerError, PeerType, Release
 NODE = 0xA1
 BLOCK = 65_536
 PATIENCE_S = 10.0
+LEASE_TTL_MS = 600_000
+"""A lease duration longer than any test, so that a lease can only end by being released."""
 
 
 def layout_of(block_bytes: int = BLOCK) -> Layout:
@@ -28,7 +30,7 @@ def layout_of(block_bytes: int = BLOCK) -> Layout:
 
 
 def until(what: Callable[[], object], deadline_s: float = PATIENCE_S) -> None:
-    """Wait until ``what`` is true: for what another thread does, and nobody is told of."""
+    """Poll until ``what`` is true, for changes by another thread that send no notification."""
     deadline = time.monotonic() + deadline_s
     while not what():
         assert time.monotonic() < deadline, "it does not come true"
@@ -45,7 +47,7 @@ class Record(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """GOT and what came after it, or the owner's ERROR."""
+    """A GOT response with its payloads, or an ERROR response."""
 
     records: list[Record]
     payloads: list[bytes | None]
@@ -53,7 +55,7 @@ class Answer(NamedTuple):
 
 
 class Reader:
-    """One data connection, seen from the other side. A context manager."""
+    """The client side of one data connection. A context manager."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -65,13 +67,13 @@ class Reader:
     def __exit__(self, *_: object) -> None:
         self.sock.close()
 
-    def ask(self, namespace: int, keys: Sequence[bytes], ttl_ms: int = 10_000) -> None:
+    def ask(self, namespace: int, keys: Sequence[bytes], ttl_ms: int = LEASE_TTL_MS) -> None:
         self.sock.sendall(CODEC.encode(Get(namespace, list(keys), ttl_ms)))
 
     def release(self) -> None:
         self.sock.sendall(CODEC.encode(Release(0)))
 
-    def get(self, namespace: int, keys: Sequence[bytes], ttl_ms: int = 10_000) -> Answer:
+    def get(self, namespace: int, keys: Sequence[bytes], ttl_ms: int = LEASE_TTL_MS) -> Answer:
         self.ask(namespace, keys, ttl_ms)
         return self.answer()
 
@@ -96,7 +98,7 @@ class Reader:
         return bytes(got)
 
     def rest(self) -> bytes:
-        """All that comes until the owner closes."""
+        """Read until the server closes the connection."""
         got = bytearray()
         try:
             while part := self.sock.recv(1 << 16):
@@ -105,8 +107,8 @@ class Reader:
             pass
         return bytes(got)
 
-    def last_words(self) -> str:
-        """The text of the one ERROR with code "protocol" that came before the owner closed; "" if none could come."""
+    def final_error(self) -> str:
+        """Return the message of the "protocol" ERROR sent before the server closed, or "" if it could not arrive."""
         said = self.rest()
         if not said:
             return ""
@@ -118,13 +120,13 @@ class Reader:
 
 
 class Owner:
-    """Arena, store and server. ``narrow`` connections have so little buffer that an answer does not fit into them."""
+    """An arena, a store and a server. ``narrow`` connections have socket buffers too small for a whole response."""
 
     def __init__(
         self,
         capacity_bytes: int = 32 << 20,
         *,
-        lease_ttl_s: float = 10.0,
+        lease_ttl_s: float = LEASE_TTL_MS / 1000,
         connections_max: int = 256,
         leases: LeaseLimits | None = None,
         file: int | None = None,
@@ -176,9 +178,9 @@ class Owner:
 
     @property
     def leases(self) -> int:
-        """In force, by the store's own books."""
+        """Return the number of active leases in the store."""
         return self.store.stats().leases
 
     def idle(self) -> bool:
-        """Nobody is connected and nothing is held."""
+        """Return whether there are no connections and no leases."""
         return self.server.active == 0 and self.leases == 0

@@ -1,4 +1,4 @@
-"""The copy of whole blocks: equal at every length and alignment, and not a byte beside them."""
+"""Tests that native block copies are exact at every length and alignment, and stay within bounds."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def copy_hash(dst: memoryview, src: memoryview) -> bool:
 
 
 def begin_at(buffer: bytearray, misaligned: int) -> int:
-    """Where in it the first address lies, behind a guard, that is so many bytes over a multiple of 64."""
+    """Return the first offset after the guard bytes whose address is ``misaligned`` modulo 64."""
     return GUARD + (misaligned - _native.address_of(buffer) - GUARD) % 64
 
 
 def check(how: Callable[[memoryview, memoryview], bool], length: int, to: int, at: int) -> None:
-    """Copy from and to so many bytes over a multiple of 64, and look at all that is around."""
+    """Copy between addresses with the given offsets modulo 64, and check the result and the surrounding bytes."""
     begin, source = begin_at(TARGET, to), begin_at(SOURCE, at)
     end = begin + length
     TARGET[: end + GUARD] = b"\xaa" * (end + GUARD)
@@ -46,7 +46,7 @@ def check(how: Callable[[memoryview, memoryview], bool], length: int, to: int, a
 
 
 @pytest.mark.parametrize("length", SMALL)
-def test_a_small_copy_is_equal_wherever_it_lies(length: int) -> None:
+def test_small_copy_at_any_alignment(length: int) -> None:
     for to in range(64):
         for at in range(64):
             check(copy, length, to, at)
@@ -55,7 +55,7 @@ def test_a_small_copy_is_equal_wherever_it_lies(length: int) -> None:
 @pytest.mark.parametrize("how", [copy, copy_hash])
 @settings(max_examples=300, deadline=None)
 @given(st.sampled_from(LARGE + SMALL), st.integers(0, 63), st.integers(0, 63))
-def test_a_large_copy_is_equal_wherever_it_lies(
+def test_large_copy_at_any_alignment(
     how: Callable[[memoryview, memoryview], bool], length: int, to: int, at: int
 ) -> None:
     check(how, length, to, at)
@@ -63,11 +63,11 @@ def test_a_large_copy_is_equal_wherever_it_lies(
 
 @settings(max_examples=200, deadline=None)
 @given(st.integers(0, MIB), st.integers(0, 63), st.integers(0, 63))
-def test_a_copy_of_any_length_is_equal(length: int, to: int, at: int) -> None:
+def test_copy_of_any_length(length: int, to: int, at: int) -> None:
     check(copy, length, to, at)
 
 
-def test_the_source_is_left_alone() -> None:
+def test_copy_preserves_source() -> None:
     before = bytes(SOURCE)
     for length in LARGE:
         check(copy, length, 13, 21)

@@ -1,4 +1,4 @@
-"""Shared memory as a buffer, and its huge pages: where it lies, how long it lives, and that nothing in it is lost."""
+"""Tests of shared-memory mappings: alignment, lifetime, and collapsing into huge pages without data loss."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def fd() -> Iterator[int]:
 
 
 def mapped(address: int) -> bool:
-    """Whether this process has something at this address."""
+    """Return whether this address is mapped in this process."""
     for line in Path("/proc/self/maps").read_text().splitlines():
         begin, end = (int(part, 16) for part in line.split(" ")[0].split("-"))
         if begin <= address < end:
@@ -45,7 +45,7 @@ def mapped(address: int) -> bool:
 
 @settings(max_examples=50, deadline=None)
 @given(st.one_of(st.sampled_from([1, PAGE, HUGE - 1, HUGE, HUGE + 1, LENGTH]), st.integers(1, LENGTH)))
-def test_a_mapping_begins_at_a_multiple_of_a_huge_page_and_ends_where_it_should(length: int) -> None:
+def test_mapping_is_huge_page_aligned(length: int) -> None:
     fd = os.memfd_create("test-mapping")
     os.ftruncate(fd, length)
     mapping = _native.Mapping(fd, length, True)
@@ -67,7 +67,7 @@ def test_two_mappings_of_one_file_are_the_same_memory(fd: int) -> None:
     assert bytes(memoryview(one)[2 * PAGE : 2 * PAGE + 4]) == bytes(memoryview(two)[2 * PAGE :][:4]) == b"back"
 
 
-def test_what_is_mapped_for_reading_cannot_be_written(fd: int) -> None:
+def test_read_only_mapping_rejects_writes(fd: int) -> None:
     memory = _native.Mapping(fd, LENGTH, False)
     view = memoryview(memory)
     assert view.readonly and not memoryview(_native.Mapping(fd, LENGTH, True)).readonly
@@ -80,7 +80,7 @@ def test_what_is_mapped_for_reading_cannot_be_written(fd: int) -> None:
     assert _native.copy(bytearray(LENGTH), memory)
 
 
-def test_a_descriptor_that_is_for_reading_only_can_be_mapped_for_reading_only(fd: int) -> None:
+def test_read_only_descriptor_cannot_be_mapped_writable(fd: int) -> None:
     reading = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY)
     try:
         os.pwrite(fd, b"here", 0)
@@ -105,7 +105,7 @@ def test_a_buffer_keeps_the_memory_alive_and_the_last_one_unmaps_it(fd: int) -> 
     assert os.pread(fd, 4, HUGE) == b"kept"
 
 
-def test_nothing_is_left_of_a_thousand_mappings(fd: int) -> None:
+def test_mappings_do_not_leak(fd: int) -> None:
     def bytes_mapped() -> int:
         return int(Path("/proc/self/statm").read_text().split()[0]) * PAGE
 
@@ -117,7 +117,7 @@ def test_nothing_is_left_of_a_thousand_mappings(fd: int) -> None:
 
 
 @pytest.mark.parametrize("length", [PAGE, LENGTH])
-def test_a_bad_descriptor_is_an_error_of_the_system(length: int) -> None:
+def test_bad_descriptor_raises_os_error(length: int) -> None:
     with pytest.raises(OSError) as raised:
         _native.Mapping(-1, length, True)
     assert raised.value.errno == errno.EBADF
@@ -132,7 +132,7 @@ def test_a_bad_descriptor_is_an_error_of_the_system(length: int) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1 << 60, (1 << 64) - 1, (1 << 64) - HUGE])
-def test_a_length_that_cannot_be_is_an_error_of_the_system(fd: int, length: int) -> None:
+def test_invalid_length_raises_os_error(fd: int, length: int) -> None:
     with pytest.raises(OSError) as raised:
         _native.Mapping(fd, length, True)
     assert raised.value.errno in (errno.EINVAL, errno.ENOMEM, errno.EOVERFLOW)
@@ -151,7 +151,7 @@ def filled(mapping: _native.Mapping) -> bytes:
 
 
 def collapse(mapping: _native.Mapping) -> int:
-    """All of it; skips where the kernel does not."""
+    """Collapse the whole mapping, or skip the test if the kernel cannot."""
     done = _native.collapse(mapping.address, len(mapping))
     assert done % HUGE == 0 and done <= len(mapping)
     if done == 0:
@@ -171,7 +171,7 @@ def in_huge_pages(address: int) -> int:
     return 0
 
 
-def test_collapsed_memory_keeps_what_is_in_it_and_is_in_huge_pages(fd: int) -> None:
+def test_collapse_preserves_contents(fd: int) -> None:
     mapping = _native.Mapping(fd, LENGTH, True)
     content = filled(mapping)
     done = collapse(mapping)
@@ -181,13 +181,13 @@ def test_collapsed_memory_keeps_what_is_in_it_and_is_in_huge_pages(fd: int) -> N
     assert bytes(memoryview(mapping)) == content == os.pread(fd, LENGTH, 0)
 
 
-def test_memory_that_nobody_has_touched_collapses_to_zeros(fd: int) -> None:
+def test_untouched_memory_collapses_to_zeros(fd: int) -> None:
     mapping = _native.Mapping(fd, LENGTH, True)
     collapse(mapping)
     assert bytes(memoryview(mapping)) == bytes(LENGTH)
 
 
-def test_what_is_written_meanwhile_is_not_lost(fd: int) -> None:
+def test_collapse_preserves_concurrent_writes(fd: int) -> None:
     """One thread writes here, another through a mapping of its own, as an engine would."""
     mapping = _native.Mapping(fd, LENGTH, True)
     content = bytearray(filled(mapping))
@@ -233,7 +233,7 @@ def test_only_whole_huge_pages_within_the_range_are_collapsed(fd: int) -> None:
     assert bytes(memoryview(mapping)) == content
 
 
-def test_memory_that_is_for_reading_only_is_left_as_it_is(fd: int) -> None:
+def test_read_only_memory_is_not_collapsed(fd: int) -> None:
     writable = _native.Mapping(fd, LENGTH, True)
     content = filled(writable)
     done = _native.collapse(_native.Mapping(fd, LENGTH, False).address, LENGTH)

@@ -1,4 +1,4 @@
-"""Hashing and copying without the GIL: right for every length and alignment, and alive when memory goes away."""
+"""Tests of hashing and copying without the GIL, at every length and alignment and under SIGBUS."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_the_checksum_is_that_of_the_xxhash_package(length: int) -> None:
 
 
 @given(st.binary(max_size=5_000), st.integers(0, 64))
-def test_the_checksum_does_not_depend_on_where_the_bytes_lie(data: bytes, shift: int) -> None:
+def test_checksum_is_independent_of_alignment(data: bytes, shift: int) -> None:
     buffer = bytearray(shift) + data
     assert checksum(memoryview(buffer)[shift:]) == xxhash.xxh3_128_digest(data)
 
@@ -57,13 +57,13 @@ def test_a_copy_is_equal_and_stays_within_its_bounds(length: int) -> None:
 @pytest.mark.parametrize(
     "make", [bytearray, memoryview, lambda b: array.array("B", b), lambda b: np.frombuffer(b, np.uint8)]
 )
-def test_anything_with_a_buffer_will_do(make: object) -> None:
+def test_copy_accepts_any_buffer(make: object) -> None:
     data = noise(1000)
     target = bytearray(1000)
     assert _native.copy(target, make(bytearray(data))) and target == data  # type: ignore[operator]
 
 
-def test_what_cannot_be_copied_is_refused() -> None:
+def test_copy_rejects_invalid_buffers() -> None:
     with pytest.raises(ValueError, match="length"):
         _native.copy(bytearray(3), b"1234")
     with pytest.raises((BufferError, TypeError)):
@@ -86,7 +86,7 @@ def shrinking() -> Iterator[tuple[int, mmap.mmap]]:
     os.close(fd)
 
 
-def test_memory_that_has_gone_is_an_answer_and_not_the_end(shrinking: tuple[int, mmap.mmap]) -> None:
+def test_copy_survives_sigbus(shrinking: tuple[int, mmap.mmap]) -> None:
     fd, mapping = shrinking
     other = bytearray(16 * 4096)
     os.ftruncate(fd, 4096)
@@ -99,7 +99,7 @@ def test_memory_that_has_gone_is_an_answer_and_not_the_end(shrinking: tuple[int,
     assert _native.copy(memoryview(other)[:4096], memoryview(mapping)[:4096])
 
 
-def test_memory_that_goes_under_other_threads_ends_only_their_copies(shrinking: tuple[int, mmap.mmap]) -> None:
+def test_sigbus_fails_only_the_affected_copies(shrinking: tuple[int, mmap.mmap]) -> None:
     fd, mapping = shrinking
     results: list[bool] = []
 
@@ -138,8 +138,8 @@ m[0]
 
 
 @pytest.mark.parametrize("order", ["none", "faulthandler-first", "faulthandler-after"])
-def test_the_guard_guards_copies_and_nothing_else(order: str) -> None:
-    """SIGBUS anywhere else still ends the process, whoever else has a handler."""
+def test_sigbus_outside_a_copy_is_fatal(order: str) -> None:
+    """SIGBUS outside a guarded copy still ends the process, whatever other handlers are installed."""
     done = subprocess.run(
         [sys.executable, "-c", GUARD_PROGRAM, order], capture_output=True, text=True, timeout=60, check=False
     )
@@ -163,7 +163,7 @@ def test_unknown_work_is_refused() -> None:
             run(work, [])
 
 
-def test_populated_memory_keeps_what_is_in_it() -> None:
+def test_populate_preserves_contents() -> None:
     mapping = mmap.mmap(-1, 1 << 20)
     mapping[5] = 7
     assert _native.populate(_native.address_of(mapping), 1 << 20) in (0, 22)
@@ -205,7 +205,7 @@ keep: list[object] = []
 
 
 def test_a_small_job_does_not_wait_for_all_of_a_large_one() -> None:
-    """An engine's load, behind another one's store."""
+    """Models one engine's load queued behind another engine's store."""
     workers = _native.Workers(1)
     source, target = bytearray(1 << 20), bytearray(1 << 20)
     item = (_native.address_of(target), _native.address_of(source), len(source))
@@ -218,7 +218,7 @@ def test_a_small_job_does_not_wait_for_all_of_a_large_one() -> None:
         workers.stop()
 
 
-def test_workers_that_are_stopped_with_work_left_end() -> None:
+def test_workers_stop_with_pending_jobs() -> None:
     workers = _native.Workers(1)
     source, target = bytearray(8 << 20), bytearray(8 << 20)
     for job in range(50):

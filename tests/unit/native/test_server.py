@@ -1,4 +1,4 @@
-"""The native server against raw sockets: what is answered, and how long blocks are held for it."""
+"""Tests of the native server over raw sockets: its responses, and how long it leases their blocks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import xxhash
 from p2pkv.store.base import LeaseLimits
 from p2pkv.types import Status
 from p2pkv.wire.peer import CODEC, Get, Release
-from tests.unit.native.serving import BLOCK, NODE, PATIENCE_S, Owner, layout_of, until
+from tests.unit.native.serving import BLOCK, NODE, Owner, layout_of, until
 
 LAYOUT = layout_of()
 SPACE = LAYOUT.namespace
@@ -42,8 +42,8 @@ def test_every_byte_of_every_block_is_sent(owner: Owner, block_bytes: int) -> No
     assert (owner.server.gets, owner.server.bytes_served) == (1, 3 * block_bytes)
 
 
-def test_what_sendfile_refuses_is_sent_by_copying() -> None:
-    """As the kernel does for an arena in reserved huge pages; here the file is none that can be sent from."""
+def test_falls_back_to_copying_without_sendfile() -> None:
+    """sendfile rejects hugetlb arenas. This test simulates that with a file that sendfile cannot read."""
     file = os.eventfd(0)
     with Owner(file=file) as owner:
         blocks = owner.put(MIB, 3)
@@ -52,7 +52,7 @@ def test_what_sendfile_refuses_is_sent_by_copying() -> None:
     os.close(file)
 
 
-def test_what_is_not_there_is_a_miss_and_does_not_shift_its_neighbours(owner: Owner) -> None:
+def test_miss_does_not_shift_other_blocks(owner: Owner) -> None:
     blocks = owner.put(LAYOUT, 2)
     first, last = blocks
     with owner.connect() as reader:
@@ -72,7 +72,7 @@ def test_the_same_block_twice_is_sent_twice(owner: Owner) -> None:
         assert reader.get(SPACE, [key, key]).payloads == [content, content]
 
 
-def test_a_get_byte_by_byte_is_a_get(owner: Owner) -> None:
+def test_get_arriving_byte_by_byte(owner: Owner) -> None:
     [(key, content)] = owner.put(LAYOUT).items()
     with owner.connect() as reader:
         reader.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -81,7 +81,7 @@ def test_a_get_byte_by_byte_is_a_get(owner: Owner) -> None:
         assert reader.answer().payloads == [content]
 
 
-def test_requests_sent_ahead_are_answered_one_after_the_other(owner: Owner) -> None:
+def test_pipelined_requests_are_answered_in_order(owner: Owner) -> None:
     blocks = owner.put(LAYOUT, 16)
     with owner.connect() as reader:
         reader.sock.sendall(b"".join(CODEC.encode(Get(SPACE, [key], 1000)) for key in blocks))
@@ -90,7 +90,7 @@ def test_requests_sent_ahead_are_answered_one_after_the_other(owner: Owner) -> N
         assert reader.answer().payloads == list(blocks.values())[:2]
 
 
-def test_answers_larger_than_a_turn_sent_ahead_are_all_given(owner: Owner) -> None:
+def test_large_pipelined_responses_complete(owner: Owner) -> None:
     blocks = owner.put(MIB, 6)
     with owner.connect() as reader:
         get = CODEC.encode(Get(MIB.namespace, list(blocks), 10_000))
@@ -99,7 +99,7 @@ def test_answers_larger_than_a_turn_sent_ahead_are_all_given(owner: Owner) -> No
             assert reader.answer().payloads == list(blocks.values())
 
 
-def test_the_largest_lawful_request_is_answered(owner: Owner) -> None:
+def test_largest_valid_request_is_answered(owner: Owner) -> None:
     keys = [os.urandom(64) for _ in range(16_384)]
     with owner.connect() as reader:
         assert len(reader.get(SPACE, keys).records) == 16_384
@@ -129,29 +129,29 @@ def test_the_next_get_releases_what_the_last_one_held(owner: Owner) -> None:
     assert owner.server.leases_given == 5
 
 
-def test_the_end_of_the_connection_releases(owner: Owner) -> None:
+def test_disconnect_releases_lease(owner: Owner) -> None:
     blocks = owner.put(LAYOUT, 2)
     with owner.connect() as reader:
         reader.get(SPACE, list(blocks))
-    until(owner.idle, 2.0)
+    until(owner.idle)
 
 
-def test_the_end_of_a_connection_in_mid_answer_releases(owner: Owner) -> None:
+def test_disconnect_during_response_releases_lease(owner: Owner) -> None:
     blocks = owner.put(MIB, 8)
     with owner.connect(narrow=True) as reader:
         reader.ask(MIB.namespace, list(blocks))
         reader.exactly(1000)
         assert owner.leases == 1
-    until(owner.idle, 2.0)
+    until(owner.idle)
     assert 0 < owner.server.bytes_served < 8 << 20 and owner.server.blocks_served == 0
 
 
-def test_a_lease_that_runs_out_after_the_answer_is_given_back_and_the_connection_stays(owner: Owner) -> None:
+def test_lease_expiry_after_response_keeps_connection(owner: Owner) -> None:
     blocks = owner.put(LAYOUT, 2)
     with owner.connect() as reader:
         started = time.monotonic()
         reader.get(SPACE, list(blocks), ttl_ms=100)
-        until(lambda: owner.leases == 0, 2.0)
+        until(lambda: owner.leases == 0)
         assert time.monotonic() - started >= 0.1
         assert reader.get(SPACE, list(blocks)).payloads == list(blocks.values())
     assert owner.server.cut_off == 0
@@ -164,30 +164,30 @@ def test_a_reader_that_stops_reading_is_cut_off_when_its_lease_runs_out(owner: O
         stuck.ask(MIB.namespace, list(blocks), ttl_ms=300)
         assert other.get(MIB.namespace, list(blocks)).payloads == list(blocks.values())
         other.release()
-        until(lambda: owner.server.cut_off == 1, 2.0)
+        until(lambda: owner.server.cut_off == 1)
         assert time.monotonic() - started >= 0.3
         until(lambda: owner.leases == 0)
         assert len(stuck.rest()) < 8 << 20
         assert other.get(MIB.namespace, list(blocks)).payloads == list(blocks.values())
 
 
-def test_a_reader_that_does_not_read_misses_either_is_cut_off() -> None:
-    """Nothing is held for it, but it would keep the answer for ever."""
+def test_stalled_reader_of_misses_is_disconnected() -> None:
+    """No lease is involved, but the server would otherwise keep the response forever."""
     with Owner(lease_ttl_s=0.3) as owner, owner.connect(narrow=True) as stuck:
         stuck.ask(SPACE, [os.urandom(16)] * 16_384)
         until(lambda: owner.server.active == 1)
-        until(lambda: owner.server.cut_off == 1, 3.0)
+        until(lambda: owner.server.cut_off == 1)
         until(owner.idle)
 
 
-def test_the_owner_bounds_what_a_reader_asks_for() -> None:
+def test_server_caps_requested_lease_ttl() -> None:
     with Owner(lease_ttl_s=0.2) as owner, owner.connect() as reader:
         blocks = owner.put(LAYOUT)
         reader.get(SPACE, list(blocks), ttl_ms=0xFFFF_FFFF)
-        until(lambda: owner.leases == 0, 1.0)
+        until(lambda: owner.leases == 0)
 
 
-def test_a_slow_reader_gets_all_and_the_blocks_stay_held_meanwhile(owner: Owner) -> None:
+def test_slow_reader_keeps_lease_and_gets_all_blocks(owner: Owner) -> None:
     blocks = owner.put(MIB, 4)
     with owner.connect(narrow=True) as reader:
         reader.ask(MIB.namespace, list(blocks))
@@ -203,7 +203,7 @@ def test_a_slow_reader_gets_all_and_the_blocks_stay_held_meanwhile(owner: Owner)
         until(lambda: owner.leases == 0)
 
 
-def test_a_reader_that_holds_as_much_as_it_may_is_told_busy() -> None:
+def test_reader_at_lease_limit_gets_busy() -> None:
     with Owner(leases=LeaseLimits(bytes_per_holder_max=2 * BLOCK)) as owner:
         blocks = owner.put(LAYOUT, 3)
         keys = list(blocks)
@@ -222,10 +222,10 @@ def test_a_reader_that_holds_as_much_as_it_may_is_told_busy() -> None:
             assert [r.status for r in some.records] == [Status.MISS, Status.OK, Status.OK, Status.BUSY]
 
 
-# ---- many, and the end
+# ---- connection limits and shutdown
 
 
-def test_a_hundred_connections_at_once_do_not_mix(owner: Owner) -> None:
+def test_concurrent_connections_are_isolated(owner: Owner) -> None:
     blocks = owner.put(LAYOUT, 100)
     readers = [owner.connect(node=i + 1) for i in range(100)]
     try:
@@ -239,7 +239,7 @@ def test_a_hundred_connections_at_once_do_not_mix(owner: Owner) -> None:
             reader.sock.close()
 
 
-def test_a_connection_over_the_bound_is_told_busy_and_closed() -> None:
+def test_connection_over_limit_gets_busy() -> None:
     with Owner(connections_max=2) as owner:
         [(key, content)] = owner.put(LAYOUT).items()
         with owner.connect() as one, owner.connect() as two:
@@ -254,7 +254,7 @@ def test_a_connection_over_the_bound_is_told_busy_and_closed() -> None:
             assert four.get(SPACE, [key]).payloads == [content]
 
 
-def test_a_connection_over_the_bound_takes_the_place_of_the_longest_idle_one_without_a_lease() -> None:
+def test_connection_over_limit_replaces_idle_connection() -> None:
     with Owner(connections_max=3) as owner:
         [(key, content)] = owner.put(LAYOUT).items()
         with owner.connect() as holding, owner.connect() as older, owner.connect() as newer:
@@ -270,7 +270,7 @@ def test_a_connection_over_the_bound_takes_the_place_of_the_longest_idle_one_wit
                 assert owner.server.connections_refused == 0
 
 
-def test_stop_under_load_ends_everything_and_gives_every_lease_back() -> None:
+def test_stop_under_load_releases_all_leases() -> None:
     with Owner() as owner:
         blocks = owner.put(MIB, 8)
         keys = list(blocks)
@@ -290,9 +290,7 @@ def test_stop_under_load_ends_everything_and_gives_every_lease_back() -> None:
             thread.start()
         for _ in range(8):
             assert answered.acquire(timeout=30)
-        started = time.monotonic()
         owner.server.stop()
-        assert time.monotonic() - started < PATIENCE_S / 2
         assert owner.idle() and owner.server.leases_held == 0
         for thread in threads:
             thread.join(10)

@@ -1,4 +1,4 @@
-"""What a reader must not send: its connection ends with a word why, and nobody else notices."""
+"""Tests that an invalid request closes its connection with an error, without affecting other connections."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ fuzz = settings(
 
 
 class Scene:
-    """An owner, a block, and a connection that reads it before and after every nonsense."""
+    """A server, a block, and a witness connection that reads the block before and after each invalid request."""
 
     def __init__(self) -> None:
         self.owner = Owner()
@@ -36,14 +36,14 @@ class Scene:
         self.witness = self.owner.connect()
 
     def fresh(self) -> Reader:
-        """A connection without a network in between: many a second can be made."""
+        """Open a connection that bypasses the network, so that many can be made per second."""
         here, there = socket.socketpair()
         there.setblocking(False)
         self.owner.server.add(there.detach(), NODE)
         return Reader(here)
 
     def check(self) -> None:
-        """The witness is served, it alone holds something, and the nonsense was logged."""
+        """Check that the witness is served and holds the only lease, and that the invalid request was logged."""
         assert self.witness.get(SPACE, list(self.blocks)).payloads == list(self.blocks.values())
         until(lambda: (self.owner.server.active, self.owner.leases) == (1, 1))
 
@@ -95,13 +95,13 @@ NONSENSE = {
 
 
 @pytest.mark.parametrize("nonsense", NONSENSE)
-def test_nonsense_ends_its_connection_with_a_word_why(scene: Scene, nonsense: str) -> None:
+def test_invalid_frame_closes_connection_with_error(scene: Scene, nonsense: str) -> None:
     server = scene.owner.server
     server.drain()
     before = server.protocol_errors
     with scene.fresh() as reader:
         reader.sock.sendall(NONSENSE[nonsense])
-        said = reader.last_words()
+        said = reader.final_error()
     assert server.protocol_errors == before + 1
     [(node, text)] = server.drain()
     assert node == NODE and text and said in ("", text)
@@ -109,15 +109,15 @@ def test_nonsense_ends_its_connection_with_a_word_why(scene: Scene, nonsense: st
 
 
 @pytest.mark.parametrize("nonsense", NONSENSE)
-def test_nonsense_after_a_lawful_request_releases_what_it_held(scene: Scene, nonsense: str) -> None:
+def test_invalid_frame_releases_previous_lease(scene: Scene, nonsense: str) -> None:
     with scene.fresh() as reader:
         assert reader.get(SPACE, list(scene.blocks)).payloads == list(scene.blocks.values())
         reader.sock.sendall(NONSENSE[nonsense])
-        reader.last_words()
+        reader.final_error()
     scene.check()
 
 
-def test_a_frame_that_ends_in_the_middle_is_no_frame(scene: Scene) -> None:
+def test_truncated_frame_is_ignored(scene: Scene) -> None:
     get = CODEC.encode(Get(SPACE, list(scene.blocks), 1000))
     before = scene.owner.server.gets
     for cut in range(len(get)):
@@ -129,14 +129,14 @@ def test_a_frame_that_ends_in_the_middle_is_no_frame(scene: Scene) -> None:
     scene.check()
 
 
-def test_requests_heaped_up_end_the_connection(scene: Scene) -> None:
+def test_too_many_pipelined_requests_close_connection(scene: Scene) -> None:
     with scene.fresh() as reader:
         reader.sock.sendall(CODEC.encode(Get(SPACE, [KEY], 1000)) * 17)
-        assert "one request at a time" in reader.last_words()
+        assert "one request at a time" in reader.final_error()
     scene.check()
 
 
-def test_requests_are_not_taken_in_while_nobody_reads_the_answers(scene: Scene) -> None:
+def test_unread_responses_apply_backpressure(scene: Scene) -> None:
     with scene.fresh() as reader:
         reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
         reader.sock.settimeout(0.2)
@@ -149,17 +149,17 @@ def test_requests_are_not_taken_in_while_nobody_reads_the_answers(scene: Scene) 
     scene.check()
 
 
-def test_what_is_told_to_the_log_is_bounded(scene: Scene) -> None:
+def test_error_log_is_bounded(scene: Scene) -> None:
     server = scene.owner.server
     server.drain()
     for _ in range(400):
         with scene.fresh() as reader:
             reader.sock.sendall(NONSENSE["an empty GET"])
-            reader.last_words()
+            reader.final_error()
     assert 0 < len(server.drain()) <= 256
     with scene.fresh() as reader:
         reader.sock.sendall(NONSENSE["an empty GET"])
-        reader.last_words()
+        reader.final_error()
     assert len(server.drain()) == 1
 
 
@@ -169,7 +169,7 @@ def pieces(data: bytes, cuts: list[int]) -> list[bytes]:
 
 
 def say(scene: Scene, data: bytes, cuts: list[int]) -> bytes:
-    """All that the owner answers to these bytes, arriving in pieces, up to the connection's end."""
+    """Send the bytes in chunks, and return everything that the server sends until the connection closes."""
     with scene.fresh() as reader:
         try:
             for piece in pieces(data, cuts):
@@ -182,14 +182,14 @@ def say(scene: Scene, data: bytes, cuts: list[int]) -> bytes:
 
 @fuzz
 @given(st.binary(max_size=300), st.lists(st.integers(0, 300), max_size=4))
-def test_random_bytes_do_nothing(scene: Scene, data: bytes, cuts: list[int]) -> None:
+def test_random_bytes_are_harmless(scene: Scene, data: bytes, cuts: list[int]) -> None:
     say(scene, data, cuts)
     scene.check()
 
 
 @fuzz
 @given(st.data())
-def test_mutated_frames_are_refused_or_are_lawful(scene: Scene, data: st.DataObject) -> None:
+def test_mutated_frames_are_rejected_or_valid(scene: Scene, data: st.DataObject) -> None:
     keys = [*scene.blocks, KEY]
     frames = data.draw(
         st.lists(
@@ -208,14 +208,15 @@ def test_mutated_frames_are_refused_or_are_lawful(scene: Scene, data: st.DataObj
     answer = say(scene, bytes(sent), data.draw(st.lists(st.integers(0, 1000), max_size=4)))
     scene.check()
     gets = scene.owner.server.gets - before - 1  # one is the witness's
-    assert gets <= lawful_gets(bytes(sent))
+    assert gets <= valid_gets(bytes(sent))
     if not gets and answer:
         assert answer[5] == PeerType.ERROR
 
 
-def lawful_gets(data: bytes) -> int:
-    """How many GETs come before the first thing that Python's own decoder calls malformed, at most: fields of a later
-    version are not looked at."""
+def valid_gets(data: bytes) -> int:
+    """Return an upper bound on the GETs before the first frame that the Python decoder considers malformed.
+
+    Fields from later versions are ignored."""
     gets = 0
     try:
         for received in FrameDecoder().feed(data):
@@ -228,7 +229,7 @@ def lawful_gets(data: bytes) -> int:
     return gets
 
 
-def test_fields_of_a_later_version_are_not_looked_at(scene: Scene) -> None:
+def test_unknown_trailing_fields_are_ignored(scene: Scene) -> None:
     with scene.fresh() as reader:
         reader.sock.sendall(frame(GET, pack([SPACE, [KEY], 1_000, {"a": 1}, [2]])) + frame(RELEASE, pack([0, "x"])))
         assert reader.answer().payloads == [None]

@@ -1,4 +1,4 @@
-"""Copies and checksums as the agent has them made, one job at a time."""
+"""Helpers that run single copy and checksum jobs on the native worker pool."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ COPY_HASH, HASH = 1, 2
 
 
 def run(work: int, items: Sequence[tuple[int, int, int]], deadline_s: float = -1.0) -> tuple[bytes, bytes]:
-    """Run (destination, source, length) items on a thread: 1 for each that is done, and the checksums."""
+    """Run (destination, source, length) items on a worker. Return a success byte per item, and the checksums."""
     workers = _native.Workers(1)
     try:
         workers.submit(1, work, items, deadline_s)
@@ -23,11 +23,11 @@ def run(work: int, items: Sequence[tuple[int, int, int]], deadline_s: float = -1
 
 
 def checksum(data: bytearray | memoryview) -> bytes:
-    """Of a buffer's bytes."""
+    """Return a buffer's checksum."""
     return run(HASH, [(0, _native.address_of(data), len(data))])[1]
 
 
 def copy_hash(to: bytearray | memoryview, source: bytearray | bytes | memoryview) -> bytes:
-    """Copy a buffer into one of the same length: the checksum, or nothing where memory was gone."""
+    """Copy a buffer into one of the same length. Return the checksum, or ``b""`` on SIGBUS."""
     ok, digest = run(COPY_HASH, [(_native.address_of(to), _native.address_of(source), len(source))])
     return digest if ok == b"\x01" else b""

@@ -1,4 +1,4 @@
-"""What the store's tests share: both implementations, small layouts and keys."""
+"""Fixtures for the store's tests: both implementations, small layouts and keys."""
 
 from __future__ import annotations
 
@@ -30,5 +30,5 @@ def key() -> Callable[[int], bytes]:
 
 @pytest.fixture(params=[DramStore, ReferenceStore], ids=["core", "reference"])
 def implementation(request: pytest.FixtureRequest) -> type[DramStore] | type[ReferenceStore]:
-    """The class of the store under test: whatever is true of one must be true of the other."""
+    """The store class under test. Each test runs against both the C++ core and the reference model."""
     return request.param  # type: ignore[no-any-return]

@@ -1,4 +1,4 @@
-"""What policies say changes which blocks go, and nothing else."""
+"""Tests that eviction policies change which blocks the store evicts, and nothing else."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from p2pkv.bench.store_replay import Replay
-from p2pkv.bench.trace import Request
+from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.sim.store_replay import StoreReplay
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.advisor import Advisor
+from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.lru import Lru
-from p2pkv.store.eviction.ours import Ours
 from p2pkv.store.eviction.policy import POLICIES, Key, Policy, policy_class
+from p2pkv.store.eviction.reuse import ReuseAware
 from p2pkv.types import Layout
 from tests.unit.store.test_dram_model import KEY, World, run
 
@@ -26,7 +26,7 @@ def keys_of(name: str, count: int) -> list[bytes]:
     return [f"{name}-{i:08}".encode() for i in range(count)]
 
 
-class Books:
+class SmallStore:
     """A store of ten blocks."""
 
     def __init__(self, layout: Callable[..., Layout], blocks: int = 10) -> None:
@@ -48,55 +48,55 @@ class Books:
 
 
 @pytest.fixture
-def books(layout: Callable[..., Layout]) -> Books:
-    return Books(layout)
+def small(layout: Callable[..., Layout]) -> SmallStore:
+    return SmallStore(layout)
 
 
-def test_chosen_blocks_go_first_in_their_order_though_they_are_used(books: Books) -> None:
-    books.put(old := keys_of("old", 10))
+def test_chosen_blocks_are_evicted_first_despite_use(small: SmallStore) -> None:
+    small.put(old := keys_of("old", 10))
     chosen = [old[7], old[3], old[5]]
-    assert books.core.choose(books.places([*chosen, b"not here"])) == b"\1\1\1\0"
-    books.store.touch(books.namespace, old, 1.0)
-    assert books.core.room(books.namespace) == (10, 0, 3)
+    assert small.core.choose(small.places([*chosen, b"not here"])) == b"\1\1\1\0"
+    small.store.touch(small.namespace, old, 1.0)
+    assert small.core.room(small.namespace) == (10, 0, 3)
     for number, gone in enumerate(chosen):
-        books.put(keys_of(f"new{number}", 1))
-        assert gone not in books.here(old) and len(books.here(old)) == 9 - number
-    books.store.check_integrity()
+        small.put(keys_of(f"new{number}", 1))
+        assert gone not in small.here(old) and len(small.here(old)) == 9 - number
+    small.store.check_integrity()
 
 
-def test_spared_blocks_go_last_and_the_end_of_a_chain_before_its_beginning(books: Books) -> None:
-    books.put(old := keys_of("old", 10))
-    books.core.choose(books.places(old[:2]))
-    assert books.core.spare(books.places([*old[:4], b"not here"])) == b"\1\1\1\1\0"
-    _, places = books.core.next(books.namespace, 100)
-    assert places == books.places([*old[4:], *old[3::-1]])
+def test_spared_blocks_are_evicted_last_tail_first(small: SmallStore) -> None:
+    small.put(old := keys_of("old", 10))
+    small.core.choose(small.places(old[:2]))
+    assert small.core.spare(small.places([*old[:4], b"not here"])) == b"\1\1\1\1\0"
+    _, places = small.core.next(small.namespace, 100)
+    assert places == small.places([*old[4:], *old[3::-1]])
 
 
-def test_what_is_read_under_a_lease_stays_whatever_is_chosen(books: Books) -> None:
-    books.put(old := keys_of("old", 10))
-    books.core.choose(books.places(old[:4]))
-    pinned = books.store.pin(books.namespace, old[:5], 10.0, 0.0, 1)
-    assert books.core.choose(books.places([old[4]])) == b"\0"
-    books.put(keys_of("new", 5))
-    assert books.here(old) == old[:5]
-    books.store.release(pinned.lease_id, 0.0)
+def test_leased_blocks_cannot_be_chosen(small: SmallStore) -> None:
+    small.put(old := keys_of("old", 10))
+    small.core.choose(small.places(old[:4]))
+    pinned = small.store.pin(small.namespace, old[:5], 10.0, 0.0, 1)
+    assert small.core.choose(small.places([old[4]])) == b"\0"
+    small.put(keys_of("new", 5))
+    assert small.here(old) == old[:5]
+    small.store.release(pinned.lease_id, 0.0)
 
 
-def test_the_disk_tier_is_told_of_what_is_chosen_once(books: Books) -> None:
-    books.put(old := keys_of("old", 10))
-    assert [block.key for block in books.core.cool(0.3)] == old[:3]
-    books.core.choose(books.places([old[9], old[1], old[8]]))
-    assert [block.key for block in books.core.cool(0.5)] == [old[9], old[8]]
-    books.core.spare(books.places([old[9]]))
-    books.core.choose(books.places([old[9], old[7]]))
-    books.store.delete(books.namespace, old[7])
-    assert [block.key for block in books.core.cool(0.5)] == [old[9]]
-    books.store.check_integrity()
+def test_chosen_blocks_are_reported_for_demotion_once(small: SmallStore) -> None:
+    small.put(old := keys_of("old", 10))
+    assert [block.key for block in small.core.cool(0.3)] == old[:3]
+    small.core.choose(small.places([old[9], old[1], old[8]]))
+    assert [block.key for block in small.core.cool(0.5)] == [old[9], old[8]]
+    small.core.spare(small.places([old[9]]))
+    small.core.choose(small.places([old[9], old[7]]))
+    small.store.delete(small.namespace, old[7])
+    assert [block.key for block in small.core.cool(0.5)] == [old[9]]
+    small.store.check_integrity()
 
 
-def test_no_advice_puts_a_slot_into_two_hands(layout: Callable[..., Layout]) -> None:
+def test_hints_never_share_a_slot(layout: Callable[..., Layout]) -> None:
     class Advised(DramStore):
-        """Hears advice of all kinds all the time."""
+        """A store that constantly receives eviction hints."""
 
         random = random.Random(3)
 
@@ -112,75 +112,75 @@ def test_no_advice_puts_a_slot_into_two_hands(layout: Callable[..., Layout]) -> 
 # ---- advisors
 
 
-def test_a_scan_costs_the_hot_set_next_to_nothing() -> None:
-    """Prompts that are asked for once, ten times the cache of them, beside talks that go on."""
+def test_scan_barely_affects_hot_set() -> None:
+    """One-shot prompts totalling ten times the cache size arrive alongside ongoing conversations."""
 
     def hits(policy: type[Policy] | None, *, scan: bool) -> int:
-        rng, replay, now, found = random.Random(7), Replay(policy, 2_000), 0.0, 0
+        rng, replay, now, found = random.Random(7), StoreReplay(policy, 2_000), 0.0, 0
         for number in range(2_000):
             now += 1.0
             talk = rng.randrange(50)
-            here = replay.ask(Request(now, [100 * talk + place for place in range(20)]))
-            replay.ask(Request(now, [1_000_000 + 100 * number + place for place in range(10)]))  # as on any day
+            here = replay.serve(Request(now, [100 * talk + place for place in range(20)]))
+            replay.serve(Request(now, [1_000_000 + 100 * number + place for place in range(10)]))  # background traffic
             if scan and number >= 1_000:
-                replay.ask(Request(now, [2_000_000 + 100 * number + place for place in range(20)]))
+                replay.serve(Request(now, [2_000_000 + 100 * number + place for place in range(20)]))
             found += here if number >= 1_000 else 0
         replay.store.check_integrity()
         return found
 
-    quiet = hits(Ours, scan=False)
+    quiet = hits(ReuseAware, scan=False)
     assert quiet > 0.95 * 1_000 * 20
-    assert hits(Ours, scan=True) >= 0.95 * quiet
+    assert hits(ReuseAware, scan=True) >= 0.95 * quiet
     assert hits(None, scan=True) < 0.95 * quiet
 
 
 @pytest.mark.parametrize("name", POLICIES)
-def test_a_store_with_an_advisor_is_full_and_its_books_agree(name: str) -> None:
-    rng, replay = random.Random(2), Replay(policy_class(name), 300)
+def test_advised_store_stays_full_and_consistent(name: str) -> None:
+    rng, replay = random.Random(2), StoreReplay(policy_class(name), 300)
     for number in range(1_500):
         talk, length = rng.randrange(40), rng.randrange(1, 60)
-        replay.ask(Request(float(number), [100 * talk + place for place in range(length)]))
+        replay.serve(Request(float(number), [100 * talk + place for place in range(length)]))
     replay.store.check_integrity()
     assert replay.store.stats().blocks_live == 300
 
 
-def test_blocks_that_the_policy_has_not_heard_of_go_by_their_use(layout: Callable[..., Layout]) -> None:
-    books = Books(layout, 1_000)
-    advisor = Advisor(books.core, books.namespace, Ours)
-    books.put(keys := keys_of("of a peer", 500))
+def test_untracked_blocks_are_evicted_in_lru_order(layout: Callable[..., Layout]) -> None:
+    small = SmallStore(layout, 1_000)
+    advisor = EvictionAdvisor(small.core, small.namespace, ReuseAware)
+    small.put(keys := keys_of("of a peer", 500))
     known = keys_of("asked for", 500)
     for now in (1.0, 2.0):
-        advisor.use(books.namespace, known, now)
+        advisor.use(small.namespace, known, now)
         if now == 1.0:
-            books.put(known, now)
-    books.store.touch(books.namespace, keys[:100], 3.0)
+            small.put(known, now)
+    small.store.touch(small.namespace, keys[:100], 3.0)
     for number in range(200):
-        advisor.look(4.0)
-        books.put(keys_of(f"new {number}", 1), 4.0)
-    assert books.here(keys[:100]) == keys[:100] and len(books.here(known)) == 500
+        advisor.select_victims(4.0)
+        small.put(keys_of(f"new {number}", 1), 4.0)
+    assert small.here(keys[:100]) == keys[:100] and len(small.here(known)) == 500
 
 
-def test_what_is_given_up_before_it_has_come_goes_when_it_comes(layout: Callable[..., Layout]) -> None:
+def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> None:
     class Newest(Lru):
-        """Evicts what came last."""
+        """Evicts the newest blocks."""
 
         def evict(self, count: int, now: float) -> list[Key]:
             return [self._order.popitem(last=True)[0] for _ in range(count)]
 
-    books = Books(layout, 100)
-    advisor = Advisor(books.core, books.namespace, Newest)
-    advisor.use(books.namespace, old := keys_of("old", 100), 0.0)
-    books.put(old)
-    changes = books.store.take_changes()
+    small = SmallStore(layout, 100)
+    advisor = EvictionAdvisor(small.core, small.namespace, Newest)
+    advisor.use(small.namespace, old := keys_of("old", 100), 0.0)
+    small.put(old)
+    changes = small.store.take_changes()
     assert changes is not None
-    advisor.came(changes.dram)
-    advisor.use(books.namespace, new := keys_of("new", 10), 1.0)
-    advisor.look(1.0)
-    books.put(new, 1.0)
-    changes = books.store.take_changes()
+    advisor.on_blocks_stored(changes.dram)
+    advisor.use(small.namespace, new := keys_of("new", 10), 1.0)
+    advisor.select_victims(1.0)
+    small.put(new, 1.0)
+    changes = small.store.take_changes()
     assert changes is not None
-    advisor.came(changes.dram)
-    before = books.core.room(books.namespace)[2]
+    advisor.on_blocks_stored(changes.dram)
+    before = small.core.room(small.namespace)[2]
     assert before >= 10
-    books.put(keys_of("more", before), 1.0)
-    assert not books.here(new)
+    small.put(keys_of("more", before), 1.0)
+    assert not small.here(new)

@@ -1,9 +1,10 @@
-"""Arena: shared memory that others can read, that cannot shrink under them, and that refuses what is not there."""
+"""Tests of the arena: read-only sharing, size sealing, huge pages, and errors for unavailable memory."""
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import gc
 import mmap
 import os
 from collections.abc import Iterator
@@ -39,7 +40,7 @@ def fake_host(tmp_path: Path, *, available_kb: int = 1 << 30, free_huge: int = 0
     return tmp_path
 
 
-def test_views_are_of_the_memory_itself(arena: Arena) -> None:
+def test_views_are_zero_copy(arena: Arena) -> None:
     assert arena.capacity_bytes == 4 * MIB
     view = arena.view(4096, 5)
     view[:] = b"hello"
@@ -51,7 +52,7 @@ def test_views_are_of_the_memory_itself(arena: Arena) -> None:
 
 
 @pytest.mark.parametrize(("offset", "length"), [(-1, 1), (0, -1), (4 * MIB, 1), (0, 4 * MIB + 1), (1 << 62, 1 << 62)])
-def test_what_is_outside_the_arena_cannot_be_viewed(arena: Arena, offset: int, length: int) -> None:
+def test_out_of_range_view_is_rejected(arena: Arena, offset: int, length: int) -> None:
     with pytest.raises(InvalidArgument, match="outside"):
         arena.view(offset, length)
 
@@ -77,7 +78,7 @@ def test_engines_see_what_is_written_and_cannot_write(arena: Arena) -> None:
         os.close(fd)
 
 
-def test_the_arena_cannot_change_its_size_under_those_who_map_it(arena: Arena) -> None:
+def test_arena_size_is_sealed(arena: Arena) -> None:
     for size in (0, 2 * MIB, 8 * MIB):
         with pytest.raises(PermissionError):
             os.ftruncate(arena.fd, size)
@@ -89,7 +90,7 @@ def test_the_arena_cannot_change_its_size_under_those_who_map_it(arena: Arena) -
 
 @pytest.fixture
 def without_collapse(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A kernel before 6.1: it gives shared memory huge pages only where the system's settings say so."""
+    """Simulate a kernel before 6.1, which uses huge pages for shared memory only if the system settings say so."""
     monkeypatch.setattr(arena_module, "_collapse", lambda address, length: False)
 
 
@@ -108,7 +109,7 @@ def test_an_arena_larger_than_this_host_is_refused() -> None:
 
 
 @pytest.mark.parametrize("capacity", [0, 4095, -1])
-def test_an_arena_of_nothing_is_refused(capacity: int) -> None:
+def test_empty_arena_is_rejected(capacity: int) -> None:
     with pytest.raises(ConfigError, match="smaller than one page"):
         Arena.create(capacity)
 
@@ -118,16 +119,17 @@ def test_an_unknown_page_mode_is_refused_with_the_known_ones() -> None:
         Arena.create(MIB, huge="large")  # type: ignore[arg-type]
 
 
-def test_asking_for_huge_pages_that_are_not_reserved_says_how_to_reserve_them(tmp_path: Path) -> None:
+def test_missing_hugetlb_pages_error_has_hint(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="1 huge pages of 2 MiB are free, 4 are needed") as caught:
         Arena.create(8 * MIB, huge="huge", root=fake_host(tmp_path, free_huge=1))
     assert "vm.nr_hugepages=4" in caught.value.hint
 
 
 @pytest.mark.usefixtures("without_collapse")
-def test_asking_for_transparent_huge_pages_that_are_off_says_how_to_get_them(tmp_path: Path) -> None:
+def test_disabled_thp_error_has_hint(tmp_path: Path) -> None:
+    gc.collect()  # earlier tests' garbage must not close descriptors meanwhile
     before = os.listdir("/proc/self/fd")
-    with pytest.raises(ConfigError, match="no transparent huge pages") as caught:
+    with pytest.raises(ConfigError, match="transparent huge pages are disabled") as caught:
         Arena.create(8 * MIB, huge="thp", root=fake_host(tmp_path))
     assert "shmem_enabled" in caught.value.hint
     assert os.listdir("/proc/self/fd") == before
@@ -149,10 +151,8 @@ def test_auto_takes_transparent_huge_pages_where_they_are_allowed(tmp_path: Path
 
 
 @pytest.mark.usefixtures("without_collapse")
-def test_huge_pages_that_are_gone_when_they_are_asked_for_end_in_the_next_best(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Between reading the count and mapping, somebody else may have taken them."""
+def test_hugetlb_mapping_failure_falls_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another process may take the pages between reading the free count and mapping."""
     real = os.memfd_create
 
     def refuse(name: str, flags: int) -> int:
@@ -170,7 +170,7 @@ def test_huge_pages_that_are_gone_when_they_are_asked_for_end_in_the_next_best(
         Arena.create(4 * MIB, huge="huge", root=root)
 
 
-def test_a_system_without_memfd_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_memfd_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "memfd_create")
     with pytest.raises(ConfigError, match="no memfd"):
         Arena.create(MIB)
@@ -181,8 +181,9 @@ def test_a_memfd_that_cannot_be_mapped_leaves_no_descriptor_behind(monkeypatch: 
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
     monkeypatch.setattr(arena_module, "_map", refuse)
+    gc.collect()  # earlier tests' garbage must not close descriptors meanwhile
     before = os.listdir("/proc/self/fd")
-    with pytest.raises(ConfigError, match="cannot be made"):
+    with pytest.raises(ConfigError, match="cannot create the arena"):
         Arena.create(MIB, huge="none")
     assert os.listdir("/proc/self/fd") == before
 
@@ -193,7 +194,7 @@ def test_huge_pages_are_used_where_they_are_reserved() -> None:
     made = Arena.create(8 * MIB + 5000, huge="huge")
     assert made.backing.pages is ArenaPages.HUGETLB
     assert made.capacity_bytes == 8 * MIB
-    assert free_huge_pages() == before - 4  # promised by the mapping, so that no touch can fail
+    assert free_huge_pages() == before - 4  # reserved by the mapping, so that no access can fail
     assert make_pages(made.fd, made.capacity_bytes, made.capacity_bytes, 1, huge=False, rest=False) == 0
     made.view(8 * MIB - 1, 1)[:] = b"x"
     fd = made.readonly_fd()
@@ -210,7 +211,7 @@ def pmd_mapped_kib() -> int:
 
 
 @pytest.mark.parametrize("setting", ["[never]", "[advise]"])
-def test_huge_pages_really_come_whatever_the_systems_setting(tmp_path: Path, setting: str) -> None:
+def test_huge_pages_are_used_despite_system_setting(tmp_path: Path, setting: str) -> None:
     made = Arena.create(64 * MIB, root=fake_host(tmp_path, shmem=setting))
     if made.backing.pages is not ArenaPages.THP:
         made.close()

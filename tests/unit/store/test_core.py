@@ -1,4 +1,4 @@
-"""What only the C++ core can get wrong: threads, growing tables, objects shared with Python, packed answers."""
+"""Tests specific to the C++ core: threads, table growth, objects shared with Python, and packed results."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_python_threads_share_one_store(layout: MakeLayout) -> None:
 # ---- tables
 
 
-def test_ten_thousand_keys_come_and_go(layout: MakeLayout) -> None:
+def test_table_grows_and_empties(layout: MakeLayout) -> None:
     """The table of keys splits its buckets one by one; at every size all keys are found, and no others."""
     store = Twin(10_000 * PAGE, extent_bytes=100 * PAGE)
     namespace = store.register(layout(PAGE))
@@ -89,7 +89,7 @@ def test_ten_thousand_keys_come_and_go(layout: MakeLayout) -> None:
     store.check_integrity()
 
 
-def test_a_queue_of_events_that_nobody_takes_is_compacted_as_in_the_reference(layout: MakeLayout, key: Key) -> None:
+def test_event_compaction_matches_reference(layout: MakeLayout, key: Key) -> None:
     store = Twin(8 * PAGE, extent_bytes=8 * PAGE)
     namespace = store.register(layout(PAGE))
     rng = random.Random(1)
@@ -106,7 +106,7 @@ def test_a_queue_of_events_that_nobody_takes_is_compacted_as_in_the_reference(la
 
 
 @pytest.mark.parametrize("changes", [1, 3, 16, 17, 500])
-def test_changes_are_the_last_words_of_the_events(changes: int, layout: MakeLayout, key: Key) -> None:
+def test_changes_hold_latest_state_per_key(changes: int, layout: MakeLayout, key: Key) -> None:
     rng = random.Random(changes)
     twins = [DramStore(4 * PAGE, extent_bytes=4 * PAGE) for _ in range(2)]
     for store in twins:
@@ -129,7 +129,7 @@ def test_changes_are_the_last_words_of_the_events(changes: int, layout: MakeLayo
 # ---- what Python and C++ share
 
 
-def test_one_block_is_one_object_for_as_long_as_somebody_has_it(layout: MakeLayout, key: Key) -> None:
+def test_referenced_block_keeps_its_identity(layout: MakeLayout, key: Key) -> None:
     store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     block = put(store, namespace, key(1))
@@ -138,7 +138,7 @@ def test_one_block_is_one_object_for_as_long_as_somebody_has_it(layout: MakeLayo
     assert block.pins == 2
 
 
-def test_a_block_can_be_read_when_its_slot_and_even_its_store_are_gone(layout: MakeLayout, key: Key) -> None:
+def test_block_outlives_its_slot_and_store(layout: MakeLayout, key: Key) -> None:
     store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     block, writing = put(store, namespace, key(1)), store.reserve(namespace, key(2), 0.0)
@@ -148,14 +148,14 @@ def test_a_block_can_be_read_when_its_slot_and_even_its_store_are_gone(layout: M
     core = store.core
     del store
     gc.collect()
-    assert core.commit(writing, SUM, 0.0) == 0  # the core is alive for as long as somebody has it
+    assert core.commit(writing, SUM, 0.0) == 0  # a reference keeps the core alive
     del core
     gc.collect()
     assert (writing.length, writing.checksum) == (PAGE, SUM)
     assert "generation 2" in repr(writing)
 
 
-def test_a_reservation_of_another_store_is_not_taken(layout: MakeLayout, key: Key) -> None:
+def test_foreign_reservation_is_rejected(layout: MakeLayout, key: Key) -> None:
     ours, theirs = (DramStore(4 * PAGE, extent_bytes=4 * PAGE) for _ in range(2))
     for store in (ours, theirs):
         namespace = store.register(layout(PAGE))
@@ -219,7 +219,7 @@ def test_lease_ids_cannot_be_guessed_unless_a_test_asks_for_that(layout: MakeLay
     assert ids(5) == ids(5) != ids(6)
 
 
-def test_quarantine_tokens_of_native_threads_are_not_ours(layout: MakeLayout, key: Key) -> None:
+def test_native_quarantine_tokens_are_separate(layout: MakeLayout, key: Key) -> None:
     store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     mine, native = (store.reserve(namespace, key(i), 0.0) for i in (1, 2))
@@ -242,7 +242,7 @@ def test_index_keys_are_those_of_the_index(layout: MakeLayout) -> None:
     assert list(store.index_keys()) == [index_key(namespace, name)]
 
 
-def test_a_store_is_not_kept_alive_by_what_watches_it() -> None:
+def test_store_is_not_kept_alive_by_observers() -> None:
     store = DramStore(4 * PAGE)
     gone = weakref.ref(store)
     del store

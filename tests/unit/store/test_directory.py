@@ -1,8 +1,9 @@
-"""The arena's directory: engines find exactly what is there, and never take a slot's next block for the last one."""
+"""Tests of the arena's directory: engines find exactly the stored blocks, and detect slot reuse during a read."""
 
 from __future__ import annotations
 
 import errno
+import gc
 import mmap
 import os
 import random
@@ -67,7 +68,7 @@ class Scene:
 
     def read(self, key: bytes) -> bytes | None:
         out = bytearray(self.block_bytes)
-        return bytes(out) if self.reader.copy_here(self.namespace, [key], [out], len(out)) == [True] else None
+        return bytes(out) if self.reader.copy_local(self.namespace, [key], [out], len(out)) == [True] else None
 
 
 @pytest.fixture
@@ -78,7 +79,7 @@ def scene() -> Scene:
 KEYS = [bytes([i]) * (8 + i % 57) for i in range(12)]
 
 
-def test_what_is_put_can_be_read_without_asking_and_is_counted(scene: Scene) -> None:
+def test_direct_read_succeeds_and_is_counted(scene: Scene) -> None:
     assert scene.read(KEYS[0]) is None
     scene.put(KEYS[0])
     assert scene.read(KEYS[0]) == bytes_of(KEYS[0], PAGE)
@@ -93,14 +94,14 @@ def test_a_block_that_is_being_written_cannot_be_read(scene: Scene) -> None:
     assert scene.read(KEYS[0]) is None
 
 
-def test_of_another_namespace_or_length_it_is_not_there(scene: Scene) -> None:
+def test_wrong_namespace_or_length_misses(scene: Scene) -> None:
     scene.put(KEYS[0])
-    assert scene.reader.copy_here(scene.namespace + 1, [KEYS[0]], [bytearray(PAGE)], PAGE) == [False]
-    assert scene.reader.copy_here(scene.namespace, [KEYS[0]], [bytearray(PAGE - 1)], PAGE - 1) == [False]
-    assert scene.reader.copy_here(scene.namespace, [KEYS[0] + b"x"], [bytearray(PAGE)], PAGE) == [False]
+    assert scene.reader.copy_local(scene.namespace + 1, [KEYS[0]], [bytearray(PAGE)], PAGE) == [False]
+    assert scene.reader.copy_local(scene.namespace, [KEYS[0]], [bytearray(PAGE - 1)], PAGE - 1) == [False]
+    assert scene.reader.copy_local(scene.namespace, [KEYS[0] + b"x"], [bytearray(PAGE)], PAGE) == [False]
 
 
-def test_what_engines_read_by_themselves_is_not_evicted_as_unused(scene: Scene) -> None:
+def test_direct_reads_protect_from_eviction(scene: Scene) -> None:
     for now, key in enumerate(KEYS[:4]):
         scene.put(key, float(now))
     assert scene.read(KEYS[0]) is not None
@@ -108,7 +109,7 @@ def test_what_engines_read_by_themselves_is_not_evicted_as_unused(scene: Scene) 
     assert [scene.read(key) is not None for key in KEYS[:5]] == [True, False, True, True, True]
 
 
-def test_what_engines_read_by_themselves_is_hot_once_that_is_counted_and_a_prefix_before_what_follows(
+def test_direct_reads_update_lru_order(
     scene: Scene,
 ) -> None:
     chain, cold = KEYS[:2], KEYS[2:4]
@@ -119,14 +120,14 @@ def test_what_engines_read_by_themselves_is_hot_once_that_is_counted_and_a_prefi
     assert scene.store.hot(scene.namespace, 10) == cold[::-1] + chain[::-1]
     step = b""
     for _ in range(2):
-        step = scene.store.count_marks(scene.namespace, step, 2, 10.0)
+        step = scene.store.apply_direct_reads(scene.namespace, step, 2, 10.0)
     assert step == b""
     assert scene.store.hot(scene.namespace, 10) == chain + cold[::-1]
     assert scene.store.hot(scene.namespace, 10, chain[0]) == [chain[1], *cold[::-1]]
     assert scene.store.hot(scene.namespace, 1, cold[0]) == []
 
 
-def test_an_engine_that_marks_everything_all_the_time_cannot_fill_the_store(scene: Scene) -> None:
+def test_constant_marking_does_not_block_eviction(scene: Scene) -> None:
     marks = memoryview(scene.marks)
     for now, key in enumerate(KEYS):
         marks[:] = b"\xff" * len(marks)
@@ -134,7 +135,7 @@ def test_an_engine_that_marks_everything_all_the_time_cannot_fill_the_store(scen
 
 
 @pytest.mark.parametrize("hot", [4, 100], ids=["a few", "more than are looked at"])
-def test_a_layout_that_engines_read_by_themselves_does_not_lose_its_memory_to_one_that_is_only_written(
+def test_directly_read_layout_keeps_its_memory(
     hot: int,
 ) -> None:
     scene = Scene(2 * hot)
@@ -152,7 +153,7 @@ def test_a_layout_that_engines_read_by_themselves_does_not_lose_its_memory_to_on
     scene.store.check_integrity()
 
 
-def test_a_layout_that_is_all_read_still_gives_room_to_one_that_has_nothing(scene: Scene) -> None:
+def test_fully_read_layout_yields_to_empty_layout(scene: Scene) -> None:
     other = scene.store.register(layout_of(2 * PAGE, "other"))
     for key in KEYS[:4]:
         scene.put(key)
@@ -161,7 +162,7 @@ def test_a_layout_that_is_all_read_still_gives_room_to_one_that_has_nothing(scen
     scene.store.check_integrity()
 
 
-def test_a_store_of_many_blocks_has_them_all_as_far_as_it_has_entries() -> None:
+def test_directory_holds_blocks_up_to_its_capacity() -> None:
     scene = Scene(3 * ENTRIES_MIN)
     keys = [i.to_bytes(16, "little") for i in range(3 * ENTRIES_MIN)]
     for key in keys:
@@ -176,7 +177,7 @@ def test_a_store_of_many_blocks_has_them_all_as_far_as_it_has_entries() -> None:
     assert all(scene.read(key) is not None for key in fresh)
 
 
-def test_a_dropped_namespace_is_gone_from_it(scene: Scene) -> None:
+def test_dropped_namespace_leaves_directory(scene: Scene) -> None:
     scene.put(KEYS[0])
     scene.store.drop_namespace(scene.namespace)
     assert scene.read(KEYS[0]) is None
@@ -184,7 +185,7 @@ def test_a_dropped_namespace_is_gone_from_it(scene: Scene) -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["put", "read", "delete", "pin"]), st.sampled_from(KEYS)), max_size=60))
-def test_it_has_exactly_what_the_store_has(steps: list[tuple[str, bytes]]) -> None:
+def test_directory_matches_store(steps: list[tuple[str, bytes]]) -> None:
     scene = Scene(4)
     for now, (step, key) in enumerate(steps):
         if step == "put":
@@ -213,7 +214,7 @@ def test_it_has_exactly_what_the_store_has(steps: list[tuple[str, bytes]]) -> No
     ],
     ids=["magic", "version", "too many buckets", "odd buckets", "too many entries", "larger arena"],
 )
-def test_what_is_no_directory_is_refused(scene: Scene, spoil: object) -> None:
+def test_invalid_directory_is_rejected(scene: Scene, spoil: object) -> None:
     table = bytearray(scene.table)
     spoil(table)  # type: ignore[operator]
     with pytest.raises(ValueError, match="directory"):
@@ -222,7 +223,7 @@ def test_what_is_no_directory_is_refused(scene: Scene, spoil: object) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(st.binary(max_size=400), st.integers(0, 2000))
-def test_whatever_is_in_it_nothing_outside_of_the_arena_is_read(garbage: bytes, at: int) -> None:
+def test_corrupt_directory_never_reads_outside_arena(garbage: bytes, at: int) -> None:
     scene = Scene(4)
     for key in KEYS[:4]:
         scene.put(key)
@@ -231,10 +232,10 @@ def test_whatever_is_in_it_nothing_outside_of_the_arena_is_read(garbage: bytes, 
     table[start : start + len(garbage)] = garbage[: max(0, len(table) - start)]
     reader = _native.DirectoryReader(table, bytearray(scene.marks), scene.arena.view(0, scene.arena.capacity_bytes))
     for key in KEYS:
-        reader.copy_here(scene.namespace, [key], [bytearray(PAGE)], PAGE)
+        reader.copy_local(scene.namespace, [key], [bytearray(PAGE)], PAGE)
 
 
-def test_an_engine_cannot_cut_off_the_files(scene: Scene) -> None:
+def test_engine_cannot_truncate_files(scene: Scene) -> None:
     for descriptor in scene.files.descriptors():
         with pytest.raises(OSError, match=r"^\[Errno"):
             os.ftruncate(descriptor, 0)
@@ -246,7 +247,7 @@ def test_an_engine_cannot_cut_off_the_files(scene: Scene) -> None:
     os.close(marks)
 
 
-def test_its_table_can_only_be_read(scene: Scene) -> None:
+def test_table_is_read_only(scene: Scene) -> None:
     table, marks = scene.files.descriptors()
     try:
         assert os.fstat(table).st_mode & 0o777 == 0o400
@@ -256,9 +257,7 @@ def test_its_table_can_only_be_read(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("nth", [1, 2])
-def test_without_memory_for_it_the_settings_are_wrong_and_nothing_is_left(
-    monkeypatch: pytest.MonkeyPatch, nth: int
-) -> None:
+def test_allocation_failure_raises_config_error_without_leaks(monkeypatch: pytest.MonkeyPatch, nth: int) -> None:
     store = DramStore(16 * PAGE, extent_bytes=PAGE)
     create, calls = os.memfd_create, 0
 
@@ -270,13 +269,14 @@ def test_without_memory_for_it_the_settings_are_wrong_and_nothing_is_left(
         return create(name, flags)
 
     monkeypatch.setattr(os, "memfd_create", fails)
+    gc.collect()  # earlier tests' garbage must not close descriptors meanwhile
     before = os.listdir("/proc/self/fd")
     with pytest.raises(ConfigError, match="directory"):
         DirectoryFiles(store, 16 * PAGE)
     assert os.listdir("/proc/self/fd") == before
 
 
-def test_a_table_without_marks_is_not_kept() -> None:
+def test_failed_marks_mapping_releases_table() -> None:
     store = DramStore(16 * PAGE, extent_bytes=PAGE)
     table = os.memfd_create("p2pkv-left-behind")
     with pytest.raises(OSError, match="descriptor"):
@@ -292,8 +292,7 @@ NAMES = [bytes([i]) * 16 for i in range(1, 13)]
 
 
 def wrong_reads(scene: Scene, *, until_wrong: bool, seconds: float) -> tuple[int, int]:
-    """Read while every slot is reused again and again; (reads that succeeded, those with a wrong byte, or of which that
-    was said)."""
+    """Read while all slots are constantly reused. Return the numbers of successful reads and of corrupt ones."""
     contents = {name: name * (BLOCK // 16) for name in NAMES}
     over = threading.Event()
 
@@ -312,7 +311,7 @@ def wrong_reads(scene: Scene, *, until_wrong: bool, seconds: float) -> tuple[int
     try:
         while time.monotonic() < deadline and not (until_wrong and wrong):
             name = rng.choice(NAMES)
-            if scene.reader.copy_here(scene.namespace, [name], [out], len(out)) == [True]:
+            if scene.reader.copy_local(scene.namespace, [name], [out], len(out)) == [True]:
                 good += 1
                 wrong += out != contents[name]
     finally:
@@ -328,15 +327,15 @@ def made() -> Iterator[list[Scene]]:
         scene.files.close()
 
 
-def test_a_slot_that_is_reused_while_it_is_copied_gives_no_wrong_byte(made: list[Scene]) -> None:
-    """And nobody is accused of one."""
+def test_slot_reuse_during_copy_is_detected(made: list[Scene]) -> None:
+    """No read returns a wrong byte."""
     scene = Scene(BLOCKS, BLOCK)
     made.append(scene)
     good, wrong = wrong_reads(scene, until_wrong=False, seconds=1.0)
     assert good > 50 and wrong == 0
 
 
-def test_without_the_look_afterwards_it_would(made: list[Scene]) -> None:
+def test_unchecked_reader_returns_wrong_bytes(made: list[Scene]) -> None:
     scene = Scene(BLOCKS, BLOCK, unchecked=True)
     made.append(scene)
     _, wrong = wrong_reads(scene, until_wrong=True, seconds=20.0)

@@ -1,4 +1,4 @@
-"""The disk tier's store: what was written is there after any end of the process, whole or not at all."""
+"""Tests of the disk tier's store: after any exit or damage, each block is either intact or a miss."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import errno
 import mmap
 import os
 import random
+import shutil
 import zipfile
 from collections.abc import Callable
 from contextlib import closing
@@ -18,7 +19,8 @@ import xxhash
 from p2pkv.errors import ConfigError
 from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.disk import BLOCKS, FORMAT, MANIFEST, DiskStore
+from p2pkv.store.disk import FORMAT, DiskStore
+from p2pkv.store.disk_files import BLOCKS, LOCK, MANIFEST
 from p2pkv.store.disks import Disks
 from p2pkv.store.journal import RECORD_BYTES
 from p2pkv.types import Layout
@@ -30,7 +32,7 @@ Key = Callable[[int], bytes]
 
 
 def memory(content: bytes) -> memoryview:
-    """Whole pages that begin with this."""
+    """Return a page-aligned buffer that starts with ``content``."""
     pages = memoryview(mmap.mmap(-1, slot_bytes_for(len(content))))
     pages[: len(content)] = content
     return pages
@@ -45,7 +47,7 @@ def put(disk: DiskStore | Disks, namespace: int, key: bytes, data: bytes) -> boo
 
 
 def get(disk: DiskStore | Disks, namespace: int, key: bytes, size: int = SIZE) -> bytes | None:
-    """What a reader makes of it: the bytes, if they are those that were written."""
+    """Read a block, and return its bytes if they pass verification."""
     pinned = disk.pin(namespace, [key], 1.0)
     [block] = pinned.blocks
     if block is None:
@@ -57,14 +59,14 @@ def get(disk: DiskStore | Disks, namespace: int, key: bytes, size: int = SIZE) -
     return data if xxhash.xxh3_128_digest(data) == checksum else b""
 
 
-def test_blocks_are_there_again_after_a_restart(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+def test_blocks_survive_restart(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
     ours = layout(SIZE)
     disk = DiskStore.open(tmp_path, 16 * MIB)
     assert disk.register(ours)
     for i in range(50):
         assert put(disk, ours.namespace, key(i), content(i))
     assert disk.delete(ours.namespace, [key(7), key(99)]) == [key(7)]
-    disk = reopened(tmp_path)  # no goodbye: the process was killed
+    disk = reopened(tmp_path)  # without closing it, as if the process had been killed
     assert disk.restored_blocks == 49
     for i in range(50):
         assert get(disk, ours.namespace, key(i)) == (None if i == 7 else content(i))
@@ -74,7 +76,7 @@ def test_blocks_are_there_again_after_a_restart(tmp_path: Path, layout: MakeLayo
 
 
 def reopened(path: Path, capacity: int = 16 * MIB) -> DiskStore:
-    """As another process finds it: the dead one's lock is gone."""
+    """Reopen the directory as a new process would, after the old one died and lost its lock."""
     copy = path.with_name(path.name + "'")
     copy.mkdir()
     for file in path.iterdir():
@@ -97,7 +99,7 @@ def test_a_full_disk_tier_keeps_what_was_used_last(tmp_path: Path, layout: MakeL
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_journal_cut_anywhere_loses_what_was_cut_off(tmp_path: Path, layout: MakeLayout, key: Key, seed: int) -> None:
+def test_truncated_journal_loses_only_its_tail(tmp_path: Path, layout: MakeLayout, key: Key, seed: int) -> None:
     ours, rng = layout(SIZE), random.Random(seed)
     disk = DiskStore.open(tmp_path, 16 * MIB)
     disk.register(ours)
@@ -128,11 +130,11 @@ def test_a_torn_block_is_never_served(tmp_path: Path, layout: MakeLayout, key: K
         file.write(b"somebody else's")
     again = reopened(tmp_path)
     assert [get(again, ours.namespace, key(i)) for i in range(3)] == [content(0), b"", content(2)]
-    again.bad(ours.namespace, key(1))
+    again.discard_corrupt(ours.namespace, key(1))
     assert get(again, ours.namespace, key(1)) is None and again.counters.bad_blocks == 1
 
 
-def test_a_block_that_goes_while_it_is_written_is_not_there(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+def test_block_invalidated_during_write_is_discarded(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
     ours = layout(SIZE)
     disk = DiskStore.open(tmp_path, 16 * MIB)
     disk.register(ours)
@@ -143,9 +145,9 @@ def test_a_block_that_goes_while_it_is_written_is_not_there(tmp_path: Path, layo
 
 def test_two_agents_do_not_share_a_directory(tmp_path: Path) -> None:
     first = DiskStore.open(tmp_path, 16 * MIB)
-    with pytest.raises(ConfigError, match="another agent uses this directory"):
+    with pytest.raises(ConfigError, match="another agent uses this disk tier directory"):
         DiskStore.open(tmp_path, 16 * MIB)
-    with pytest.raises(ConfigError, match="another agent uses this directory"):
+    with pytest.raises(ConfigError, match="another agent uses this disk tier directory"):
         DiskStore.check(tmp_path, 16 * MIB)
     DiskStore.check(tmp_path, 16 * MIB, running=True)
     first.close()
@@ -160,9 +162,9 @@ def test_a_format_of_a_later_version_is_left_alone(tmp_path: Path) -> None:
         DiskStore.open(tmp_path, 16 * MIB)
 
 
-def test_more_than_the_disk_has_is_refused_at_the_start(tmp_path: Path) -> None:
+def test_capacity_above_free_space_is_rejected(tmp_path: Path) -> None:
     for use in (DiskStore.check, DiskStore.open):
-        with pytest.raises(ConfigError, match="less room"):
+        with pytest.raises(ConfigError, match="exceeds the free disk space"):
             use(tmp_path / "new" / "one", 1 << 60)
         DiskStore.check(tmp_path / "new" / "one", 16 * MIB)
 
@@ -175,7 +177,7 @@ def failing(number: int) -> Callable[..., int]:
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EIO], ids=errno.errorcode.get)
-def test_a_device_that_takes_no_writes_is_still_read(
+def test_unwritable_device_is_still_read(
     tmp_path: Path, layout: MakeLayout, key: Key, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     ours = layout(SIZE)
@@ -207,7 +209,7 @@ def test_a_new_layout_displaces_an_empty_one_or_else_the_least_recently_written(
     assert [each for each in (a, b, c, d, e) if again.count(each.namespace)] == [a, d], "what was dropped stays gone"
 
 
-def test_the_other_devices_go_on_when_one_is_gone(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+def test_other_devices_survive_a_failure(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
     ours = layout(SIZE)
     disks = Disks([str(tmp_path / name) for name in "ab"], 16 * MIB)
     assert disks.register(ours) and all(put(disks, ours.namespace, key(i), content(i)) for i in range(40))
@@ -217,7 +219,7 @@ def test_the_other_devices_go_on_when_one_is_gone(tmp_path: Path, layout: MakeLa
     assert [each.paused for each in (*disks.all, disks)] == [True, False, False] and disks.errors == ERRORS_IN_A_ROW
     assert all(put(disks, ours.namespace, key(i), content(i)) for i in range(40, 60))
     assert all(get(disks, ours.namespace, key(i)) == content(i) for i in range(40, 60))
-    assert (disks.stats().blocks_live, disks.stats().leases) == (60, 0)
+    assert (disks.stats().blocks_live, disks.stats().leases) == (60 - ERRORS_IN_A_ROW, 0), "unreadable ones are dropped"
 
 
 def test_a_journal_cut_at_every_byte_keeps_its_whole_records(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
@@ -256,7 +258,7 @@ def test_a_new_journal_has_one_record_of_each_block_whatever_its_size(
     assert journal.stat().st_size == 8 * RECORD_BYTES and reopened(again.directory, 64 * MIB).restored_blocks == 8
 
 
-def test_the_journal_is_written_anew_when_most_of_it_is_old(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+def test_journal_is_compacted(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
     ours = layout(1_000)
     disk = DiskStore.open(tmp_path, 8 * MIB)
     disk.register(ours)
@@ -270,7 +272,7 @@ def test_the_journal_is_written_anew_when_most_of_it_is_old(tmp_path: Path, layo
 
 
 @pytest.mark.parametrize(("before", "after"), [(16 * MIB, 8 * MIB), (8 * MIB, 16 * MIB)])
-def test_another_capacity_holds_from_the_start_and_keeps_the_blocks_that_fit(tmp_path, layout, key, before, after):
+def test_capacity_change_keeps_blocks_that_fit(tmp_path, layout, key, before, after):
     ours, disk = layout(SIZE), DiskStore.open(tmp_path, before)
     disk.register(ours)
     for i in range(200):
@@ -280,3 +282,68 @@ def test_another_capacity_holds_from_the_start_and_keeps_the_blocks_that_fit(tmp
     assert put(disk, ours.namespace, key(200), content(200))
     found = {i: block for i in range(201) if (block := get(disk, ours.namespace, key(i))) is not None}
     assert len(found) > 30 and all(block == content(i) for i, block in found.items())
+
+
+def filled(path: Path, ours: Layout, key: Key) -> DiskStore:
+    disk = DiskStore.open(path, 16 * MIB)
+    assert disk.register(ours) and all(put(disk, ours.namespace, key(i), content(i)) for i in range(10))
+    return disk
+
+
+def test_stray_files_are_neither_read_nor_deleted(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    filled(tmp_path, layout(SIZE), key).close()
+    files = [
+        "journal-00000001.bak",
+        "journal-00000001~",
+        "journal-",
+        "journal-7",
+        "blocks.old",
+        ".nfs0001",
+        ".DS_Store",
+    ]
+    directories = ["lost+found", "journal-old", "journal-00000002"]
+    for name in files:
+        (tmp_path / name).write_bytes(b"mine" * 100)
+    for name in directories:
+        (tmp_path / name).mkdir()
+    (tmp_path / "dangling").symlink_to("nowhere")
+    with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
+        assert disk.restored_blocks == 10
+    assert all((tmp_path / name).read_bytes() == b"mine" * 100 for name in files)
+    assert all((tmp_path / name).is_dir() for name in directories)
+
+
+DAMAGE: dict[str, tuple[Callable[[Path], object], bool]] = {  # and whether the blocks survive it in a running agent
+    "directory deleted": (shutil.rmtree, False),
+    "blocks deleted": (lambda path: (path / BLOCKS).unlink(), False),
+    "blocks truncated": (lambda path: os.truncate(path / BLOCKS, 0), False),
+    "journal deleted": (lambda path: next(path.glob("journal-*")).unlink(), True),
+    "journal truncated": (lambda path: os.truncate(next(path.glob("journal-*")), 0), True),
+    "manifest deleted": (lambda path: (path / MANIFEST).unlink(), True),
+    "lock deleted": (lambda path: (path / LOCK).unlink(), True),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_damaged_files_are_recreated(tmp_path: Path, layout: MakeLayout, key: Key, damage: str) -> None:
+    ours, path, (do, survive) = layout(SIZE), tmp_path / "disk", DAMAGE[damage]
+    with closing(filled(path, ours, key)) as disk:
+        do(path)
+        disk.check_files()
+        disk.check_files()
+        assert disk.count(ours.namespace) == 10 * survive
+        assert survive or all(put(disk, ours.namespace, key(i), content(i)) for i in range(10))
+        with pytest.raises(ConfigError, match="another agent"):
+            DiskStore.open(path, 16 * MIB)
+    with closing(DiskStore.open(path, 16 * MIB)) as disk:
+        assert all(get(disk, ours.namespace, key(i)) == content(i) for i in range(10))
+
+
+def test_blocks_truncated_while_stopped_are_not_announced(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours = layout(SIZE)
+    with closing(filled(tmp_path, ours, key)) as disk:
+        offsets = sorted(block.offset for block in disk.pin(ours.namespace, [key(i) for i in range(10)], 1.0).blocks)
+    os.truncate(tmp_path / BLOCKS, offsets[4] + 1)
+    with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
+        found = [block for i in range(10) if (block := get(disk, ours.namespace, key(i))) is not None]
+        assert len(found) == disk.restored_blocks == 4 and all(found)

@@ -1,10 +1,11 @@
-"""A process that is killed at any moment loses no block that it had written, and no block has other bytes after that.
+"""Tests that killing the process at any moment neither loses a written block nor corrupts one.
 
-``DISK_CRASHES=10000`` for a long look.
+Set ``DISK_CRASHES=10000`` for a long run.
 """
 
 from __future__ import annotations
 
+import itertools
 import mmap
 import os
 import random
@@ -24,6 +25,7 @@ CRASHES = int(os.environ.get("DISK_CRASHES", "60"))
 CAPACITY = 16 << 20
 KEYS = 150
 LIFE_S = 0.02
+STEPS_BEFORE_TIMER = 2
 
 pytestmark = [pytest.mark.filterwarnings("ignore:This process")]  # it forks; the child does nothing else than this
 
@@ -37,13 +39,14 @@ def name(key: int) -> bytes:
 
 
 def live(path: Path, layout: Layout, seed: int, said: int) -> None:
-    """Write and delete until the alarm ends the process, and say what is done."""
+    """Write and delete blocks until the alarm kills the process, reporting each operation on a pipe."""
     rng, size = random.Random(seed), layout.block_bytes
     disk = DiskStore.open(path, CAPACITY)
     disk.register(layout)
     pages = memoryview(mmap.mmap(-1, slot_bytes_for(size)))
-    signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.0001, LIFE_S))
-    while True:
+    for step in itertools.count():
+        if step == STEPS_BEFORE_TIMER:  # so that every process writes something, however busy the machine is
+            signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.0001, LIFE_S))
         key = rng.randrange(KEYS)
         if rng.random() < 0.2:
             os.write(said, struct.pack("<Bq", 2, key))  # from now on it may be gone
@@ -56,7 +59,7 @@ def live(path: Path, layout: Layout, seed: int, said: int) -> None:
 
 
 def one_life(path: Path, layout: Layout, seed: int) -> list[tuple[int, int]]:
-    """What a process said before it was killed."""
+    """Run one process until it is killed, and return the operations that it reported."""
     heard, said = os.pipe()
     child = os.fork()
     if child == 0:
@@ -101,7 +104,7 @@ def test_a_killed_process_loses_nothing_that_was_written(tmp_path: Path, layout:
                     assert data == content(key, ours.block_bytes), "the bytes of another block"
                     found.add(key)
                 else:
-                    disk.bad(ours.namespace, name(key))
+                    disk.discard_corrupt(ours.namespace, name(key))
             disk.release(pinned.lease_id)
         disk.close()
         assert torn or here - unsure <= found, "a block that was written is lost"

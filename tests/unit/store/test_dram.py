@@ -1,6 +1,6 @@
-"""The store, rule by rule, and both implementations alike.
+"""Tests of the DRAM store's invariants, run against both the C++ core and the reference model.
 
-Each test's docstring names the rule of p2pkv/store/dram.py that it guards.
+"Rule N" in a docstring refers to the numbered invariants in p2pkv/store/dram.py.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PEER, OTHER = 1, 2  # holders
 
 
 class Bench:
-    """A store with one namespace of one-page blocks, and short ways to say what tests say often."""
+    """A store with one namespace of one-page blocks, and shorthands for common operations."""
 
     def __init__(self, store: DramStore, namespace: int, key: Key) -> None:
         self.store, self.namespace, self.key = store, namespace, key
@@ -58,7 +58,7 @@ MakeBench = Callable[..., Bench]
 
 @pytest.fixture
 def bench(implementation: type[DramStore], layout: MakeLayout, key: Key) -> Iterator[MakeBench]:
-    """``bench(slots, ...)``: a store for so many one-page blocks; its books are checked when the test is over."""
+    """``bench(slots, ...)`` makes a store of ``slots`` one-page blocks, whose integrity is checked after the test."""
     made: list[DramStore] = []
 
     def make(slots: int = 4, extent_slots: int = 0, **options: object) -> Bench:
@@ -130,7 +130,7 @@ def test_a_reservation_ends_once(bench: MakeBench, first: str, second: str) -> N
     }
     end[first]()
     before = b.store.stats()
-    with pytest.raises(LocalProtocolError, match="over already"):
+    with pytest.raises(LocalProtocolError, match="already ended"):
         end[second]()
     assert b.store.stats() == before
 
@@ -182,8 +182,8 @@ def test_the_least_recently_used_block_makes_room(bench: MakeBench) -> None:
     assert b.store.stats().evictions_total == 5
 
 
-def test_of_a_chain_that_was_used_together_the_tail_goes_first(bench: MakeBench) -> None:
-    """What is left of a chain is worth something only if it is a prefix."""
+def test_chain_is_evicted_tail_first(bench: MakeBench) -> None:
+    """The rest of a chain is useful only if it is a prefix."""
     for use in ("pin", "touch"):
         b = bench(slots=3)
         for i in range(3):
@@ -197,7 +197,7 @@ def test_of_a_chain_that_was_used_together_the_tail_goes_first(bench: MakeBench)
         assert [b.has(i) for i in range(3)] == [True, True, False]
 
 
-def test_without_an_eviction_policy_a_full_store_says_so(bench: MakeBench) -> None:
+def test_full_store_without_eviction_returns_no_space(bench: MakeBench) -> None:
     b = bench(slots=2, evict=False)
     b.put(1)
     b.put(2)
@@ -206,8 +206,8 @@ def test_without_an_eviction_policy_a_full_store_says_so(bench: MakeBench) -> No
     assert b.store.stats().no_space_total == 1
 
 
-def test_without_an_eviction_policy_it_is_known_what_was_used_last(bench: MakeBench) -> None:
-    """Drains and warm-ups go by it."""
+def test_lru_order_is_tracked_without_eviction(bench: MakeBench) -> None:
+    """Drain and warm-up depend on this order."""
     b = bench(slots=3, evict=False)
     for i in range(3):
         b.put(i)
@@ -251,7 +251,7 @@ def test_a_block_under_two_leases_is_held_until_both_end(bench: MakeBench) -> No
     b.put(2)
 
 
-def test_an_expired_lease_makes_room_by_itself_and_its_release_says_so(bench: MakeBench) -> None:
+def test_expired_lease_frees_space_and_release_reports_it(bench: MakeBench) -> None:
     """Rules 4 and 5."""
     b = bench(slots=1)
     b.put(1)
@@ -271,7 +271,7 @@ def test_a_lease_released_too_late_did_not_hold_even_if_its_blocks_are_still_the
     assert b.has(1)
 
 
-def test_expire_ends_what_is_over_and_nothing_else(bench: MakeBench) -> None:
+def test_expire_ends_only_expired_leases(bench: MakeBench) -> None:
     b = bench()
     b.put(1)
     over, still = b.pin(1, ttl_s=1.0), b.pin(1, ttl_s=5.0)
@@ -281,7 +281,7 @@ def test_expire_ends_what_is_over_and_nothing_else(bench: MakeBench) -> None:
     assert b.store.release(still, 2.0)
 
 
-def test_pin_answers_per_key_and_holds_only_what_is_here(bench: MakeBench) -> None:
+def test_pin_leases_only_stored_blocks(bench: MakeBench) -> None:
     b = bench()
     first, third = b.put(1), b.put(3)
     pinned = b.store.pin(b.namespace, [b.key(1), b.key(2), b.key(3)], 5.0, 100.0, PEER)
@@ -299,7 +299,7 @@ def test_a_block_that_is_being_written_cannot_be_pinned(bench: MakeBench) -> Non
     assert b.pin(1) == 0
 
 
-def test_a_holder_over_its_budget_gets_the_head_and_is_told_where_it_ends(bench: MakeBench) -> None:
+def test_holder_over_limit_gets_a_prefix(bench: MakeBench) -> None:
     b = bench(slots=4, leases=LeaseLimits(bytes_per_holder_max=2 * PAGE))
     for i in (1, 3, 4):
         b.put(i)
@@ -309,7 +309,7 @@ def test_a_holder_over_its_budget_gets_the_head_and_is_told_where_it_ends(bench:
     refused = b.store.pin(b.namespace, [b.key(4)], 5.0, 0.0, PEER)
     assert (refused.lease_id, refused.considered) == (0, 0)
     assert b.pin(4, holder=OTHER) != 0
-    assert b.pin(4, now=5.0) != 0  # the first lease is over by then, and ends because its room is needed
+    assert b.pin(4, now=5.0) != 0  # the first lease has expired by then, and is ended to make space
 
 
 def test_all_readers_together_cannot_stop_all_writing(bench: MakeBench) -> None:
@@ -323,7 +323,7 @@ def test_all_readers_together_cannot_stop_all_writing(bench: MakeBench) -> None:
     b.put(9)
 
 
-def test_nobody_can_release_the_lease_of_another(bench: MakeBench) -> None:
+def test_lease_of_another_holder_cannot_be_released(bench: MakeBench) -> None:
     b = bench(slots=1)
     b.put(1)
     lease = b.pin(1, holder=PEER)
@@ -360,7 +360,7 @@ def test_a_deleted_block_whose_lease_expired_makes_room_without_costing_another_
     assert b.has(2)
 
 
-def test_deleting_what_is_not_here_says_so(bench: MakeBench) -> None:
+def test_delete_of_missing_block_returns_false(bench: MakeBench) -> None:
     b = bench()
     b.reserve(1)
     assert not b.store.delete(b.namespace, b.key(1))
@@ -370,7 +370,7 @@ def test_deleting_what_is_not_here_says_so(bench: MakeBench) -> None:
 
 
 def test_a_quarantined_slot_is_not_reused_until_its_token_is_cleared(bench: MakeBench) -> None:
-    """Rule 1: bytes of a transfer that was given up may still land there."""
+    """Rule 1: an abandoned transfer may still write to the slot."""
     b = bench(slots=2)
     parked = b.reserve(1)
     b.store.quarantine(parked, ("transfer", 7))
@@ -406,7 +406,7 @@ def test_the_quarantine_is_counted_and_cleared_by_token(bench: MakeBench) -> Non
 # ---- the ownership log
 
 
-def test_events_tell_of_commits_and_evictions_in_order_and_of_nothing_else(bench: MakeBench) -> None:
+def test_events_report_commits_and_evictions_in_order(bench: MakeBench) -> None:
     """Rule 7."""
     b = bench(slots=1)
     b.store.abort(b.reserve(9))
@@ -414,7 +414,7 @@ def test_events_tell_of_commits_and_evictions_in_order_and_of_nothing_else(bench
     b.pin(9)
     reservation = b.reserve(2)
     log = [(index_key(b.namespace, b.key(1)), Tier.DRAM), (index_key(b.namespace, b.key(1)), Tier.GONE)]
-    assert b.store.take_events() == log  # GONE is there as soon as the slot is somebody else's to write
+    assert b.store.take_events() == log  # GONE is queued by the time the slot is reserved again
     b.store.commit(reservation, SUM, 0.0)
     assert b.store.take_events() == [(index_key(b.namespace, b.key(2)), Tier.DRAM)]
     assert b.store.take_events() == []
@@ -422,13 +422,13 @@ def test_events_tell_of_commits_and_evictions_in_order_and_of_nothing_else(bench
 
 @pytest.mark.parametrize("implementation", [ReferenceStore], ids=["reference"])
 def test_gone_is_queued_before_the_slot_is_free(bench: MakeBench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rule 7, for every way in which a listed block goes. In the core nobody can look in between: it has one mutex."""
+    """Rule 7, for every way of removing a block. The core's single mutex makes the two steps atomic there."""
     b = bench(slots=4)
     real = b.store._slots.free
     said: list[Tier] = []
 
     class Slots:
-        """The allocator, noting what has been said by the time a slot is freed."""
+        """An allocator that records which events are queued when a slot is freed."""
 
         def __getattr__(self, name: str) -> object:
             return getattr(b_slots, name)
@@ -452,7 +452,7 @@ def test_gone_is_queued_before_the_slot_is_free(bench: MakeBench, monkeypatch: p
     monkeypatch.undo()
 
 
-def test_the_set_of_index_keys_is_what_the_events_add_up_to(bench: MakeBench) -> None:
+def test_index_keys_match_replayed_events(bench: MakeBench) -> None:
     b = bench(slots=3)
     for i in range(7):
         b.put(i)
@@ -515,10 +515,8 @@ def test_the_same_key_in_two_namespaces_is_two_blocks(bench: MakeBench, layout: 
     assert list(b.store.index_keys()) == [index_key(other.namespace, b.key(1))]
 
 
-def test_a_dropped_namespace_is_gone_but_its_leases_and_writers_end_in_peace(
-    bench: MakeBench, layout: MakeLayout
-) -> None:
-    """Rules 1 and 6: neither a reader nor a late writer may find its slot in another's hands."""
+def test_dropped_namespace_keeps_leased_and_reserved_slots(bench: MakeBench, layout: MakeLayout) -> None:
+    """Rules 1 and 6: the slot of a reader or a late writer must not be reused."""
     b = bench(slots=4)
     b.put(1)
     b.put(2)
@@ -560,7 +558,7 @@ def test_a_new_layout_takes_the_extent_of_the_coldest_blocks(bench: MakeBench, l
     assert (stats.extents_reclaimed_total, stats.evictions_total) == (1, 4)
 
 
-def test_of_several_layouts_the_one_with_the_coldest_block_gives(bench: MakeBench, layout: MakeLayout) -> None:
+def test_layout_with_coldest_block_loses_extent(bench: MakeBench, layout: MakeLayout) -> None:
     small, large = two_sizes(bench, layout)
     large.put(100, now=20.0)  # extent 0 is the large one's now
     third = Bench(small.store, small.store.register(layout(4 * PAGE, model="third")), small.key)
@@ -576,7 +574,7 @@ def test_of_several_layouts_the_one_with_the_coldest_block_gives(bench: MakeBenc
 
 @pytest.mark.parametrize("how", ["leased", "writing", "quarantined", "deleted while leased"])
 def test_an_extent_with_one_held_slot_is_not_taken(bench: MakeBench, layout: MakeLayout, how: str) -> None:
-    """Rule 1, for the second way in which slots change hands."""
+    """Rule 1, for slots that are reused through extent reclamation."""
     small, large = two_sizes(bench, layout)
     if how == "leased":
         small.pin(1, ttl_s=30.0, now=15.0)
@@ -638,7 +636,7 @@ def test_memory_of_a_dropped_layout_serves_another(bench: MakeBench, layout: Mak
     assert all(large.has(i) for i in range(8))
 
 
-# ---- figures
+# ---- statistics
 
 
 def test_stats_add_up(bench: MakeBench) -> None:

@@ -1,12 +1,12 @@
-"""The store against a world in which bytes are really written: by writers and late transfers, and read under leases.
+"""Model-based tests of the store, with simulated writers, late transfers and leased readers.
 
-The model knows nothing of slots, extents or policies. It keeps a picture of the arena, page by page, of who wrote
-there last, and lets every allowed writer write whenever it likes. If the store ever lends a place to two of them, a
-reader under a lease finds somebody else's tag. One driver, three users: hypothesis (which shrinks), long seeded runs
-(which are fast), and runs with a guard taken out (which must fail).
+The model knows nothing about slots, extents or policies. It records the last writer of each arena page, and lets every
+permitted writer write at any time. If the store ever gives one slot to two users, a leased reader finds the wrong tag.
+The same driver serves Hypothesis (which shrinks failures), long seeded runs (which are fast), and runs with a guard
+removed (which must fail).
 
-The first two drive the C++ core and its reference side by side (:mod:`tests.unit.store.twin`), which must agree in
-every answer; the third each by itself.
+The first two compare the C++ core with the reference model on every call (:mod:`tests.unit.store.twin`). The third runs
+each implementation separately.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ Place = tuple[int, bytes]
 
 
 class Damage(AssertionError):
-    """A slot was in two hands, or the store said something that is not so."""
+    """A slot had two users at once, or the store returned a wrong result."""
 
 
 def demand(condition: object, message: str) -> None:
@@ -53,7 +53,7 @@ def demand(condition: object, message: str) -> None:
 
 
 class World:
-    """A store, the bytes, and what everybody believes. Every method is one thing that can happen."""
+    """A store, the simulated arena, and the expected state. Each method is one possible event."""
 
     def __init__(self, layout: Callable[..., Layout], make: Callable[..., Any] = Twin) -> None:
         self.store = make(
@@ -65,7 +65,7 @@ class World:
         self.layouts = [layout(size, model=f"m{i}") for i, size in enumerate(BLOCK_BYTES)]
         self.now = 0.0
         self.bytes: dict[int, Tag] = {}  # page -> what was last written there
-        self.busy: Counter[int] = Counter()  # page -> hands that it is in: writers, late writers, leases in force
+        self.busy: Counter[int] = Counter()  # page -> its users: writers, late writers and active leases
         self.live: dict[Place, Block] = {}
         self.replica: set[int] = set()  # fed by events alone
         self.writing: list[Reservation] = []
@@ -98,7 +98,7 @@ class World:
         demand(all(self.bytes.get(page) == tag for page in self.pages(block)), f"a reader of {block} read wrong bytes")
 
     def hear(self) -> None:
-        """What the ownership log says has happened since: the only way in which the model learns of evictions."""
+        """Apply new ownership events, which are the model's only way to learn of evictions."""
         for key, tier in self.store.take_events():
             if tier is Tier.DRAM:
                 demand(key not in self.replica, "DRAM said twice")
@@ -112,7 +112,7 @@ class World:
     def leased(self) -> set[Block]:
         return {block for _, _, blocks in self.leases.values() for block, _ in blocks}
 
-    # -- what can happen
+    # -- events
 
     def register(self, i: int) -> None:
         self.open.add(self.store.register(self.layouts[i]))
@@ -169,7 +169,7 @@ class World:
         self.hear()
 
     def give_up(self, n: int, token: int | None) -> None:
-        """Abort, or (with a token) quarantine: then the transfer goes on writing when it likes."""
+        """Abort a reservation, or quarantine it if a token is given. A quarantined transfer may keep writing."""
         waiting = self.writing + self.orphans
         if not waiting:
             return
@@ -213,7 +213,7 @@ class World:
     def _end(self, lease_id: int) -> None:
         for block, tag in self.leases.pop(lease_id)[2]:
             self.hold(block, -1)
-            self.read(block, tag)  # it was in force until now: nobody may have touched the bytes
+            self.read(block, tag)  # the lease was valid until now, so the bytes must be unchanged
         self.ended.append(lease_id)
 
     def release(self, n: int) -> None:
@@ -260,7 +260,7 @@ class World:
         self.hear()
 
     def check(self) -> None:
-        """All that is believed is so, down to the bytes."""
+        """Check the store and the arena's bytes against the expected state."""
         self.store.check_integrity()
         demand(set(self.store.index_keys()) == self.replica, "the log and the store differ")
         for place, block in self.live.items():
@@ -274,7 +274,7 @@ class World:
         demand(stats.blocks_quarantined == sum(map(len, self.parked.values())), "the quarantine does not add up")
 
     def step(self, rng: random.Random) -> None:
-        """One random event; the weights keep the arena full and every kind of hand busy."""
+        """Run one random event. The weights keep the arena full and every kind of user active."""
         i = rng.choice((0, 0, 0, 1, 1, 2, 3))
         key = KEY[rng.randrange(KEYS)]
         dice = rng.random()
@@ -327,8 +327,8 @@ def run(world: World, seed: int, steps: int, check_every: int = 0) -> World:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_sequence_of_events_puts_a_slot_into_two_hands(seed: int, layout: Callable[..., Layout]) -> None:
-    """4 x 30,000 events, checked one by one, and all of the books now and then."""
+def test_no_event_sequence_shares_a_slot(seed: int, layout: Callable[..., Layout]) -> None:
+    """4 x 30,000 events, each checked, with periodic full integrity checks."""
     world = run(World(layout), seed, 30_000, check_every=250)
     world.check()
     stats = world.store.stats()
@@ -336,7 +336,7 @@ def test_no_sequence_of_events_puts_a_slot_into_two_hands(seed: int, layout: Cal
     assert min(stats.leases_expired_total, stats.no_space_total) > 50
 
 
-def test_when_everybody_lets_go_all_memory_is_free_again(layout: Callable[..., Layout]) -> None:
+def test_releasing_everything_frees_all_memory(layout: Callable[..., Layout]) -> None:
     world = run(World(layout), 99, 5_000)
     for token in (1, 2):
         world.clear(token)
@@ -361,7 +361,7 @@ def damage(layout: Callable[..., Layout], make: Callable[..., Any]) -> str:
     return str(caught.value)
 
 
-def test_without_the_hold_of_leases_slots_change_hands_under_readers(layout: Callable[..., Layout]) -> None:
+def test_model_detects_missing_lease_guard(layout: Callable[..., Layout]) -> None:
     """``Store::held`` is the one guard between leases and reuse."""
 
     def make(*args: Any, **options: Any) -> DramStore:
@@ -372,23 +372,21 @@ def test_without_the_hold_of_leases_slots_change_hands_under_readers(layout: Cal
     assert "somebody else's hands" in damage(layout, make)
 
 
-def test_without_the_hold_of_leases_the_reference_fails_too(
+def test_model_detects_missing_lease_guard_in_reference(
     layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ReferenceStore, "_held", staticmethod(lambda block: False))
     assert "somebody else's hands" in damage(layout, ReferenceStore)
 
 
-def test_without_quarantine_late_bytes_land_in_others_blocks(
+def test_model_detects_missing_quarantine(
     implementation: type[DramStore], layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(implementation, "quarantine", lambda store, reservation, token: store.abort(reservation))
     assert "somebody else's hands" in damage(layout, implementation)
 
 
-def test_without_generations_a_slot_looks_the_same_after_its_reuse(
-    layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_model_detects_missing_generations(layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
     real = SlotAllocator.take
 
     def take(slots: SlotAllocator[Any], slot_bytes: int, occupant: reference.Block) -> int | None:
@@ -400,9 +398,9 @@ def test_without_generations_a_slot_looks_the_same_after_its_reuse(
     assert "old generation" in damage(layout, ReferenceStore)
 
 
-def test_without_single_flight_two_writers_meet(layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_detects_second_writer(layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
     class Forgetful(dict[bytes, reference.Block]):
-        """Never says that somebody is writing."""
+        """A table that never reports a write in progress."""
 
         def __contains__(self, key: object) -> bool:
             return False
@@ -418,10 +416,8 @@ def test_without_single_flight_two_writers_meet(layout: Callable[..., Layout], m
 
 
 @pytest.mark.parametrize("guard", ["generation", "eviction order"])
-def test_a_core_that_answers_otherwise_than_the_reference_is_noticed(
-    guard: str, layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The comparison itself: a reference that is a little different must not agree."""
+def test_twin_detects_disagreement(guard: str, layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tests the comparison itself: a slightly different reference must cause a mismatch."""
     if guard == "generation":
         real = SlotAllocator.take
 

@@ -1,4 +1,4 @@
-"""Ownership events: in order, and bounded without losing what the reader must know."""
+"""Tests that the ownership event queue is ordered, and bounded without losing state."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_events_come_out_in_order_and_once() -> None:
     assert queue.take() == []
 
 
-def test_what_is_left_out_is_what_cancels_and_the_rest_stays_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_drops_only_cancelling_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "COMPACT_AT", 7)
     queue = OwnershipEvents()
     said = [(1, Tier.DRAM), (9, Tier.GONE), (2, Tier.DRAM), (3, Tier.DRAM), (9, Tier.DRAM), (2, Tier.GONE)]
@@ -30,7 +30,7 @@ def test_what_is_left_out_is_what_cancels_and_the_rest_stays_in_order(monkeypatc
     assert queue.take() == [(3, Tier.DRAM), (1, Tier.DRAM)]
 
 
-def test_a_queue_of_events_that_all_matter_is_not_searched_again_at_every_event(
+def test_incompressible_queue_is_not_compacted_repeatedly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(events, "COMPACT_AT", 64)
@@ -50,10 +50,8 @@ def test_a_queue_of_events_that_all_matter_is_not_searched_again_at_every_event(
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_queue_that_nobody_takes_stays_bounded_and_still_tells_the_truth(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A reader that takes now and then has the owner's set each time, and little ever waits."""
+def test_undrained_queue_stays_bounded_and_correct(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A consumer that drains occasionally always ends up with the owner's set, and the queue stays short."""
     monkeypatch.setattr(events, "COMPACT_AT", 64)
     rng, queue = random.Random(seed), OwnershipEvents()
     owner: set[int] = set()

@@ -1,4 +1,4 @@
-"""Eviction policies keep their order, skip what is held, and agree with the obvious model."""
+"""Tests of the reference store's eviction policies: ordering, skipping leased blocks, and a comparison with sorting."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ def four() -> tuple[Lru[Block], list[Block]]:
     return lru, blocks
 
 
-def test_blocks_are_told_apart_by_identity_not_by_value() -> None:
+def test_blocks_compare_by_identity() -> None:
     assert len({block(1), block(1)}) == 2
 
 
-def test_the_least_recently_used_goes_first(four: tuple[Lru[Block], list[Block]]) -> None:
+def test_least_recently_used_is_first_victim(four: tuple[Lru[Block], list[Block]]) -> None:
     lru, blocks = four
     lru.access(blocks[0])
     lru.access(blocks[2])
     assert order(lru) == [1, 3, 0, 2]
 
 
-def test_what_is_removed_is_no_victim(four: tuple[Lru[Block], list[Block]]) -> None:
+def test_removed_block_is_no_victim(four: tuple[Lru[Block], list[Block]]) -> None:
     lru, blocks = four
     lru.remove(blocks[1])
     assert order(lru) == [0, 2, 3]
@@ -53,13 +53,13 @@ def test_what_is_removed_is_no_victim(four: tuple[Lru[Block], list[Block]]) -> N
         lru.check_integrity(blocks)
 
 
-def test_what_is_held_is_no_victim_and_counts_as_used(four: tuple[Lru[Block], list[Block]]) -> None:
+def test_leased_block_is_skipped_and_counts_as_used(four: tuple[Lru[Block], list[Block]]) -> None:
     lru, blocks = four
     assert order(lru, lambda each: each in (blocks[0], blocks[1])) == [2, 3]
     assert order(lru) == [2, 3, 0, 1]
 
 
-def test_one_victim_is_the_first_of_many(four: tuple[Lru[Block], list[Block]]) -> None:
+def test_victim_is_first_of_victims(four: tuple[Lru[Block], list[Block]]) -> None:
     lru, blocks = four
     for held in (nobody, lambda each: each is blocks[0], lambda each: each is not blocks[3], lambda each: True):
         one = lru.victim(held)
@@ -74,7 +74,7 @@ def test_looking_at_a_few_victims_does_not_change_the_order_of_the_rest(four: tu
 
 
 @pytest.mark.parametrize("by", ["victim", "victims"])
-def test_many_held_blocks_at_the_cold_end_are_walked_over_once_and_not_at_every_eviction(by: str) -> None:
+def test_leased_cold_blocks_are_scanned_once(by: str) -> None:
     lru, asked = Lru(), 0
     for i in range(2_000):
         lru.insert(block(i))

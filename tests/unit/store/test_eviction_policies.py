@@ -1,4 +1,4 @@
-"""Eviction policies choose what they say they do, and ours never breaks a chain in the middle."""
+"""Tests of the eviction policies' choices, including that the reuse-aware policy never breaks a chain in the middle."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.lru import Lru
-from p2pkv.store.eviction.ours import Ours
 from p2pkv.store.eviction.policy import POLICIES, Key, Policy, policy_class
+from p2pkv.store.eviction.reuse import ReuseAware
 
 
 def chain(path: Sequence[int]) -> list[Key]:
-    """Keys that stand for a block and all before it: its digits, behind a 1."""
+    """Return a prefix chain for a path of digits. Each key is a 1 followed by the digits so far."""
     return [int("1" + "".join(map(str, path[: size + 1]))) for size in range(len(path))]
 
 
@@ -26,7 +26,7 @@ PATHS = st.lists(st.integers(0, 2), min_size=1, max_size=7)
 @pytest.mark.parametrize("name", ["ours", "lru"])
 @settings(max_examples=200, deadline=None)
 @given(uses=st.lists(st.tuples(PATHS, st.floats(0, 1_000)), max_size=60), size=st.integers(0, 9))
-def test_a_block_with_a_cached_child_never_goes(name: str, uses: list[tuple[list[int], float]], size: int) -> None:
+def test_block_with_cached_child_is_never_evicted(name: str, uses: list[tuple[list[int], float]], size: int) -> None:
     policy, cached, now = policy_class(name)(size), set[Key](), 0.0
     for path, wait_s in uses:
         now += wait_s
@@ -38,10 +38,10 @@ def test_a_block_with_a_cached_child_never_goes(name: str, uses: list[tuple[list
         assert len(cached) <= size
 
 
-def test_the_rule_holds_while_ours_learns_and_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pkv.store.eviction.ours.KNOWN_MIN", 200)
-    monkeypatch.setattr("p2pkv.store.eviction.ours.KNOWN", 2)
-    rng, policy, cached = random.Random(5), Ours(60), set[Key]()
+def test_reuse_policy_evicts_only_leaves_while_learning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.store.eviction.reuse.KNOWN_MIN", 200)
+    monkeypatch.setattr("p2pkv.store.eviction.reuse.KNOWN", 2)
+    rng, policy, cached = random.Random(5), ReuseAware(60), set[Key]()
     for number in range(3_000):
         keys = chain([rng.randrange(4) for _ in range(rng.randrange(1, 12))])
         cached.update(keys)
@@ -64,7 +64,7 @@ def test_lru_equals_a_plain_list() -> None:
         del order[:over]
 
 
-def test_a_scan_costs_nothing_that_is_used_again() -> None:
+def test_scan_does_not_evict_reused_blocks() -> None:
     def hits_through_a_scan(policy: Policy) -> int:
         rng, cached, now = random.Random(7), set[Key](), 0.0
 
@@ -84,11 +84,11 @@ def test_a_scan_costs_nothing_that_is_used_again() -> None:
         return sum(ask(1_000 + number, 300) + ask(rng.randrange(10), 10) for number in range(50))
 
     assert hits_through_a_scan(Lru(200)) == 0
-    assert hits_through_a_scan(Ours(200)) >= 475  # of 500
+    assert hits_through_a_scan(ReuseAware(200)) >= 475  # of 500
 
 
-def test_before_anything_is_learned_the_oldest_goes_first() -> None:
-    policy = Ours(9)
+def test_untrained_policy_evicts_oldest_first() -> None:
+    policy = ReuseAware(9)
     for number in range(9):
         policy.use([number], 10.0 * number)
     assert policy.evict(9, 100.0) == list(range(9))
@@ -96,7 +96,7 @@ def test_before_anything_is_learned_the_oldest_goes_first() -> None:
 
 def test_a_block_is_worth_most_just_before_its_reuse() -> None:
     """Each prompt is asked for once more, 60 s later."""
-    policy = Ours(10_000)
+    policy = ReuseAware(10_000)
     for now in range(4_000):
         policy.use([now], float(now))
         if now >= 60:
@@ -107,8 +107,8 @@ def test_a_block_is_worth_most_just_before_its_reuse() -> None:
     assert sum(waited[:20]) < 20 * 30 < sum(waited[-20:])
 
 
-def test_blocks_that_nobody_asks_for_again_go_before_those_of_a_kind_that_lives_on() -> None:
-    policy = Ours(100_000)
+def test_one_shot_blocks_are_evicted_before_reused_kinds() -> None:
+    policy = ReuseAware(100_000)
     for number in range(3_000):
         policy.use([10 * number], float(number))  # once
         policy.use([10 * (number // 20) + 1, 10 * number + 2], float(number))  # behind a prefix of twenty prompts
@@ -116,13 +116,22 @@ def test_blocks_that_nobody_asks_for_again_go_before_those_of_a_kind_that_lives_
     assert not any(key % 10 == 1 for key in victims)
 
 
-def test_policies_have_names_and_anybody_can_bring_one() -> None:
+def test_policies_resolve_by_name_or_import_path() -> None:
     assert all(issubclass(policy_class(name), Policy) for name in POLICIES)
     assert policy_class("p2pkv.store.eviction.lru:Lru") is Lru
 
 
+@pytest.mark.parametrize("name", ["reuse", "ours"])
+def test_reuse_policy_has_two_names(name: str) -> None:
+    assert policy_class(name) is ReuseAware
+
+
+def test_default_reports_keep_their_policy_names() -> None:
+    assert list(POLICIES) == ["lru", "s3-fifo", "ours"]
+
+
 @pytest.mark.parametrize("name", ["", "belady", "lru:", ":Lru", "no_such_module:Lru", "random:NoSuch", "random:Random"])
-def test_a_name_without_a_policy_is_refused(name: str) -> None:
+def test_unknown_policy_is_rejected(name: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         policy_class(name)
     assert refused.value.hint
@@ -141,3 +150,8 @@ def test_the_same_uses_give_the_same_victims() -> None:
         return found
 
     assert all(victims(name) == victims(name) for name in POLICIES)
+
+
+def test_incomplete_policy_is_rejected_with_its_missing_methods() -> None:
+    with pytest.raises(InvalidArgument, match="does not define __init__, evict, use"):
+        policy_class("p2pkv.store.eviction.policy:Policy")

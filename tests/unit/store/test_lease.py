@@ -1,4 +1,4 @@
-"""LeaseTable: a lease ends exactly once, on time, and says truthfully whether it held."""
+"""Tests of the reference LeaseTable: a lease ends exactly once and on time, and reports whether it was still valid."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.store.reference.lease import CountedBits, Lease, LeaseTable
 
 
 class Ended(list[Lease[str]]):
-    """Collects what ``on_end`` was told."""
+    """Collects the leases passed to ``on_end``."""
 
     def ids(self) -> list[int]:
         return [lease.lease_id for lease in self]
@@ -25,7 +25,7 @@ def table(ended: Ended | None = None, seed: int = 1, **limits: float) -> LeaseTa
     return LeaseTable(LeaseLimits(**limits), random.Random(seed), sink.append)  # type: ignore[arg-type]
 
 
-def test_a_lease_released_in_time_held_all_along() -> None:
+def test_release_in_time_returns_true() -> None:
     ended = Ended()
     leases = table(ended)
     lease = leases.grant("peer", ["a", "b"], 2, 5.0, now=100.0)
@@ -37,7 +37,7 @@ def test_a_lease_released_in_time_held_all_along() -> None:
 
 
 @pytest.mark.parametrize("late_s", [0.0, 0.001, 1e9])
-def test_a_lease_released_at_its_expiry_or_later_did_not_hold_but_ends(late_s: float) -> None:
+def test_late_release_returns_false_and_ends_lease(late_s: float) -> None:
     ended = Ended()
     leases = table(ended)
     lease = leases.grant("peer", ["a"], 1, 5.0, now=100.0)
@@ -45,7 +45,7 @@ def test_a_lease_released_at_its_expiry_or_later_did_not_hold_but_ends(late_s: f
     assert ended.ids() == [lease.lease_id]
 
 
-def test_a_lease_cannot_be_released_twice_nor_after_it_expired_nor_made_up() -> None:
+def test_release_of_ended_or_unknown_lease_returns_false() -> None:
     ended = Ended()
     leases = table(ended)
     first = leases.grant("peer", ["a"], 1, 5.0, now=0.0)
@@ -85,7 +85,7 @@ def test_ttl_is_clamped_to_the_limits() -> None:
         assert leases.grant("p", ["a"], 1, asked, now=0.0).expires_at == granted
 
 
-def test_a_holder_is_bounded_in_leases_and_in_bytes_and_gets_its_room_back() -> None:
+def test_holder_limits_apply_and_recover() -> None:
     leases = table(leases_per_holder_max=2, bytes_per_holder_max=100)
     assert leases.room("p") == 100
     first = leases.grant("p", ["a"], 60, 5.0, now=0.0)
@@ -115,7 +115,7 @@ def test_all_holders_together_are_bounded() -> None:
 
 def test_ids_are_never_zero_nor_in_use_and_come_from_the_given_rng() -> None:
     class Scripted(random.Random):
-        """Says 0, then 7, then 7 again, then 8."""
+        """Returns 0, 7, 7 and then 8."""
 
         script = iter((0, 7, 7, 8))
 
@@ -145,7 +145,7 @@ def test_releasing_leaves_no_trail_of_expiry_entries() -> None:
 @pytest.mark.parametrize(
     "limits", [{"ttl_min_s": 0.0}, {"ttl_min_s": 2.0, "ttl_max_s": 1.0}, {"leases_max": 0}, {"bytes_per_holder_max": 0}]
 )
-def test_limits_that_contradict_themselves_are_refused(limits: dict[str, float]) -> None:
+def test_inconsistent_limits_are_rejected(limits: dict[str, float]) -> None:
     with pytest.raises(InvalidArgument):
         table(**limits)
 

@@ -1,4 +1,4 @@
-"""The keeper chooses among many objects as one sort would, and lets other threads run meanwhile."""
+"""Tests that batched selection from a listing matches a single sort, and lets other threads run."""
 
 from __future__ import annotations
 
@@ -19,9 +19,12 @@ TIMES = st.sampled_from([0.0, 1.0, 1.7e9, 1.7e9 + 1e-6]) | st.floats(1.0, 2e9)
 
 
 @given(st.lists(st.tuples(TIMES, st.integers(0, 9)), max_size=12), st.integers(1, 40), st.integers(1, 12))
-def test_pieces_give_what_one_sort_gives(objects: list[tuple[float, int]], wanted: int, most: int) -> None:
+def test_batches_match_a_single_sort(objects: list[tuple[float, int]], wanted: int, most: int) -> None:
     times, sizes = array("d", [each for each, _ in objects]), array("Q", [each for _, each in objects])
-    with patch.object(listing, "PIECE", 5), patch.object(listing, "time", SimpleNamespace(sleep=lambda s: None)):
+    with (
+        patch.object(listing, "BATCH_OBJECTS", 5),
+        patch.object(listing, "time", SimpleNamespace(sleep=lambda s: None)),
+    ):
         cut = listing.time_reaching(times, sizes, wanted)
         named = listing.newest(array("Q", range(len(times))), times, most)
     sums = accumulate(size for _, size in sorted(objects))
@@ -30,7 +33,7 @@ def test_pieces_give_what_one_sort_gives(objects: list[tuple[float, int]], wante
 
 
 def test_other_threads_run_while_many_objects_are_sorted() -> None:
-    """Measured in the sorting thread's processor time, which a busy machine does not stretch."""
+    """Measured in the sorting thread's CPU time, which machine load does not inflate."""
     times = array("d", (random.random() for _ in range(400_000)))
     keys, done, measured = array("Q", range(len(times))), threading.Event(), threading.Event()
     thread = threading.Thread(target=lambda: (listing.newest(keys, times, 1_000), done.set(), measured.wait()))

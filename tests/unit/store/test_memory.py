@@ -1,4 +1,4 @@
-"""How much memory there is, read from made-up /proc and /sys trees."""
+"""Tests of memory and CPU limit detection, on fake /proc and /sys trees."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pkv.store.memory import (
     available_memory,
     free_huge_pages,
     shared_thp_allowed,
-    usable_processors,
+    usable_cpus,
 )
 
 GIB = 1 << 30
@@ -24,7 +24,7 @@ MEMINFO = "MemTotal:       67108864 kB\nMemFree:         1048576 kB\nMemAvailabl
 
 @pytest.fixture
 def host(tmp_path: Path) -> Host:
-    """``host({path: text})``: a root directory that says so."""
+    """``host({path: text})`` makes a root directory with these files."""
 
     def make(files: dict[str, str]) -> Path:
         for name, text in files.items():
@@ -36,7 +36,7 @@ def host(tmp_path: Path) -> Host:
     return make
 
 
-def test_without_cgroups_it_is_what_the_kernel_has_available(host: Host) -> None:
+def test_without_cgroups_mem_available_applies(host: Host) -> None:
     found = available_memory(host({"proc/meminfo": MEMINFO}))
     assert (found.bytes, found.limited_by, found.total_bytes) == (32 * GIB, "MemAvailable", 64 * GIB)
 
@@ -71,7 +71,7 @@ def test_the_tightest_cgroup_on_the_way_up_counts(host: Host) -> None:
     assert found.bytes == 2 * GIB
 
 
-def test_in_a_container_whose_path_is_the_hosts_the_top_of_the_mount_counts(host: Host) -> None:
+def test_container_with_host_path_uses_top_cgroup(host: Host) -> None:
     found = available_memory(
         host(
             {
@@ -85,7 +85,7 @@ def test_in_a_container_whose_path_is_the_hosts_the_top_of_the_mount_counts(host
     assert found.bytes == GIB
 
 
-def test_a_cgroup_v1_limit_counts_and_its_word_for_unlimited_does_not(host: Host) -> None:
+def test_cgroup_v1_limit_applies_unless_unlimited(host: Host) -> None:
     files = {
         "proc/meminfo": MEMINFO,
         "proc/self/cgroup": "5:cpu:/x\n4:memory:/me\n0::/\n",
@@ -118,7 +118,7 @@ def test_this_host_has_some_memory() -> None:
     assert 0 < available_memory().bytes < CGROUP_UNLIMITED_BYTES
 
 
-def test_huge_pages_that_are_promised_to_others_are_not_free(host: Host) -> None:
+def test_reserved_huge_pages_are_not_free(host: Host) -> None:
     pool = "sys/kernel/mm/hugepages/hugepages-2048kB"
     assert free_huge_pages(host({f"{pool}/free_hugepages": "10\n", f"{pool}/resv_hugepages": "3\n"})) == 7
 
@@ -134,7 +134,7 @@ def test_huge_pages_that_are_promised_to_others_are_not_free(host: Host) -> None
         ),
     ],
 )
-def test_huge_pages_that_a_container_may_not_have_are_not_free(host: Host, group: str, limit: str, used: str) -> None:
+def test_hugetlb_cgroup_limit_applies(host: Host, group: str, limit: str, used: str) -> None:
     files = {"sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages": "10\n", "proc/self/cgroup": group}
     assert free_huge_pages(host(files | {limit: "0\n"})) == 0
     assert free_huge_pages(host(files | {limit: f"{6 << 20}\n", used: f"{2 << 20}\n"})) == 2
@@ -185,9 +185,9 @@ def test_transparent_huge_pages_by_the_kernels_two_switches(
         ),
     ],
 )
-def test_a_cpu_quota_limits_the_processors(host: Host, files: dict[str, str], processors: float) -> None:
-    assert usable_processors(host(files)) == processors
+def test_cpu_quota_limits_cpus(host: Host, files: dict[str, str], processors: float) -> None:
+    assert usable_cpus(host(files)) == processors
 
 
-def test_without_a_cpu_quota_it_is_the_processors_that_the_process_may_run_on(host: Host) -> None:
-    assert usable_processors(host({"proc/self/cgroup": "0::/\n"})) == len(os.sched_getaffinity(0))
+def test_without_cpu_quota_affinity_applies(host: Host) -> None:
+    assert usable_cpus(host({"proc/self/cgroup": "0::/\n"})) == len(os.sched_getaffinity(0))

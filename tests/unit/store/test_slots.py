@@ -1,4 +1,4 @@
-"""SlotAllocator: slots never overlap, come back warm, and extents move between sizes."""
+"""Tests of the reference SlotAllocator: slots never overlap, are reused while warm, and extents move between sizes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Make = Callable[..., SlotAllocator[str]]
 
 @pytest.fixture
 def make() -> Iterator[Make]:
-    """Makes allocators and checks their books when the test is over."""
+    """Make allocators, and check their integrity after the test."""
     made: list[SlotAllocator[str]] = []
 
     def allocator(capacity_bytes: int, extent_bytes: int, *sizes: int) -> SlotAllocator[str]:
@@ -69,7 +69,7 @@ def test_the_slot_freed_last_is_taken_first(make: Make) -> None:
     assert [slots.take(PAGE, "x") for _ in range(2)] == [9 * PAGE, 3 * PAGE]
 
 
-def test_every_reuse_of_a_place_has_a_larger_generation_even_in_another_size(make: Make) -> None:
+def test_generation_grows_across_slot_sizes(make: Make) -> None:
     slots = make(4 * PAGE, 4 * PAGE, PAGE, 2 * PAGE)
     last: dict[int, int] = {}
     for slot_bytes in (PAGE, PAGE, 2 * PAGE, PAGE, 2 * PAGE):
@@ -127,7 +127,7 @@ def test_a_size_that_packs_badly_into_one_unit_gets_longer_extents(make: Make) -
     assert len(take_all(slots, 20 * PAGE)) == 6
 
 
-def test_longer_extents_are_given_up_for_shorter_ones_when_the_pool_is_in_pieces(make: Make) -> None:
+def test_fragmented_pool_yields_shorter_extents(make: Make) -> None:
     slots = make(5 * 16 * PAGE, 16 * PAGE, 20 * PAGE, 16 * PAGE)
     small = take_all(slots, 16 * PAGE)
     for offset in small[:2]:
@@ -154,7 +154,7 @@ def test_an_impossible_geometry_is_refused(capacity: int, extent: int) -> None:
 
 
 @pytest.mark.parametrize("offset", [-PAGE, 0, PAGE, 3 * PAGE + 1, 64 * PAGE])
-def test_freeing_what_is_not_taken_is_an_error_and_changes_nothing(make: Make, offset: int) -> None:
+def test_freeing_unallocated_slot_raises(make: Make, offset: int) -> None:
     slots = make(8 * PAGE, 2 * PAGE, PAGE)
     first, _, third, _ = (slots.take(PAGE, "x") for _ in range(4))
     assert (first, third) == (0, 2 * PAGE)
@@ -168,7 +168,7 @@ def test_freeing_what_is_not_taken_is_an_error_and_changes_nothing(make: Make, o
     assert (slots.pool_bytes, slots.free_slot_bytes) == before
 
 
-def test_emptying_any_window_makes_room_for_the_size_it_was_asked_for(make: Make) -> None:
+def test_emptying_a_window_frees_a_slot(make: Make) -> None:
     for pick in range(3):
         slots = make(6 * PAGE, PAGE, PAGE, 3 * PAGE)
         names = {f"{i}": slots.take(PAGE, f"{i}") for i in range(6)}

@@ -1,4 +1,4 @@
-"""The C++ core beside its reference: the same calls to both, and every answer must be the same, to the last offset."""
+"""Differential testing: sends each call to both the C++ core and the reference model, and compares the results."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ class Different(AssertionError):
 
 
 def same(core: object, expected: object, what: str) -> None:
-    """Raise Different unless both said the same."""
+    """Raise Different unless both results are equal."""
     if core != expected:
         raise Different(f"{what}: the core says {core!r}, the reference {expected!r}")
 
 
 class Twin:
-    """A DramStore and a ReferenceStore under one hat. Gives out the core's blocks."""
+    """A DramStore and a ReferenceStore behind one interface. It returns the core's blocks."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self.tested = DramStore(*args, **options, lease_seed=0)

@@ -1,8 +1,8 @@
-"""Which RDMA ports are used, on the sysfs of a host with two sockets."""
+"""RDMA port selection, on a fake sysfs of a two-socket host."""
 
 import pytest
 
-from p2pkv.agent.topology import rdma_bytes_per_s
+from p2pkv.agent.peers.link_speed import rdma_bytes_per_s
 from p2pkv.transport.rails import ucx_settings, with_cuda_copy, with_ports
 
 PORTS = [  # place in the PCI tree, NUMA node, Gb/s, state, given to this container

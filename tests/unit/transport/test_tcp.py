@@ -1,4 +1,4 @@
-"""The TCP transport's own arithmetic and its connections; what it does on a wire is in ``tests/contract``."""
+"""The TCP transport's request splitting and connection pool. ``tests/contract`` covers real transfers."""
 
 from __future__ import annotations
 
@@ -11,17 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.transport import idle
-from p2pkv.transport.base import CallOff, PullRequest
-from p2pkv.transport.io import Code, Moved
-from p2pkv.transport.tcp import OpenData, TcpTransport, split
+from p2pkv.transport.base import CancelToken, PullRequest
+from p2pkv.transport.io_workers import TransferCode, TransferResult
+from p2pkv.transport.tcp import pool
+from p2pkv.transport.tcp.transport import OpenData, TcpTransport, split
 from p2pkv.types import Status
 
 
 @given(st.integers(1, 60), st.integers(1, 1 << 24), st.integers(1, 1 << 24), st.integers(1, 8))
-def test_a_batch_is_cut_into_runs_that_cover_it_in_order(
-    blocks: int, block_bytes: int, part_bytes: int, parts_max: int
-) -> None:
+def test_split_covers_all_blocks_in_order(blocks: int, block_bytes: int, part_bytes: int, parts_max: int) -> None:
     runs = split(blocks, block_bytes, part_bytes, parts_max)
     assert 1 <= len(runs) <= min(parts_max, blocks)
     assert [i for run in runs for i in run] == list(range(blocks))
@@ -38,14 +36,14 @@ def test_equal_blocks_are_shared_out_evenly() -> None:
 
 
 def transport(open_data: OpenData, **io: object) -> TcpTransport:
-    """A reader; ``io``: what it receives with, if it does."""
+    """Return a reading transport. ``io`` overrides attributes of its I/O workers."""
     return TcpTransport(io=SimpleNamespace(**io), server=SimpleNamespace(), open_data=open_data)  # type: ignore[arg-type]
 
 
-async def test_a_connection_that_nobody_uses_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idle, "RELEASE_S", 0.005)
-    monkeypatch.setattr(idle, "IDLE_S", 0.1)
-    monkeypatch.setattr(idle, "SURPLUS_S", 0.05)
+async def test_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "RELEASE_S", 0.005)
+    monkeypatch.setattr(pool, "IDLE_S", 0.1)
+    monkeypatch.setattr(pool, "SURPLUS_S", 0.05)
     ours, owners = socket.socketpair()
 
     async def open_data(node: int, deadline_s: float) -> socket.socket:
@@ -58,25 +56,25 @@ async def test_a_connection_that_nobody_uses_is_closed(monkeypatch: pytest.Monke
         while reader.setup_s(1) == 0.0:
             await asyncio.sleep(0.001)
     with owners:
-        assert owners.recv(100) == idle.RELEASE_NOW and owners.recv(100) == b""
+        assert owners.recv(100) == pool.RELEASE_NOW and owners.recv(100) == b""
 
 
-async def test_bursts_of_pulls_dial_once_and_their_surplus_is_closed_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each connection that is closed keeps its port for a minute: dialling for every burst uses them all up."""
-    monkeypatch.setattr(idle, "SURPLUS_S", 1.0)
+async def test_bursts_reuse_connections_and_the_surplus_is_closed_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closed connection holds its port for a minute, so reconnecting for every burst would exhaust the ports."""
+    monkeypatch.setattr(pool, "SURPLUS_S", 1.0)
     dialed: list[tuple[socket.socket, socket.socket]] = []
 
     async def open_data(node: int, deadline_s: float) -> socket.socket:
         dialed.append(socket.socketpair())
         return dialed[-1][0]
 
-    async def receive(*_: object, **__: object) -> Moved:
+    async def receive(*_: object, **__: object) -> TransferResult:
         await asyncio.sleep(0)
-        return Moved(Code.OK, 0, b"")
+        return TransferResult(TransferCode.OK, 0, b"")
 
     reader = transport(open_data, receive=receive)
     for _ in range(5):
-        await asyncio.gather(*(reader.pull(PullRequest(1, 7, [], [], 10.0, print, CallOff())) for _ in range(40)))
+        await asyncio.gather(*(reader.pull(PullRequest(1, 7, [], [], 10.0, print, CancelToken())) for _ in range(40)))
     assert len(dialed) == 40
     async with asyncio.timeout(20.0):
         while (left := sum(ours.fileno() >= 0 for ours, _ in dialed)) > 8:
@@ -88,8 +86,8 @@ async def test_bursts_of_pulls_dial_once_and_their_surplus_is_closed_later(monke
 
 
 async def test_surplus_connections_are_bounded_over_all_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idle, "SURPLUS_MAX", 3)
-    kept = idle.IdleConnections(2)
+    monkeypatch.setattr(pool, "SURPLUS_MAX", 3)
+    kept = pool.IdleConnections(2)
 
     def still_open_of_four(node: int) -> int:
         sockets = [socket.socket() for _ in range(4)]
@@ -98,39 +96,39 @@ async def test_surplus_connections_are_bounded_over_all_peers(monkeypatch: pytes
         return sum(sock.fileno() >= 0 for sock in sockets)
 
     assert [still_open_of_four(node) for node in (1, 2, 3)] == [4, 3, 2]
-    kept.close_those_to(1)
+    kept.close_node(1)
     kept.take(2).close()
     assert [still_open_of_four(node) for node in (4, 5)] == [4, 3]
     kept.close()
 
 
-async def test_an_owner_is_told_to_let_go_of_an_answer_unless_it_is_asked_soon(
+async def test_release_is_sent_unless_another_get_follows_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(idle, "RELEASE_S", 0.01)
+    monkeypatch.setattr(pool, "RELEASE_S", 0.01)
     ours, owners = socket.socketpair()
     owners.setblocking(False)
 
     async def open_data(node: int, deadline_s: float) -> socket.socket:
         return ours
 
-    async def receive(*_: object, **__: object) -> Moved:
-        await asyncio.sleep(5 * idle.RELEASE_S)
-        with pytest.raises(BlockingIOError):  # in the middle of an answer it would end the lease
+    async def receive(*_: object, **__: object) -> TransferResult:
+        await asyncio.sleep(5 * pool.RELEASE_S)
+        with pytest.raises(BlockingIOError):  # a RELEASE during a response would end its lease
             owners.recv(100)
-        return Moved(Code.OK, 0, b"")
+        return TransferResult(TransferCode.OK, 0, b"")
 
     reader = transport(open_data, receive=receive)
     await reader.prepare(1)
-    await reader.pull(PullRequest(1, 7, [], [], 10.0, lambda *news: None, CallOff()))
+    await reader.pull(PullRequest(1, 7, [], [], 10.0, lambda *news: None, CancelToken()))
     async with asyncio.timeout(10.0):
-        assert await asyncio.get_running_loop().sock_recv(owners, 100) == idle.RELEASE_NOW
+        assert await asyncio.get_running_loop().sock_recv(owners, 100) == pool.RELEASE_NOW
     reader.peer_gone(1)
     owners.close()
 
 
-async def test_a_dial_can_be_called_off_just_as_it_runs_out_of_time() -> None:
-    call_off = CallOff()
+async def test_dial_can_be_cancelled_just_as_it_times_out() -> None:
+    call_off = CancelToken()
 
     async def open_data(node: int, deadline_s: float) -> socket.socket:
         try:

@@ -1,4 +1,4 @@
-"""A layout is a value, and its namespace stays the same: blocks on disks and at peers are filed under it."""
+"""Layouts are immutable values with stable namespaces, under which blocks are stored on disks and at peers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import copy
 import msgspec
 import pytest
 
-from p2pkv.types import SPACE_OF_DIGESTS, VLLM_ALGORITHMS, Layout
+from p2pkv.types import DIGEST_NAMESPACE_BIT, VLLM_ALGORITHMS, Layout
 
 FIELDS: dict[str, str | int] = {
     "model": "m", "revision": "r", "kv_dtype": "bf16", "block_tokens": 16, "block_bytes": 1 << 20,
@@ -62,15 +62,15 @@ def layout(**changes: object) -> Layout:
     ids=["defaults", "every field", "texts", "numbers", "extremes"],
 )
 def test_a_namespace_never_changes(changes: dict[str, object], namespace: int) -> None:
-    """One that changes costs a cell its cache while its agents are updated: none finds what the others have."""
+    """A changed namespace would stop old and new agents from sharing blocks during an upgrade."""
     assert layout(**changes).namespace == namespace
 
 
-def test_a_namespace_tells_whether_its_hashes_are_digests_of_vllms() -> None:
+def test_namespace_flags_vllm_digest_hashes() -> None:
     for algorithm in VLLM_ALGORITHMS:
-        assert layout(hash_algo=algorithm).namespace & SPACE_OF_DIGESTS
+        assert layout(hash_algo=algorithm).namespace & DIGEST_NAMESPACE_BIT
     for algorithm in ("", "sha256_base64", "sglang"):
-        assert not layout(hash_algo=algorithm).namespace & SPACE_OF_DIGESTS
+        assert not layout(hash_algo=algorithm).namespace & DIGEST_NAMESPACE_BIT
 
 
 @pytest.mark.parametrize("name", Layout.__struct_fields__)
@@ -80,8 +80,8 @@ def test_every_field_is_part_of_the_value_and_of_the_namespace(name: str) -> Non
     assert other.namespace != layout().namespace
 
 
-def test_a_field_travels_only_where_it_says_something() -> None:
-    """So that whoever has never heard of it understands all layouts that do without it."""
+def test_default_fields_are_omitted_on_wire() -> None:
+    """This lets an older version decode every layout that does not use a newer field."""
     sent = msgspec.msgpack.encode
     assert msgspec.msgpack.decode(sent(layout(**EVERY_FIELD))) == EVERY_FIELD
     assert msgspec.msgpack.decode(sent(layout(window_tokens=1))) == FIELDS | {"window_tokens": 1}
@@ -96,7 +96,7 @@ def test_layouts_of_equal_fields_are_one_value() -> None:
     assert layout() != FIELDS and layout() != tuple(layout().asdict().values())
 
 
-def test_fields_are_in_the_order_of_their_declaration_however_they_are_given() -> None:
+def test_fields_keep_declaration_order() -> None:
     backwards = Layout(**dict(reversed(EVERY_FIELD.items())))  # type: ignore[arg-type]
     assert list(backwards.asdict().items()) == list((EVERY_FIELD | dict.fromkeys(OPTIONAL, 0)).items())
     assert (*EVERY_FIELD, *OPTIONAL) == Layout.__struct_fields__
@@ -143,12 +143,12 @@ def test_copies_are_equal_and_stay_frozen() -> None:
             copied.model = "other"
 
 
-def test_conflicts_name_what_differs_in_the_same_cache_and_nothing_in_another() -> None:
+def test_conflicts_lists_differences_only_within_same_cache() -> None:
     assert layout().conflicts(layout(block_tokens=32, order="HND")) == ("block_tokens", "order")
     assert layout().conflicts(layout(model="other", block_tokens=32)) == ()
 
 
-def test_what_makes_a_layout_impossible_is_said_in_words() -> None:
+def test_problems_describes_invalid_layouts() -> None:
     assert layout().problems() == []
     assert [problem.split()[0] for problem in layout(model="", block_bytes=0, rank=1).problems()] == [
         "model", "block_bytes", "rank",

@@ -1,4 +1,4 @@
-"""A layout in a message: understood by agents and engines of earlier versions, as theirs are here."""
+"""Layouts in messages stay compatible with earlier agents and engines, in both directions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ anything = st.one_of(
     st.none(), st.booleans(), numbers, st.floats(allow_nan=False), words, st.binary(max_size=9),
     st.lists(numbers, max_size=2), st.dictionaries(words, numbers, max_size=2),
 )  # fmt: skip
-"""No field of a layout but by luck."""
+"""Strategy for values that are unlikely to be valid in a layout."""
 
 
 def body_of(data: bytes) -> bytes:
@@ -57,17 +57,17 @@ def body_of(data: bytes) -> bytes:
 
 
 @given(lawful)
-def test_an_earlier_version_reads_what_is_written_and_the_other_way_round(fields: dict[str, object]) -> None:
+def test_layout_round_trips_with_an_earlier_version(fields: dict[str, object]) -> None:
     layout, struct = Layout(**fields), LayoutStruct(**fields)  # type: ignore[arg-type]
     assert msgspec.msgpack.decode(body_of(engine.CODEC.encode(engine.Open(layout))), type=list[LayoutStruct]) == [
         struct
     ]
-    card = peer.Card(1, 2, peer.Address("h", 3), "", "", [layout, layout], [])
-    assert peer.unpack_card(codec.pack(card)) == card
-    assert peer.unpack_card(pack([1, 2, ["h", 3], "", "", [struct, struct], [], 0, [], "", 0, ""])) == card
+    card = peer.NodeMetadata(1, 2, peer.Address("h", 3), "", "", [layout, layout], [])
+    assert peer.unpack_node_metadata(codec.pack(card)) == card
+    assert peer.unpack_node_metadata(pack([1, 2, ["h", 3], "", "", [struct, struct], [], 0, [], "", 0, ""])) == card
 
 
-def test_the_bytes_of_an_earlier_version_are_understood() -> None:
+def test_bytes_of_an_earlier_version_are_decoded() -> None:
     layout = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=1 << 20, lora="ü", group=300)
     earlier = (
         b"\x91\xde\x00\x11\xa5model\xa1m\xa8revision\xa1r\xa8kv_dtype\xa4bf16\xacblock_tokens\x10"
@@ -83,10 +83,10 @@ def test_the_bytes_of_an_earlier_version_are_understood() -> None:
     st.dictionaries(st.sampled_from([*kinds, "colour", ""]), anything, max_size=2),
     st.sets(st.sampled_from([*kinds]), max_size=1),
 )
-def test_it_is_refused_exactly_when_a_struct_would_be(
+def test_layout_is_rejected_exactly_when_the_struct_would_be(
     fields: dict[str, object], changes: dict[str, object], dropped: set[str]
 ) -> None:
-    """Unknown, missing, of another type, out of range."""
+    """Covers unknown fields, missing fields, wrong types and out-of-range values."""
     fields = {name: value for name, value in (fields | changes).items() if name not in dropped}
     frame = Frame(EngineType.OPEN, 1, 0, pack([fields]))
     try:
@@ -106,7 +106,7 @@ def test_it_is_refused_exactly_when_a_struct_would_be(
     ],
     ids=range(11),
 )  # fmt: skip
-def test_what_is_no_layout_at_all_is_refused(instead: object) -> None:
+def test_non_layout_is_rejected(instead: object) -> None:
     with pytest.raises(RemoteProtocolError, match="malformed"):
         engine.CODEC.decode(Frame(EngineType.OPEN, 1, 0, pack([instead])))
 
@@ -122,7 +122,7 @@ GOOD = {"model": "m", "revision": "r", "kv_dtype": "bf16", "block_tokens": 16, "
     ],
     ids=repr,
 )  # fmt: skip
-def test_no_field_is_of_another_type_and_none_is_unknown(wrong: dict[str, object]) -> None:
+def test_wrong_types_and_unknown_fields_are_rejected(wrong: dict[str, object]) -> None:
     assert engine.CODEC.decode(Frame(EngineType.OPEN, 1, 0, pack([GOOD]))) == engine.Open(Layout(**GOOD))  # type: ignore[arg-type]
     with pytest.raises(RemoteProtocolError, match="malformed"):
         engine.CODEC.decode(Frame(EngineType.OPEN, 1, 0, pack([GOOD | wrong])))

@@ -1,4 +1,4 @@
-"""Engines ask from several threads, and the first answer of a kind may come to several at once."""
+"""Several engine threads may decode the first message of a type at the same time."""
 
 from __future__ import annotations
 
@@ -30,6 +30,6 @@ for _ in range(100):
 
 
 def test_threads_may_decode_the_first_message_of_a_kind_together() -> None:
-    """In a process of its own: what went wrong here ended the engine with a segmentation fault."""
+    """Runs in a subprocess, because the failure is a segmentation fault."""
     done = subprocess.run([sys.executable, "-c", FIRST_ANSWERS], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")

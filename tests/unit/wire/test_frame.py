@@ -1,4 +1,4 @@
-"""Framing: a byte stream cut into frames, however it arrives, and nothing else taken for one."""
+"""Framing: a byte stream is split into frames however it arrives, and invalid input is rejected."""
 
 from __future__ import annotations
 
@@ -29,9 +29,7 @@ def packed(message_type: int, request_id: int, flags: int, body: bytes) -> bytes
 
 
 @given(frames, st.data())
-def test_frames_come_out_as_they_went_in_however_the_stream_is_cut(
-    sent: list[tuple[int, int, int, bytes]], data: st.DataObject
-) -> None:
+def test_frames_round_trip_for_any_chunking(sent: list[tuple[int, int, int, bytes]], data: st.DataObject) -> None:
     stream = b"".join(packed(*frame) for frame in sent)
     decoder = FrameDecoder()
     received: list[Frame] = []
@@ -57,7 +55,7 @@ def test_the_header_is_laid_out_as_documented() -> None:
 
 
 @given(st.integers(0, 255).filter(lambda v: v != FRAME_VERSION))
-def test_another_version_is_refused_before_its_length_is_believed(version: int) -> None:
+def test_unknown_version_is_rejected_before_the_length_is_used(version: int) -> None:
     with pytest.raises(RemoteProtocolError, match="version"):
         parse_header(HEADER.pack(0xFFFF_FFFF, version, 1, 0, 1))
 
@@ -89,6 +87,6 @@ def test_random_bytes_are_frames_or_a_remote_protocol_error(data: bytes) -> None
     assert decoder.pending_bytes <= len(data)
 
 
-def test_what_does_not_fit_a_frame_is_a_bug_here_not_there() -> None:
+def test_oversized_message_is_a_local_protocol_error() -> None:
     with pytest.raises(LocalProtocolError):
         encode(1, bytes(BODY_BYTES_MAX + 1))

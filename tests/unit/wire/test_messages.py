@@ -1,4 +1,4 @@
-"""Messages between agents and from engines: what is encoded is what is decoded, and nonsense is a typed error."""
+"""Peer and engine messages round-trip through the codec, and malformed input raises a typed error."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ layouts = st.builds(
 )
 addresses = st.builds(peer.Address, names, u16)
 cards = st.builds(
-    peer.Card,
+    peer.NodeMetadata,
     u64,
     u32,
     addresses,
@@ -53,7 +53,7 @@ cards = st.builds(
 )
 endpoints = st.builds(peer.NixlEndpoint, names, st.binary(max_size=50), u64, u64)
 tiers = st.lists(st.binary(max_size=64), max_size=5)
-parts = st.lists(st.lists(st.builds(pages.Part, u32, u32, u32, u32), max_size=2), max_size=2)
+parts = st.lists(st.lists(st.builds(pages.PagePart, u32, u32, u32, u32), max_size=2), max_size=2)
 workers = st.builds(pages.WorkerPages, names, u32, u32, st.sampled_from(["DRAM", "VRAM"]), u32, parts, st.binary())
 filled = st.builds(pages.FilledPage, u32, st.integers(1, 1 << 63), u32, st.binary(min_size=8, max_size=64))
 PASSED_ON = [
@@ -90,7 +90,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(peer.NixlConnect, endpoints, u32),
         st.builds(peer.Suspect, u64, st.lists(st.binary(min_size=8, max_size=64), min_size=1, max_size=4)),
         st.builds(peer.Suspected, st.binary(max_size=peer.SUSPECTS_MAX)),
-        st.builds(peer.Hot, u64, u32, st.binary(max_size=64)),
+        st.builds(peer.HotKeysRequest, u64, u32, st.binary(max_size=64)),
         st.builds(peer.HotKeys, hashes),
         st.builds(
             peer.Replicate, u64, st.lists(st.binary(min_size=8, max_size=64), min_size=1, max_size=4), st.booleans()
@@ -98,6 +98,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(peer.Replicated, u32, u32),
         st.builds(peer.Prepare, u64, hashes, u32),
         st.builds(peer.Prepared, u32),
+        st.builds(peer.Recheck, u64, st.lists(st.binary(min_size=8, max_size=64), min_size=1, max_size=4)),
+        st.builds(peer.Rechecked, u32),
         st.builds(peer.Examine, st.integers(0, peer.PAD_BYTES_MAX), st.binary(max_size=64)),
         st.builds(
             peer.Examined,
@@ -109,12 +111,12 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
             st.lists(u64, max_size=3),
             u64,
             u64,
-            st.lists(st.builds(peer.Ailment, names, names, names, names), max_size=3),
+            st.lists(st.builds(peer.Diagnostic, names, names, names, names), max_size=3),
             st.binary(max_size=64),
         ),
-        st.builds(peer.How),
+        st.builds(peer.NodeStatsRequest),
         st.builds(
-            peer.Vitals,
+            peer.NodeStats,
             names,
             u64,
             u64,
@@ -180,13 +182,13 @@ def through_the_wire(codec: Codec, message: msgspec.Struct, request_id: int) -> 
 @pytest.mark.parametrize("name", CODECS)
 @settings(max_examples=120)
 @given(data=st.data(), request_id=u32)
-def test_what_is_encoded_is_what_is_decoded(name: str, data: st.DataObject, request_id: int) -> None:
+def test_messages_round_trip(name: str, data: st.DataObject, request_id: int) -> None:
     message = data.draw(st.one_of(MESSAGES[name]))
     assert through_the_wire(CODECS[name], message, request_id) == (message, request_id)
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_every_message_of_the_set_is_tried_above(name: str) -> None:
+def test_every_message_type_has_a_round_trip_case(name: str) -> None:
     assert len(MESSAGES[name]) == len(CODECS[name]._types)
 
 
@@ -215,7 +217,7 @@ json_like = st.recursive(
 @pytest.mark.parametrize("name", CODECS)
 @settings(max_examples=150)
 @given(data=st.data(), fields=st.lists(json_like, max_size=9))
-def test_lawful_msgpack_of_the_wrong_shape_is_a_message_or_a_remote_protocol_error(
+def test_msgpack_of_the_wrong_shape_is_a_message_or_a_remote_protocol_error(
     name: str, data: st.DataObject, fields: list[object]
 ) -> None:
     codec = CODECS[name]
@@ -229,7 +231,7 @@ def test_lawful_msgpack_of_the_wrong_shape_is_a_message_or_a_remote_protocol_err
 @pytest.mark.parametrize("name", CODECS)
 @settings(max_examples=80)
 @given(data=st.data())
-def test_a_message_with_its_end_cut_off_is_a_remote_protocol_error(name: str, data: st.DataObject) -> None:
+def test_truncated_message_is_a_remote_protocol_error(name: str, data: st.DataObject) -> None:
     message = data.draw(st.one_of(MESSAGES[name]))
     [frame] = FrameDecoder().feed(CODECS[name].encode(message))
     if frame.body:
@@ -258,14 +260,14 @@ def test_values_out_of_bounds_are_refused(message_type: int, fields: list[object
 
 
 @pytest.mark.parametrize("depth", [1_000, 1_000_000])
-def test_nesting_without_end_is_a_remote_protocol_error(depth: int) -> None:
+def test_deep_nesting_is_a_remote_protocol_error(depth: int) -> None:
     for codec in CODECS.values():
         for message_type in codec._structs:
             with pytest.raises(RemoteProtocolError):
                 codec.decode(Frame(message_type, 1, 0, b"\x91" * depth + b"\x90"))
 
 
-def test_the_largest_lawful_messages_fit_a_frame() -> None:
+def test_largest_valid_messages_fit_a_frame() -> None:
     keys = [bytes(64)] * KEYS_MAX
     largest = [
         peer.CODEC.encode(peer.Get((1 << 64) - 1, keys, 1)),

@@ -1,41 +1,51 @@
-// The dashboard: asks its own agent how the cell is, every two seconds while somebody looks, and shows it.
+// Dashboard entry point. Polls the agent every two seconds while the page is visible, and renders the response.
 
-import { listenForQuestions, offerModels } from "./ask.js";
-import { byId, bytes, count, html, percent, rate, short, table, time } from "./dom.js";
+import { initLookupForm, setModelOptions } from "./lookup.js";
+import { byId, bytes, count, html, nodeLabel, percent, rate, setNodeLabels, table, time } from "./dom.js";
 import { drawHistory } from "./history.js";
 import { drawRing } from "./ring.js";
 
 const EVERY_MS = 2000;
+const FINDINGS_EVERY_MS = 5000;
 const ROWS = 8;
-const OLD_MS = 60_000; // nobody has looked for so long: how that node was then is not how it is now
+const STALE_MS = 60_000; // node stats older than this are not shown
 
 let cell = null;
-let chosen = null; // the node that is pointed at
-let heardAt = 0;
+let chosen = null; // the node under the pointer
+let updatedAt = 0;
 
 const mono = (text) => html("span", { class: "mono" }, text);
-const say = (id, text) => (byId(id).textContent = text);
+const setText = (id, text) => (byId(id).textContent = text);
 const sum = (rows, value) => rows.reduce((total, row) => total + value(row), 0);
+const warnings = ({ vitals }) => (vitals ? [...vitals.failing_tiers.map((tier) => `${tier} failing`), ...(vitals.draining ? ["draining"] : [])].join(", ") : "");
 
-function showFigures() {
+// vLLM reads only what its lookups found, so its hit rate is counted in tokens looked up. Other clients' is in reads.
+function hitRate(stats) {
+  const lookedUp = sum(stats, (each) => each.lookup_tokens);
+  if (lookedUp) return percent(sum(stats, (each) => each.hit_tokens), lookedUp);
+  const found = sum(stats, ({ got }) => got.local + got.peer);
+  return percent(found, found + sum(stats, ({ got }) => got.miss + got.recompute));
+}
+
+function showSummary() {
   const known = cell.nodes.filter((node) => node.vitals).map((node) => node.vitals);
-  const found = sum(known, ({ got }) => got.local + got.peer);
   const size = sum(known, (each) => each.arena_bytes);
-  say("found", percent(found, found + sum(known, ({ got }) => got.miss + got.recompute)));
-  say("pulling", rate(cell.flowing_bytes_per_s));
-  say("memory", percent(sum(known, (each) => each.live_bytes), size));
-  say("memory-of", `of ${bytes(size)} in use`);
+  setText("found", hitRate(known));
+  setText("pulling", rate(cell.flowing_bytes_per_s));
+  setText("memory", percent(sum(known, (each) => each.live_bytes), size));
+  setText("memory-of", `Memory used, of ${bytes(size)}`);
   const alive = cell.nodes.filter((node) => node.state === "alive").length;
-  const lost = cell.nodes.filter((node) => node.state === "unreachable").length;
-  say("nodes", count(alive));
-  byId("nodes-of").replaceChildren(alive === 1 ? "node" : "nodes", ...(lost ? [", ", html("b", { class: "bad" }, `${lost} not heard`)] : []));
+  const unreachable = cell.nodes.filter((node) => node.state === "unreachable").length;
+  setText("nodes", count(alive));
+  byId("nodes-of").replaceChildren(alive === 1 ? "Node" : "Nodes", ...(unreachable ? [", ", html("b", { class: "bad" }, `${unreachable} unreachable`)] : []));
 }
 
 function showNode() {
   const node = cell.nodes.find((each) => each.node === chosen) ?? cell.nodes.find((each) => each.self);
   const { vitals } = node;
   const lines = [[
-    node.self ? "this node" : node.state === "alive" ? `heard ${time(node.age_ms)} ago` : node.state === "left" ? "has left" : "not heard",
+    node.self ? "this node" : node.state === "alive" ? `last seen ${time(node.age_ms)} ago` : node.state === "left" ? "left" : "unreachable",
+    warnings(node),
     node.rack && `rack ${node.rack}`,
     vitals && `version ${vitals.version}`,
     vitals && `up for ${time(vitals.uptime_s * 1000)}`,
@@ -43,19 +53,21 @@ function showNode() {
   if (vitals) {
     lines.push([`${bytes(vitals.live_bytes)} of ${bytes(vitals.arena_bytes)} in use`, `${count(vitals.blocks)} blocks`,
       ...(vitals.hbm_blocks ? [`${count(vitals.hbm_blocks)} in HBM`] : []),
+      ...(vitals.disk_bytes ? [`${bytes(vitals.disk_live_bytes)} of ${bytes(vitals.disk_bytes)} on disk`] : []),
       `${count(vitals.engines)} engine client${vitals.engines === 1 ? "" : "s"}`]);
   } else lines.push([`${count(node.entries)} blocks in the index`]);
-  lines.push([`pulls ${rate(node.pulls_bytes_per_s)}`, `gives ${rate(node.gives_bytes_per_s)}`]);
+  lines.push([`inbound ${rate(node.pulls_bytes_per_s)}`, `outbound ${rate(node.gives_bytes_per_s)}`]);
   byId("node").replaceChildren(
-    html("b", {}, mono(node.node), ` at ${node.address}`),
+    html("b", {}, node.name || mono(node.node), ` at ${node.address}`),
+    ...(node.name ? [" · ID ", mono(node.node)] : []),
     ...lines.map((words) => html("div", {}, words.filter(Boolean).join(" · "))));
 }
 
-function showPicture() {
+function showRing() {
   byId("here").hidden = drawRing(byId("ring"), cell, chosen, (node) => {
     if (node === chosen) return;
     chosen = node;
-    showPicture();
+    showRing();
   });
   showNode();
 }
@@ -63,79 +75,95 @@ function showPicture() {
 function showTables() {
   const flows = cell.flows.slice(0, ROWS);
   byId("flows").replaceChildren(table([
-    ["from", (flow) => mono(short(flow.source))],
-    ["to", (flow) => mono(short(flow.reader))],
-    ["pace", (flow) => rate(flow.bytes_per_s), "number"],
-  ], flows, "Nothing is being pulled."));
-  const paced = cell.nodes.filter((node) => node.pace).sort((a, b) => a.pace.answers - b.pace.answers || a.pace.bytes_per_s - b.pace.bytes_per_s);
+    ["From", (flow) => nodeLabel(flow.source), "name"],
+    ["To", (flow) => nodeLabel(flow.reader), "name"],
+    ["Throughput", (flow) => rate(flow.bytes_per_s), "number"],
+  ], flows, "No transfers in progress."));
+  const measured = cell.nodes.filter((node) => node.pace).sort((a, b) => a.pace.answers - b.pace.answers || a.pace.bytes_per_s - b.pace.bytes_per_s);
   byId("slow").replaceChildren(table([
-    ["node", (node) => mono(short(node.node))],
-    ["pace", (node) => rate(node.pace.bytes_per_s), "number"],
-    ["first byte", (node) => time(node.pace.first_byte_ms), "number"],
-    ["failing", (node) => (node.pace.answers ? percent(node.pace.failing, 1) : html("span", { class: "bad" }, "not asked")), "number"],
-  ], paced.slice(0, ROWS), "This node has not pulled anything yet."));
+    ["Node", (node) => nodeLabel(node.node), "name"],
+    ["Throughput", (node) => rate(node.pace.bytes_per_s), "number"],
+    ["First byte", (node) => time(node.pace.first_byte_ms), "number extra"],
+    ["Failure rate", (node) => (node.pace.answers ? percent(node.pace.failing, 1) : html("span", { class: "bad" }, "skipped")), "number"],
+  ], measured.slice(0, ROWS), "This node has not pulled anything yet."));
   byId("prefixes").replaceChildren(table([
-    ["model", (prefix) => prefix.model, "long"],
-    ["tokens", (prefix) => count(prefix.tokens), "number"],
-    ["asked for", (prefix) => `${count(prefix.asked)} ×`, "number"],
-    ["nodes", (prefix) => count(prefix.holders), "number"],
-    ["last block", (prefix) => mono(`${prefix.hash.slice(0, 12)}…`), "extra"],
-  ], cell.prefixes, "No prefix was asked for more than once lately."));
+    ["Model", (prefix) => prefix.model, "long"],
+    ["Tokens", (prefix) => count(prefix.tokens), "number"],
+    ["Lookups", (prefix) => count(prefix.asked), "number"],
+    ["Holders", (prefix) => count(prefix.holders), "number"],
+    ["Last block", (prefix) => mono(`${prefix.hash.slice(0, 12)}…`), "extra"],
+  ], cell.prefixes, "No repeated prefixes recently."));
   if (byId("all").closest("details").open) showAll();
 }
 
 function showAll() {
   const version = cell.version;
   byId("all").replaceChildren(table([
-    ["node", (node) => mono(node.self ? `${node.node} (here)` : node.node)],
-    ["address", (node) => node.address],
-    ["rack", (node) => node.rack || "–"],
-    ["state", (node) => (node.state === "alive" ? "alive" : html("span", { class: "bad" }, node.state))],
-    ["round trip", (node) => time(node.rtt_ms), "number"],
-    ["memory in use", (node) => (node.vitals ? percent(node.vitals.live_bytes, node.vitals.arena_bytes) : "–"), "number"],
-    ["blocks", (node) => count(node.entries), "number"],
-    ["found", ({ vitals }) => (vitals ? percent(vitals.got.local + vitals.got.peer, sum(Object.values(vitals.got), Number)) : "–"), "number"],
-    ["version", ({ vitals }) => (!vitals ? "–" : vitals.version === version ? version : html("b", { class: "bad" }, vitals.version))],
+    ["Node", (node) => `${node.name || "–"}${node.self ? " (this node)" : node.router ? " (router)" : ""}`, "name"],
+    ["ID", (node) => mono(node.node)],
+    ["Address", (node) => node.address],
+    ["Rack", (node) => node.rack || "–"],
+    ["State", (node) => (node.state === "alive" && !warnings(node) ? "alive" : html("span", { class: "bad" }, node.state === "alive" ? warnings(node) : node.state))],
+    ["RTT", (node) => time(node.rtt_ms), "number"],
+    ["Memory", (node) => (node.vitals ? percent(node.vitals.live_bytes, node.vitals.arena_bytes) : "–"), "number"],
+    ["Disk", ({ vitals }) => (vitals ? percent(vitals.disk_live_bytes, vitals.disk_bytes) : "–"), "number"],
+    ["Blocks", (node) => count(node.entries), "number"],
+    ["Hit rate", ({ vitals }) => (vitals ? hitRate([vitals]) : "–"), "number"],
+    ["Version", ({ vitals }) => (!vitals ? "–" : vitals.version === version ? version : html("b", { class: "bad" }, vitals.version))],
   ], cell.nodes, ""));
 }
 
 function show() {
-  say("cell-name", cell.cell);
+  setNodeLabels(cell.nodes);
+  setText("cell-name", cell.cell);
   const me = cell.nodes.find((node) => node.self);
   document.title = `p2pkv ${cell.cell}`;
-  say("status", `${cell.ready ? "Live" : "Not ready yet"}, as seen from ${short(me.node)} · p2pkv ${cell.version}`);
+  setText("status", `${cell.ready ? "Live" : "Not ready yet"}, as seen from ${nodeLabel(me.node)} · p2pkv ${cell.version}`);
   byId("status").className = "";
-  showFigures();
-  showPicture();
+  showSummary();
+  showRing();
   drawHistory(byId("history"), cell.history);
   showTables();
-  offerModels(cell.models);
+  setModelOptions(cell.models);
 }
 
-async function look() {
+async function poll() {
   try {
     const answer = await fetch("v1/cell", { signal: AbortSignal.timeout(10_000) });
-    if (!answer.ok) throw new Error(`the agent answers ${answer.status}`);
+    if (!answer.ok) throw new Error(`HTTP ${answer.status}`);
     cell = await answer.json();
-    for (const node of cell.nodes) if (node.vitals?.said_ms > OLD_MS) node.vitals = null;
-    heardAt = Date.now();
+    for (const node of cell.nodes) if (node.vitals?.said_ms > STALE_MS) node.vitals = null;
+    updatedAt = Date.now();
     show();
   } catch (error) {
     byId("status").className = "bad";
-    say("status", heardAt ? `No answer from the agent for ${time(Date.now() - heardAt)}: all figures are that old` : `No answer from the agent: ${error.message}`);
+    setText("status", updatedAt ? `Agent unreachable for ${time(Date.now() - updatedAt)}: data is stale` : `Agent unreachable: ${error.message}`);
   }
-  setTimeout(() => whileSeen(look), EVERY_MS);
+  setTimeout(() => whenVisible(poll), EVERY_MS);
 }
 
-function whileSeen(then) {
+async function showFindings() {
+  try {
+    const { findings } = await (await fetch("v1/status", { signal: AbortSignal.timeout(10_000) })).json();
+    const shown = findings.filter((each) => each.level !== "note");
+    byId("problems").hidden = !shown.length;
+    byId("findings").replaceChildren(...shown.map((each) =>
+      html("p", {}, html("b", { class: "bad" }, each.level), ` ${each.text} `, mono(`[p2pkv-${each.name}]`), html("br"), each.todo)));
+  } catch {
+    // The header reports an unreachable agent.
+  }
+  setTimeout(() => whenVisible(showFindings), FINDINGS_EVERY_MS);
+}
+
+function whenVisible(then) {
   if (!document.hidden) then();
-  else document.addEventListener("visibilitychange", () => whileSeen(then), { once: true });
+  else document.addEventListener("visibilitychange", () => whenVisible(then), { once: true });
 }
 
 byId("ring").addEventListener("pointerleave", (event) => {
-  if (event.pointerType !== "mouse") return; // a finger that is lifted has chosen
+  if (event.pointerType !== "mouse") return; // on a touch screen, the selection stays after the finger lifts
   chosen = null;
-  if (cell) showPicture();
+  if (cell) showRing();
 });
 byId("all").closest("details").addEventListener("toggle", () => cell && showAll());
 let resized = 0;
@@ -143,5 +171,6 @@ addEventListener("resize", () => {
   cancelAnimationFrame(resized);
   resized = requestAnimationFrame(() => cell && show());
 });
-listenForQuestions();
-look();
+initLookupForm();
+poll();
+showFindings();

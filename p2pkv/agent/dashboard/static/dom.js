@@ -1,4 +1,4 @@
-// Elements and words. Whatever comes from outside becomes text, never markup.
+// DOM and formatting helpers. External strings always become text nodes, never markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -31,7 +31,23 @@ export const bytes = (value) => scaled(value, 1024, ["B", "KiB", "MiB", "GiB", "
 export const rate = (value) => scaled(value, 1000, ["B/s", "kB/s", "MB/s", "GB/s", "TB/s"]);
 export const count = (value) => Math.round(value).toLocaleString("en");
 export const percent = (part, whole) => (whole > 0 ? `${Math.floor((100 * part) / whole)} %` : "–");
-export const short = (node) => node.slice(0, 6);
+
+const shortId = (id) => id.slice(0, 6);
+let labels = new Map();
+
+// Keeps the end of a long name, because the names in one node pool differ there.
+export const elide = (name, letters) => (name.length > letters ? `…${name.slice(1 - letters)}` : name);
+
+// Labels each node with its name, without the domain if the name is long. A short ID is added if several nodes have that name.
+export function setNodeLabels(nodes) {
+  const host = ({ name }) => (name.length <= 16 ? name : name.split(".")[0]);
+  const uses = new Map();
+  for (const node of nodes) uses.set(host(node), (uses.get(host(node)) ?? 0) + 1);
+  labels = new Map(nodes.filter(host).map((node) => [node.node, uses.get(host(node)) > 1 ? `${host(node)} ${shortId(node.node)}` : host(node)]));
+}
+
+// Returns the label for a node ID: its name, or a short ID if the name is unknown.
+export const nodeLabel = (id) => labels.get(id) ?? shortId(id);
 
 export function time(ms) {
   if (ms == null) return "–";

@@ -1,25 +1,25 @@
-// Where this node's engines got their blocks, as shares of what they asked for, over time.
+// Stacked chart of this node's requested blocks by source, over time.
 
 import { svg, time } from "./dom.js";
 
 const LAYERS = [["live", "local"], ["flow", "peer"], ["recompute", "recompute"], ["miss", "miss"]];
-const SHOWN_S = 300; // at least
+const SHOWN_S = 300; // minimum time span
 const LEFT = 44;
 const BELOW = 22;
 
-export function drawHistory(picture, history) {
-  const [width, height] = [picture.clientWidth || 600, picture.clientHeight || 220];
+export function drawHistory(chart, history) {
+  const [width, height] = [chart.clientWidth || 600, chart.clientHeight || 220];
   const [right, bottom] = [width - 4, height - BELOW];
   const span = Math.max(SHOWN_S, history[0]?.ago_s ?? 0);
   const x = (ago) => (LEFT + (right - LEFT) * (1 - ago / span)).toFixed(1);
   const y = (share) => (bottom - (bottom - 8) * share).toFixed(1);
   const paths = new Map(LAYERS.map(([kind]) => [kind, ""]));
-  let asked = 0;
+  let requested = 0;
   for (let i = 1; i < history.length; i++) {
     const [before, now] = [history[i - 1], history[i]];
     const got = LAYERS.map(([, name]) => Math.max(0, now.got[name] - before.got[name]));
     const total = got.reduce((sum, each) => sum + each, 0);
-    asked += total;
+    requested += total;
     let below = 0;
     LAYERS.forEach(([kind], n) => {
       if (!got[n]) return;
@@ -33,12 +33,12 @@ export function drawHistory(picture, history) {
     svg("line", { x1: LEFT, x2: right, y1: y(share), y2: y(share) }),
     text(LEFT - 6, Number(y(share)) + 4, "end", `${100 * share} %`),
   ]);
-  picture.setAttribute("viewBox", `0 0 ${width} ${height}`);
-  picture.replaceChildren(
+  chart.setAttribute("viewBox", `0 0 ${width} ${height}`);
+  chart.replaceChildren(
     ...lines,
     ...[...paths].map(([kind, d]) => svg("path", { class: kind, d })),
     text(LEFT, height - 5, "start", `${time(span * 1000)} ago`),
     text(right, height - 5, "end", "now"),
-    ...(asked ? [] : [text((LEFT + right) / 2, bottom - (bottom - 8) / 4, "middle", "No engine has asked for anything yet.")]),
+    ...(requested ? [] : [text((LEFT + right) / 2, bottom - (bottom - 8) / 4, "middle", "No engine requests yet.")]),
   );
 }

@@ -1,15 +1,17 @@
-// The cell as a ring: a bar per node for its memory, and lines for what nodes pull from each other.
+// Draws the cell as a ring, with a memory bar per node and an arrow per transfer.
 
-import { short, svg } from "./dom.js";
+import { elide, nodeLabel, svg } from "./dom.js";
 
-const HALF = 320; // of the picture, in its own units
+const HALF = 320; // half the chart's width, in SVG units
 const BAR = 44;
 const RACK_LETTERS = 8;
+const NODE_LETTERS = 14;
+const MARGIN_MAX = 0.4 * HALF; // on a narrow screen, labels are shortened to leave room for the ring
 
-// Racks side by side, this node's first; within a rack by name, this node first.
-export function inOrder(nodes) {
+// Sorts nodes by rack, then by name. This node and its rack come first.
+export function sortNodes(nodes) {
   const own = nodes.find((node) => node.self)?.rack ?? "";
-  const key = (node) => [node.rack === own ? 0 : 1, node.rack, node.self ? 0 : 1, node.node];
+  const key = (node) => [node.rack === own ? 0 : 1, node.rack, node.self ? 0 : 1, node.name, node.node];
   return nodes
     .map((node) => [key(node), node])
     .sort(([a], [b]) => {
@@ -30,7 +32,7 @@ function label(angle, radius, text, size) {
   return svg("text", { x, y: y + down * size, "text-anchor": anchor, "font-size": size }, text);
 }
 
-// Each node's angle, and that from one to the next.
+// Returns each node's angle, and the angle between neighbors.
 function angles(nodes) {
   const racks = new Set(nodes.map((node) => node.rack)).size;
   const gap = racks > 1 ? Math.max(1, nodes.length / 60) : 0; // between racks, in nodes
@@ -73,20 +75,23 @@ function flow(from, to, radius, width, faint) {
   ];
 }
 
-// How much is left for names around the ring, and whether each node's fits; else racks are named, if theirs do.
-function roomFor(nodes, step, size) {
+// Returns the margin for labels, and the length of node labels. If that is 0, racks are labeled instead.
+function labelMargin(nodes, step, size) {
   const letters = (count) => count * size * 0.62;
-  if (step * (HALF - letters(7)) > letters(7)) return [letters(7), true];
+  const wanted = Math.max(6, ...nodes.map((node) => nodeLabel(node.node).length));
+  const shown = Math.min(wanted, NODE_LETTERS, Math.max(7, Math.floor(MARGIN_MAX / letters(1))));
+  if (step * (HALF - letters(shown)) > letters(shown)) return [letters(shown), shown];
   const longest = Math.max(0, ...nodes.map((node) => Math.min(RACK_LETTERS, node.rack.length)));
-  return [Math.max(20, longest ? letters(longest) + 8 : 0), false];
+  return [Math.max(20, longest ? letters(longest) + 8 : 0), 0];
 }
 
-// chosen: the node whose flows stand out; choose: called with the node that is pointed at. Returns whether names fit.
-export function drawRing(picture, cell, chosen, choose) {
-  const nodes = inOrder(cell.nodes);
+// Highlights the transfers of `chosen`, and calls `choose` with the node under the pointer. Returns whether labels fit.
+export function drawRing(chart, cell, chosen, choose) {
+  const nodes = sortNodes(cell.nodes);
   const [where, step] = angles(nodes);
-  const size = Math.max(12, (12 * 2 * HALF) / (picture.clientWidth || 2 * HALF)); // 12 pixels, whatever the scale
-  const [room, named] = roomFor(nodes, step, size);
+  const size = Math.max(12, (12 * 2 * HALF) / (chart.clientWidth || 2 * HALF)); // 12 pixels, whatever the scale
+  const [room, letters] = labelMargin(nodes, step, size);
+  const named = letters > 0;
   const outer = HALF - room - 8;
   const inner = outer - BAR;
   const thick = Math.min(22, step * inner * 0.7);
@@ -106,7 +111,7 @@ export function drawRing(picture, cell, chosen, choose) {
     const used = node.vitals ? node.vitals.live_bytes / Math.max(1, node.vitals.arena_bytes) : 0;
     const bar = (from, to) => `M${point(angle, from)}L${point(angle, to)}`;
     const state = node.state === "unreachable" ? " bad" : node.state === "left" ? " left" : "";
-    const half = Math.min(0.09, step / 2); // what answers to the pointer
+    const half = Math.min(0.09, step / 2); // half the angle of the hover area
     const corners = [[-half, inner - 12], [-half, outer + 3], [half, outer + 3], [half, inner - 12]];
     const reach = `M${corners.map(([aside, radius]) => point(angle + aside, radius)).join("L")}Z`;
     const group = svg("g", { class: `node${node.self ? " self" : ""}${state}${node.node === chosen ? " chosen" : ""}` },
@@ -114,14 +119,14 @@ export function drawRing(picture, cell, chosen, choose) {
       svg("path", { class: "track", d: bar(inner, outer), "stroke-width": thick }),
       svg("circle", { class: "dot", cx: at(angle, rim)[0], cy: at(angle, rim)[1], r: dot }));
     if (used > 0) group.append(svg("path", { class: "fill", d: bar(inner, inner + BAR * Math.min(1, used)), "stroke-width": thick }));
-    if (named) group.append(label(angle, outer + 5, node.self ? "here" : short(node.node), size));
+    if (named) group.append(label(angle, outer + 5, elide(nodeLabel(node.node), letters), size));
     else if (node.self) group.append(svg("path", { class: "here", d: `M0 ${-outer - 8}l-7 -14h14z` }));
     group.addEventListener("pointerenter", () => choose(node.node));
     group.addEventListener("click", () => choose(node.node));
     return group;
   });
-  picture.setAttribute("viewBox", `${-HALF} ${-HALF} ${2 * HALF} ${2 * HALF}`);
-  if (nodes.length === 1) drawn.push(label(0, 0, "This node has not met any other.", size));
-  picture.replaceChildren(...lines, ...(named ? [] : rackArcs(nodes, where, outer + 6, size)), ...drawn);
+  chart.setAttribute("viewBox", `${-HALF} ${-HALF} ${2 * HALF} ${2 * HALF}`);
+  if (nodes.length === 1) drawn.push(label(0, 0, "No peers yet.", size));
+  chart.replaceChildren(...lines, ...(named ? [] : rackArcs(nodes, where, outer + 6, size)), ...drawn);
   return named;
 }

@@ -1,4 +1,4 @@
-"""Events are read in every encoding that engines have had, and whatever else comes is refused."""
+"""Tests of encoding KV events, and of decoding every format that engines have used."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def read(events: list[Any]) -> list[Event]:
     return decode(msgspec.msgpack.encode([1.5, events, 0]))[1]
 
 
-def test_what_is_written_is_read() -> None:
+def test_events_round_trip() -> None:
     events = [
         stored(lora_name="a", extra_keys=[["a"], None], group_idx=1),
         BlockRemoved(block_hashes=[BIG], medium="CPU"),
@@ -40,13 +40,13 @@ def test_what_is_written_is_read() -> None:
 
 
 @pytest.mark.parametrize("block", [BIG, BIG - (1 << 64), DIGEST], ids=["unsigned", "signed", "digest"])
-def test_hashes_come_in_three_forms(block: int | bytes) -> None:
+def test_signed_unsigned_and_digest_hashes_are_decoded(block: int | bytes) -> None:
     [event, gone] = read([["BlockStored", [block], block, [1], 1, None], ["BlockRemoved", [block]]])
     assert event == stored(block_hashes=[BIG], parent_block_hash=BIG, token_ids=[1], block_size=1, medium=None)
     assert gone == BlockRemoved(block_hashes=[BIG], medium=None)
 
 
-def test_later_fields_and_kinds_are_left_out() -> None:
+def test_unknown_fields_and_event_types_are_ignored() -> None:
     later = {
         "type": "BlockStored",
         "block_hashes": [1],
@@ -70,12 +70,12 @@ def test_later_fields_and_kinds_are_left_out() -> None:
 @example(msgspec.msgpack.encode([1.0, [[]]]))
 @example(msgspec.msgpack.encode([1.0, [5]]))
 @example(b"\x92\xcb" + bytes(8) + b"\x91" * 100_000)
-def test_anything_else_is_refused(payload: bytes) -> None:
+def test_malformed_payload_raises_only_protocol_error(payload: bytes) -> None:
     with contextlib.suppress(RemoteProtocolError):
         decode(payload)
 
 
-def test_messages_are_cut_between_events() -> None:
+def test_messages_are_split_between_events() -> None:
     events = [stored(token_ids=[1] * 5_000) for _ in range(7)]
     parts = list(messages(events))
     assert [len(part) for part in parts] == [3, 3, 1] and [event for part in parts for event in part] == events

@@ -1,4 +1,4 @@
-"""Changes of ownership that wait for the ownership log: in order, and bounded. Pure."""
+"""The reference model of the ordered, bounded queue of ownership events."""
 
 from __future__ import annotations
 
@@ -7,15 +7,14 @@ from typing import Final
 from p2pkv.types import Tier
 
 COMPACT_AT: Final = 65_536
-"""Events that may wait before those that cancel out are dropped; at 2,500 changes/s that is 26 s of a stuck reader."""
+"""The queue length that triggers compaction. At 2,500 changes/s, the consumer must stall for 26 s to reach it."""
 
 
 class OwnershipEvents:
     """A queue of (index key, tier the block is in now), oldest first.
 
-    Bounded without losing what matters: when it is long, only the last event of each key is kept, and none of a key
-    that came and went, or went and came. What remains is at most one event per block in the store and per block that
-    the reader knows of.
+    A long queue is compacted without losing state: only each key's last event is kept, and none for a key that is back
+    in its original state. That leaves at most one event per stored block and per block known to the consumer.
     """
 
     __slots__ = ("_compact_at", "_events")
@@ -28,13 +27,13 @@ class OwnershipEvents:
         return len(self._events)
 
     def add(self, key: int, tier: Tier) -> None:
-        """The block with this index key is in this tier from now on, or GONE."""
+        """Queue an event: the block with this index key is now in ``tier``, or GONE."""
         self._events.append((key, tier))
         if len(self._events) > self._compact_at:
             self._compact()
 
     def take(self) -> list[tuple[int, Tier]]:
-        """All waiting events, which no longer wait."""
+        """Drain the queue and return its events."""
         events = self._events
         self._events = []
         self._compact_at = COMPACT_AT
@@ -47,6 +46,6 @@ class OwnershipEvents:
             first.setdefault(key, tier)
             last.pop(key, None)  # so that the order is that of the last events
             last[key] = tier
-        # One tier, so a key's events alternate: if first and last differ, the reader already believes the last.
+        # A key's events alternate. If the first and last differ, the consumer's state is already current.
         self._events = [(key, tier) for key, tier in last.items() if tier is first[key]]
         self._compact_at = max(COMPACT_AT, 2 * len(self._events))

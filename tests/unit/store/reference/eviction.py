@@ -1,4 +1,4 @@
-"""Eviction policies of the reference store: least recently used, and none. Pure; never looks into a block."""
+"""Eviction policies of the reference store: least recently used, and none."""
 
 from __future__ import annotations
 
@@ -11,33 +11,32 @@ T = TypeVar("T")
 
 
 class EvictionPolicy(ABC, Generic[T]):
-    """Which block should go first.
+    """Orders the LIVE blocks of one slot size for eviction. The store, not the policy, removes victims.
 
-    A policy orders the LIVE blocks of one slot size. It decides, it never frees: the store removes a victim by itself.
-    One thread; no method may block; all but ``check_integrity`` are O(1), the search for victims amortised.
+    Not thread-safe, and no method may block. All methods but ``check_integrity`` are amortized O(1).
     """
 
     @abstractmethod
     def insert(self, block: T) -> None:
-        """A block was committed. It is not in the policy yet."""
+        """Add a newly committed block."""
 
     @abstractmethod
     def access(self, block: T) -> None:
-        """A block that is in the policy was used."""
+        """Record a use of a block."""
 
     @abstractmethod
     def remove(self, block: T) -> None:
-        """A block that is in the policy is going away, as a victim or otherwise."""
+        """Remove a block that is being evicted or deleted."""
 
     @abstractmethod
     def victims(self, held: Callable[[T], bool]) -> Iterator[T]:
-        """Blocks in the order in which they should go, without those that are held.
+        """Yield the blocks that are not held, in eviction order.
 
         Any other call on the policy ends the iteration: take what is needed, drop the iterator, then evict.
         """
 
     def victim(self, held: Callable[[T], bool]) -> T | None:
-        """The first of ``victims``, or None: what every eviction asks, so policies may answer it faster."""
+        """Return the first of ``victims``, or None. Every eviction calls this, so policies may optimize it."""
         return next(self.victims(held), None)
 
     @abstractmethod
@@ -46,10 +45,10 @@ class EvictionPolicy(ABC, Generic[T]):
 
 
 class Lru(EvictionPolicy[T]):
-    """Least recently used goes first.
+    """Evicts the least recently used block first.
 
-    A held block that the search meets at the cold end is being read right now, which is a use: it moves to the hot
-    end. So a long lease on many cold blocks is walked over once per round, not once per eviction.
+    A leased block found at the cold end is being read, so it moves to the hot end. A long lease on many cold blocks is
+    therefore scanned once per pass through the list, not once per eviction.
     """
 
     __slots__ = ("_order",)
@@ -94,7 +93,7 @@ class Lru(EvictionPolicy[T]):
 
 
 class NoEviction(Lru[T]):
-    """Nothing has to go: a full store answers NO_SPACE. Knows what was used last all the same."""
+    """Tracks the LRU order but offers no victims, so a full store returns NO_SPACE."""
 
     __slots__ = ()
 

@@ -1,6 +1,6 @@
-"""Whether the books of a reference store agree with each other: what tests ask after every sequence of operations.
+"""Consistency checks of the reference store, which tests run after each sequence of operations.
 
-Looks into the private state of a reference store, and only looks. O(everything).
+They scan the store's private state without modifying it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def check_reference(store: ReferenceStore) -> None:
 
 
 def _check_blocks(store: ReferenceStore) -> None:
-    """Every taken slot has one block, in a state that its surroundings confirm, with the pins of its leases."""
+    """Check that each allocated slot's block has a consistent state, and a pin count that matches its leases."""
     pins: dict[Block, int] = {}
     for block in store._leases.pins():
         pins[block] = pins.get(block, 0) + 1
@@ -60,7 +60,7 @@ def _check_blocks(store: ReferenceStore) -> None:
 
 
 def _check_sums(store: ReferenceStore) -> None:
-    """Nothing is listed that has no slot, and the running sums are the sums."""
+    """Check that every listed block has a slot, and that the running totals match a recount."""
     blocks = list(store._slots.occupants())
     listed = [block for space in store._spaces.values() for block in space.blocks.values()]
     writing = [block for space in store._spaces.values() for block in space.writing.values()]

@@ -1,15 +1,14 @@
-"""Leases: "these blocks stay where they are until released or T seconds pass". Pure bookkeeping.
+"""The reference model of the lease table. A lease keeps blocks in their slots until it is released or expires.
 
-Rules:
+Invariants:
 
-1. A lease is in force while ``now < expires_at``; the owner counts from when it answers (the reader, on its own
-   clock, from before it asked, so the reader never believes in a lease that the owner has ended).
-2. Every lease ends exactly once, by ``release`` or ``expire``; ``on_end`` is called then. It is
-   the only place from which pins are taken off blocks.
-3. ``release`` says True only if the lease was in force all along. Unknown, ended and expired leases say False.
-4. Leases, leases per holder and bytes per holder are bounded: ``room`` says what a holder may still pin.
+1. A lease is valid while ``now < expires_at``. The owner counts from its reply, and the reader from before its
+   request, so the reader never relies on a lease that the owner has ended.
+2. Every lease ends exactly once, by ``release`` or ``expire``. That calls ``on_end``, the only place that unpins.
+3. ``release`` returns True only for a lease that is still valid, not for an unknown, ended or expired one.
+4. Total leases, leases per holder and bytes per holder are bounded; ``room`` returns what a holder may still pin.
 
-The table never looks into a block.
+The table never accesses a block.
 """
 
 from __future__ import annotations
@@ -27,12 +26,13 @@ from p2pkv.types import mix64
 T = TypeVar("T")
 
 COMPACT_SLACK: Final = 64
-"""Released leases leave their entry in the expiry heap until it is due or more than half of the heap is such entries;
-the slack keeps small tables from rebuilding theirs all the time."""
+"""Slack that keeps small tables from constantly rebuilding the expiry heap.
+
+A released lease's entry stays in the heap until it is due, or until more than half of the entries are stale."""
 
 
 class RandomBits(Protocol):
-    """Where lease ids come from: ``random.SystemRandom()`` in an agent, ``random.Random(seed)`` in a simulation."""
+    """A source of lease ids, such as ``random.SystemRandom()`` or a seeded ``random.Random``."""
 
     def getrandbits(self, k: int, /) -> int:
         """A random integer of ``k`` bits."""
@@ -40,7 +40,7 @@ class RandomBits(Protocol):
 
 
 class CountedBits:
-    """No randomness: distinct 64-bit numbers that anybody can compute. For tests, and where nobody is malicious."""
+    """A source of distinct but predictable 64-bit numbers, for tests."""
 
     __slots__ = ("_count",)
 
@@ -63,7 +63,7 @@ class Lease(msgspec.Struct, Generic[T], frozen=True):
 
 
 class _Holder:
-    """What one holder has: its leases and their bytes. Exists only while it has any."""
+    """One holder's leases and their total bytes. It exists only while the holder has a lease."""
 
     __slots__ = ("lease_ids", "length")
 
@@ -73,12 +73,12 @@ class _Holder:
 
 
 class LeaseTable(Generic[T]):
-    """All leases in force, by id, by holder and by expiry. One thread.
+    """The active leases, indexed by id, holder and expiry. Not thread-safe.
 
     Args:
         limits: see :class:`LeaseLimits`.
-        rng: where ids come from, 64 bits each, never 0. What keeps a reader from ending another's lease is the
-            ``holder`` of ``release``; where callers do not name it, ids must be impossible to guess.
+        rng: the source of 64-bit lease ids, which are never 0. The ``holder`` argument of ``release`` keeps a reader
+            from ending another's lease; if callers omit it, ids must be unguessable.
         on_end: called once with every lease that ends, after it has left the table. Must not call the table.
     """
 
@@ -99,11 +99,11 @@ class LeaseTable(Generic[T]):
 
     @property
     def limits(self) -> LeaseLimits:
-        """The bounds this table keeps."""
+        """The table's lease limits."""
         return self._limits
 
     def room(self, holder: Hashable) -> int:
-        """How many bytes this holder may pin with one more lease; 0 when it may have no further lease."""
+        """Return how many bytes this holder may pin with one more lease, or 0 if it may not have another lease."""
         limits = self._limits
         if len(self._leases) >= limits.leases_max:
             return 0
@@ -115,10 +115,10 @@ class LeaseTable(Generic[T]):
         return max(0, limits.bytes_per_holder_max - of.length)
 
     def grant(self, holder: Hashable, blocks: list[T], length: int, ttl_s: float, now: float) -> Lease[T]:
-        """Enter a lease of ``length`` bytes on blocks that the caller has pinned (the list is kept, not copied).
+        """Add a lease of ``length`` bytes on blocks that the caller has pinned. The list is kept, not copied.
 
         Raises:
-            Busy: the lease is over a limit; ask ``room`` first. Nothing was entered.
+            Busy: the lease would exceed a limit, and was not added. Check ``room`` first.
         """
         limits = self._limits
         of = self._holders.get(holder)
@@ -147,9 +147,9 @@ class LeaseTable(Generic[T]):
         return lease
 
     def release(self, lease_id: int, now: float, holder: Hashable | None = None) -> bool:
-        """End a lease; True if it was in force all along, so that what was read under it was the pinned blocks.
+        """End a lease. Return True if it was still valid, which means that the bytes read under it are correct.
 
-        With ``holder`` given, a lease of somebody else is left alone and the answer is False.
+        If ``holder`` is given, another holder's lease is not released and the result is False.
         """
         lease = self._leases.get(lease_id)
         if lease is None or (holder is not None and lease.holder != holder):
@@ -161,7 +161,7 @@ class LeaseTable(Generic[T]):
         return now < lease.expires_at
 
     def expire(self, now: float) -> list[Lease[T]]:
-        """End the leases that are over at ``now``; returns them, the longest overdue first. O(1) when there is none."""
+        """End and return the leases that have expired by ``now``, earliest first. O(1) if there are none."""
         due = self._due
         ended: list[Lease[T]] = []
         if not due or due[0][0] > now:
@@ -175,11 +175,11 @@ class LeaseTable(Generic[T]):
         return ended
 
     def next_expiry(self) -> float | None:
-        """No lease ends by itself before this time; None while there is nothing to wait for."""
+        """Return a lower bound on the next expiry time, or None if there is none."""
         return self._due[0][0] if self._due else None
 
     def pins(self) -> list[T]:
-        """Every pin in force, one entry each. For tests."""
+        """Return the pinned blocks, one entry per pin. For tests."""
         return [block for lease in self._leases.values() for block in lease.blocks]
 
     def _end(self, lease: Lease[T]) -> None:

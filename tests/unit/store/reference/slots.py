@@ -1,14 +1,14 @@
-"""Which bytes of the arena are whose: extents, slots, generations. Pure arithmetic on offsets; touches no memory.
+"""The reference model of the slot allocator. It only computes offsets and never accesses memory.
 
-The arena is cut into *units* of ``extent_bytes``. An *extent* is a run of adjacent units that serves slots of one
-size; all layouts with that slot size share it. An extent whose last slot is freed goes back to the pool at once, from
-where any other size may take it. (The slab allocator of Bonwick 1994; pages that move between classes as in memcached.)
+The arena is divided into *units* of ``extent_bytes``. An *extent* is a run of adjacent units that holds slots of one
+size, shared by all layouts with that slot size. When its last slot is freed, an extent returns to the pool, where any
+size may take it. (This is the slab allocator of Bonwick 1994, with pages that move between classes as in memcached.)
 
-Rules:
+Invariants:
 
-1. Two taken slots never overlap; a slot lies within one extent, an extent within the arena.
-2. Slots come back warm: within an extent the slot freed last is taken first, and slots never used come last.
-3. One counter numbers every ``take``, so a slot's generation grows at each reuse, whatever its extent served between.
+1. Allocated slots never overlap. A slot lies within one extent, and an extent within the arena.
+2. Slots are reused while cache-warm: within an extent, the most recently freed first and never-used ones last.
+3. A single counter numbers every ``take``, so a slot's generation increases at each reuse, across size changes too.
 
 Memory: 8 bytes per slot that was ever used since its extent was assigned, 40 more while it is free.
 """
@@ -28,7 +28,7 @@ UNITS_TRIED: Final = 16
 
 
 class _Extent(Generic[T]):
-    """Slots of one size in a run of units. ``occupants[i]`` is None: slot i is free; beyond its end: never used yet."""
+    """A run of units holding slots of one size. A None occupant is a free slot; later slots were never used."""
 
     __slots__ = ("base", "free", "occupants", "slot_bytes", "slots", "unit", "units")
 
@@ -43,7 +43,7 @@ class _Extent(Generic[T]):
 
 
 class _SlotSize(Generic[T]):
-    """One slot size: how long its extents should be, and those that have a free slot (the one to take from is last)."""
+    """A slot size, with its preferred extent length and its extents that have a free slot (the last is used first)."""
 
     __slots__ = ("partial", "units", "units_min")
 
@@ -54,7 +54,7 @@ class _SlotSize(Generic[T]):
 
 
 class SlotAllocator(Generic[T]):
-    """Hands out slots of an arena. A slot is named by its offset in bytes. One thread; nothing blocks.
+    """Allocates an arena's slots, which are identified by byte offset. Not thread-safe.
 
     Args:
         capacity_bytes: size of the arena; what remains beyond whole units is never used.
@@ -122,7 +122,7 @@ class SlotAllocator(Generic[T]):
         self._sizes[slot_bytes] = _SlotSize(units, units_min)
 
     def take(self, slot_bytes: int, occupant: T) -> int | None:
-        """Offset of a slot that was free and is now ``occupant``'s, or None if there is none.
+        """Allocate a slot for ``occupant``. Return its offset, or None if no slot is free.
 
         Its generation is in :attr:`generation`. The size must have been opened.
         """
@@ -148,7 +148,7 @@ class SlotAllocator(Generic[T]):
         return extent.base + index * slot_bytes
 
     def free(self, offset: int) -> None:
-        """Give a taken slot back. Its bytes must not change any more.
+        """Free an allocated slot. Nothing may write to it afterwards.
 
         Raises:
             LocalProtocolError: no taken slot begins there (a double free).
@@ -172,7 +172,7 @@ class SlotAllocator(Generic[T]):
             partial[extent] = None  # an extent that was full goes last, so that this warm slot is the next to be taken
 
     def windows(self, offset: int, slot_bytes: int) -> Iterator[Iterator[T]]:
-        """Ways to make room for a slot of ``slot_bytes`` around ``offset``: each yields the occupants that must go.
+        """Yield the options for freeing a slot of ``slot_bytes`` around ``offset``, each as the occupants to evict.
 
         Each window is the shortest run of units that such a slot needs and contains the unit of ``offset``. Once
         all its occupants are freed, ``take`` succeeds. Free nothing before the iteration is over.
@@ -183,7 +183,7 @@ class SlotAllocator(Generic[T]):
             yield self._occupants(first, first + units)
 
     def occupants(self) -> Iterator[T]:
-        """Everything that has a slot, in order of offset."""
+        """Yield all occupants in offset order."""
         return self._occupants(0, self.units)
 
     def _occupants(self, first: int, end: int) -> Iterator[T]:
@@ -197,11 +197,11 @@ class SlotAllocator(Generic[T]):
             unit = extent.unit + extent.units
 
     def _assign(self, slot_bytes: int, size: _SlotSize[T]) -> _Extent[T] | None:
-        """Move a run of units from the pool to this size; a shorter one than it wants if the pool is in pieces."""
+        """Assign a run of free units to this size. If the pool is fragmented, it may be shorter than preferred."""
         if self._pool_units < size.units_min:
-            return None  # what a full arena answers to every first try
+            return None  # the common case in a full arena
         for units in range(size.units, size.units_min - 1, -1):
-            # Single units from the low end, runs from the high end: small sizes leave the place of large ones whole.
+            # Single units come from the low end and runs from the high end, so small sizes do not fragment large ones.
             at = self._pool.find(1) if units == 1 else self._pool.rfind(b"\x01" * units)
             if at >= 0:
                 break

@@ -1,20 +1,9 @@
-"""The DRAM tier in plain Python: the oracle that the C++ core (``p2pkv/store/core``) is held against.
+"""A plain Python model of the DRAM tier, against which the C++ core (``p2pkv/store/core``) is tested.
 
-:class:`ReferenceStore` does what :class:`p2pkv.store.dram.DramStore` does, answer by answer: the same slots,
-generations, leases and events in the same order. It is there to be read and to be compared with; no agent runs it. One
-thread.
+:class:`ReferenceStore` returns exactly what :class:`p2pkv.store.dram.DramStore` does: the same slots, generations,
+leases and events, in the same order. It serves as a readable specification, and no agent runs it. Not thread-safe.
 
-Sans-IO: decides about offsets and never touches the bytes. ``now`` is the caller's monotonic clock in seconds.
-
-Rules of both, each with a test that fails without its guard:
-
-1. A slot that is being written, leased or quarantined is never handed out.
-2. Every reuse of a slot has a new generation.
-3. A block is written once: no second writer beside the first, no overwriting of a committed block.
-4. Evicted is the least recently used block that no lease holds.
-5. A lease that expired says so when released, whether or not its blocks are still there.
-6. What was not committed was never visible, and an aborted reservation's slot is free.
-7. GONE is queued for the ownership log before the slot can be handed out again, DRAM only at commit.
+:mod:`p2pkv.store.dram` lists the invariants and documents the methods in full.
 """
 
 from __future__ import annotations
@@ -43,14 +32,14 @@ from tests.unit.store.reference.lease import CountedBits, Lease, LeaseTable
 from tests.unit.store.reference.slots import SlotAllocator
 
 NAMESPACES_MAX: Final = 1024
-"""As many as one agent may advertise (wire.peer.LAYOUTS_MAX)."""
+"""The maximum number of namespaces. It equals what one agent may advertise (wire.peer.LAYOUTS_MAX)."""
 
 RECLAIM_AGE_RATIO: Final = 2.0
-"""A layout gives an extent up only if its coldest block has been idle this many times as long as the taker's.
-1 would make two equally busy layouts trade extents for ever, each trade evicting hot blocks beside the cold one."""
+"""A slot size loses an extent only if its coldest block has been idle this many times as long as the requester's.
+With 1, two equally busy sizes would trade extents forever, each time evicting the hot blocks next to the cold one."""
 
 RECLAIM_VICTIMS_TRIED: Final = 32
-"""Coldest blocks of a layout whose extents are looked at for one without held slots; bounds the time of one reserve."""
+"""How many of a slot size's coldest blocks are tried in the search for an extent without leases."""
 
 FREE: Final = BlockState.FREE
 WRITING: Final = BlockState.WRITING
@@ -60,11 +49,10 @@ PARKED: Final = BlockState.PARKED
 
 
 class Block(msgspec.Struct, gc=False, eq=False):
-    """One occupancy of one slot, from reservation to reuse. Owned by the store: read it, never write it.
+    """A block's occupancy of one slot, from reservation to reuse. Owned by the store; treat it as read-only.
 
-    What is read through ``offset`` counts only under a lease (or within the same turn of the event loop that looked
-    it up). Compared and hashed by identity. Not tracked by the garbage collector, because a million of these would
-    make its full collections stop the agent for tenths of a second; hence it must never refer to a container.
+    The bytes at ``offset`` are valid only under a lease. Compared and hashed by identity. The garbage collector does
+    not track it, because a million blocks would slow down full collections; it must never refer to a container.
 
     Attributes:
         offset, length: where the block's bytes lie in the arena, in bytes.
@@ -86,15 +74,15 @@ class Block(msgspec.Struct, gc=False, eq=False):
 
 
 class Reservation(Block, gc=False, eq=False):
-    """A block in state WRITING, in the hands of the one caller that may write its bytes.
+    """A block in state WRITING. Only the caller that reserved it may write its bytes.
 
-    That caller must commit, abort or quarantine it, once. ``commit`` returns the same object as a :class:`Block`: one
-    allocation per occupancy, and a reader's block still cannot be passed for a reservation.
+    That caller must commit, abort or quarantine it exactly once. ``commit`` returns the same object, typed as a
+    :class:`Block`, so that a reader's block cannot be passed as a reservation.
     """
 
 
 class _SizeClass:
-    """What the namespaces with one slot size share: slots, and the order of eviction among them."""
+    """The slots and the eviction order shared by all namespaces with the same slot size."""
 
     __slots__ = ("namespaces", "policy", "slot_bytes")
 
@@ -133,11 +121,10 @@ class ReferenceStore:
     Args:
         capacity_bytes: size of the arena.
         extent_bytes: unit in which memory moves between layouts; by default chosen for the capacity.
-        evict: False: a full store answers NO_SPACE.
+        evict: if False, a full store returns NO_SPACE.
         leases: limits on leases. The default lets one holder pin half of the arena.
-        pinned_bytes_max: what all leases together may hold, each block once; by default 3/4 of the arena, so that
-            readers cannot stop all writing.
-        lease_seed: lease ids are predictable here, whatever it is; two stores with one seed give out the same.
+        pinned_bytes_max: limit on all pinned bytes, counting each block once; by default 3/4 of the arena.
+        lease_seed: the seed of the lease ids, which are always predictable in this model.
     """
 
     def __init__(
@@ -172,7 +159,7 @@ class ReferenceStore:
     # ---- layouts
 
     def register(self, layout: Layout) -> int:
-        """Make room in the books for a layout's blocks and return its namespace. Registering it again changes nothing.
+        """Prepare to store blocks of a layout, and return its namespace. Idempotent.
 
         Raises:
             InvalidArgument: the layout is malformed.
@@ -190,7 +177,7 @@ class ReferenceStore:
             fields = layout.conflicts(space.layout)
             if fields or space is known:
                 raise LayoutMismatch(
-                    "a layout that describes the same cache differently is open",
+                    "the layout conflicts with an open layout of the same cache",
                     fields=fields,
                     hint=f"Make all engines of this model agree on {', '.join(fields)}" if fields else "",
                 )
@@ -210,7 +197,7 @@ class ReferenceStore:
         return [space.layout for space in self._spaces.values()]
 
     def drop_namespace(self, namespace: int) -> int:
-        """Forget a layout and its blocks; how many were dropped. Leases and writers keep their slots until they end."""
+        """Remove a layout and return its number of blocks. Leased and reserved slots stay allocated until released."""
         space = self._spaces.pop(namespace, None)
         if space is None:
             return 0
@@ -225,12 +212,7 @@ class ReferenceStore:
     # ---- writing
 
     def reserve(self, namespace: int, key: bytes, now: float) -> Reservation | Status:
-        """Take a slot for a block that is not there yet, evicting others if need be.
-
-        Returns a reservation, which the caller must commit, abort or quarantine; it does not expire, since bytes may
-        be landing in it. Or: EXISTS (counts as a use), BUSY (somebody is writing this very block), NO_SPACE (all
-        that could go is held), INVALID (no such namespace, or a key that is not 8 to 64 bytes long).
-        """
+        """Reserve a slot for a new block, evicting if necessary, or return EXISTS, BUSY, NO_SPACE or INVALID."""
         space = self._spaces.get(namespace)
         if space is None or not BLOCK_HASH_BYTES_MIN <= len(key) <= BLOCK_HASH_BYTES_MAX:
             return Status.INVALID
@@ -255,16 +237,9 @@ class ReferenceStore:
         return block
 
     def commit(self, reservation: Reservation, checksum: bytes, now: float) -> Block | None:
-        """List a block whose bytes are all there, with the xxh3_128 of those bytes. From here on they never change.
-
-        Returns the block, or None if its namespace was dropped meanwhile: then its slot is free and nothing was listed.
-
-        Raises:
-            InvalidArgument: the checksum is not 16 bytes long; the reservation stands.
-            LocalProtocolError: the reservation is over already.
-        """
+        """Make a fully written block visible. Return it, or None if its namespace has been dropped."""
         if len(checksum) != CHECKSUM_BYTES:
-            raise InvalidArgument("a checksum has 16 bytes", length=len(checksum))
+            raise InvalidArgument("a block checksum must be 16 bytes long", length=len(checksum))
         space = self._end_writing(reservation)
         block: Block = reservation
         if space is None:
@@ -281,24 +256,13 @@ class ReferenceStore:
         return block
 
     def abort(self, reservation: Reservation) -> None:
-        """Give a slot back whose bytes will not come, and into which nothing can land any more.
-
-        Raises:
-            LocalProtocolError: the reservation is over already.
-        """
+        """Cancel a reservation and free its slot."""
         self._end_writing(reservation)
         self._counters.aborts += 1
         self._free(reservation)
 
     def quarantine(self, reservation: Reservation, token: Hashable) -> None:
-        """Give a reservation up although bytes may still land in its slot; parked until ``clear_quarantine(token)``.
-
-        The token names what must be over first: a transfer's handle, a connection, an incarnation of the NIXL
-        process. The key can be reserved again at once, in another slot.
-
-        Raises:
-            LocalProtocolError: the reservation is over already.
-        """
+        """Cancel a reservation, but keep its slot unavailable until ``clear_quarantine(token)``."""
         self._end_writing(reservation)
         reservation.state = PARKED
         self._parked.setdefault(token, []).append(reservation)
@@ -306,7 +270,7 @@ class ReferenceStore:
         self._counters.quarantines += 1
 
     def clear_quarantine(self, token: Hashable) -> int:
-        """Nothing can land any more in the slots parked under this token: free them; how many there were."""
+        """Free the slots quarantined under ``token``, and return their number."""
         parked = self._parked.pop(token, [])
         for block in parked:
             self._quarantine_bytes -= block.length
@@ -316,11 +280,7 @@ class ReferenceStore:
     # ---- reading
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: Hashable) -> Pinned[Block]:
-        """Hold those of these blocks that are here, in one lease, until ``release`` or for ``ttl_s`` (clamped) seconds.
-
-        Counts as a use; the last key as the earliest, so that of a chain of blocks the tail goes first and what is
-        left is still a prefix. ``holder`` names whom the lease belongs to: limits apply per holder.
-        """
+        """Lease the requested blocks that are stored. This counts as a use, in reverse key order."""
         space = self._spaces.get(namespace)
         if space is None:
             return Pinned(0, 0.0, now, [None] * len(keys), len(keys))
@@ -346,21 +306,15 @@ class ReferenceStore:
         return Pinned(lease.lease_id, lease.expires_at - now, lease.expires_at, blocks, considered)
 
     def release(self, lease_id: int, now: float, holder: Hashable | None = None) -> bool:
-        """End a lease. True: the blocks were held from ``pin`` until now, so what was read between was theirs.
-
-        False for a lease that expired, is unknown, or (with ``holder`` given) belongs to somebody else.
-        """
+        """End a lease. Return False if it has expired, is unknown, or does not belong to ``holder`` (if given)."""
         return self._leases.release(lease_id, now, holder)
 
     def expire(self, now: float) -> int:
-        """End the leases that are over; how many. Cheap when there is none: call it every second or so.
-
-        Otherwise they end when their room is needed, by a pin or a reserve.
-        """
+        """End all expired leases and return their number."""
         return len(self._leases.expire(now))
 
     def lookup(self, namespace: int, key: bytes) -> Block | None:
-        """The block if it is here. No use is counted and nothing is held: an answer for this turn of the loop only."""
+        """Return a stored block, or None, without counting a use or pinning it."""
         space = self._spaces.get(namespace)
         return None if space is None else space.blocks.get(key)
 
@@ -370,7 +324,7 @@ class ReferenceStore:
         return [None] * len(keys) if space is None else list(map(space.blocks.get, keys))
 
     def touch(self, namespace: int, keys: Sequence[bytes], now: float) -> int:
-        """Count a use of these blocks, the last key as the earliest (see ``pin``); how many are here."""
+        """Mark blocks as recently used, in reverse key order. Return how many of them are stored."""
         blocks = [block for block in self._lookup_many(namespace, keys) if block is not None]
         for block in reversed(blocks):
             block.used_at = now
@@ -378,7 +332,7 @@ class ReferenceStore:
         return len(blocks)
 
     def delete(self, namespace: int, key: bytes) -> bool:
-        """Unlist a block; leases on it stay in force, and its slot is free once they end. False if it is not here."""
+        """Delete a block, and return whether it existed. Its slot is freed only when its leases have ended."""
         space = self._spaces.get(namespace)
         block = None if space is None else space.blocks.get(key)
         if space is None or block is None:
@@ -389,24 +343,21 @@ class ReferenceStore:
     # ---- the ownership log
 
     def take_events(self) -> list[tuple[int, Tier]]:
-        """What changed since the last call, in order: (index key, DRAM) at commit, (index key, GONE) before reuse.
-
-        If nobody takes them for long, blocks that came and went (or went and came) between two calls are left out.
-        """
+        """Return the ownership events since the last call, in order."""
         return self._events.take()
 
     def count(self, namespace: int) -> int:
-        """How many blocks of a namespace are here."""
+        """Return the number of stored blocks of a namespace."""
         space = self._spaces.get(namespace)
         return 0 if space is None else len(space.blocks)
 
     def keys(self, namespace: int, limit: int) -> list[bytes]:
-        """Hashes of at most ``limit`` blocks of a namespace, oldest put first."""
+        """Return the hashes of at most ``limit`` blocks of a namespace, in insertion order."""
         space = self._spaces.get(namespace)
         return [] if space is None else list(islice(space.blocks, limit))
 
     def hot(self, namespace: int, limit: int, after: bytes = b"") -> list[bytes]:
-        """At most ``limit`` of a namespace's hashes, the one used last first; after ``after``, if it is given."""
+        """Return at most ``limit`` hashes of a namespace, most recently used first, starting after ``after``."""
         space = self._spaces.get(namespace)
         if space is None or (after and after not in space.blocks):
             return []
@@ -416,19 +367,19 @@ class ReferenceStore:
         return [block.key for block in order[: 4 * limit] if block.namespace == namespace][:limit]
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """One byte per key: 1 = here."""
+        """Return one byte per key: 1 if the block is stored."""
         return bytes(block is not None for block in self._lookup_many(namespace, keys))
 
     def index_keys(self) -> Iterator[int]:
-        """Index keys of all listed blocks, in no order: what an ownership log that starts now begins with."""
+        """Yield the index keys of all stored blocks, in any order."""
         for space in self._spaces.values():
             for key in space.blocks:
                 yield index_key(space.namespace, key)
 
-    # ---- figures and checks
+    # ---- statistics and checks
 
     def stats(self) -> StoreStats:
-        """The store in figures. O(number of namespaces)."""
+        """Return the store's statistics."""
         counters = self._counters
         return StoreStats(
             capacity_bytes=self._capacity_bytes,
@@ -455,11 +406,11 @@ class ReferenceStore:
         """Raise AssertionError unless slots, blocks, leases and policies agree. O(everything). For tests."""
         check_reference(self)
 
-    # ---- holding and letting go
+    # ---- leases and slot release
 
     @staticmethod
     def _held(block: Block) -> bool:
-        """Whether a lease keeps this block in its slot. The one guard between leases and reuse: all paths ask here."""
+        """Return whether a lease keeps this block in its slot. Every path that reuses a slot checks this."""
         return block.pins > 0
 
     def _unpin(self, lease: Lease[Block]) -> None:
@@ -472,7 +423,7 @@ class ReferenceStore:
                     self._free(block)
 
     def _affordable(self, blocks: Sequence[Block | None], block_bytes: int, holder: Hashable) -> int:
-        """How many of these entries, from the first on, can be pinned within the budgets."""
+        """Return how many leading entries can be pinned within the limits."""
         room = self._leases.room(holder)
         unpinned_room = self._pinned_bytes_max - self._pinned_bytes
         fresh: set[Block] = set()
@@ -487,9 +438,9 @@ class ReferenceStore:
         return len(blocks)
 
     def _end_writing(self, reservation: Reservation) -> _Space | None:
-        """Take a reservation off the list of those being written; its namespace, or None if that is gone."""
+        """End a reservation. Return its namespace, or None if that has been dropped."""
         if reservation.state is not WRITING:
-            raise LocalProtocolError("the reservation is over already", state=reservation.state.name)
+            raise LocalProtocolError("the slot reservation has already ended", state=reservation.state.name)
         self._writing -= 1
         space = self._spaces.get(reservation.namespace)
         if space is None or space.writing.get(reservation.key) is not reservation:
@@ -517,10 +468,10 @@ class ReferenceStore:
         self._counters.evictions += 1
         self._drop(self._spaces[block.namespace], block)
 
-    # ---- making room
+    # ---- eviction
 
     def _make_room(self, size: _SizeClass, now: float) -> bool:
-        """Let something go so that a slot of this size may be free; False if nothing can go."""
+        """Try to free a slot of this size by expiring leases or evicting. Return False if nothing can be evicted."""
         if self._leases.expire(now):
             return True  # a deleted block's slot may have come free; otherwise we are called again
         own = size.policy.victim(self._held)
@@ -532,7 +483,7 @@ class ReferenceStore:
         return True
 
     def _reclaim_extent(self, size: _SizeClass, own_idle_s: float | None, now: float) -> bool:
-        """Empty an extent of the slot size whose coldest block is the coldest, if it is cold enough to give one up."""
+        """Evict a whole extent from the other slot size with the coldest block, if that block is cold enough."""
         coldest: tuple[float, _SizeClass] | None = None
         for other in self._sizes.values():
             if other is not size:
@@ -548,7 +499,7 @@ class ReferenceStore:
         return bool(window)
 
     def _empty_window(self, donor: _SizeClass, size: _SizeClass) -> list[Block]:
-        """The blocks to evict so that units around one of the donor's coldest blocks come free; [] = there are none."""
+        """Return the blocks to evict to free adjacent units around one of the donor's coldest blocks, if possible."""
         tried: set[int] = set()
         for victim in islice(donor.policy.victims(self._held), RECLAIM_VICTIMS_TRIED):
             unit = victim.offset // self._slots.extent_bytes

@@ -1,0 +1,87 @@
+"""Deletes KV blocks from all storage tiers of this node and of its peers.
+
+The delete request is sent to every peer, because the block index may not yet list a copy that a peer has just fetched.
+A peer that does not respond keeps its copy. Copies in engines' GPU pages are not deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.tiers.holders import KnownHolders
+from p2pkv.agent.tiers.local_blocks import LocalBlocks
+from p2pkv.agent.tiers.shared import SharedTier
+from p2pkv.errors import P2PKVError
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.hashing import index_keys
+from p2pkv.wire.fields import Delete, Deleted
+
+FEATURE: Final = "delete"
+"""The feature flag that a node advertises if it supports DELETE."""
+REQUEST_TIMEOUT_S: Final = 1.0
+WRITE_WAIT_S: Final = 10.0
+"""Maximum time in seconds that a deletion waits for an in-flight write to disk or shared storage. A write that finishes
+after the deletion would restore the block.
+"""
+POLL_S: Final = 0.01
+
+
+async def delete_local(
+    blocks: LocalBlocks, namespace: int, keys: Sequence[bytes], tiers: Sequence[DiskTier | SharedTier] | None = None
+) -> set[bytes]:
+    """Delete KV blocks from the arena and from the given storage tiers, and return the hashes of the blocks that
+    existed.
+
+    If ``tiers`` is None, the blocks are deleted from both the disk tier and shared storage.
+    """
+    for each in blocks.disk, blocks.shared:
+        if each is not None:
+            each.demotion.cancel(namespace, keys)
+    deleted = {key for key in keys if blocks.store.delete(namespace, key)}
+    for tier in (blocks.disk, blocks.shared) if tiers is None else tiers:
+        if tier is not None and keys:
+            deadline = time.monotonic() + WRITE_WAIT_S
+            while tier.demotion.is_writing(namespace, keys) and time.monotonic() < deadline:
+                await asyncio.sleep(POLL_S)
+            deleted.update(await asyncio.to_thread(tier.store.delete, namespace, keys))
+    deleted.update(key for key in keys if blocks.store.delete(namespace, key))  # read back from a lower tier meanwhile
+    blocks.publish()
+    return deleted
+
+
+class Deletes:
+    """Handles DELETE requests from engines and from peers."""
+
+    def __init__(self, blocks: LocalBlocks, holders: KnownHolders, network: PeerNetwork) -> None:
+        self._blocks = blocks
+        self._holders = holders
+        self._network = network
+        network.on(Delete, self._on_delete)
+
+    async def delete_everywhere(self, message: Delete) -> Deleted:
+        """Delete KV blocks from all nodes of the cell on behalf of an engine.
+
+        The request is not forwarded to peers if no node is known to hold any of the blocks.
+        """
+        known = any(self._holders.index.holders(index_keys(message.namespace, message.keys), limit=1))
+        deleted = await delete_local(self._blocks, message.namespace, message.keys)
+        if known or deleted:
+            nodes = [peer.node for peer in self._network.peers() if peer.alive and FEATURE in peer.card.features]
+            deleted.update(*await asyncio.gather(*(self._delete_at_peer(node, message) for node in nodes)))
+            await delete_local(self._blocks, message.namespace, message.keys)  # they may have been fetched again
+        return Deleted([key for key in message.keys if key in deleted])
+
+    async def _delete_at_peer(self, node: int, message: Delete) -> list[bytes]:
+        with contextlib.suppress(P2PKVError):
+            response = await (await self._network.reach(node, REQUEST_TIMEOUT_S)).request(message, REQUEST_TIMEOUT_S)
+            assert isinstance(response, Deleted)  # the link has checked it
+            return response.keys
+        return []
+
+    async def _on_delete(self, sender: object, message: Delete) -> Deleted:
+        return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))

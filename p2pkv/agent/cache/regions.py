@@ -1,0 +1,136 @@
+"""Maps engines' shared memory regions from file descriptors. A region stays mapped until all LOAD and STORE requests
+that use it have finished.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import logging
+import mmap
+import os
+import stat
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv import _native
+from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.wire.engine import MapRegion
+
+log = logging.getLogger(__name__)
+
+DESCRIPTORS_HINT: Final = "Raise the agent's open file limit: ulimit -n, or LimitNOFILE= for systemd."
+
+
+class MappedRegion:
+    """An engine's shared memory: equal-sized slots in one or more files. No slot spans two files."""
+
+    def __init__(self, fds: Sequence[int], request: MapRegion) -> None:
+        """Map the region from ``fds``, one per file. The caller keeps ownership of the descriptors.
+
+        Raises:
+            InvalidArgument: a file cannot be mapped, or is smaller than the request declares.
+            Busy: the agent is out of file descriptors.
+        """
+        self.slot_bytes = request.slot_bytes
+        counts = (request.slots, *request.more)
+        self.slots = sum(counts)
+        self._maps: list[mmap.mmap] = []
+        try:
+            for fd, slots in zip(fds, counts, strict=True):
+                self._maps.append(_map(fd, request.offset if not self._maps else 0, slots * request.slot_bytes))
+        except BaseException:
+            self._unmap()
+            raise
+        self._firsts = [0, *itertools.accumulate(counts[:-1])]
+        """Index of the first slot in each of the shared memory region's backing files."""
+        # For each file, the address that slot 0 would have if the mapping extended back that far.
+        self._bases = [
+            _native.address_of(mapped) - first * self.slot_bytes
+            for mapped, first in zip(self._maps, self._firsts, strict=True)
+        ]
+        self._users = 0
+        self._idle = asyncio.Event()
+        self._idle.set()
+        self._closing = False
+        self._unmapping: asyncio.Future[None] | None = None
+        self._failed = False
+
+    def addresses(self, slots: Sequence[int]) -> list[int]:
+        """Return the start address of each slot.
+
+        Raises:
+            InvalidArgument: a slot is outside the region, or the region is being unmapped.
+        """
+        if self._closing:
+            raise InvalidArgument("the region is being unmapped")
+        if slots and max(slots) >= self.slots:
+            raise InvalidArgument("a slot is outside its region", slot=max(slots), slots=self.slots)
+        size = self.slot_bytes
+        if len(self._bases) == 1:
+            base = self._bases[0]
+            return [base + slot * size for slot in slots]
+        return [self._bases[bisect_right(self._firsts, slot) - 1] + slot * size for slot in slots]
+
+    def fail(self) -> None:
+        """Log a warning, once per region, that a page of the engine's shared memory is inaccessible.
+
+        The engine itself receives only a failure status for the affected blocks.
+        """
+        if not self._failed:
+            self._failed = True
+            hint = "The file was truncated, or its file system is full: see df -h /dev/shm (docker run --shm-size)."
+            log.warning("cannot access a page of an engine's region, so its loads and stores fail. %s", hint)
+
+    def acquire(self) -> None:
+        """Take a reference that keeps the shared memory region mapped until :meth:`release` is called."""
+        self._users += 1
+        self._idle.clear()
+
+    def release(self) -> None:
+        """Release a reference to the shared memory region. The region can be unmapped once no references remain."""
+        self._users -= 1
+        if not self._users:
+            self._idle.set()
+
+    async def close(self) -> None:
+        """Wait until no LOAD or STORE request uses the shared memory region, then unmap it. The wait is bounded by the
+        deadlines of those requests.
+
+        Unmapping runs in a separate thread because it can be slow. If the engine has exited, unmapping also frees the
+        memory, which takes 0.2 s per GiB.
+        """
+        self._closing = True
+        while self._users:  # another user may have started before this task woke up
+            await self._idle.wait()
+        if self._unmapping is None:
+            self._unmapping = asyncio.get_running_loop().run_in_executor(None, self._unmap)
+        await asyncio.shield(self._unmapping)  # unmapping continues if this caller is cancelled
+
+    def _unmap(self) -> None:
+        while self._maps:
+            self._maps.pop().close()
+
+
+def _map(fd: int, offset: int, length: int) -> mmap.mmap:
+    """Map ``length`` bytes of a file, starting at ``offset``, for reading and writing."""
+    status = os.fstat(fd)
+    if not stat.S_ISREG(status.st_mode):
+        raise InvalidArgument("a region must be a memfd or a file", mode=oct(status.st_mode))
+    if length == 0 or offset + length > status.st_size:
+        raise InvalidArgument(
+            "a region's file is smaller than the declared size",
+            needs=offset + length,
+            has=status.st_size,
+            hint="Give the file its full size (ftruncate) before mapping it.",
+        )
+    if offset % mmap.ALLOCATIONGRANULARITY:
+        raise InvalidArgument("a region's offset is not a multiple of the page size", offset=offset)
+    try:
+        return mmap.mmap(fd, length, offset=offset)
+    except (OSError, ValueError, OverflowError) as error:
+        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):  # mmap duplicates the fd
+            raise Busy("the agent is out of descriptors", hint=DESCRIPTORS_HINT) from error
+        raise InvalidArgument("a region cannot be mapped for reading and writing", reason=error) from error

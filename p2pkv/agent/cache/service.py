@@ -1,0 +1,160 @@
+"""Prefix lookups, fetch planning, and the components shared by the cache's read and write paths.
+
+This code runs on the event loop thread and does no socket I/O. Block data is copied by native threads.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+
+from p2pkv.agent.cache.capacity_wait import CapacityWait
+from p2pkv.agent.cache.stats import CacheStats
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.holders import KnownHolders
+from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
+from p2pkv.fetch.cost_model import CostModel
+from p2pkv.fetch.fetcher import PROBE_DEADLINE_S, Fetcher
+from p2pkv.fetch.plan import Plan, Prefill
+from p2pkv.index.hashing import index_keys
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import NAMESPACES_MAX
+from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.types import Status
+from p2pkv.wire.engine import Matched, NodeMatch
+from p2pkv.wire.engine_types import BlockOrigin
+
+log = logging.getLogger(__name__)
+
+
+OnMatch = Callable[[int, Sequence[bytes], int, Sequence[bytes]], None]
+"""Callback invoked for each prefix lookup by an engine. Its arguments are the namespace, the requested block hashes,
+the index of the first requested block in the prompt, and the hashes of the preceding blocks (empty if the engine did
+not send them).
+"""
+
+
+class CacheService:
+    """This node's KV cache service. It answers prefix lookups, and holds the components that read and store requests
+    use.
+
+    Args:
+        fetcher: the component that fetches KV blocks from peers, disks and shared storage.
+        cost_model: the model that decides how much of a prefix is faster to fetch than to recompute.
+        on_match: callback invoked for each prefix lookup by an engine.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: int,
+        state: NodeState,
+        blocks: LocalBlocks,
+        index: PrefixIndex,
+        holders: KnownHolders,
+        fetcher: Fetcher[Reservation],
+        cost_model: CostModel,
+        io: IoWorkers,
+        lease_ttl_s: float,
+        on_match: OnMatch = lambda namespace, hashes, first, before: None,
+    ) -> None:
+        self.node = node
+        self.state = state
+        self.blocks = blocks
+        self.store = blocks.store
+        self.holders = holders
+        self.fetcher = fetcher
+        self.cost_model = cost_model
+        self.io = io
+        self.lease_ttl_s = lease_ttl_s
+        self.prefill_rates: dict[int, Prefill] = {}  # by namespace, the latest prefill rate that an engine reported
+        self.stats = CacheStats(self.store, self.prefill_rates)
+        self.capacity_wait = CapacityWait()
+        self._on_match = on_match
+        self._index = index
+
+    def plan(
+        self, namespace: int, hashes: Sequence[bytes], prefill: Prefill | None, deadline_s: float = math.inf
+    ) -> Plan:
+        """Choose a source for each of a prompt's KV blocks, and return the resulting fetch plan.
+
+        If a prefill rate is given, the fetch plan omits the trailing blocks that are faster to recompute than to fetch.
+        """
+        return self.cost_model.plan(
+            self.holders.anywhere(namespace, hashes),
+            block_bytes=self.store.block_bytes(namespace),
+            prefill=prefill,
+            deadline_s=deadline_s,
+        )
+
+    def match(
+        self,
+        namespace: int,
+        hashes: Sequence[bytes],
+        *,
+        detail: bool,
+        prefill: Prefill | None = None,
+        first: int = 0,
+        before: Sequence[bytes] = (),
+        counted: bool = True,
+    ) -> Matched:
+        """Look up which of a prompt's KV blocks are cached locally or on peers, using only this node's copy of the
+        block index.
+
+        If the engine's prefill rate is given, remote blocks that are faster to recompute than to fetch are reported as
+        absent. If ``counted`` is false, the statistics and the eviction policy do not see the lookup.
+        """
+        if counted:
+            self._on_match(namespace, hashes, first, before)
+        keys = index_keys(namespace, hashes)
+        local = self.store.present(namespace, hashes)
+        anywhere = self._index.contains_any(keys)
+        present = bytes(
+            BlockOrigin.LOCAL if is_local else (BlockOrigin.PEER if is_known else BlockOrigin.NONE)
+            for is_local, is_known in zip(local, anywhere, strict=True)
+        )
+        missing = present.count(BlockOrigin.NONE)
+        if counted:
+            self.stats.record_lookup(namespace, found=len(present) - missing, missing=missing)
+        if prefill is not None:
+            self.prefill_rates[namespace] = prefill
+            if len(self.prefill_rates) > NAMESPACES_MAX:
+                del self.prefill_rates[next(iter(self.prefill_rates))]
+        statuses = b""
+        if prefill is not None and BlockOrigin.PEER in present:
+            offered = self._drop_recomputed(namespace, hashes, present, prefill)
+            if offered != present:
+                statuses = bytes(
+                    Status.OK if now else Status.RECOMPUTE if before else Status.MISS
+                    for before, now in zip(present, offered, strict=True)
+                )
+                present = offered
+        nodes: list[NodeMatch] = []
+        if detail:
+            for row in self._index.match(keys):
+                node = self.node if row.node == SELF_SLOT else self.holders.slot_node(row.node)
+                if node is not None:
+                    nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
+        return Matched(present, _prefix_length(local), _prefix_length(present), nodes, statuses)
+
+    def _drop_recomputed(self, namespace: int, hashes: Sequence[bytes], present: bytes, prefill: Prefill) -> bytes:
+        """Return a copy of the per-block lookup results in which remote KV blocks are marked as absent if recomputing
+        them is faster than fetching them.
+        """
+        sources, block_bytes = self.holders.anywhere(namespace, hashes), self.store.block_bytes(namespace)
+        planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
+        self.cost_model.preconnect(planned)
+        if probe := self.cost_model.record_recompute(planned, namespace, hashes, sources, block_bytes=block_bytes):
+            self.fetcher.fetch(namespace, probe, PROBE_DEADLINE_S, lambda fetched: None, background=True)
+        tail = present[planned.stop :].replace(bytes([BlockOrigin.PEER]), bytes([BlockOrigin.NONE]))
+        return present[: planned.stop] + tail
+
+
+def _prefix_length(flags: Sequence[int | bool]) -> int:
+    """Return the number of leading truthy flags."""
+    for i, flag in enumerate(flags):
+        if not flag:
+            return i
+    return len(flags)

@@ -1,0 +1,208 @@
+"""Cache counters for metrics and diagnostics: hits, misses, stored KV blocks, and the prefill work saved by
+cache hits.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from p2pkv.fetch.plan import Prefill
+from p2pkv.store.dram import DramStore
+from p2pkv.types import Layout
+
+
+class Counted(enum.IntEnum):
+    """The statistics in which an engine connection's reads are counted."""
+
+    NOTHING = 0  # another rank reads the same blocks
+    BLOCKS = 1  # the engine's scheduler reports the saved prefill
+    BLOCKS_AND_SAVINGS = 2
+
+
+class ServiceStats(msgspec.Struct):
+    """The cache's counters since the agent started, in blocks and bytes."""
+
+    hits_local: int = 0
+    hits_disk: int = 0
+    hits_peer: int = 0
+    misses: int = 0
+    recomputed: int = 0
+    bytes_local: int = 0
+    bytes_disk: int = 0
+    bytes_peer: int = 0
+    stored: int = 0
+    stored_again: int = 0
+    store_failed: int = 0
+    bytes_stored: int = 0
+    stores_discarded: int = 0
+    lookups_found: int = 0
+    lookups_missing: int = 0
+
+
+class CacheStats:
+    """Records the outcomes of engines' lookup, read and store requests. Used only on the event loop thread.
+
+    Args:
+        paces: mapping from each namespace to the latest prefill rate that an engine has reported.
+    """
+
+    def __init__(self, store: DramStore, paces: Mapping[int, Prefill]) -> None:
+        self._store = store
+        self._counts = ServiceStats()
+        self.savings = Savings(store.layouts, paces)
+
+    def record(
+        self,
+        namespace: int,
+        *,
+        local: int = 0,
+        disk: int = 0,
+        peer: int = 0,
+        missed: int = 0,
+        recomputed: int = 0,
+        usable: Sequence[int] = (),
+        prefill: Prefill | None = None,
+    ) -> None:
+        """Update the hit and miss counters for a read request.
+
+        Args:
+            local: number of KV blocks found in the arena.
+            disk: number of KV blocks found in this node's other storage tiers.
+            peer: number of KV blocks fetched from peers or shared storage.
+            recomputed: number of KV blocks that were not fetched because recomputing them is faster.
+            usable: indices, within the request, of the hit blocks that the engine can use to skip prefill.
+            prefill: the prefill rate that the engine sent with the request, if any.
+        """
+        counts, block_bytes = self._counts, self._store.block_bytes(namespace)
+        counts.hits_local += local
+        counts.bytes_local += local * block_bytes
+        counts.hits_disk += disk
+        counts.bytes_disk += disk * block_bytes
+        counts.hits_peer += peer
+        counts.bytes_peer += peer * block_bytes
+        counts.misses += missed
+        counts.recomputed += recomputed
+        if usable:
+            self.savings.record_hits(namespace, usable, prefill)
+
+    def record_lookup(self, namespace: int, *, found: int, missing: int) -> None:
+        """Record how many KV blocks of a prefix lookup were found on any node, and how many were missing."""
+        self.savings.record_lookup(namespace, found + missing)
+        self._counts.lookups_found += found
+        self._counts.lookups_missing += missing
+
+    def record_store(self, *, stored: int = 0, duplicate: int = 0, failed: int = 0) -> None:
+        """Record how many KV blocks of a store request were stored, were already present, or failed."""
+        self._counts.stored += stored
+        self._counts.stored_again += duplicate
+        self._counts.store_failed += failed
+
+    def record_copy(self, committed_bytes: int, *, discarded: int = 0) -> None:
+        """Record the bytes that a store request committed to the arena, and the number of blocks that it discarded."""
+        self._counts.bytes_stored += committed_bytes
+        self._counts.stores_discarded += discarded
+
+    def totals(self) -> ServiceStats:
+        """Return a snapshot of the counters, including the blocks that engines report reading from the arena."""
+        counts, (blocks, size) = self._counts, self._store.core.direct_reads()
+        return msgspec.structs.replace(
+            counts, hits_local=counts.hits_local + blocks, bytes_local=counts.bytes_local + size
+        )
+
+
+class Savings:
+    """Tracks the prefill tokens and prefill time saved by cache hits. Used only on the event loop thread.
+
+    Each token is counted once, regardless of the model's number of KV-cache groups and ranks. The saved time is
+    estimated from the prefill rate sent with the request. If the request has no rate, the engine's most recently
+    reported rate is used. No time is counted for an engine that has never reported a rate.
+
+    Args:
+        layouts: callback that returns the KV-cache layouts of the blocks on this node.
+        paces: mapping from each namespace to the latest prefill rate that an engine has reported.
+    """
+
+    def __init__(self, layouts: Callable[[], Sequence[Layout]], paces: Mapping[int, Prefill]) -> None:
+        self.tokens = 0.0
+        self.lookup_tokens = 0
+        """The prompt tokens that vLLM engines have looked up, which is the denominator of the hit rate."""
+        self._lookup_block_tokens: dict[int, int] = {}
+        self.seconds: float | None = None
+        """The estimated prefill time saved, or None until an engine has reported its prefill rate."""
+        self._layouts = layouts
+        self._prefill_rates = paces
+        self._block_tokens: dict[int, float] = {}
+        self._direct_blocks = 0
+
+    @property
+    def hit_tokens(self) -> int:
+        """The number of :attr:`lookup_tokens` that were loaded instead of prefilled."""
+        return min(round(self.tokens), self.lookup_tokens)
+
+    def record_hits(self, namespace: int, positions: Sequence[int], prefill: Prefill | None = None) -> None:
+        """Record the prefill work saved by the cache hits at ``positions`` of a read request.
+
+        ``prefill`` is the prefill rate that the engine sent with the request, if any.
+        """
+        self._add(namespace, len(positions), sum(positions), prefill)
+
+    def record_lookup(self, namespace: int, blocks: int) -> None:
+        """Record a prefix lookup. Only vLLM's count, because other clients repeat their lookups or skip them."""
+        if self._tokens(namespace):
+            self.lookup_tokens += blocks * self._lookup_block_tokens.get(namespace, 0)
+
+    def record_reported(self, tokens: int, prefill_s: float) -> None:
+        """Record saved prefill work that an engine has counted itself. ``prefill_s`` is 0 if it is unknown."""
+        self.tokens += tokens
+        if prefill_s:
+            self.seconds = (self.seconds or 0.0) + prefill_s
+
+    def direct_reads(self, blocks_total: int) -> None:
+        """Record the prefill work saved by KV blocks that engines read directly from the arena, bypassing the agent.
+
+        ``blocks_total`` is the cumulative number of such blocks. The agent does not know which KV-cache layout each
+        block has, so the increase since the previous call is divided evenly among all layouts.
+        """
+        new, self._direct_blocks = blocks_total - self._direct_blocks, blocks_total
+        layouts = self._layouts() if new > 0 else ()
+        for layout in layouts:
+            self._add(layout.namespace, new / len(layouts), 0, None)
+
+    def _add(self, namespace: int, blocks: float, positions_sum: int, prefill: Prefill | None) -> None:
+        tokens = self._tokens(namespace)
+        if not blocks or not tokens:
+            return
+        self.tokens += blocks * tokens
+        if (rate := prefill or self._prefill_rates.get(namespace)) is not None:
+            self.seconds = (self.seconds or 0.0) + blocks * rate.block_s + positions_sum * rate.more_s
+
+    def _tokens(self, namespace: int) -> float:
+        """Return the number of prefill tokens that one cache hit in a namespace is counted as saving.
+
+        Hits are counted for only one KV-cache group per model, so that no token is counted twice. The result is 0 for
+        the namespaces of the other groups.
+        """
+        known = self._block_tokens.get(namespace)
+        if known is None:  # a new layout may change which group is counted
+            self._block_tokens = _tokens_by_namespace(layouts := self._layouts())
+            self._lookup_block_tokens = {
+                each.namespace: each.block_tokens
+                for each in layouts
+                if each.engine in ("vllm", "vllm-pages") and each.rank == 0
+            }
+            known = self._block_tokens.setdefault(namespace, 0.0)
+        return known
+
+
+def _tokens_by_namespace(layouts: Sequence[Layout]) -> dict[int, float]:
+    leads: dict[tuple[object, ...], Layout] = {}  # the counted group of each cache: full attention, if there is one
+    for layout in layouts:
+        cache = layout.replace(group=0).identity
+        lead = leads.get(cache)
+        if lead is None or (bool(layout.window_tokens), layout.group) < (bool(lead.window_tokens), lead.group):
+            leads[cache] = layout
+    counted = {id(layout) for layout in leads.values()}
+    return {each.namespace: each.block_tokens / each.world if id(each) in counted else 0.0 for each in layouts}

@@ -1,0 +1,40 @@
+"""Builds the components that monitor this node and report its problems."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.history import History
+from p2pkv.agent.diagnostics.node import LayoutFindings, faults, own_findings
+from p2pkv.agent.diagnostics.node_stats import LocalNodeStats
+from p2pkv.agent.diagnostics.routers import RouterFindings
+from p2pkv.monitor.cluster_stats import ClusterStats
+from p2pkv.monitor.examiner import Examiner
+from p2pkv.monitor.findings import Finding
+
+
+class Diagnostics:
+    """The monitoring components of an agent: counter history, layout checks, and the status exchange with peers and
+    routers.
+
+    The caller must call ``history.tick`` periodically, run ``layouts.watch`` as a task, and stop ``cluster_stats`` and
+    ``examiner`` on shutdown.
+    """
+
+    def __init__(self, plane: DataPlane) -> None:
+        self._plane = plane
+        network, transfers = plane.network, plane.transfers
+        self.history = History(plane.service.stats.totals, partial(faults, plane), time.monotonic)
+        self.layouts = LayoutFindings(network, plane.tiers.blocks.layouts)
+        self.routers = RouterFindings(network)
+        own = LocalNodeStats(
+            plane.service, transfers.pull_stats, transfers.sources, lambda: len(plane.engines.connections)
+        )
+        self.cluster_stats = ClusterStats(network, own.now)
+        self.examiner = Examiner(network, lambda: (plane.state.label, self.node_findings()))
+
+    def node_findings(self) -> list[Finding]:
+        """Return the diagnostic findings derived from this node's counters, most severe first."""
+        return own_findings(self._plane, self.history)

@@ -1,0 +1,299 @@
+"""Derives diagnostic findings about this node from its counters. Each finding is documented in docs/runbook.md."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
+from p2pkv.agent.diagnostics.tiers import tier_faults, tier_findings
+from p2pkv.agent.hbm.save_queue import CAUSES
+from p2pkv.agent.tiers.layouts import Layouts
+from p2pkv.gossip.addresses import format_address
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.mismatches import Mismatch, mismatches
+from p2pkv.gossip.views import PeerState
+from p2pkv.monitor.findings import ERROR, NOTE, WARNING, Finding
+from p2pkv.query.kv_groups import PER_GROUP_FIELDS, namespace_of
+from p2pkv.store.memory import AvailableMemory, available_memory
+from p2pkv.types import LAYOUT_IDENTITY, Status
+from p2pkv.wire.peer import NodeMetadata
+
+log = logging.getLogger(__name__)
+
+NAMED_MAX: Final = 4
+"""Maximum number of nodes, seeds or models listed in one finding."""
+RESIDENCE_S_MIN: Final = 600.0
+"""Minimum expected lifetime of a KV block in the arena, in seconds. If blocks are evicted sooner, they are rarely
+reused, and the arena is reported as full.
+"""
+FAILING_SHARE: Final = 0.1
+REQUESTED_MIN: Final = 1_000
+"""Minimum number of KV blocks that engines must have requested before a zero hit rate is reported."""
+BLOCKS_MIN: Final = 100
+"""Minimum number of failed, dropped or evicted KV blocks per hour for a diagnostic warning. No warning is reported
+unless the count exceeds this value.
+"""
+FAILED: Final = "failed: "
+"""Name prefix of the counters of failed block pulls. The failure status is appended."""
+NOT_SAVED: Final = "not saved: "
+"""Name prefix of the counters of KV blocks that could not be saved from GPU memory. The cause is appended."""
+MEMORY_SHARE: Final = 0.05
+COMPARE_S: Final = 5.0
+"""Interval in seconds between checks for KV-cache layout mismatches across nodes. Each check updates the log and the
+metrics.
+"""
+CLUSTER: Final = "p2pkv doctor --cluster"
+
+
+def own_findings(plane: DataPlane, history: History) -> list[Finding]:
+    """Return all findings about this node, most severe first."""
+    last_hour = history.last_hour().faults
+    tiers = tier_findings(plane.tiers.blocks, last_hour)
+    return by_level([*_node(plane), *_engines(plane, last_hour), *_cell(plane), *_blocks(plane, history), *tiers])
+
+
+def by_level(found: Iterable[Finding]) -> list[Finding]:
+    """Deduplicate findings, and sort them with the most severe first."""
+    return sorted(dict.fromkeys(found), key=lambda finding: (ERROR, WARNING, NOTE).index(finding.level))
+
+
+def _node(plane: DataPlane) -> Iterator[Finding]:
+    if plane.state.draining or plane.state.stopping:
+        text = "this node is being drained: it serves its blocks, but accepts no new ones"
+        yield Finding("agent-not-ready", NOTE, text, "Stop the agent, or: p2pkv drain --undo")
+    elif not plane.state.ready:
+        text = "the agent is starting: it is syncing its peers' indexes"
+        yield Finding("agent-not-ready", NOTE, text, "Wait 5 seconds, then: p2pkv status")
+    memory = available_memory()
+    if is_short(memory, plane.store.stats().capacity_bytes):
+        text = (
+            f"only {memory.bytes >> 20} MiB of memory are available ({memory.limited_by}): the agent may be OOM-killed"
+        )
+        yield Finding("memory-short", ERROR, text, "Lower store.capacity, or raise the container's limit.")
+    if not plane.engines.connections:
+        text = "no engine is connected, so no blocks are stored or requested on this node"
+        todo = f"Check that the engine is configured with a p2pkv connector and the socket {plane.engines.path}."
+        yield Finding("no-engine", NOTE, text, todo)
+    for engine in plane.events.engines.all if plane.events is not None else ():
+        endpoint = engine.subscription.endpoint
+        if not engine.subscription.connected:
+            text = f"no KV events are received from {endpoint}: that engine's HBM blocks are not indexed"
+            yield Finding("hbm-unknown", WARNING, text, "Check that the engine is running with --kv-events-config.")
+        elif engine.unindexed_reason:
+            text = f"the HBM blocks of the engine at {endpoint} are not indexed: {engine.unindexed_reason}"
+            yield Finding("hbm-unknown", WARNING, text, "See docs/kv-events.md on events.subscribe.")
+
+
+def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
+    if last_hour["refused caches"]:
+        refused = plane.engines.context.open_errors
+        text = f"{refused.problem} (refusals in the last hour: {last_hour['refused caches']})"
+        yield Finding("engine-refused", WARNING, text, refused.hint or "Correct the engine's settings.")
+    if connections := last_hour["refused connections"]:
+        text = f"{connections} engine connections were rejected in the last hour"
+        yield Finding("engine-refused", WARNING, text, "Raise engine.connections_max.")
+
+
+def is_short(memory: AvailableMemory, arena_bytes: int) -> bool:
+    """Return whether the host or container is low on memory.
+
+    Memory is low if ``available < MEMORY_SHARE * (total - arena size)``. The arena is excluded because it is
+    preallocated. If the arena is at least as large as the total, it is not subtracted.
+    """
+    outside_arena = memory.total_bytes - arena_bytes
+    if outside_arena <= 0:  # an arena of reserved huge pages, which a container's limit does not count
+        outside_arena = memory.total_bytes
+    return memory.bytes < MEMORY_SHARE * outside_arena
+
+
+def _cell(plane: DataPlane) -> Iterator[Finding]:
+    seeds = [seed for seed in plane.network.unmet_seeds() if seed.why is not None]
+    for seed in seeds[:NAMED_MAX]:
+        assert seed.why is not None
+        text = f"cannot join the cell through seed {seed.address}: {seed.why.value[0]}"
+        yield Finding("seeds-refused", WARNING, text, seed.hint)
+    peers = plane.network.peers()
+    unreachable = [
+        f"{peer.label} at {format_address(peer.address)}" for peer in peers if peer.state is PeerState.UNREACHABLE
+    ]
+    if unreachable:
+        text = f"{len(unreachable)} of {len(peers)} peers are unreachable: {abbreviate(unreachable)}"
+        yield Finding("peers-hidden", ERROR, text, CLUSTER)
+    if not peers and not seeds:
+        peer = plane.config.peer
+        has_discovery = peer.seeds or peer.dns or peer.zeroconf
+        todo = CLUSTER if has_discovery else "List other agents in peer.seeds or peer.dns (docs/joining.md)."
+        yield Finding("alone", WARNING if has_discovery else NOTE, "no other agent is known: nothing is shared", todo)
+    rdma_peers = sum(peer.alive and "rdma" in peer.card.transports for peer in peers)
+    if plane.transfers.transports.rdma_unused:
+        nixl = plane.transfers.transports.nixl
+        starting = nixl is not None and not nixl.process.failure
+        text = f"this node has RDMA, but pulls use TCP: {plane.transfers.transports.why_no_nixl}"
+        yield Finding("rdma-unused", NOTE if starting else WARNING, text, "Wait." if starting else "p2pkv doctor")
+    elif rdma_peers and "rdma" not in plane.transfers.transports.names():
+        why = plane.transfers.transports.why_no_nixl or "it has no usable RDMA device"
+        text = f"{rdma_peers} peers support RDMA, but all transfers to and from this node use TCP: {why}"
+        yield Finding("rdma-differs", WARNING, text, "p2pkv doctor")
+
+
+class LayoutFindings:
+    """Detects KV-cache layout mismatches that prevent nodes serving the same model from sharing blocks.
+
+    The comparison is slow for a thousand nodes, so it runs in a thread, and only after the layouts or the peers have
+    changed.
+    """
+
+    def __init__(self, network: PeerNetwork, layouts: Layouts) -> None:
+        self._network = network
+        self._layouts = layouts
+        self._compared: tuple[int, NodeMetadata] | None = None
+        self.mismatches: dict[Mismatch, Finding] = {}
+        """The KV-cache layout mismatches found by the latest comparison of all nodes."""
+
+    async def now(self) -> list[Finding]:
+        """Return the diagnostic findings for KV-cache layout mismatches between nodes, and log any new mismatch.
+
+        The layouts are compared again only if they have changed.
+        """
+        self._publish_idle()
+        network = self._network
+        if self._compared != (now := (network.changes, network.card)):
+            cards = {peer.label: peer.card for peer in network.peers() if peer.alive}
+            cards[network.label(network.card.node)] = network.card
+            found = await asyncio.to_thread(mismatches_in_use, cards)
+            known = set(map(_cause, self.mismatches))
+            for each in [each for each in found if _cause(each) not in known][:NAMED_MAX]:
+                if any(name in LAYOUT_IDENTITY for name, _, _ in each.fields):  # gossip logs the others as conflicts
+                    log.warning("%s. %s", found[each].text, each.advice)
+            self.mismatches, self._compared = found, now
+        return list(self.mismatches.values())[:NAMED_MAX]
+
+    async def watch(self) -> None:
+        """Check for KV-cache layout mismatches periodically, so that logs and metrics stay current without a status
+        request.
+        """
+        self._publish_idle()
+        while True:
+            await asyncio.sleep(COMPARE_S)
+            await self.now()
+
+    def _publish_idle(self) -> None:
+        """Advertise which of this node's layouts no running engine uses."""
+        card = self._network.card
+        idle = sorted(namespace_of(each) for each in card.layouts if each not in self._layouts.in_use)
+        self._network.set_card(msgspec.structs.replace(card, idle_namespaces=idle))
+
+
+def mismatches_in_use(cards: Mapping[str, NodeMetadata]) -> dict[Mismatch, Finding]:
+    """Return one mismatch and its finding for each pair of caches that running engines use, errors first.
+
+    Agents of 1.0.0 do not report which layouts are in use, so a mismatch that depends on them is only a warning.
+    """
+    layouts = {}
+    for name, card in cards.items():
+        idle = set(card.idle_namespaces or ())
+        layouts[name] = [each for each in card.layouts if not idle or namespace_of(each) not in idle]
+    confirmed = {name: each for name, each in layouts.items() if cards[name].idle_namespaces is not None}
+    found: dict[tuple[object, ...], tuple[Mismatch, Finding]] = {}
+    for compared in [confirmed] if len(confirmed) == len(layouts) else [confirmed, layouts]:
+        for each in mismatches(compared):
+            found.setdefault(_cause(each), (each, _mismatch_finding(each, confirmed=compared is confirmed)))
+    return dict(found.values())
+
+
+def _cause(mismatch: Mismatch) -> tuple[object, ...]:
+    """Return a key that identifies the pair of caches in a mismatch, and is equal for all their KV cache groups.
+
+    The key consists of the model and the differing fields that all groups have in common. If there are no such fields,
+    the nodes identify the caches.
+    """
+    per_group = PER_GROUP_FIELDS | {"order"}
+    fields = tuple((name, frozenset(values)) for name, *values in mismatch.fields if name not in per_group)
+    return mismatch.model, fields or frozenset((mismatch.nodes, mismatch.others))
+
+
+def _mismatch_finding(mismatch: Mismatch, *, confirmed: bool) -> Finding:
+    seeds = any(name == "hash_seed" for name, _, _ in mismatch.fields)
+    fields = [f"{name} is {other} at the former, {usual} at the latter" for name, usual, other in mismatch.fields]
+    nodes = f"{abbreviate(mismatch.others)} and {abbreviate(mismatch.nodes)}"
+    text = f"{mismatch.model}: {nodes} share no block: {abbreviate(fields, '; ')}"
+    if not confirmed:
+        text += " (older agents do not report whether these engines are still running)"
+    return Finding(
+        "hash-seeds-differ" if seeds else "layouts-differ", ERROR if confirmed else WARNING, text, mismatch.advice
+    )
+
+
+def faults(plane: DataPlane) -> Counter[str]:
+    """Return the error and eviction counters since startup, and the number of blocks received from peers."""
+    stats = plane.store.stats()
+    failed = plane.transfers.pull_stats.failed.items()
+    no_faults = (Status.MISS, Status.BUSY)
+    found = Counter({f"{FAILED}{why.name.lower()}": count for why, count in failed if why not in no_faults})
+    found["received"] = sum(plane.transfers.pull_stats.blocks.values())
+    found["not found"] = plane.service.stats.totals().lookups_missing
+    found["rejected"] = plane.service.fetcher.stats.blocks_rejected
+    found["corrupt"] = plane.transfers.corruption.confirmed_corrupt
+    found["evicted"], found["no space"] = stats.evictions_total, stats.no_space_total
+    found["refused caches"], found["refused connections"] = (
+        plane.engines.context.open_errors.count,
+        plane.engines.refused,
+    )
+    found.update(tier_faults(plane.tiers.blocks))
+    found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})
+    return found
+
+
+def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
+    _, got, counts = history.last_hour()
+    if (requested := got.miss + got.recompute + counts["not found"]) > REQUESTED_MIN and not got.local + got.peer:
+        text = f"the hit rate is zero: engines on this node requested {requested} blocks in the last hour, and got none"
+        yield Finding("no-hits", WARNING, text, "To find a prompt's holders: p2pkv lookup --model NAME --tokens -")
+    if counts["rejected"] or counts["corrupt"]:
+        text = (
+            f"{counts['rejected']} blocks from peers and {counts['corrupt']} local blocks were corrupt in the last hour"
+        )
+        todo = "No engine received them. The log names the nodes (grep checksum): test their memory and NICs."
+        yield Finding("blocks-rejected", ERROR, text, todo)
+    if plane.transfers.sources.open_breakers:
+        text = (
+            f"{plane.transfers.sources.open_breakers} peers do not respond to pulls, and are skipped until they recover"
+        )
+        yield Finding("pulls-failing", ERROR, text, CLUSTER)
+    failed = Counter({why: count for why, count in counts.items() if why.startswith(FAILED)})
+    if failed.total() > max(BLOCKS_MIN, FAILING_SHARE * counts["received"]):
+        [(most, _)] = failed.most_common(1)
+        text = (
+            f"{failed.total()} blocks requested from peers failed in the last hour, and {counts['received']} arrived; "
+            f"most common cause: {most.removeprefix(FAILED)}"
+        )
+        yield Finding("pulls-failing", WARNING, text, CLUSTER)
+    dropped = Counter({cause: counts[NOT_SAVED + cause] for cause in CAUSES})
+    if dropped.total():
+        [(most, _)] = dropped.most_common(1)
+        text = f"{dropped.total()} blocks were not saved from HBM in the last hour, mostly because {CAUSES[most]}"
+        level = WARNING if dropped.total() > BLOCKS_MIN else NOTE
+        yield Finding("saves-dropped", level, text, "See p2pkv_hbm_dropped_saves_total for all causes.")
+    seconds = min(time.monotonic() - plane.started_at, STEP_S * STEPS_MAX)
+    evicted, blocks = counts["evicted"], plane.store.stats().blocks_live
+    if evicted > BLOCKS_MIN and (residence_s := blocks * seconds / evicted) < RESIDENCE_S_MIN:
+        text = f"the arena is full: blocks are evicted after about {residence_s:.0f} s"
+        yield Finding("arena-full", WARNING, text, "Give the agent more memory: store.capacity.")
+    if counts["no space"]:
+        text = (
+            f"{counts['no space']} blocks found no free slot in the last hour: readers had pinned the evictable blocks"
+        )
+        yield Finding("arena-full", NOTE, text, "Give the agent more memory: store.capacity.")
+
+
+def abbreviate(names: Sequence[str], separator: str = ", ") -> str:
+    """Join the first ``NAMED_MAX`` names, and append "and N more" if any names were omitted."""
+    return separator.join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")

@@ -1,0 +1,77 @@
+"""The stats that this node reports about itself to peers, routers and the dashboard."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import p2pkv
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.diagnostics.history import block_outcomes
+from p2pkv.agent.diagnostics.tiers import failing_tiers
+from p2pkv.agent.peers.probes import SourceMonitor
+from p2pkv.agent.peers.pull_stats import PullStats
+from p2pkv.fetch.estimates import STALE_S
+from p2pkv.fetch.plan import IN_SHARED, ON_DISK, Source
+from p2pkv.types import Tier
+from p2pkv.wire.peer import PULLS_MAX, NodeStats, PulledFrom, ReadRate
+
+
+class LocalNodeStats:
+    """Collects this node's statistics for peers, routers and the dashboard.
+
+    Args:
+        engines: callback that returns the number of connected engine clients.
+    """
+
+    def __init__(
+        self, service: CacheService, record: PullStats, sources: SourceMonitor, engines: Callable[[], int]
+    ) -> None:
+        self._service = service
+        self._record = record
+        self._sources = sources
+        self._engines = engines
+        self._started_at = time.monotonic()
+
+    def now(self) -> NodeStats:
+        """Return this node's current stats."""
+        store, got = self._service.store.stats(), block_outcomes(self._service.stats.totals())
+        last = list(self._record.peers.items())[-PULLS_MAX:]
+        disk = self._service.blocks.disk
+        return NodeStats(
+            version=p2pkv.__version__,
+            uptime_ms=int((time.monotonic() - self._started_at) * 1e3),
+            capacity_bytes=store.capacity_bytes,
+            live_bytes=store.live_bytes,
+            blocks=store.blocks_live,
+            engines=self._engines(),
+            local=got.local,
+            peer=got.peer,
+            miss=got.miss,
+            recompute=got.recompute,
+            pulls=[PulledFrom(node, size) for node, size in last],
+            draining=self._service.state.draining,
+            link_bytes_per_s=int(self._sources.link_bytes_per_s),
+            rates=self._rates([node for node, _ in last]),
+            hbm_blocks=self._service.blocks.hbm_blocks,
+            disk_bytes=0 if disk is None else disk.store.capacity_bytes,
+            disk_live_bytes=0 if disk is None else disk.store.stats().live_bytes,
+            failing_tiers=failing_tiers(self._service.blocks),
+            lookup_tokens=self._service.stats.savings.lookup_tokens,
+            hit_tokens=self._service.stats.savings.hit_tokens,
+        )
+
+    def _rates(self, nodes: list[int]) -> list[ReadRate]:
+        """Return the estimated read latency and throughput of this node's disk tier, of shared storage, and of each
+        peer in ``nodes`` that was measured recently.
+
+        Routers use these estimates to predict the cost of fetching KV blocks.
+        """
+        peers, blocks = self._sources.peers, self._service.blocks
+        sources = [Source(node, tier) for node in nodes for tier in (Tier.HBM, Tier.DRAM, Tier.SSD)]
+        sources = [each for each in sources if peers.age_s(each) < STALE_S][-2 * PULLS_MAX :]
+        sources += [each for each, tier in ((ON_DISK, blocks.disk), (IN_SHARED, blocks.shared)) if tier is not None]
+        return [
+            ReadRate(source.node, source.tier, int(estimate.first_byte_s * 1e6), int(estimate.bytes_per_s))
+            for source, estimate in zip(sources, map(peers.estimate, sources), strict=True)
+        ]

@@ -1,0 +1,397 @@
+"""Handles one engine connection: handshake, request dispatch, responses and cleanup.
+
+GET and LOAD requests are driven by event loop callbacks. Other requests that have to wait run as asyncio tasks. After a
+disconnect, unreleased leases are left to expire, because the engine process may still be reading the arena.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from p2pkv.agent.cache.gets import BlockGet
+from p2pkv.agent.cache.loads import RegionLoad
+from p2pkv.agent.cache.reader import SettledBlocks
+from p2pkv.agent.cache.regions import DESCRIPTORS_HINT
+from p2pkv.agent.engine.legacy_namespaces import LegacyNamespaces
+from p2pkv.agent.engine.session import (
+    EngineContext,
+    EngineSession,
+    PendingResponse,
+    Request,
+    RequestWithFds,
+    deadline_s,
+)
+from p2pkv.agent.engine.tenants import user_of
+from p2pkv.agent.framing import EngineWire
+from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, RemoteProtocolError
+from p2pkv.wire.engine import (
+    CODEC,
+    Attach,
+    Done,
+    EngineError,
+    Get,
+    Got,
+    Keep,
+    Load,
+    Ok,
+    Open,
+    Ready,
+    ReleaseLease,
+    UnmapRegion,
+)
+from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
+from p2pkv.wire.fields import Extent
+from p2pkv.wire.frame import Frame
+from p2pkv.wire.limits import HOLD_S
+
+log = logging.getLogger(__name__)
+
+AnyRequest = Get | Load | ReleaseLease | RequestWithFds | Request
+ReleaseRequest = ReleaseLease | UnmapRegion
+Send = Callable[[bytes], None]
+EMPTY_EXTENT: Final = Extent(0, 0)
+
+_ids = itertools.count(1)
+
+
+class EngineConnection:
+    """The agent's end of a connection from one engine process."""
+
+    def __init__(
+        self,
+        context: EngineContext,
+        sock: socket.socket,
+        *,
+        on_protocol_error: Callable[[], None],
+        on_closed: Callable[[EngineConnection], None],
+    ) -> None:
+        self.id = next(_ids)
+        """The unique id of this engine connection. It also identifies the engine as the holder of its leases on KV
+        blocks.
+        """
+        self._context = context
+        self._on_protocol_error = on_protocol_error
+        self._on_closed = on_closed
+        self._service = context.service
+        self._loop = asyncio.get_running_loop()
+        self._wire = EngineWire(
+            sock,
+            on_frame=self._on_frame,
+            on_end=self._on_end,
+            on_bad_frame=lambda error: self._on_bad_frame(str(error)),
+        )
+        self._get_socket: EngineWire | None = None
+        """An additional socket for GET and RELEASE requests, provided to clients that use older protocol versions."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._session = EngineSession(context, user_of(sock), self.id, self.is_connected)
+        self._pending_gets: set[BlockGet] = set()
+        self._long_leases: set[int] = set()  # long-lived leases from KEEP requests
+        self._attached: Attach | None = None
+        self._legacy: LegacyNamespaces | None = None
+        self._closed = False
+        self._cleanup: asyncio.Task[None] | None = None
+
+    @property
+    def name(self) -> str:
+        """The name that the engine sent in its handshake."""
+        return self._attached.name if self._attached else "?"
+
+    @property
+    def in_flight(self) -> int:
+        """The number of requests in flight on this connection."""
+        return len(self._tasks) + len(self._pending_gets) + len(self._session.loads)
+
+    def start(self) -> None:
+        """Start reading requests."""
+        self._wire.start()
+
+    def is_connected(self) -> bool:
+        """Return whether the engine is still connected. The socket is polled, so a hangup is detected even if unread
+        data remains.
+        """
+        return not self._closed and self._wire.is_connected()
+
+    def close(self) -> None:
+        """Disconnect the engine and cancel its requests. KV blocks whose copy finishes after the disconnect are not
+        published.
+
+        The socket is closed last. An engine that sees the socket close therefore knows that the agent no longer writes
+        to its memory.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        if self._get_socket is not None:
+            self._get_socket.close()
+        self._wire.stop()
+        self._session.close_caches()
+        for task in self._tasks:
+            task.cancel()
+        for get in self._pending_gets:
+            get.cancel()
+        for lease in self._long_leases:
+            self._loop.call_later(self._service.lease_ttl_s, self._on_release, ReleaseLease(lease))
+        self._cleanup = self._loop.create_task(self._unmap_all())
+
+    async def closed(self) -> None:
+        """Wait until the closed connection has released all its resources."""
+        if self._cleanup is not None:
+            await self._cleanup
+
+    async def _unmap_all(self) -> None:
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        await self._session.unmap_all()
+        self._wire.close()
+        self._on_closed(self)
+
+    # --- incoming frames
+
+    def _on_bad_frame(self, reason: str) -> None:
+        self._on_protocol_error()
+        self._send_error(0, "protocol", reason)
+
+    def _on_end(self, reason: str) -> None:
+        if reason and not self._closed:
+            log.warning("engine %s was disconnected: %s", self.name, reason)
+        self.close()
+
+    def _decode(self, frame: Frame) -> msgspec.Struct:
+        message = CODEC.decode(frame)
+        return message if self._legacy is None else self._legacy.translated(message)
+
+    def _on_frame(self, frame: Frame) -> None:
+        message = self._decode(frame)
+        if self._attached is None:
+            if not isinstance(message, Attach):
+                raise RemoteProtocolError("the first message must be ATTACH", got=type(message).__name__)
+            self._on_attach(message, frame.request_id)
+            return
+        if not isinstance(message, AnyRequest):
+            raise RemoteProtocolError("the engine sent a message that is not a request", got=type(message).__name__)
+        try:
+            self._admit(message)
+            self._on_request(message, frame.request_id)
+        except P2PKVError as error:
+            self._reject(frame.request_id, error)
+        except Exception as error:
+            self._on_internal_error(error)
+
+    def _admit(self, message: msgspec.Struct) -> None:
+        """Reject a request if the agent is shutting down or the connection has too many requests in flight.
+
+        Raises:
+            Busy: the request is rejected. Its file descriptors are closed, so that the next request does not get them.
+        """
+        rejection: Busy | None = None
+        if isinstance(message, ReleaseRequest):
+            return  # these free resources, and the engine may not wait for a response
+        if self._context.state.stopping:
+            rejection = Busy("the agent is shutting down")
+        elif self.in_flight >= self._context.in_flight_max:
+            rejection = Busy("too many requests in flight", limit=self._context.in_flight_max)
+        if rejection is not None:
+            if isinstance(message, RequestWithFds):
+                _close_all(self._wire.take_fds(message.files))
+            raise rejection
+
+    def _on_attach(self, message: Attach, request_id: int) -> None:
+        if not message.protocol_min <= ENGINE_PROTOCOL_MAX or not message.protocol_max >= ENGINE_PROTOCOL_MIN:
+            raise RemoteProtocolError(
+                "no common protocol version", engine=message.protocol_max, agent=ENGINE_PROTOCOL_MAX
+            )
+        self._attached = message
+        protocol = min(ENGINE_PROTOCOL_MAX, message.protocol_max)
+        self._legacy = LegacyNamespaces() if protocol == ENGINE_PROTOCOL_MIN else None
+        service = self._service
+        ready = Ready(
+            protocol,
+            service.node,
+            self._context.epoch,
+            service.blocks.arena.capacity_bytes,
+            int(service.lease_ttl_s * 1000),
+            self._context.deadline_ms,
+        )
+        descriptors: list[int] = []
+        try:
+            descriptors.append(service.blocks.arena.readonly_fd())
+            if self._context.directory is not None:
+                descriptors += self._context.directory.descriptors()
+            if protocol < ENGINE_PROTOCOL_MAX:
+                descriptors.insert(1, self._open_get_socket())
+            self._wire.send_fds(CODEC.encode(ready, request_id), descriptors)
+        except OSError as error:
+            log.warning("engine %s was disconnected: %s", self.name, error)  # the engine exited, or EMFILE
+            if error.errno in (errno.EMFILE, errno.ENFILE):
+                self._send_error(request_id, "busy", f"the agent is out of descriptors. {DESCRIPTORS_HINT}")
+            self.close()
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
+
+    # --- requests
+
+    def _on_request(self, message: AnyRequest, request_id: int) -> None:
+        if isinstance(message, Get):
+            self._on_get(message, request_id)
+        elif isinstance(message, Load):
+            self._session.load(message, partial(self._on_loaded, request_id))
+        elif isinstance(message, ReleaseLease):
+            self._on_release(message)
+        elif isinstance(message, RequestWithFds):
+            self._on_map(message, request_id)
+        elif isinstance(answer := self._session.handle(message), msgspec.Struct):
+            if self._legacy is not None and isinstance(message, Open):
+                answer = self._legacy.opened(message.layout)
+            self._send(answer, request_id)
+        else:
+            task = self._loop.create_task(self._send_later(answer, request_id))
+            self._tasks.add(task)
+            task.add_done_callback(partial(self._on_task_done, answer))
+
+    def _on_map(self, message: RequestWithFds, request_id: int) -> None:
+        fds = self._wire.take_fds(message.files)
+        try:
+            if len(fds) < message.files:
+                if self._wire.fds_lost:
+                    raise Busy("the agent is out of descriptors", hint=DESCRIPTORS_HINT)
+                raise InvalidArgument("the request lacks a file descriptor for some of its files", received=len(fds))
+            self._session.map(message, fds)
+        finally:
+            _close_all(fds)
+        self._send(Ok(), request_id)
+
+    def _on_release(self, message: ReleaseLease) -> None:
+        self._long_leases.discard(message.lease)
+        self._service.store.release(message.lease, time.monotonic(), self.id)
+
+    def _on_get(self, message: Get, request_id: int, send: Send | None = None) -> None:
+        self._session.check_namespace(message.namespace)
+        keep = isinstance(message, Keep)
+        send_got = partial(self._send_got, send or self._wire.send, request_id, time.monotonic(), keep)
+        get = BlockGet(
+            self._service,
+            message.namespace,
+            message.keys,
+            deadline_s(message),
+            self.id,
+            lease_ttl_s=HOLD_S if keep else self._service.lease_ttl_s,
+            counted=self._session.pages.counted,
+            wait_for_room=not (keep or self._long_leases),
+            on_settled=send_got,
+            on_done=self._pending_gets.discard,
+        )
+        self._pending_gets.add(get)
+        get.start()
+
+    def _open_get_socket(self) -> int:
+        """Create the additional socket pair for GET and RELEASE requests, and return the file descriptor of the
+        engine's end.
+        """
+        agent_end, engine_end = socket.socketpair()  # close-on-exec by default
+        agent_end.setblocking(False)
+
+        def on_frame(frame: Frame) -> None:
+            message = self._decode(frame)
+            if isinstance(message, Get):
+                try:
+                    self._admit(message)
+                    self._on_get(message, frame.request_id, wire.send)
+                except P2PKVError as error:
+                    self._reject(frame.request_id, error, wire.send)
+            elif isinstance(message, ReleaseLease):
+                self._on_release(message)
+            else:
+                raise RemoteProtocolError(
+                    "the engine's dedicated read socket accepts only GET and RELEASE messages",
+                    got=type(message).__name__,
+                )
+
+        def on_end(reason: str) -> None:
+            wire.close()  # an engine may close this socket and use only the main one
+            if reason:
+                self._on_end(reason)
+
+        self._get_socket = wire = EngineWire(
+            agent_end, on_frame=on_frame, on_end=on_end, on_bad_frame=lambda error: self._on_bad_frame(str(error))
+        )
+        wire.start()
+        return engine_end.detach()
+
+    def _send_got(
+        self, send: Send, request_id: int, received_at: float, keep: bool, settled: SettledBlocks, more: bool
+    ) -> None:
+        if self._closed:
+            return
+        # The engine counts the TTL from before it sent the request, so its lease never ends later than the agent's.
+        waited, lease, count = time.monotonic() - received_at, settled.lease, len(settled.indices)
+        ttl_s = (HOLD_S if keep else self._service.lease_ttl_s) + waited if lease else 0.0
+        if keep and lease:
+            self._long_leases.add(lease)
+        statuses, sources = bytes([settled.status]) * count, bytes([settled.source]) * count
+        extents = list(settled.extents) or [EMPTY_EXTENT] * count
+        got = Got(lease, int(ttl_s * 1000), list(settled.indices), statuses, sources, extents, more)
+        send(CODEC.encode(got, request_id))
+
+    def _on_loaded(self, request_id: int, load: RegionLoad, answer: Done | BaseException) -> None:
+        self._session.loads.remove(load)
+        if isinstance(answer, Done):
+            self._send(answer, request_id)
+        elif isinstance(answer, P2PKVError):
+            self._reject(request_id, answer)
+        else:
+            self._on_internal_error(answer)
+
+    async def _send_later(self, answer: PendingResponse, request_id: int) -> None:
+        try:
+            self._send(await answer, request_id)
+        except P2PKVError as error:
+            self._reject(request_id, error)
+
+    def _on_task_done(self, answer: PendingResponse, task: asyncio.Task[None]) -> None:
+        answer.close()  # a task that is cancelled before its first step never starts the coroutine
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._on_internal_error(error)
+
+    def _on_internal_error(self, error: BaseException) -> None:
+        """Log an unexpected error and disconnect this engine, which would otherwise wait forever for the response."""
+        log.error("a request of engine %s failed: %r", self.name, error, exc_info=error)
+        self.close()
+
+    # --- outgoing frames
+
+    def _reject(self, request_id: int, error: P2PKVError, send: Send | None = None) -> None:
+        fields: tuple[str, ...] = ()
+        code = "internal"
+        if isinstance(error, LayoutMismatch):
+            code, fields = "layout", error.fields
+        elif isinstance(error, InvalidArgument):
+            code = "invalid"
+        elif isinstance(error, Busy):
+            code = "draining" if self._context.state.stopping else "busy"
+        if not self._closed:
+            (send or self._wire.send)(CODEC.encode(EngineError(code, str(error)[:1000], list(fields)), request_id))
+
+    def _send_error(self, request_id: int, code: str, text: str) -> None:
+        self._send(EngineError(code, text[:1000], []), request_id)
+
+    def _send(self, message: msgspec.Struct, request_id: int) -> None:
+        if not self._closed:
+            self._wire.send(CODEC.encode(message, request_id))
+
+
+def _close_all(fds: Sequence[int]) -> None:
+    for fd in fds:
+        os.close(fd)

@@ -1,0 +1,239 @@
+"""Execute one engine's requests, and track the caches and regions that it has opened. No socket I/O happens here.
+
+Requests are validated immediately. If the response has to wait, it is returned as a coroutine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from p2pkv.agent.cache.delete import Deletes
+from p2pkv.agent.cache.loads import OnDone, RegionLoad
+from p2pkv.agent.cache.regions import MappedRegion
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.cache.writer import store_blocks
+from p2pkv.agent.engine.open_errors import OpenErrors
+from p2pkv.agent.engine.tenants import Tenants
+from p2pkv.agent.hbm.tier import HbmTier, PagesRequest, PagesSession
+from p2pkv.agent.prefetch.prefetcher import Prefetcher
+from p2pkv.agent.prefetch.warmup import WarmUp
+from p2pkv.agent.state import NodeState
+from p2pkv.errors import Busy, InvalidArgument, P2PKVError
+from p2pkv.fetch.cost_model import EngineDeadlines
+from p2pkv.fetch.plan import Prefill
+from p2pkv.store.directory import DirectoryFiles
+from p2pkv.store.dram import NAMESPACES_MAX
+from p2pkv.types import Layout
+from p2pkv.wire.engine import (
+    Get,
+    Load,
+    MapRegion,
+    MatchKeys,
+    Ok,
+    Open,
+    Opened,
+    Prefetch,
+    Replicate,
+    Store,
+    UnmapRegion,
+    Warm,
+)
+from p2pkv.wire.fields import Delete
+from p2pkv.wire.pages import AttachPool, AttachWorker
+
+DEADLINE_MS_MAX: Final = 600_000
+
+Request = MatchKeys | Store | Open | UnmapRegion | Prefetch | Replicate | Warm | Delete | PagesRequest
+RequestWithFds = MapRegion | AttachPool | AttachWorker
+PendingResponse = Coroutine[Any, Any, msgspec.Struct]
+
+
+@dataclass(frozen=True, kw_only=True)
+class EngineContext:
+    """The components and limits that all engine connections share."""
+
+    state: NodeState
+    service: CacheService
+    hbm: HbmTier
+    deletes: Deletes
+    prefetcher: Prefetcher
+    warmup: WarmUp
+    tenants: Tenants
+    directory: DirectoryFiles | None
+    epoch: int
+    deadline_ms: int
+    in_flight_max: int
+    regions_max: int
+    open_errors: OpenErrors = field(default_factory=OpenErrors)
+
+
+def deadline_s(message: Get | Store | Load | Prefetch) -> float:
+    """Return a request's timeout in seconds, capped at :data:`DEADLINE_MS_MAX`."""
+    return min(message.deadline_ms, DEADLINE_MS_MAX) / 1000
+
+
+class EngineSession:
+    """The state of one engine connection. Its methods raise P2PKVError to reject a request.
+
+    Args:
+        user: the Unix user id of the engine's process.
+        holder: the id that identifies the engine as the holder of its leases on KV blocks.
+        is_connected: callback that returns whether the engine is still connected.
+    """
+
+    def __init__(self, context: EngineContext, user: int, holder: int, is_connected: Callable[[], bool]) -> None:
+        self._context = context
+        self._service = context.service
+        self._user = user
+        self._holder = holder
+        self._still_there = is_connected
+        self._layouts: dict[int, Layout] = {}  # by namespace, most recently used last
+        self._regions: dict[int, MappedRegion] = {}
+        self._unmapping: set[MappedRegion] = set()
+        self._deadlines = EngineDeadlines()
+        self.loads: set[RegionLoad] = set()
+        self.pages = PagesSession(context.hbm, self.check_namespace, is_connected)
+
+    def handle(self, message: Request) -> msgspec.Struct | PendingResponse:
+        """Execute a request, and return its response or a coroutine that produces it."""
+        match message:
+            case MatchKeys(namespace=namespace, keys=keys, detail=detail, first=first, before=before):
+                self.check_namespace(namespace)
+                self.pages.on_prefix_hit(namespace, before)
+                return self._service.match(
+                    namespace,
+                    keys,
+                    detail=detail,
+                    prefill=_prefill(message),
+                    first=first,
+                    before=before,
+                    counted=not message.for_peer,
+                )
+            case Store(namespace=namespace, keys=keys, slots=slots):
+                region, left_s = self._check_transfer(message), deadline_s(message)
+                return store_blocks(self._service, namespace, keys, region, slots, left_s, self._still_there)
+            case Open():
+                return self._open(message.layout)
+            case UnmapRegion():
+                if message.region not in self._regions:
+                    return Ok()
+                region = self._regions.pop(message.region)
+                self._unmapping.add(region)
+                return self._unmap(region)
+            case Prefetch():
+                self.check_namespace(message.namespace)
+                return self._context.prefetcher.prefetch(message.namespace, message.keys, deadline_s(message))
+            case Replicate():
+                self.check_namespace(message.namespace)
+                return self._context.prefetcher.replicate(message.namespace, message.keys, message.nodes)
+            case Delete():
+                self.check_namespace(message.namespace)
+                return self._context.deletes.delete_everywhere(message)
+            case Warm():
+                return self._context.warmup.warm(message)
+            case _:
+                return self.pages.handle(message)
+
+    def load(self, message: Load, on_done: OnDone) -> None:
+        """Start a LOAD request and add it to :attr:`loads`. The ``on_done`` callback must remove the request from that
+        set.
+        """
+        region, left_s = self._check_transfer(message), deadline_s(message)
+        load = RegionLoad(self._service, message.namespace, message.keys, region, message.slots, left_s, self._holder)
+        self.loads.add(load)
+        load.start(self._deadlines, _prefill(message), on_done)
+
+    def map(self, message: RequestWithFds, fds: Sequence[int]) -> None:
+        """Handle a request that carries file descriptors: map a shared memory region, or attach a GPU page pool or an
+        engine worker.
+
+        The caller keeps ownership of the file descriptors.
+        """
+        if not isinstance(message, MapRegion):
+            self._context.tenants.check_shared_pages()
+            self.pages.attach(message, fds[0])
+            return
+        if message.region in self._regions:
+            raise InvalidArgument("the region id is already in use", region=message.region)
+        if len(self._regions) >= self._context.regions_max:
+            raise Busy("too many regions", limit=self._context.regions_max)
+        self._regions[message.region] = MappedRegion(fds, message)
+
+    def close_caches(self) -> None:
+        """Cancel a disconnected engine's LOAD requests, and close the KV-cache layouts that it had opened."""
+        for load in self.loads:
+            load.cancel()
+        for layout in self._layouts.values():
+            self._service.blocks.layouts.close(layout)
+        self._layouts.clear()
+
+    async def unmap_all(self) -> None:
+        """Unmap the engine's shared memory regions and detach its GPU page pool. Returns after all writes to the
+        engine's memory have ended.
+        """
+        for region in (*self._regions.values(), *self._unmapping):
+            await region.close()
+        self._regions.clear()
+        self._unmapping.clear()
+        await self.pages.close()
+
+    async def _unmap(self, region: MappedRegion) -> Ok:
+        await region.close()
+        self._unmapping.discard(region)
+        return Ok()
+
+    def _open(self, layout: Layout) -> Opened:
+        try:
+            return self._open_cache(layout)
+        except P2PKVError as error:
+            self._context.open_errors.add(layout, error)
+            raise
+
+    def _open_cache(self, layout: Layout) -> Opened:
+        self._context.tenants.check(self._user, layout)
+        if layout.namespace in self._layouts:
+            self.check_namespace(layout.namespace)
+        else:
+            self._service.blocks.layouts.open(layout)
+            self._layouts[layout.namespace] = layout
+            if len(self._layouts) > NAMESPACES_MAX:  # for example, new weights at every training step
+                self._service.blocks.layouts.close(self._layouts.pop(next(iter(self._layouts))))
+        return Opened(layout.namespace)
+
+    def check_namespace(self, namespace: int) -> Layout:
+        """Return the KV-cache layout of a namespace, and mark the layout as recently used.
+
+        Raises:
+            InvalidArgument: the engine has not opened the namespace on this connection.
+        """
+        layout = self._layouts.pop(namespace, None)
+        if layout is None:
+            raise InvalidArgument("the namespace has not been opened on this connection", namespace=f"{namespace:016x}")
+        self._layouts[namespace] = layout
+        self._service.blocks.layouts.use(namespace, layout)
+        return layout
+
+    def _check_transfer(self, message: Store | Load) -> MappedRegion:
+        layout = self.check_namespace(message.namespace)
+        region = self._regions.get(message.region)
+        if region is None:
+            raise InvalidArgument("no such region", region=message.region)
+        if len(message.slots) != len(message.keys):
+            raise InvalidArgument(
+                "the request needs one slot per key", keys=len(message.keys), slots=len(message.slots)
+            )
+        if region.slot_bytes < layout.block_bytes:
+            raise InvalidArgument("the region's slots are smaller than a block", slot=region.slot_bytes)
+        return region
+
+
+def _prefill(message: MatchKeys | Load) -> Prefill | None:
+    """Return the prefill rate that the engine reported in a request, or None if it reported none."""
+    if not message.prefill_us:
+        return None
+    overhead_us = message.overhead_us if isinstance(message, MatchKeys) else 0
+    return Prefill(message.prefill_us / 1e6, message.prefill_more_ns / 1e9, overhead_us / 1e6)

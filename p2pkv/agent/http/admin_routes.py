@@ -1,0 +1,190 @@
+"""Operator routes: drain, evict, record and support. All but ``GET /v1/drain`` require a token."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from logging import WARNING
+from typing import Any, Final
+
+import msgspec
+from fastapi import FastAPI, Request
+from fastapi.responses import Response
+
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.node import abbreviate
+from p2pkv.agent.http.auth import DRAIN, EVICT, RECORD, SUPPORT, NotAllowed, Tokens
+from p2pkv.agent.http.errors import HttpError
+from p2pkv.agent.http.openapi import route_schema
+from p2pkv.agent.http.query_routes import QueryReader
+from p2pkv.agent.http.status_routes import as_json
+from p2pkv.agent.ops.bundle import Operations
+from p2pkv.agent.ops.evict import OperatorEviction
+from p2pkv.agent.ops.types import (
+    DrainRequest,
+    DrainState,
+    Evicted,
+    EvictRequest,
+    Recorded,
+    RecordRequest,
+    SupportResponse,
+)
+from p2pkv.errors import InvalidArgument
+from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.store.shared.urls import without_password
+from p2pkv.types import DEFAULT_TENANT, Layout
+
+log = logging.getLogger(__name__)
+
+SECURITY: Final[list[dict[str, list[str]]]] = [{"token": []}]
+
+
+def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryReader) -> None:
+    """Register the operator routes.
+
+    Raises:
+        ConfigError: the token file is unreadable or invalid.
+    """
+    tokens, denial_log = Tokens(plane.config.http.tokens), LimitedLog()
+
+    def admit(request: Request, right: str) -> str:
+        """Authorize a request before its body is read, and return the name of its token."""
+        try:
+            return tokens.admit(request.headers.get("authorization", ""), right)
+        except NotAllowed as error:
+            host = request.client.host if request.client else "?"
+            denial_log.emit(
+                "refused", host, f"denied {request.method} {request.url.path} from {host}: {error.message}", WARNING
+            )
+            raise HttpError(403 if error.known else 401, error.message, hint=error.hint) from None
+
+    @app.get("/v1/drain", summary="Get the progress of this node's drain.", **route_schema(DrainState))
+    async def drained() -> Response:
+        return as_json(ops.drain.progress())
+
+    @app.post("/v1/drain", summary="Drain this node before it is stopped, or undo a drain.",
+              **protected_route(DrainState, DrainRequest))  # fmt: skip
+    async def drain(request: Request) -> Response:
+        user = admit(request, DRAIN)
+        body = await _read_strict(queries, request, DrainRequest)
+        log.info("%s requested %s", user, "to undo the drain" if body.undo else "a drain")
+        return as_json(ops.drain.apply(body))
+
+    @app.post(
+        "/v1/evict", summary="Evict blocks from this node, or count them.", **protected_route(Evicted, EvictRequest)
+    )
+    async def evict(request: Request) -> Response:
+        user = admit(request, EVICT)
+        body = await _read_strict(queries, request, EvictRequest)
+        notes = list[str]()
+        one_prompt = body.token_ids is not None or body.hashes is not None
+        if (
+            [body.everything, body.namespace is not None, bool(body.model)].count(True) != 1
+            or ((one_prompt or body.tenant_id or body.lora_name or body.cache_salt) and not body.model)
+            or ((body.lora_path or body.block_size) and not one_prompt)
+        ):
+            hint = "Give exactly one of everything, namespace and model. With model, token_ids or hashes pick a prompt."
+            raise HttpError(400, "cannot evict: the selection of blocks is missing or ambiguous", hint=hint)
+        eviction = OperatorEviction(plane, dry_run=body.dry_run)
+        await eviction.find_layouts()
+        if one_prompt:
+            _, _, prompts, notes = await queries.resolve(request, EvictRequest)
+            if others := sorted(_tenants(eviction.layouts, body.model) - {body.tenant_id or DEFAULT_TENANT}):
+                notes.append(f"caches of other tenants were skipped: {', '.join(others)}")
+            if not prompts:
+                raise HttpError(400, "; ".join(notes), hint="Nothing was evicted. /v1/blocks lists all caches.")
+            await eviction.evict_prompts(prompts)
+        elif body.everything:
+            await eviction.evict_namespaces([layout.namespace for layout in eviction.own_layouts])
+            if others := sorted({each.model for each in set(eviction.shared_layouts) - set(eviction.own_layouts)}):
+                notes.append(
+                    f"shared storage keeps caches that this node does not use; evict by model: {abbreviate(others)}"
+                )
+        else:
+            try:
+                namespaces = _selected_namespaces(eviction.layouts, body)
+            except InvalidArgument:
+                eviction.raise_if_failed()  # the cache may be in the storage that could not be listed
+                raise
+            await eviction.evict_namespaces(namespaces)
+        evicted = eviction.result()
+        if not body.dry_run:
+            log.info("%s evicted %d blocks, %d bytes", user, evicted.blocks, evicted.size)
+        return as_json(evicted, notes=notes + eviction.notes)
+
+    @app.post(
+        "/v1/record", summary="Record engines' lookups as block hashes.", **protected_route(Recorded, RecordRequest)
+    )
+    async def record(request: Request) -> Response:
+        user = admit(request, RECORD)
+        body = await _read_strict(queries, request, RecordRequest)
+        if not body.recording:
+            log.info("%s started a trace recording", user)
+        return as_json(ops.recordings.fetch(body))
+
+    @app.get("/v1/support", summary="Get this agent's settings and recent log.", **protected_route(SupportResponse))
+    async def support(request: Request) -> Response:
+        admit(request, SUPPORT)
+        settings = msgspec.to_builtins(plane.config)
+        settings["shared"]["url"] = without_password(plane.config.shared.url)
+        return as_json(SupportResponse(settings, ops.recent_log.lines()))
+
+
+def protected_route(response_type: Any, body: Any = None) -> dict[str, Any]:
+    """Return the OpenAPI arguments of a route that requires a token (see :func:`.openapi.route_schema`)."""
+    route = route_schema(response_type, body, 401, 403)
+    route.setdefault("openapi_extra", {})["security"] = SECURITY
+    return route
+
+
+def _tenants(layouts: Iterable[Layout], model: str) -> set[str]:
+    """Return the tenants that have a KV cache for ``model``."""
+    return {layout.tenant or DEFAULT_TENANT for layout in layouts if layout.model == model}
+
+
+def _selected_namespaces(layouts: Sequence[Layout], body: EvictRequest) -> list[int]:
+    """Return the cache namespaces that an eviction request selects, either by namespace id or by model. All KV blocks
+    in these namespaces are to be evicted.
+
+    Raises:
+        InvalidArgument: no namespace matches the request.
+    """
+    if body.namespace is not None:
+        if found := [each.namespace for each in layouts if f"{each.namespace:016x}" == body.namespace]:
+            return found
+        raise InvalidArgument(f"this node has no namespace {body.namespace}", hint="/v1/blocks lists its namespaces.")
+    if not (tenants := _tenants(layouts, body.model)):
+        models = sorted({layout.model for layout in layouts})
+        raise InvalidArgument(
+            f"this node has no cache of {body.model!r}", hint=f"Models: {abbreviate(models) or 'none yet'}."
+        )
+    tenant = DEFAULT_TENANT if body.tenant_id == "" else body.tenant_id
+    if tenant not in (None, *tenants):
+        hint = f"Tenants with a cache of this model: {abbreviate(sorted(tenants))}."
+        raise InvalidArgument(f"this node has no cache of {body.model!r} for tenant {tenant!r}", hint=hint)
+    named = (body.lora_name, "lora"), (body.cache_salt, "cache_salt")
+    found = [
+        layout.namespace
+        for layout in layouts
+        if layout.model == body.model
+        and tenant in (None, layout.tenant or DEFAULT_TENANT)
+        and all(value is None or value == getattr(layout, field) != "" for value, field in named)
+    ]
+    if not found:
+        hint = "Select prompts with token_ids or hashes, or omit the adapter and salt to evict the whole model."
+        raise InvalidArgument("cannot evict by adapter or salt: no namespace holds only those blocks", hint=hint)
+    return found
+
+
+async def _read_strict(queries: QueryReader, request: Request, kind: type[Any]) -> Any:
+    """Decode the body of an operator request, rejecting unknown fields.
+
+    Ignoring a misspelled field could make the request affect more data than intended.
+
+    Raises:
+        HttpError: the body does not match its schema, or has unknown fields.
+    """
+    body, _, notes = await queries.read(request, kind)
+    if notes:
+        raise HttpError(422, "; ".join(notes).replace(" ignored", ""), hint="See /openapi.json. Nothing was done.")
+    return body

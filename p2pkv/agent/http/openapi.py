@@ -1,0 +1,86 @@
+"""Generates the HTTP API's OpenAPI schema from its msgspec structs."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from fastapi import FastAPI
+
+from p2pkv.agent.http.errors import REASONS
+from p2pkv.agent.ops.types import DrainRequest, EvictRequest, RecordRequest
+from p2pkv.query.types import PlanRequest, ScoreRequest
+from p2pkv.web.problem import Problem
+
+TOKENS: Final = {"token": {"type": "http", "scheme": "bearer", "description": "One of the agent's http.tokens."}}
+"""The OpenAPI security scheme of the operator routes."""
+STRICT: Final = frozenset(kind.__name__ for kind in (DrainRequest, EvictRequest, RecordRequest))
+"""Names of the schemas of state-changing requests. These schemas reject unknown fields."""
+_COMPONENTS: Final[dict[str, Any]] = {}
+"""JSON schemas of all structs that the routes refer to, by name."""
+
+
+def route_schema(response: Any, body: Any = None, *error_statuses: int, refusal: Any = Problem) -> dict[str, Any]:
+    """Return the FastAPI arguments that document a route's response, request body and error statuses."""
+
+    def content(kind: Any) -> dict[str, Any]:
+        [schema], components = msgspec.json.schema_components([kind], ref_template="#/components/schemas/{name}")
+        _COMPONENTS.update(components)
+        return {"application/json": {"schema": schema}}
+
+    route: dict[str, Any] = {"responses": {200: {"description": "Success.", "content": content(response)}}}
+    if body is not None:
+        route["openapi_extra"] = {"requestBody": {"required": True, "content": content(body)}}
+        error_statuses = (400, 408, 413, 422, 503, *error_statuses)
+    for status in error_statuses:
+        route["responses"][status] = {"description": REASONS[status], "content": content(refusal)}
+    return route
+
+
+def add_schemas(app: FastAPI) -> None:
+    """Add the schemas of the routes' structs to the application's OpenAPI document."""
+    described_by_fastapi = app.openapi
+
+    def openapi() -> dict[str, Any]:
+        if app.openapi_schema is None:
+            schemas = described_by_fastapi().setdefault("components", {}).setdefault("schemas", {})
+            schemas.update(_COMPONENTS)
+            _complete(schemas)
+            described_by_fastapi()["components"]["securitySchemes"] = TOKENS
+        assert app.openapi_schema is not None
+        return app.openapi_schema
+
+    app.openapi = openapi  # type: ignore[method-assign]
+
+
+def _complete(schemas: dict[str, Any]) -> None:
+    """Add the schema constraints that type annotations cannot express."""
+    for name in (ScoreRequest.__name__, PlanRequest.__name__):
+        schemas[name]["oneOf"] = [
+            {"required": [field], "properties": {field: {"type": "array"}}} for field in ("token_ids", "hashes")
+        ]
+    for name, schema in schemas.items():
+        schema.get("properties", {}).pop("tenant", None)  # an alias of tenant_id
+        if schema.get("additionalProperties") is False and name not in STRICT:  # unknown fields are noted, not refused
+            del schema["additionalProperties"]
+    schemas[EvictRequest.__name__]["oneOf"] = _evict_selectors()
+
+
+def _evict_selectors() -> list[dict[str, Any]]:
+    """Return the JSON schemas of the three valid forms of an eviction request: all blocks, one namespace, or one model
+    (optionally restricted to a prompt).
+    """
+    no, none = {"const": False}, {"type": "null"}
+    no_prompt = dict.fromkeys(("token_ids", "hashes", "lora_path", "block_size"), none)
+    others = no_prompt | dict.fromkeys(("tenant_id", "lora_name", "cache_salt"), none) | {"model": {"maxLength": 0}}
+    prompt_forms: list[dict[str, Any]] = [
+        {"properties": no_prompt},
+        {"required": ["token_ids"], "properties": {"token_ids": {"type": "array"}, "hashes": none}},
+        {"required": ["hashes"], "properties": {"hashes": {"type": "array"}, "token_ids": none}},
+    ]
+    model = {"model": {"minLength": 1}, "everything": no, "namespace": none}
+    return [
+        {"required": ["everything"], "properties": others | {"everything": {"const": True}, "namespace": none}},
+        {"required": ["namespace"], "properties": others | {"everything": no, "namespace": {"type": "string"}}},
+        {"required": ["model"], "properties": model, "anyOf": prompt_forms},
+    ]

@@ -1,0 +1,106 @@
+"""Read-only routes for ``p2pkv status`` and ``p2pkv doctor --cluster``."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+from fastapi import FastAPI
+from fastapi.responses import Response
+
+import p2pkv
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.bundle import Diagnostics
+from p2pkv.agent.diagnostics.cell import cell_findings
+from p2pkv.agent.diagnostics.history import block_outcomes
+from p2pkv.agent.diagnostics.node import by_level
+from p2pkv.agent.http.openapi import route_schema
+from p2pkv.agent.ops.types import DoctorResponse, ExaminedRow, StatusResponse, TierUse
+from p2pkv.gossip.addresses import format_address
+from p2pkv.gossip.views import PeerState
+from p2pkv.monitor.examiner import PeerExamination
+from p2pkv.monitor.findings import Finding
+
+NOTE: Final = "p2pkv-note"
+NOTE_CHARS_MAX: Final = 2_000
+_NOT_IN_HEADERS: Final = re.compile(r"[^ -~]")
+
+
+def add_status(app: FastAPI, plane: DataPlane, diagnostics: Diagnostics) -> None:
+    """Register ``/v1/status`` and ``/v1/doctor``."""
+
+    @app.get("/v1/status", summary="Get this node's usage, peers and problems.", **route_schema(StatusResponse))
+    async def status() -> Response:
+        found = by_level(
+            [*await diagnostics.layouts.now(), *diagnostics.node_findings(), *await diagnostics.routers.now()]
+        )
+        return as_json(status_of(plane, found))
+
+    @app.get("/v1/doctor", summary="Query every node, and report the cell's problems.", **route_schema(DoctorResponse))
+    async def doctor() -> Response:
+        examined, me = await diagnostics.examiner.examine_all(), plane.network.label(plane.node)
+        found = by_level([*await diagnostics.layouts.now(), *diagnostics.node_findings(), *cell_findings(me, examined)])
+        rows = [_row(each) for each in examined]
+        return as_json(DoctorResponse(str(plane.identity.node), rows, found, plane.network.card.name))
+
+
+def status_of(plane: DataPlane, findings: list[Finding]) -> StatusResponse:
+    """Build the response of ``/v1/status`` from this node's current state."""
+    states = Counter(peer.state for peer in plane.network.peers())
+    return StatusResponse(
+        node=str(plane.identity.node),
+        name=plane.network.card.name,
+        epoch=plane.identity.epoch,
+        version=p2pkv.__version__,
+        cell=plane.config.peer.cell,
+        state=plane.state.label,
+        uptime_s=round(time.monotonic() - plane.started_at, 1),
+        address=format_address(plane.network.card.address),
+        socket=plane.engines.path,
+        transports=plane.transfers.transports.names(),
+        engines=[connection.name for connection in plane.engines.connections],
+        tiers=_tiers(plane),
+        got=block_outcomes(plane.service.stats.totals()),
+        lookup_tokens=plane.service.stats.savings.lookup_tokens,
+        hit_tokens=plane.service.stats.savings.hit_tokens,
+        peers={state.value: states[state] for state in PeerState},
+        findings=findings,
+        shared_storage=plane.tiers.blocks.shared is not None,
+    )
+
+
+def _tiers(plane: DataPlane) -> list[TierUse]:
+    disk, shared = plane.tiers.blocks.disk, plane.tiers.blocks.shared
+    stores = {"dram": plane.store.stats()} | ({} if disk is None else {"ssd": disk.store.stats()})
+    uses = [
+        TierUse(tier, stats.capacity_bytes, stats.live_bytes, stats.pinned_bytes, stats.blocks_live)
+        for tier, stats in stores.items()
+    ]
+    if shared is not None and shared.is_leader:  # only the shared-storage leader knows its usage
+        found = shared.store.counters
+        uses.append(TierUse("shared", shared.capacity_bytes, found.bytes, 0, found.blocks))
+    if (hbm := plane.hbm).capacity_bytes:
+        uses.append(TierUse("hbm", hbm.capacity_bytes, hbm.live_bytes, 0, hbm.blocks))
+    return uses
+
+
+def as_json(value: Any, status: int = 200, notes: Sequence[str] = ()) -> Response:
+    """Return a JSON response. The warnings in ``notes`` are sent in the ``p2pkv-note`` header, with all characters
+    other than printable ASCII escaped.
+    """
+    note = _NOT_IN_HEADERS.sub(lambda found: ascii(found[0])[1:-1], "; ".join(notes)[:NOTE_CHARS_MAX])
+    note = note[:NOTE_CHARS_MAX].strip()
+    return Response(msgspec.json.encode(value), status, {NOTE: note} if note else None, media_type="application/json")
+
+
+def _row(examined: PeerExamination) -> ExaminedRow:
+    peer = examined.peer
+    row = ExaminedRow(node=str(peer.node), name=peer.card.name, address=format_address(peer.address), why=examined.why)
+    if examined.answer is not None:
+        row.version, row.state, row.mtu = examined.answer.version, examined.answer.state, examined.mtu
+        row.rtt_ms, row.clock_ms = round(examined.rtt_ms, 3), round(examined.clock_ms, 1)
+    return row

@@ -1,0 +1,152 @@
+"""Collects the agent's Prometheus metrics from its components at scrape time, so the hot paths do no extra work."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+
+from prometheus_client.core import InfoMetricFamily, Metric
+from prometheus_client.exposition import generate_latest
+from prometheus_client.registry import Collector
+
+import p2pkv
+from p2pkv import _native
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.node import LayoutFindings
+from p2pkv.agent.kv_events.service import KvEvents
+from p2pkv.agent.metrics import blocks
+from p2pkv.agent.peers.transports import Transports
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.joining import JoinFailure
+from p2pkv.gossip.views import PeerState
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.memory import available_memory
+from p2pkv.web.prometheus import counter, gauge, unknown
+
+
+class AgentCollector(Collector):
+    """A Prometheus collector for all metrics of one agent."""
+
+    def __init__(self, plane: DataPlane, layouts: LayoutFindings) -> None:
+        self._plane = plane
+        self._layouts = layouts
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield every Prometheus metric family with its current values."""
+        plane = self._plane
+        yield from _node(plane, self._layouts)
+        yield from blocks.cache(plane.service)
+        yield from blocks.arena(plane.store)
+        yield from blocks.tenants(plane.store, plane.tiers.blocks.disk)
+        yield from blocks.hbm(plane.hbm)
+        yield from blocks.disk(plane.tiers.blocks.disk)
+        yield from blocks.shared(plane.tiers.blocks.shared)
+        yield from blocks.pulls(
+            plane.service, plane.transfers.pull_stats, plane.transfers.sources, plane.transfers.corruption
+        )
+        yield from blocks.prefetch(plane.prefetcher)
+        yield from blocks.served(plane.transfers.transports)
+        yield from _fallback(plane.transfers.transports)
+        yield from _events(plane.events)
+        yield from _cell(plane.network, plane.index)
+        yield from _deprecated()
+
+
+def render(plane: DataPlane, layouts: LayoutFindings) -> bytes:
+    """Return the agent's metrics in the Prometheus text format."""
+    return generate_latest(AgentCollector(plane, layouts))
+
+
+def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
+    about = {
+        "version": p2pkv.__version__,
+        "node": str(plane.identity.node),
+        "epoch": str(plane.identity.epoch),
+        "pages": plane.tiers.arena.backing.pages.value,
+        "checksum": _native.HASH_IMPLEMENTATION,
+        "transports": plane.transfers.transports.describe(),
+    }
+    yield InfoMetricFamily("p2pkv_agent", "Version and identity of the agent.", value=about)
+    yield gauge("p2pkv_ready", "1 if the agent is ready to serve requests.", int(plane.state.ready))
+    yield gauge("p2pkv_uptime_seconds", "Time since the agent started.", time.monotonic() - plane.started_at)
+    memory = available_memory()
+    text = "Memory that the agent could still allocate, on the host or within its cgroup limit."
+    yield gauge("p2pkv_memory_available_bytes", text, memory.bytes)
+    yield gauge("p2pkv_memory_total_bytes", "Total memory of the host, or the cgroup limit.", memory.total_bytes)
+    engines = plane.engines
+    yield gauge("p2pkv_engines", "Connected engine clients.", len(engines.connections))
+    yield gauge("p2pkv_engine_requests_in_flight", "Engine requests in flight.", engines.in_flight)
+    yield counter("p2pkv_engines_refused", "Engine connections rejected at the limit.", engines.refused)
+    text = "Failed attempts of engines to open a cache. Such an engine shares no blocks."
+    yield counter("p2pkv_engine_caches_refused", text, engines.context.open_errors.count)
+    text = "Pairs of layouts of one model in the cell that cannot share blocks."
+    yield gauge("p2pkv_layout_mismatches", text, len(layouts.mismatches))
+    yield counter("p2pkv_engine_protocol_errors", "Malformed frames from engines.", engines.protocol_errors)
+
+
+def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:
+    known = network.peers()
+    states = Counter(peer.state for peer in known)
+    peers = {state.value: states[state] for state in PeerState}  # include empty states: alerts need the zero
+    yield gauge("p2pkv_peers", "Known peers, by state.", peers, by="state")
+    why = dict.fromkeys((why.code for why in JoinFailure), 0)
+    for seed in network.unmet_seeds():
+        if seed.why is not None:
+            why[seed.why.code] += 1
+    yield gauge("p2pkv_seeds_refused", "Seeds that this node failed to join, by reason.", why, by="reason")
+    others = sum(bool(peer.conflicts) for peer in known)
+    yield gauge("p2pkv_peers_with_other_layouts", "Peers that have the same cache with a conflicting layout.", others)
+    held = index.stats()
+    yield gauge("p2pkv_index_entries", "(node, block) entries in the index.", held.entries)
+    yield gauge("p2pkv_index_keys", "Blocks in the index.", held.keys)
+    stats = network.stats()
+    yield gauge("p2pkv_cell_connections", "Connections between agents.", stats.get("connections", 0))
+    yield gauge("p2pkv_cell_queued_bytes", "Bytes queued for other agents.", stats.get("queued_bytes", 0))
+    # Untyped, because it mixes counters with gauges such as the two above.
+    name, text = "p2pkv_cell_events_total", "Gossip and connection statistics, by event."
+    yield unknown(name, text, dict(sorted(stats.items())), by="event")
+
+
+def _fallback(transports: Transports) -> Iterator[Metric]:
+    failures = 0 if transports.nixl is None else transports.nixl.process.start_failures
+    yield counter("p2pkv_nixl_start_failures", "Times the NIXL process failed to start.", failures)
+    text = "1 while pulls use TCP although the host has RDMA and the settings allow it."
+    yield gauge("p2pkv_rdma_unused", text, int(transports.rdma_unused))
+
+
+def _events(events: KvEvents | None) -> Iterator[Metric]:
+    publisher = None if events is None else events.publisher
+    yield counter(
+        "p2pkv_events_published", "KV event messages published.", 0 if publisher is None else publisher.published
+    )
+    text = "Blocks that published KV events have announced as stored on this node."
+    yield gauge("p2pkv_events_blocks", text, 0 if events is None else len(events.published_state))
+    text = "Block changes not published as KV events because too many occurred at once."
+    yield counter("p2pkv_events_missed_blocks", text, 0 if events is None else events.missed)
+    engines = [] if events is None else events.engines.all
+    connected = sum(engine.subscription.connected for engine in engines)
+    text = "Engines whose KV events this agent subscribes to, by connection state."
+    yield gauge("p2pkv_events_engines", text, {"yes": connected, "no": len(engines) - connected}, by="connected")
+    text = "Sequence gaps in engines' KV event streams."
+    yield counter("p2pkv_events_gaps", text, sum(engine.subscription.stream.gaps for engine in engines))
+    text = "Malformed KV event messages from engines. Each clears that engine's indexed blocks."
+    yield counter("p2pkv_events_malformed", text, sum(engine.malformed for engine in engines))
+    text = "Blocks that are in the HBM of every local engine of their model, according to KV events."
+    yield gauge("p2pkv_hbm_blocks", text, 0 if events is None else len(events.engines))
+
+
+def _deprecated() -> Iterator[Metric]:
+    """Yield constant zeros for the metrics of removed features."""
+    text = "Always 0: kept for dashboards and alerts of earlier releases."
+    for name in ("p2pkv_remembered_nodes", "p2pkv_index_dump_bytes"):
+        yield gauge(name, text, 0)
+    for name in (
+        "p2pkv_index_dumps",
+        "p2pkv_index_dump_failures",
+        "p2pkv_neighbour_blocks",
+        "p2pkv_short_way_handed_over",
+        "p2pkv_served_pins",
+    ):
+        yield counter(name, text, 0)
+    yield counter("p2pkv_short_way_blocks", text, {"local": 0, "peer": 0, "miss": 0}, by="source")

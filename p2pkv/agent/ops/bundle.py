@@ -1,0 +1,26 @@
+"""Builds the stateful components that implement operator commands."""
+
+from __future__ import annotations
+
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.ops.drain import Drain
+from p2pkv.agent.ops.log_buffer import RecentLog
+from p2pkv.agent.ops.trace_recorder import Recordings
+
+
+class Operations:
+    """The stateful components behind an agent's operator commands: the drain controller, the trace recordings and the
+    log buffer. The caller must stop ``drain`` on shutdown.
+    """
+
+    def __init__(self, plane: DataPlane, recordings: Recordings, recent_log: RecentLog) -> None:
+        self.drain = Drain(
+            state=plane.state,
+            service=plane.service,
+            network=plane.network,
+            hot=plane.hot,
+            prefetcher=plane.prefetcher,
+            warmup=plane.warmup,
+        )
+        self.recordings = recordings
+        self.recent_log = recent_log

@@ -1,0 +1,212 @@
+"""Determines which KV blocks of a draining node have a copy that remains available after the node stops.
+
+A copy is considered safe if it is in healthy shared storage, or on a peer that is not draining. The block index does
+not show whether a peer is draining, so the agent queries the peers that hold copies.
+
+Two nodes that drain at the same time must not each rely on the other's copy. To prevent this, an agent queries its
+peers only after marking itself as draining. At least one of the two nodes then sees that the other is draining, and
+replicates the blocks that they have in common.
+
+The agent also probes shared storage, because the block index does not immediately reflect a storage failure or data
+loss.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from itertools import compress
+from typing import Final
+
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.diagnostics.tiers import without_block_names
+from p2pkv.agent.tiers.local_blocks import SELF_SLOT
+from p2pkv.agent.tiers.quotas import QuotaStore
+from p2pkv.agent.tiers.shared import SharedTier
+from p2pkv.errors import P2PKVError
+from p2pkv.fetch.plan import SHARED_NODE
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.hashing import KEY_BYTES, index_keys
+from p2pkv.monitor.cluster_stats import FEATURE
+from p2pkv.store.shared.blocks import NOTE, object_name
+from p2pkv.types import Tier
+from p2pkv.wire.peer import NodeStats, NodeStatsRequest
+
+log = logging.getLogger(__name__)
+
+TIMEOUT_S: Final = 1.0
+"""Timeout in seconds for asking a peer whether it is draining. It applies separately to connecting and to waiting for
+the response. Block copies on an unresponsive peer are treated as unavailable.
+"""
+QUERIES_MAX: Final = 32
+"""Maximum number of peers that are concurrently asked whether they are draining."""
+STEP_BLOCKS: Final = 1_024
+"""Number of KV blocks looked up in the block index per event loop iteration. One batch takes about a millisecond."""
+PROBE_S: Final = 2.0
+PROBE_BLOCKS: Final = 8
+"""Number of KV blocks sampled to check the health of shared storage during a drain. The storage must confirm within
+``PROBE_S`` seconds that they exist.
+"""
+
+
+class OtherCopies:
+    """Tracks which KV blocks of a draining node also exist on peers or in shared storage. Runs on the event loop
+    thread.
+    """
+
+    def __init__(self, service: CacheService, network: PeerNetwork) -> None:
+        self._service = service
+        self._network = network
+        self._stays: dict[int, bool] = {}
+        self._shared_failed = False
+
+    def without_copy(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the KV blocks in ``keys`` that have no copy in healthy shared storage or on a non-draining peer.
+
+        This method sends no queries. A peer whose drain state is unknown is assumed not to be draining.
+        """
+        return [key for key, nodes in zip(keys, self._holders(index_keys(namespace, keys)), strict=True) if not nodes]
+
+    async def verified_without_copy(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the KV blocks in ``keys`` that have no copy in shared storage or on a non-draining peer. Peers that
+        hold copies are queried for their drain state first.
+        """
+        return list(compress(keys, await self._unique(index_keys(namespace, keys))))
+
+    def accepted_by(self, node: int) -> None:
+        """Record that a peer has accepted KV blocks for replication, which proves that the peer is not draining."""
+        self._stays[node] = True
+
+    async def recheck(self) -> bool:
+        """Check whether the block copies that this node's drain relies on are still available, by probing shared
+        storage and querying the peers again.
+
+        Return True if shared storage has failed since the previous check, or if a peer that was not draining is now
+        draining or unreachable.
+        """
+        nodes, failed_before = [node for node, stays in self._stays.items() if stays], self._shared_failed
+        await asyncio.gather(self._ask(nodes), self.check_shared())
+        return self._shared_failed != failed_before or not all(self._stays[node] for node in nodes)
+
+    async def check_shared(self) -> None:
+        """Check that shared storage is healthy. After one failed check, block copies in shared storage are ignored for
+        the rest of the drain.
+        """
+        shared = self._service.blocks.shared
+        if shared is None or self._shared_failed:
+            return
+        problem = "reads from it fail"
+        if self._shared_works():
+            try:
+                probe = asyncio.to_thread(_probe, shared, self._sample(shared))
+                problem = await asyncio.wait_for(probe, PROBE_S)
+            except TimeoutError:
+                problem = f"no response within {PROBE_S:.0f} s"
+        if problem:
+            self._shared_failed = True
+            log.warning("the drain does not count copies in the shared storage: %s", problem)
+
+    def _sample(self, shared: SharedTier) -> list[str]:
+        """Return the object names of a few of this node's blocks that are believed to be in shared storage."""
+        blocks = self._service.blocks
+        stores: list[QuotaStore] = [blocks.store] if blocks.disk is None else [blocks.store, blocks.disk.store]
+        layouts = blocks.store.layouts()
+        believed: list[tuple[int, bytes]] = []
+        for namespace in (layout.namespace for layout in layouts):
+            for store in stores:
+                keys = store.keys(namespace, max(PROBE_BLOCKS, STEP_BLOCKS // len(layouts)))
+                own, announced = shared.has(index_keys(namespace, keys)), shared.store.present(namespace, keys)
+                believed += [(namespace, key) for i, key in enumerate(keys) if own[i] or announced[i]]
+        return [object_name(*block) for block in believed[:: len(believed) // PROBE_BLOCKS + 1]]
+
+    async def count_left_behind(self, counts: Counter[str]) -> None:
+        """Count the KV blocks that exist only on this node, by storage tier. A block that is both in memory and on disk
+        is counted under "ssd".
+
+        ``counts`` is updated in place. It is initialized with all of the node's blocks, and decremented as copies are
+        found elsewhere. If the coroutine is cancelled, the total is therefore an upper bound.
+        """
+        blocks = self._service.blocks
+        blocks.publish()  # writes to lower tiers that have just finished
+        held = [(tier, keys) for tier, keys in self._service.holders.index.snapshot(SELF_SLOT) if tier != Tier.SHARED]
+        counts.update({tier.name.lower(): len(keys) // KEY_BYTES for tier, keys in held})
+        await self.check_shared()
+        for tier, packed in held:
+            for start in range(0, len(packed), STEP_BLOCKS * KEY_BYTES):
+                keys = packed[start : start + STEP_BLOCKS * KEY_BYTES]
+                unique = await self._unique(keys)
+                none = bytes(len(unique))
+                # A node announces only its fastest tier for each block, so the index hides its own lower ones.
+                shared = blocks.shared.has(keys) if blocks.shared is not None and self._shared_works() else none
+                on_disk = none if blocks.disk is None else blocks.disk.has(keys)
+                # Blocks known only from KV events are private to the engine: peers could never fetch them.
+                foreign = set(memoryview(blocks.pages.without(keys)).cast("Q")) if tier == Tier.HBM else set()
+                counts[tier.name.lower()] -= len(unique)
+                counts.update(
+                    "ssd" if on_disk[i] else tier.name.lower()
+                    for i, key in enumerate(memoryview(keys).cast("Q"))
+                    if unique[i] and not shared[i] and key not in foreign
+                )
+                await asyncio.sleep(0)
+
+    def _shared_works(self) -> bool:
+        shared = self._service.blocks.shared
+        return shared is not None and not self._shared_failed and all(health.reads is None for health in shared.health)
+
+    def _holders(self, keys: bytes) -> list[list[int]]:
+        """Return, for each KV block, the ids of the other nodes that hold the block and are not known to be draining.
+        Shared storage is included as a node if it is healthy.
+
+        ``keys`` holds the blocks' 8-byte index keys, concatenated.
+        """
+        shared = self._shared_works()
+        return [
+            [
+                source.node
+                for source in sources
+                if source.node and (shared if source.node == SHARED_NODE else self._stays.get(source.node, True))
+            ]
+            for sources in self._service.holders.of(keys)
+        ]
+
+    async def _unique(self, keys: bytes) -> list[bool]:
+        while True:  # each round asks at least one new peer
+            holders = self._holders(keys)
+            unverified = {
+                nodes[0]
+                for nodes in holders
+                if nodes and not any(node == SHARED_NODE or node in self._stays for node in nodes)
+            }
+            if not unverified:
+                return [not nodes for nodes in holders]
+            await self._ask(list(unverified))
+
+    async def _ask(self, nodes: list[int]) -> None:
+        for start in range(0, len(nodes), QUERIES_MAX):
+            batch = nodes[start : start + QUERIES_MAX]
+            self._stays.update(zip(batch, await asyncio.gather(*map(self._is_staying, batch)), strict=True))
+
+    async def _is_staying(self, node: int) -> bool:
+        card = self._network.card_of(node)
+        if card is None or FEATURE not in card.features:
+            return card is not None
+        try:
+            answer = await (await self._network.reach(node, TIMEOUT_S)).request(NodeStatsRequest(), TIMEOUT_S)
+        except P2PKVError:
+            return False
+        return isinstance(answer, NodeStats) and not answer.draining
+
+
+def _probe(shared: SharedTier, names: Sequence[str]) -> str:
+    """Check that shared storage responds and contains the named objects. Return a description of the problem, or "" if
+    there is none. This call blocks.
+    """
+    try:
+        if not names:
+            shared.store.objects.exists(NOTE)
+        return "" if all(map(shared.store.objects.exists, names)) else "it has lost blocks"
+    except OSError as error:
+        shared.store.backoff.record_failure("read", error)
+        return without_block_names(str(error))

@@ -1,0 +1,172 @@
+"""Request and response bodies of the operator routes."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, field
+
+from p2pkv.monitor.findings import Finding
+from p2pkv.query.types import BlockOutcomes, Hashes, Node, NodeName, PromptQuery, Tokens
+
+WITHIN_S_MAX = 3_600
+
+
+class DrainRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Request body of ``POST /v1/drain``. Starts draining the node. If ``undo`` is true, cancels the drain so that the
+    node accepts new blocks again.
+    """
+
+    undo: bool = False
+    within_s: Annotated[float, Meta(gt=0, le=WITHIN_S_MAX, description="Timeout of the hand-over, in seconds.")] = 30
+    top_bytes: Annotated[
+        Annotated[int, Meta(ge=0, le=1 << 60)] | None,
+        Meta(description="Maximum bytes to hand over. Default: a quarter of the arena."),
+    ] = None
+
+
+class DrainState(msgspec.Struct, kw_only=True):
+    """The progress of a node drain. ``can_go`` is true once the node has finished handing its blocks over to peers and
+    the agent can be stopped.
+    """
+
+    state: Annotated[str, Meta(description="no, handing over, or done")]
+    can_go: bool
+    why: str
+    took_s: float
+    asked: int = 0
+    came: int = 0
+    came_bytes: int = 0
+    elsewhere: int = 0
+    refused: int = 0
+    left_behind: Annotated[
+        dict[str, int], Meta(description="Once done: blocks that exist only on this node, by tier (hbm, dram, ssd).")
+    ] = {}
+
+
+class EvictRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):
+    """Request body of ``POST /v1/evict``. Exactly one of ``namespace``, ``model`` and ``everything`` must be set. With
+    ``model``, ``token_ids`` or ``hashes`` restrict the eviction to one prompt.
+    """
+
+    model: Annotated[str, Meta(max_length=512, description="Model name, as in the engines' layouts.")] = ""
+    token_ids: Tokens | None = None
+    hashes: Hashes | None = None
+    namespace: Node | None = None
+    everything: bool = False
+    dry_run: Annotated[bool, Meta(description="Count the blocks without evicting them.")] = False
+
+
+class EvictedNamespace(msgspec.Struct):
+    """The blocks of one namespace that were evicted, or would be in a dry run."""
+
+    namespace: Node
+    model: str
+    blocks: int
+    bytes: int
+
+
+class Evicted(msgspec.Struct, kw_only=True):
+    """The blocks that were evicted, or would be in a dry run. Peers may still have copies."""
+
+    blocks: int
+    size: int = field(name="bytes")
+    dry_run: bool
+    namespaces: list[EvictedNamespace]
+
+
+class RecordRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Request body of ``POST /v1/record``. Starts recording engines' prefix lookups, or fetches the lookups recorded
+    since the previous call.
+    """
+
+    recording: Annotated[str, Meta(max_length=64, description="ID from the first response; empty starts one.")] = ""
+    stop: Annotated[bool, Meta(description="End the recording once all its requests have been fetched.")] = False
+
+
+class RecordedRequest(msgspec.Struct):
+    """One recorded lookup: its time in milliseconds since the recording began, and its block hashes (base64)."""
+
+    ms: int
+    namespace: Node
+    keys: list[bytes]
+
+
+class Recorded(msgspec.Struct):
+    """A batch of recorded prefix lookups. ``more`` is true if further lookups are ready to be fetched. ``left_out`` is
+    the number of lookups that were dropped because the buffer was full.
+    """
+
+    recording: str
+    requests: list[RecordedRequest]
+    more: bool
+    left_out: int
+
+
+class SupportResponse(msgspec.Struct):
+    """Response of ``GET /v1/support``: the agent's settings and recent log lines. The settings include the paths of
+    secret files, but not their contents.
+    """
+
+    settings: dict[str, Any]
+    log: list[str]
+
+
+class TierUse(msgspec.Struct):
+    """The capacity and usage of one storage tier."""
+
+    tier: str
+    size: int = field(name="bytes")
+    used_bytes: int
+    pinned_bytes: int
+    blocks: int
+
+
+class StatusResponse(msgspec.Struct, kw_only=True):
+    """Response of ``GET /v1/status``: this node's state and problems."""
+
+    node: Node
+    name: NodeName = ""
+    epoch: int
+    version: str
+    cell: str
+    state: Annotated[str, Meta(description="starting, ready or draining")]
+    uptime_s: float
+    address: str
+    socket: str
+    transports: list[str]
+    engines: list[str]
+    tiers: list[TierUse]
+    got: BlockOutcomes
+    peers: dict[str, int]
+    findings: list[Finding]
+    shared_storage: Annotated[bool, Meta(description="True if configured. Only its leader lists it in tiers.")] = False
+    lookup_tokens: Annotated[int, Meta(description="Prompt tokens that vLLM engines looked up.")] = 0
+    hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
+
+
+class ExaminedRow(msgspec.Struct, kw_only=True):
+    """The result of a diagnostic query to one node. ``why`` is the error message if the node did not respond.
+    ``clock_ms`` is how far the queried node's clock is ahead of the local clock, in milliseconds. ``mtu`` is the path
+    MTU to the queried node in bytes, or 0 if unknown.
+    """
+
+    node: Node
+    name: NodeName = ""
+    address: str
+    version: str = ""
+    state: str = ""
+    rtt_ms: float | None = None
+    clock_ms: float | None = None
+    mtu: int = 0
+    why: str = ""
+
+
+class DoctorResponse(msgspec.Struct):
+    """Response of ``GET /v1/doctor``: the nodes that this agent knows of, and the problems found on them."""
+
+    node: Node
+    nodes: list[ExaminedRow]
+    findings: list[Finding]
+    name: NodeName = ""

@@ -1,0 +1,138 @@
+"""Builds the components that fetch blocks from peers and lower tiers, and that serve blocks to peers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+
+from p2pkv.agent.peers.corruption import CorruptionReports
+from p2pkv.agent.peers.probes import SourceMonitor
+from p2pkv.agent.peers.pull_stats import PullStats
+from p2pkv.agent.peers.staging import Stager
+from p2pkv.agent.peers.transports import Transports, known_link_bytes_per_s
+from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.agent.tiers.disk import FEATURE as DISK
+from p2pkv.config import Config, parse_size
+from p2pkv.fetch.cost_model import CostModel
+from p2pkv.fetch.estimates_file import EstimatesFile
+from p2pkv.fetch.fetcher import Fetcher
+from p2pkv.fetch.plan import IN_SHARED, ON_DISK, Source
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.identity import Identity
+from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.store.base import Reservation
+from p2pkv.transport.base import Transport
+from p2pkv.types import Tier
+
+
+class Transfers:
+    """The components that fetch KV blocks into this node's arena and serve blocks to peers.
+
+    The constructor registers cleanup callbacks for its background tasks on the ``exits`` exit stack. The caller must
+    start and stop ``transports``, and must stop ``fetcher`` and ``estimates_file``.
+
+    Args:
+        pages: the transport that reads the GPU pages of this node's engines.
+        on_transports_changed: callback invoked when the set of transports that this node offers to peers changes.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        exits: AsyncExitStack,
+        *,
+        identity: Identity,
+        network: PeerNetwork,
+        tiers: Tiers,
+        pages: Transport,
+        on_transports_changed: Callable[[], None],
+    ) -> None:
+        node, host, lease_ttl_s = int(identity.node), config.peer.host, config.store.lease_ttl_ms / 1000
+        self._network = network
+        self._tiers = tiers
+        self.transports = Transports(
+            settings=config.transport,
+            node=node,
+            epoch=identity.epoch,
+            io=tiers.io,
+            arena=tiers.arena,
+            blocks=tiers.blocks,
+            pages=pages,
+            network=network,
+            host=host,
+            lease_ttl_s=lease_ttl_s,
+            on_change=on_transports_changed,
+        )
+        self.sources = SourceMonitor(network, self.transports, host, on_answer=self._on_probe_answered)
+        self.estimates_file = EstimatesFile(identity.directory, self.sources.peers)
+        self.estimates_file.load()
+        self.corruption = CorruptionReports(
+            store=tiers.store,
+            arena=tiers.arena,
+            io=tiers.io,
+            network=network,
+            on_dropped=tiers.blocks.publish,
+            lease_ttl_s=lease_ttl_s,
+        )
+        exits.push_async_callback(self.corruption.stop)
+        self.pull_stats = PullStats(network)
+        self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers)
+        exits.push_async_callback(self.stager.stop)
+        self.fetcher: Fetcher[Reservation] = Fetcher(
+            destination=tiers.blocks,
+            holders=tiers.holders.for_fetch,
+            lower_sources=self._lower_sources,
+            transport=self.transports.for_source,
+            peers=self.sources.peers,
+            in_flight_bytes=parse_size(
+                config.transport.in_flight, key="transport.in_flight", percent_of=tiers.arena.capacity_bytes
+            ),
+            stall_s=config.transport.stall_ms / 1000,
+            lost_s=config.peer.silence_ms / 1000,
+            exclusions=self.corruption.exclusions,
+            on_rejected=self.corruption.rejected,
+            on_pulled=self.pull_stats.add,
+            beside=self.stager.fetcher,
+            label=network.label,
+            salt=node,
+        )
+        exits.push_async_callback(self.sources.stop)
+        self.cost_model = CostModel(
+            self.sources.peers,
+            link_bytes_per_s=known_link_bytes_per_s(host, self.transports.rdma) or math.inf,
+            salt=node,
+            probe_block=self.fetcher.probe_block,
+            prepare=self.transports.prepare,
+        )
+
+    def on_peer_change(self, peer: PeerView) -> None:
+        """Drop the connections, probes and pulls of a peer that has become unreachable or has left."""
+        if not peer.alive:
+            self.transports.peer_gone(int(peer.node))
+            self.sources.on_peer_gone(int(peer.node))
+            self.fetcher.on_peer_gone(int(peer.node), left=peer.state is PeerState.LEFT)
+
+    def bytes_leased_to_peers(self) -> int:
+        """Return the total size of the KV blocks that peers have leased from this node, as a measure of its serving
+        load.
+
+        Leases of local engines are excluded, because they can cover tens of gigabytes but use no network bandwidth.
+        """
+        leased = self._tiers.store.core.leased_bytes()
+        return sum(size for holder, size in leased if self._network.peer(holder) is not None)
+
+    def _on_probe_answered(self, node: int) -> None:
+        self.fetcher.on_peer_recovered(node)
+
+    def _lower_sources(self, source: Source) -> list[Source]:
+        """Return the slower tiers to try for a KV block that was not found at ``source``.
+
+        The block may have just been demoted, and gossip may not have announced its new tier yet.
+        """
+        peer, shared = self._network.peer(source.node), self._tiers.blocks.shared
+        if peer is not None and source.tier is Tier.DRAM and DISK in peer.card.features:
+            return [Source(source.node, Tier.SSD)]
+        if shared is not None and (shared.is_leader if source == ON_DISK else source.node == shared.leader):
+            return [IN_SHARED]
+        return []

@@ -1,0 +1,264 @@
+"""Starts the agent's transports, and selects the transport for each KV block transfer.
+
+With ``transport.kind: auto``, NIXL is used if both nodes have a usable RDMA device. Otherwise p2pkv's own TCP transport
+is used, which is faster than NIXL over TCP. Setting ``transport.kind`` to ``tcp`` or ``nixl`` forces that transport. If
+a peer does not support NIXL, transfers from that peer fall back to TCP, which every agent supports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import logging
+import os
+import socket
+from collections.abc import Callable
+from typing import Final
+
+from p2pkv import _native
+from p2pkv.agent.peers import link_speed
+from p2pkv.agent.peers.staging import StagingTransport
+from p2pkv.agent.tiers.local_blocks import LocalBlocks
+from p2pkv.config import Transport as TransportSettings
+from p2pkv.config import is_loopback, parse_size
+from p2pkv.fetch.plan import IN_PAGES, SHARED_NODE, Source
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.store.arena import Arena
+from p2pkv.transport.base import Transport
+from p2pkv.transport.io_workers import IoWorkers, default_thread_count
+from p2pkv.transport.nixl.supervisor import NixlOptions
+from p2pkv.transport.nixl.transport import NixlTransport
+from p2pkv.transport.nixl.worker import INSTALL_HINT, PACKAGES
+from p2pkv.transport.rails import ucx_settings, with_ports
+from p2pkv.transport.tcp.transport import TcpTransport
+from p2pkv.types import Tier
+from p2pkv.wire.peer import Hello
+
+log = logging.getLogger(__name__)
+
+STOP_S: Final = 3.0
+
+NIXL_WAIT_S: Final = 5.0
+"""Maximum time in seconds that startup waits for NIXL when ``transport.kind`` is ``auto``.
+
+Registering a large arena with NIXL takes minutes. After this timeout, the agent continues starting and uses TCP until
+NIXL is ready.
+"""
+
+UNKNOWN_LINK_BYTES_PER_S: Final = 1.25e9
+"""The link speed that is assumed if the host reports none: 10 Gb/s."""
+
+PREPARING_MAX: Final = 64
+"""Maximum number of peer connections being opened in advance of a block pull. Above this limit, the connection is
+opened when the pull starts.
+"""
+
+STREAMS_MIN: Final = 4
+
+DATA_CONNECTIONS_MAX: Final = 4_096
+"""Maximum total number of inbound data connections from peers. An idle connection costs a file descriptor and a few
+hundred bytes.
+"""
+
+
+def known_link_bytes_per_s(host: str, rdma: bool) -> float:
+    """Return the speed of this host's network link in bytes per second, or 0 if the host does not report it."""
+    speeds = (link_speed.link_bytes_per_s(host), link_speed.rdma_bytes_per_s() if rdma else None)
+    return max((speed for speed in speeds if speed), default=0.0)
+
+
+def link_bytes_per_s(host: str, rdma: bool) -> float:
+    """Return the speed of this host's network link in bytes per second. If the host does not report a speed, 10 Gb/s is
+    assumed.
+    """
+    return known_link_bytes_per_s(host, rdma) or UNKNOWN_LINK_BYTES_PER_S
+
+
+class Transports:
+    """Owns the agent's transports, and selects the transport for each source of KV blocks. Runs on the event loop
+    thread.
+
+    Args:
+        pages: the transport that reads the GPU pages of this node's engines.
+        on_change: callback invoked when the set of transports that this node offers to peers changes.
+    """
+
+    def __init__(
+        self,
+        *,
+        settings: TransportSettings,
+        node: int,
+        epoch: int,
+        io: IoWorkers,
+        arena: Arena,
+        blocks: LocalBlocks,
+        pages: Transport,
+        network: PeerNetwork,
+        host: str,
+        lease_ttl_s: float,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._network = network
+        self._why_no_rdma = link_speed.why_no_rdma()
+        self.rdma = not self._why_no_rdma
+        serve_max = 0
+        if settings.serve_max:
+            serve_max = parse_size(
+                settings.serve_max, key="transport.serve_max", percent_of=int(link_bytes_per_s(host, self.rdma))
+            )
+        self.server = _native.Server(
+            blocks.store.core,
+            arena.fd,
+            arena.base_address,
+            lease_ttl_s,
+            DATA_CONNECTIONS_MAX,
+            serve_max,
+            default_thread_count(),
+        )
+        """The native server for peers' reads over TCP."""
+        self.tcp = TcpTransport(
+            io=io,
+            server=self.server,
+            open_data=network.open_data,
+            label=network.label,
+            streams=settings.streams or max(STREAMS_MIN, default_thread_count()),
+            stream_bytes=parse_size(settings.stream_bytes, key="transport.stream_bytes"),
+            idle_connections=settings.idle_connections,
+            allow_bbr=settings.allow_bbr,
+            lease_ttl_s=lease_ttl_s,
+        )
+        self.ucx = ucx = dict[str, str]()
+        if settings.nixl_devices:
+            ucx["UCX_NET_DEVICES"] = with_ports(settings.nixl_devices)
+        elif is_loopback(host):
+            ucx["UCX_NET_DEVICES"] = "lo"  # UCX's own sockets would listen on every interface
+        if settings.nixl_tls:
+            ucx["UCX_TLS"] = settings.nixl_tls
+        self._preparing: dict[tuple[int, str], asyncio.Task[None]] = {}
+        self._nixl = NixlTransport(
+            arena=arena,
+            io=io,
+            source=blocks,
+            network=network,
+            node=node,
+            epoch=epoch,
+            options=NixlOptions(
+                ucx={name: os.environ.get(name, value) for name, value in ucx_settings().items()} | ucx,
+                quarantine_bytes_max=parse_size(
+                    settings.quarantine, key="transport.quarantine", percent_of=arena.capacity_bytes
+                ),
+                quarantine_s=settings.quarantine_s,
+            ),
+            lease_ttl_s=lease_ttl_s,
+            on_clear=lambda token: blocks.clear_quarantine(("nixl", token)),
+            on_endpoint=on_change,
+            may_send=self.server.may_send,
+        )
+        self._pages = pages
+        self._disk = None if blocks.disk is None else blocks.disk.transport
+        self._shared = None if blocks.shared is None else blocks.shared.transport
+        self._staged: dict[Transport, Transport] = {}
+        self.nixl: NixlTransport | None = None
+        """The NIXL transport, or None if this agent does not use NIXL. The NIXL helper process may not be ready yet."""
+
+    @property
+    def why_no_nixl(self) -> str:
+        """The reason why block pulls cannot currently use NIXL, or an empty string if NIXL is available."""
+        if self.nixl is not None:
+            return "" if self.nixl.ready else self.nixl.process.failure or "the NIXL process is registering the arena"
+        if self._settings.kind == "tcp":
+            return "transport.kind is tcp"
+        return self._why_no_rdma or "NIXL is not installed"
+
+    @property
+    def rdma_unused(self) -> bool:
+        """Whether KV block transfers are falling back to TCP, even though the host has an RDMA device and the settings
+        allow RDMA.
+        """
+        return self.rdma and self._settings.kind != "tcp" and bool(self.why_no_nixl)
+
+    async def start(self) -> None:
+        """Start the TCP transport, and also the NIXL transport if it is enabled and the host supports it.
+
+        Raises:
+            TransportUnavailable: ``transport.kind`` is ``nixl``, but NIXL cannot run on this host.
+        """
+        await self.tcp.start()
+        kind = self._settings.kind
+        if kind == "tcp" or (kind == "auto" and not self.rdma):
+            return
+        if kind == "auto" and not any(map(importlib.util.find_spec, PACKAGES)):
+            log.warning("this host has RDMA, but NIXL is not installed, so pulls use TCP. %s", INSTALL_HINT)
+            return
+        await self._nixl.start(wait_s=NIXL_WAIT_S if kind == "auto" else None)
+        self.nixl = self._nixl
+        if not self._nixl.ready and not self._nixl.process.failure:
+            log.info("pulls use TCP until the NIXL process has registered the arena")
+
+    async def stop(self) -> None:
+        """Stop all transports, waiting at most :data:`STOP_S`."""
+        preparing = list(self._preparing.values())
+        for task in preparing:
+            task.cancel()
+        await asyncio.gather(*preparing, return_exceptions=True)
+        async with asyncio.timeout(STOP_S):
+            await self.tcp.stop()
+            if self.nixl is not None:
+                await self.nixl.stop()
+
+    def for_source(self, source: Source) -> Transport:
+        """Return the transport for a pull from a source: a local tier, shared storage or a peer."""
+        if source == IN_PAGES:
+            return self._pages
+        if source.node == 0 and self._disk is not None:
+            return self._disk
+        if source.node == SHARED_NODE and self._shared is not None:
+            return self._shared
+        transport = self.pick(source.node)
+        if source.tier is Tier.DRAM:
+            return transport
+        return self._staged.setdefault(transport, StagingTransport(self._network, transport))
+
+    def pick(self, node: int) -> Transport:
+        """Return the transport for a pull from a peer's arena: NIXL if both ends can use it, otherwise TCP."""
+        if self.nixl is None or not self.nixl.ready:
+            return self.tcp
+        card = self._network.card_of(node)
+        if card is None or "nixl" not in card.transports:
+            return self.tcp
+        return self.nixl if self._settings.kind == "nixl" or "rdma" in card.transports else self.tcp
+
+    def setup_s(self, node: int) -> float:
+        """Return the expected seconds of connection setup before a pull from a node, or 0 if it is connected."""
+        return self.pick(node).setup_s(node) if node > SHARED_NODE else 0.0
+
+    def prepare(self, node: int) -> None:
+        """Start connecting to a peer in the background, in anticipation of fetching KV blocks from it."""
+        transport = self.pick(node)
+        known = not transport.setup_s(node) or (node, transport.name) in self._preparing
+        if known or len(self._preparing) >= PREPARING_MAX:
+            return
+        task = asyncio.get_running_loop().create_task(transport.prepare(node))
+        self._preparing[node, transport.name] = task
+        task.add_done_callback(lambda _: self._preparing.pop((node, transport.name), None))
+
+    def names(self) -> list[str]:
+        """Return the transports to advertise in the node metadata. "rdma" means that NIXL has an RDMA device."""
+        if self.nixl is None or not self.nixl.ready:
+            return ["tcp"]
+        return ["tcp", "nixl", "rdma"] if self.rdma else ["tcp", "nixl"]
+
+    def describe(self) -> str:
+        """Return the active transports as text for the log, such as "tcp+nixl"."""
+        return "+".join(self.names())
+
+    def accept(self, sock: socket.socket, hello: Hello) -> None:
+        """Hand an inbound data connection from a peer to the TCP transport, which serves its block requests."""
+        self.tcp.accept(sock, hello.card.node)
+
+    def peer_gone(self, node: int) -> None:
+        """Drop the connections to a peer that is unreachable or has left."""
+        self.tcp.peer_gone(node)
+        if self.nixl is not None:
+            self.nixl.peer_gone(node)

@@ -1,0 +1,202 @@
+"""Warm-up: fill a new node's free memory with the blocks that its peers used most recently."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.prefetch.hot_keys import HotKeysClient
+from p2pkv.agent.prefetch.prefetcher import Prefetcher, batch_blocks
+from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, OutOfSpace, P2PKVError
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.query.shards import lookup_only
+from p2pkv.types import Layout
+from p2pkv.wire.engine import Warm, Warming
+
+log = logging.getLogger(__name__)
+
+SEEN_MAX: Final = 1 << 20
+"""Maximum number of KV blocks that one cache warm-up considers for fetching."""
+NO_FREE_MEMORY: Final = "there is no free memory left"
+
+
+@dataclass
+class _Progress:
+    """The progress of one cache warm-up, which fetches the KV blocks that peers used most recently."""
+
+    top_bytes: int
+    began_at: float
+    ended_at: float | None = None
+    peers: int = 0
+    seen_bytes: int = 0
+    present: int = 0
+    pulled: int = 0
+    failed: int = 0
+    bytes_pulled: int = 0
+    complete: bool = False
+    reason: str = ""
+    adopted_layouts: set[Layout] = field(default_factory=set)
+    skipped_layouts: dict[Layout, str] = field(default_factory=dict)
+    """The peers' KV-cache layouts that this node cannot store, each mapped to an error message."""
+
+
+class WarmUp:
+    """Warms up this node's cache by fetching the KV blocks that peers used most recently. Runs on the event loop
+    thread, and allows one warm-up at a time.
+
+    Args:
+        usable: a function that takes a peer's node ID and returns True if the peer may be queried, meaning that its
+            circuit breaker is closed.
+    """
+
+    def __init__(
+        self, service: CacheService, network: PeerNetwork, prefetcher: Prefetcher, *, usable: Callable[[int], bool]
+    ) -> None:
+        self._service = service
+        self._network = network
+        self._prefetcher = prefetcher
+        self._usable = usable
+        self._run: _Progress | None = None
+        self._warming: asyncio.Task[None] | None = None
+
+    async def stop(self) -> None:
+        """Cancel the warm-up in progress, if any."""
+        if self._warming is not None:
+            self._warming.cancel()
+            await asyncio.gather(self._warming, return_exceptions=True)
+
+    def warm(self, request: Warm) -> Warming:
+        """Start or stop a warm-up according to ``request``, and return the warm-up's progress."""
+        running = self._warming is not None and not self._warming.done()
+        if request.stop and running:
+            assert self._warming is not None and self._run is not None
+            self._warming.cancel()
+            self._run.reason, self._run.ended_at = "it was stopped", time.monotonic()
+            running = False
+        elif request.top_bytes:
+            if running:
+                raise Busy("this node is already warming up", hint="Wait for the warm-up to end, or stop it first.")
+            if self._service.state.draining:
+                raise Busy("this node is being drained", hint="Run p2pkv drain --undo first.")
+            self._run = _Progress(request.top_bytes, time.monotonic())
+            self._warming = asyncio.get_running_loop().create_task(self._warm(self._run, request.deadline_ms / 1000))
+            running = True
+        return self._status(running)
+
+    def _status(self, running: bool) -> Warming:
+        run = self._run
+        if run is None:
+            return Warming(False, False, 0, 0, 0, 0, 0, 0, 0, 0, "no warm-up has run")
+        took_s = (time.monotonic() if run.ended_at is None else run.ended_at) - run.began_at
+        counts = (run.present, run.pulled, run.failed, run.bytes_pulled)
+        return Warming(
+            running, run.complete, run.peers, run.top_bytes, run.seen_bytes, *counts, int(took_s * 1000), run.reason
+        )
+
+    async def _warm(self, run: _Progress, deadline_s: float) -> None:
+        try:
+            async with asyncio.timeout(deadline_s):
+                run.reason = await self._warm_until(run)
+                run.complete = bool(run.adopted_layouts) or not run.skipped_layouts
+        except TimeoutError:
+            run.reason = "the time limit was reached"
+        except P2PKVError as error:
+            run.reason = error.message
+        except Exception as error:
+            run.reason = f"internal error: {error!r}"
+            log.exception("warm-up failed")
+        finally:
+            run.ended_at = time.monotonic()
+            if run.skipped_layouts:
+                first = next(iter(run.skipped_layouts.values()))
+                run.reason += f"; {len(run.skipped_layouts)} of the peers' layouts cannot be kept here: {first}"
+        log.info("warm-up ended with %d blocks fetched and %d already present: %s", run.pulled, run.present, run.reason)
+
+    async def _warm_until(self, run: _Progress) -> str:
+        """List and fetch the peers' most recently used blocks. Return the reason why the warm-up ended."""
+        in_use = self._service.blocks.layouts.in_use
+        remote = lookup_only(in_use, (peer.card.layouts for peer in self._network.peers() if peer.alive))
+        own = {layout for layout in in_use if layout not in remote or self._service.store.count(layout.namespace)}
+        listings = [(layout, HotKeysClient(self._network, layout.namespace, self._usable, self._service.node))
+                 for layout in self._prefetcher.peer_layouts() if not in_use or layout in own]  # fmt: skip
+        listings = [(layout, peers) for layout, peers in listings if peers.selected]
+        if not listings:
+            return "no peer has blocks that this node's engines use" if in_use else "no peer has any blocks"
+        run.peers = max(peers.selected for _, peers in listings)
+        pages, reason = await self._list(run, listings)
+        for layout, page in pages:
+            if not await self._warm_page(run, layout, page):
+                return NO_FREE_MEMORY
+        return reason
+
+    async def _list(
+        self, run: _Progress, listings: list[tuple[Layout, HotKeysClient]]
+    ) -> tuple[list[tuple[Layout, list[bytes]]], str]:
+        """Query peers for the hashes of their most recently used KV blocks. Return the result pages, and a message that
+        explains why pagination ended.
+
+        All pages are collected before any block is fetched. Fetching a block moves the block to the front of the peer's
+        LRU order, which would restart the pagination.
+        """
+        capacity_bytes = self._service.store.stats().capacity_bytes
+        left_bytes = min(run.top_bytes, capacity_bytes)
+        pages: list[tuple[Layout, list[bytes]]] = []
+        seen: set[tuple[int, bytes]] = set()
+        while listings := [(layout, peers) for layout, peers in listings if peers.left and self._adopt(run, layout)]:
+            listed = []
+            for layout, peers in listings:
+                namespace = layout.namespace
+                listed.append((layout, [key for key in await peers.page() if (namespace, key) not in seen]))
+                seen.update((namespace, key) for key in listed[-1][1])
+            if (size := sum(len(page) * layout.block_bytes for layout, page in listed)) >= left_bytes:
+                pages += _share(listed, left_bytes)
+                return pages, "the requested size was reached" if run.top_bytes <= capacity_bytes else NO_FREE_MEMORY
+            pages += listed
+            left_bytes -= size
+            if len(seen) > SEEN_MAX:
+                return pages, "the limit of blocks per warm-up was reached"
+        return pages, "peers have no more blocks in memory; disks and shared storage are read on demand"
+
+    def _adopt(self, run: _Progress, layout: Layout) -> bool:
+        """Register a peer's layout on this node. Return False if this node cannot store its blocks."""
+        try:
+            self._service.blocks.layouts.adopt(layout)
+        except (LayoutMismatch, InvalidArgument, OutOfSpace) as error:
+            run.skipped_layouts[layout] = error.message
+            return False
+        run.adopted_layouts.add(layout)
+        return True
+
+    async def _warm_page(self, run: _Progress, layout: Layout, page: list[bytes]) -> bool:
+        """Fetch the KV blocks in one page of the peers' most-recently-used lists, in batches. Return False if free
+        memory ran out, and True otherwise.
+        """
+        block_bytes, step = layout.block_bytes, batch_blocks(layout.block_bytes)
+        for first in range(0, len(page), step):
+            filled = await self._prefetcher.warm_batch(layout.namespace, page[first : first + step])
+            run.seen_bytes += (filled.present + filled.requested) * block_bytes
+            run.present += filled.present
+            run.pulled += filled.fetched
+            run.bytes_pulled += filled.fetched * block_bytes
+            run.failed += filled.requested - filled.fetched
+            if filled.skipped:
+                return False
+        return True
+
+
+def _share(pages: list[tuple[Layout, list[bytes]]], budget_bytes: int) -> list[tuple[Layout, list[bytes]]]:
+    """Shorten the pages of all layouts by the same fraction, so that they fit in a budget.
+
+    No layout may take the whole budget, because a KV cache group or shard is useless without the others.
+    """
+    counts = [0] * len(pages)
+    for _, at in sorted((n / len(page), at) for at, (_, page) in enumerate(pages) for n in range(len(page))):
+        if (block_bytes := pages[at][0].block_bytes) <= budget_bytes:
+            counts[at] += 1
+            budget_bytes -= block_bytes
+    return [(layout, page[:count]) for (layout, page), count in zip(pages, counts, strict=True)]

@@ -1,0 +1,151 @@
+"""Builds this node's storage tiers: the DRAM arena, the disk tier and shared storage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pkv.agent.tiers.demotion import RecentlyEvicted
+from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.tiers.eviction import NONE, Eviction
+from p2pkv.agent.tiers.holders import KnownHolders
+from p2pkv.agent.tiers.local_blocks import LocalBlocks, OnPublished
+from p2pkv.agent.tiers.prefault import Prefaulter
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.shared import SharedTier
+from p2pkv.config import Config, parse_size
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.ownership import OwnershipLog
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.arena import Arena
+from p2pkv.store.base import LeaseLimits
+from p2pkv.store.directory import DirectoryFiles
+from p2pkv.store.dram import DramStore
+from p2pkv.store.memory import available_memory
+from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.wire.limits import HOLD_S
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tiers:
+    """This node's storage tiers. The disk tier and shared storage are ``blocks.disk`` and ``blocks.shared``."""
+
+    arena: Arena
+    store: DramStore
+    io: IoWorkers
+    blocks: LocalBlocks
+    holders: KnownHolders
+    eviction: Eviction
+    directory: DirectoryFiles | None
+
+
+async def open_tiers(
+    config: Config,
+    exits: AsyncExitStack,
+    *,
+    state_dir: Path | None,
+    index: PrefixIndex,
+    ownership: OwnershipLog,
+    network: PeerNetwork,
+    on_layouts_changed: Callable[[], None],
+    on_blocks_changed: OnPublished | None,
+) -> Tiers:
+    """Allocate the DRAM arena, and open the disk and shared storage tiers.
+
+    Args:
+        exits: the exit stack on which the tiers' cleanup is registered.
+        on_layouts_changed: callback invoked when the set of KV-cache layouts in the block store changes. It is not
+            invoked before this function returns.
+        on_blocks_changed: callback invoked with the KV blocks that entered or left a tier, or None if KV events are not
+            published. It is not invoked before this function returns.
+
+    Raises:
+        ConfigError: a storage setting cannot be applied on this host.
+    """
+
+    def publish() -> None:
+        blocks.publish()  # ``blocks`` is built last, from the components that call this
+
+    def clear_quarantine(token: tuple[str, int]) -> None:
+        store.clear_quarantine(token)
+
+    arena, store = _create_memory(config)
+    eviction = Eviction(store, config.store.eviction, on_chosen=publish)
+    directory = None
+    if config.engine.directory:
+        directory = DirectoryFiles(store, arena.capacity_bytes)
+        exits.callback(directory.close)
+    populator = Prefaulter(arena, config.store.prefault)
+    populator.start()
+    exits.push_async_callback(populator.stop)
+    io = IoWorkers(store.core, arena.base_address, copy_threads=config.store.copy_threads)
+    io.start()
+    exits.callback(io.stop)
+    quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
+
+    recently_evicted, disk, shared = RecentlyEvicted(), None, None
+    if config.disk.path:
+        disk = await DiskTier.open(
+            config.disk,
+            state_dir=state_dir,
+            store=store,
+            arena=arena,
+            io=io,
+            recently_evicted=recently_evicted,
+            on_clear=clear_quarantine,
+        )
+        exits.push_async_callback(disk.stop)
+    if config.shared.url:
+        shared = SharedTier(
+            config.shared,
+            state_dir=state_dir,
+            store=store,
+            arena=arena,
+            io=io,
+            index=index,
+            ownership=ownership,
+            recently_evicted=recently_evicted,
+            network=network,
+            on_changes=publish,
+            on_clear=clear_quarantine,
+        )
+        exits.push_async_callback(shared.stop)
+
+    blocks = LocalBlocks(
+        store,
+        arena,
+        index,
+        ownership,
+        quotas=quotas,
+        disk=disk,
+        shared=shared,
+        recently_evicted=recently_evicted,
+        on_layouts=on_layouts_changed,
+        on_stored=eviction.on_blocks_stored,
+        on_published=on_blocks_changed,
+    )
+    holders = KnownHolders(index, store, network.slot_node, blocks.below)
+    return Tiers(
+        arena=arena, store=store, io=io, blocks=blocks, holders=holders, eviction=eviction, directory=directory
+    )
+
+
+def _create_memory(config: Config) -> tuple[Arena, DramStore]:
+    """Allocate the shared-memory arena, and create the block store that manages the KV blocks in the arena."""
+    capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
+    arena = Arena.create(capacity, huge=config.store.huge_pages)
+    if config.store.lock_memory:
+        arena.lock()
+    extent = None if config.store.extent == "auto" else parse_size(config.store.extent, key="store.extent")
+    return arena, DramStore(
+        arena.capacity_bytes,
+        extent_bytes=extent,
+        evict=config.store.eviction != NONE,
+        leases=LeaseLimits(
+            ttl_max_s=HOLD_S,  # leases for peers are further limited by store.lease_ttl_ms
+            leases_max=config.store.leases_max,
+            bytes_per_holder_max=arena.capacity_bytes // 2,
+        ),
+    )

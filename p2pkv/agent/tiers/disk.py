@@ -1,0 +1,124 @@
+"""This node's disk tier: its on-disk store, its read and write paths, and an in-memory index of its keys."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.promotion import TierTransport, shutdown_pool
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.config import Disk as DiskSettings
+from p2pkv.config import parse_size
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.arena import Arena
+from p2pkv.store.backoff import TierHealth
+from p2pkv.store.disk import DiskStore
+from p2pkv.store.disks import Disks, OnDisk
+from p2pkv.store.dram import DramStore, StoreChanges
+from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.types import Tier
+
+FEATURE: Final = "disk"
+"""The feature flag that a node advertises if it has a disk tier."""
+_SELF = 0
+
+
+class DiskTier:
+    """The local disk tier. Implements :class:`~.local_blocks.TierBelow`. Create instances with :meth:`open`, on the
+    event loop.
+    """
+
+    tier = Tier.SSD
+
+    def __init__(self, disk: Disks, transport: TierTransport[OnDisk], demotion: Demotion, quotas: Quotas) -> None:
+        self.store = disk
+        self.transport = transport
+        self.demotion = demotion
+        self._quotas = quotas
+        self._deleting: asyncio.Task[None] | None = None
+        self._checkers = ThreadPoolExecutor(len(disk.all), thread_name_prefix="p2pkv-disk-check")
+        self._checks: dict[DiskStore, Future[None]] = {}
+        self._keys = PrefixIndex(max_nodes=1)
+
+    @classmethod
+    async def open(
+        cls,
+        settings: DiskSettings,
+        *,
+        state_dir: Path | None,
+        store: DramStore,
+        arena: Arena,
+        io: IoWorkers,
+        recently_evicted: RecentlyEvicted,
+        on_clear: Callable[[tuple[str, int]], None],
+    ) -> DiskTier:
+        """Open the disk tier's directories, and recover the blocks in them.
+
+        Raises:
+            ConfigError: a directory or a disk setting is unusable.
+        """
+        capacity = parse_size(settings.capacity, key="disk.capacity")
+        disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
+        transport = TierTransport("disk", disk, io, arena, threads=settings.threads * len(disk.all), on_clear=on_clear)
+        quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
+        demotion = Demotion(
+            store,
+            arena,
+            disk,
+            recently_evicted,
+            write=settings.write,
+            write_max=parse_size(settings.write_max_per_day or "0", key="disk.write_max_per_day"),
+            stop_s=settings.stop_s,
+            devices=len(disk.all),
+            capacity_bytes=disk.capacity_bytes,
+            quotas=quotas,
+        )
+        return cls(disk, transport, demotion, quotas)
+
+    @property
+    def health(self) -> list[TierHealth]:
+        """The error state of each disk."""
+        return [disk.backoff.health for disk in self.store.all]
+
+    def has(self, keys: bytes) -> Sequence[int]:
+        """Return one flag per KV block, which is true if the block is on disk. ``keys`` holds the blocks' 8-byte index
+        keys, concatenated.
+        """
+        return self._keys.contains_any(keys)
+
+    def take_changes(self) -> StoreChanges:
+        """Return the index keys that were removed from and added to the disk tier since the last call."""
+        changes = self.store.take_changes()
+        self._keys.apply(_SELF, changes.gone, Tier.GONE)
+        self._keys.apply(_SELF, changes.dram, Tier.SSD)
+        return changes
+
+    def tick(self) -> None:
+        """Check the disks and their files, and enforce the tenants' quotas. Called about once a second."""
+        for disk in self.store.all:
+            disk.backoff.check_hangs()
+            if (last := self._checks.get(disk)) is None or last.done():
+                self._checks[disk] = self._checkers.submit(disk.check_files)
+                if last is not None:
+                    last.result()
+        if self._deleting is None and (excess := self._quotas.excess(self.store)):
+            self._deleting = asyncio.get_running_loop().create_task(self._delete(excess))
+
+    async def _delete(self, excess: dict[int, list[bytes]]) -> None:
+        for namespace, keys in excess.items():
+            await asyncio.to_thread(self.store.delete, namespace, keys)
+        self._deleting = None
+
+    async def stop(self) -> None:
+        """Flush in-memory KV blocks to disk, most recently used first, until the shutdown timeout expires. Then close
+        the disk tier.
+        """
+        await asyncio.gather(self.demotion.stop(), shutdown_pool(self._checkers))
+        if self._deleting is not None:
+            await asyncio.wait([self._deleting])
+        await self.transport.stop()
+        await asyncio.to_thread(self.store.close)

@@ -1,0 +1,121 @@
+"""Feeds engines' prefix lookups to the eviction policy that ``store.eviction`` selects.
+
+Lookups are queued and passed to the policy after the response is sent, so the policy adds no lookup latency. If the
+policy raises an exception, eviction falls back to LRU.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.store.base import slot_bytes_for
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.advisor import EvictionAdvisor
+from p2pkv.store.eviction.policy import Policy, policy_class
+
+log = logging.getLogger(__name__)
+
+LRU: Final = "lru"
+NONE: Final = "none"
+STEP_BLOCKS: Final = 512
+"""Number of KV blocks passed to the eviction policy per event loop iteration, rounded up to a whole prompt. One batch
+takes about 2 ms.
+"""
+WAITING_BLOCKS_MAX: Final = 1 << 17
+"""Maximum total number of KV blocks in the prefix lookups queued for the eviction policy. Additional lookups are
+dropped.
+"""
+
+
+class Eviction:
+    """Runs the configured eviction policy on the event loop thread, in short steps so that requests are not delayed.
+
+    Args:
+        name: the name of the eviction policy.
+        on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
+
+    Raises:
+        ConfigError: no eviction policy has the given name.
+    """
+
+    def __init__(self, store: DramStore, name: str, *, on_chosen: Callable[[], None] = lambda: None) -> None:
+        self._store = store
+        self._policy: type[Policy] | None = None
+        if name not in (LRU, NONE):
+            try:
+                self._policy = policy_class(name)
+            except InvalidArgument as error:
+                raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
+        self._on_chosen = on_chosen
+        self._advisors: dict[int, EvictionAdvisor] = {}  # by slot size
+        self._waiting: deque[tuple[int, Sequence[bytes], float]] = deque()
+        self._waiting_blocks = 0
+        self._arrived: list[int] = []
+        self._next_step: asyncio.Handle | None = None
+
+    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+        """Queue an engine's prefix lookup for the eviction policy."""
+        if self._policy is None or not chain or self._waiting_blocks > WAITING_BLOCKS_MAX:
+            return
+        self._waiting.append((namespace, chain, time.monotonic()))
+        self._waiting_blocks += len(chain)
+        self._schedule_step()
+
+    def on_blocks_stored(self, keys: Sequence[int]) -> None:
+        """Notify the eviction policy of KV blocks that were just stored in the arena, given their index keys."""
+        if self._advisors:
+            self._arrived += keys
+            self._schedule_step()
+
+    def _schedule_step(self) -> None:
+        if self._next_step is None:
+            self._next_step = asyncio.get_running_loop().call_soon(self._step)
+
+    def _step(self) -> None:
+        self._next_step, more = None, False
+        arrived, self._arrived = self._arrived, []
+        try:
+            self._feed_lookups()
+            now = self._waiting[0][2] if self._waiting else time.monotonic()  # the policy's clock is monotonic
+            for advisor in self._advisors.values():
+                advisor.on_blocks_stored(arrived)
+                more |= advisor.select_victims(now)
+        except Exception:  # a policy may be a third-party plugin
+            log.exception("the eviction policy failed; falling back to LRU until the agent restarts")
+            self._policy = None
+            self._advisors.clear()
+            self._waiting.clear()
+        self._on_chosen()
+        if self._waiting or more:
+            self._schedule_step()
+
+    def _feed_lookups(self) -> None:
+        fed = 0
+        while self._waiting and fed < STEP_BLOCKS:
+            namespace, chain, now = self._waiting.popleft()
+            fed += len(chain)
+            self._waiting_blocks -= len(chain)
+            if (advisor := self._advisor(namespace)) is not None:
+                advisor.use(namespace, chain, now)
+
+    def _advisor(self, namespace: int) -> EvictionAdvisor | None:
+        """Return the object that runs the eviction policy for a namespace's KV blocks, or None if the namespace has
+        been dropped.
+
+        Namespaces whose blocks occupy arena slots of equal size share one such object.
+        """
+        block_bytes = self._store.block_bytes(namespace)
+        if not block_bytes or self._policy is None:
+            return None
+        slot_bytes = slot_bytes_for(block_bytes)
+        if slot_bytes not in self._advisors:
+            used = {slot_bytes_for(layout.block_bytes) for layout in self._store.layouts()}
+            self._advisors = {size: advisor for size, advisor in self._advisors.items() if size in used}
+            self._advisors[slot_bytes] = EvictionAdvisor(self._store.core, namespace, self._policy)
+        return self._advisors[slot_bytes]

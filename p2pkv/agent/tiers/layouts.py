@@ -1,0 +1,124 @@
+"""Tracks the KV-cache layouts on this node. A layout describes the format of a model's KV blocks. Layouts are either
+opened by local engines or learned from peers.
+
+Two layouts conflict if they describe different formats for the same cache. An engine cannot open a layout that
+conflicts with the layout of another running engine. If no engine is using the conflicting layout, that layout is
+dropped together with its blocks.
+
+The number of layouts is limited. When an engine opens a layout beyond the limit, the least recently used layout is
+dropped, preferring layouts that no engine has open.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Final
+
+from p2pkv.errors import InvalidArgument, LayoutMismatch
+from p2pkv.store.dram import NAMESPACES_MAX, DramStore
+from p2pkv.types import Layout
+
+ADVERTISED_MAX: Final = 128
+"""Maximum number of KV-cache layouts advertised to peers. The value is enough for two models with eight ranks and eight
+KV-cache groups each.
+
+An engine opens a new layout with every weight update, so the list of layouts keeps growing. The list must be bounded,
+because every change sends the whole list to all peers.
+"""
+
+
+class Layouts:
+    """Tracks the KV-cache layouts registered in this node's block store, and which layouts are in use by local engines.
+    Used only on the event loop thread.
+
+    Args:
+        on_change: callback invoked when the set of registered layouts has changed, so that the node metadata can be
+            republished.
+        on_dropped: callback invoked after a layout's KV blocks have been removed from the block store.
+    """
+
+    def __init__(self, store: DramStore, on_change: Callable[[], None], on_dropped: Callable[[], None]) -> None:
+        self._store = store
+        self._on_change = on_change
+        self._on_dropped = on_dropped
+        self._open: Counter[Layout] = Counter()  # the layouts that live engines use
+        self._identities: dict[tuple[object, ...], Layout] = {}  # the open layout of each cache
+        self._registered: dict[int, Layout] = {}  # the store's layouts by namespace, most recently used last
+
+    @property
+    def advertised(self) -> list[Layout]:
+        """The KV-cache layouts to advertise to peers, ordered from least to most recently used."""
+        return list(self._registered.values())[-ADVERTISED_MAX:]
+
+    @property
+    def in_use(self) -> Collection[Layout]:
+        """The KV-cache layouts that are in use by running engines on this node."""
+        return self._open.keys()
+
+    def open(self, layout: Layout) -> int:
+        """Open a KV-cache layout for an engine, and return the ID of the namespace that holds the layout's blocks.
+
+        Raises:
+            LayoutMismatch: another running engine on this node uses the same cache with a different layout.
+            InvalidArgument: the layout is invalid, or its blocks do not fit in the arena.
+        """
+        if problems := layout.problems():
+            raise InvalidArgument("the layout is invalid: " + "; ".join(problems))
+        if fields := layout.conflicts(other := self._identities.get(layout.identity, layout)):
+            differences = ", ".join(f"{f} is {getattr(layout, f)!r}, but {getattr(other, f)!r} there" for f in fields)
+            raise LayoutMismatch(
+                f"another engine on this node uses this cache with another layout: {differences}",
+                fields=fields,
+                hint="Start both engines with the same settings, or give them different revisions or tenants.",
+            )
+        predecessor = self._store.same_cache(layout)
+        if predecessor is not None and predecessor != layout:
+            self._drop(predecessor.namespace)
+        namespace = self._register(layout, for_engine=True)
+        self._open[layout] += 1
+        self._identities[layout.identity] = layout
+        return namespace
+
+    def use(self, namespace: int, layout: Layout) -> None:
+        """Mark an open KV-cache layout as most recently used. If the layout has been dropped from the block store,
+        register it again.
+        """
+        if self._registered.pop(namespace, None) is None:
+            self._register(layout, for_engine=True)
+        self._registered[namespace] = layout
+
+    def close(self, layout: Layout) -> None:
+        """Record that an engine has stopped using a KV-cache layout. The layout's blocks stay in the block store."""
+        self._open[layout] -= 1
+        if self._open[layout] <= 0:
+            del self._open[layout], self._identities[layout.identity]
+
+    def adopt(self, layout: Layout) -> int:
+        """Register a KV-cache layout that was learned from a peer, without waiting for a local engine to open the
+        layout. Return the layout's namespace ID.
+
+        Raises:
+            LayoutMismatch, InvalidArgument, OutOfSpace: this node cannot store blocks with the layout.
+        """
+        return self._register(layout, for_engine=False)
+
+    def _register(self, layout: Layout, *, for_engine: bool) -> int:
+        """Register a KV-cache layout in the block store, and return its namespace.
+
+        If the maximum number of layouts is reached, a local engine's layout replaces an existing layout. A layout
+        adopted from a peer never replaces another layout.
+        """
+        if (namespace := layout.namespace) in self._registered:
+            return namespace
+        if for_engine and len(self._registered) >= NAMESPACES_MAX:
+            unused = (each for each, other in self._registered.items() if other not in self._open)
+            self._drop(next(unused, next(iter(self._registered))))
+        self._registered[self._store.register(layout)] = layout
+        self._on_change()
+        return namespace
+
+    def _drop(self, namespace: int) -> None:
+        del self._registered[namespace]
+        if self._store.drop_namespace(namespace):
+            self._on_dropped()

@@ -1,0 +1,302 @@
+"""Manages this node's KV blocks and announces them to peers.
+
+Every change to the block store must be followed by a call to :meth:`LocalBlocks.publish`. That method updates this
+node's entries in the block index. It also appends to the ownership log, which gossip uses to tell peers which blocks
+this node holds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from array import array
+from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
+from typing import TYPE_CHECKING, Final, Protocol
+
+from p2pkv._native import PageTable
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
+from p2pkv.agent.tiers.layouts import Layouts
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.errors import Busy, P2PKVError
+from p2pkv.index.hashing import hbm_keys, pack_keys, unpack_keys
+from p2pkv.index.ownership import OwnershipLog
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.arena import Arena
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.transport.base import PinnedBlock, PinnedBlocks
+from p2pkv.types import Status, Tier
+
+if TYPE_CHECKING:
+    from p2pkv.agent.tiers.disk import DiskTier
+    from p2pkv.agent.tiers.shared import SharedTier
+
+OnPublished = Callable[[Sequence[int], Sequence[tuple[Sequence[int], Sequence[int]]]], None]
+"""Callback for changes to this node's published KV blocks. The first argument lists the index keys whose tier has
+changed. The second argument lists the newly added blocks as pairs of parallel lists: index keys and their namespaces.
+"""
+
+SELF_SLOT: Final = 0
+"""The slot number that identifies the local node in the block index."""
+
+_NOT: Final = bytes([1]) + bytes(255)
+
+
+class TierBelow(Protocol):
+    """Interface of a storage tier below DRAM (disk or shared storage). The agent uses the interface to announce the
+    tier's KV blocks to peers, and to write blocks to the tier.
+    """
+
+    @property
+    def tier(self) -> Tier: ...
+    @property
+    def demotion(self) -> Demotion: ...
+
+    def has(self, keys: bytes) -> Sequence[int]:
+        """Return one flag per KV block, which is true if the storage tier has the block. ``keys`` holds the blocks'
+        8-byte index keys, concatenated.
+        """
+        ...
+
+    def take_changes(self) -> tuple[Sequence[int], Sequence[int], Sequence[int]]:
+        """Return the index keys removed since the last call, the index keys added since the last call, and the
+        namespaces of the added keys.
+
+        The namespace list is empty for shared storage, whose blocks do not belong to this node.
+        """
+        ...
+
+
+class LocalBlocks:
+    """Manages this node's KV blocks in all storage tiers. Serves the blocks to peers through the ``BlockSource``
+    interface, and stores the blocks fetched from peers.
+
+    Args:
+        recently_evicted: the history in which blocks are recorded once they have left every tier. The policy for
+            writing blocks to lower tiers consults the history.
+        on_layouts: callback invoked when the set of KV-cache layouts in the block store has changed.
+        on_stored: callback invoked with the index keys of blocks that were added to the arena.
+        on_published: callback invoked after the storage tier announced to peers has changed for some blocks.
+    """
+
+    def __init__(
+        self,
+        store: DramStore,
+        arena: Arena,
+        index: PrefixIndex,
+        ownership: OwnershipLog,
+        *,
+        quotas: Quotas | None = None,
+        disk: DiskTier | None = None,
+        shared: SharedTier | None = None,
+        recently_evicted: RecentlyEvicted | None = None,
+        on_layouts: Callable[[], None] = lambda: None,
+        on_stored: Callable[[Sequence[int]], None] = lambda keys: None,
+        on_published: OnPublished | None = None,
+    ) -> None:
+        self.store = store
+        self._quotas = quotas
+        self.arena = arena
+        self.layouts = Layouts(store, on_layouts, self.publish)
+        self.disk = disk
+        self.shared = shared
+        self._recently_evicted = RecentlyEvicted() if recently_evicted is None else recently_evicted
+        self._on_stored = on_stored
+        self._on_published = on_published
+        self._published: list[int] = []
+        self.pages = PageTable()
+        """The table of KV blocks held in GPU pages that local engines have made available to the agent. These blocks
+        are announced to peers as being in HBM, even if a slower tier also has a copy.
+        """
+        self._index = index
+        self._ownership = ownership
+
+    # --- for peers
+
+    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
+        """Pin KV blocks under a lease, so that they are not evicted while a peer reads them. Implements
+        :class:`p2pkv.transport.base.BlockSource`.
+        """
+        pinned = self.store.pin(namespace, hashes, ttl_s, time.monotonic(), holder)
+        if pinned.considered < len(hashes) and not pinned.lease_id:
+            raise Busy("the peer has reached its lease limit at this node", node=f"{holder:016x}")
+        blocks = [
+            None if b is None else PinnedBlock(b.offset, b.length, b.generation, b.checksum) for b in pinned.blocks
+        ]
+        return PinnedBlocks(pinned.lease_id, pinned.ttl_s, blocks, pinned.considered)
+
+    def release(self, lease: int, holder: int) -> bool:
+        """Release a lease on pinned KV blocks. Return True if the lease was still valid. The call has no effect if the
+        lease does not belong to the peer ``holder``.
+        """
+        return self.store.release(lease, time.monotonic(), holder)
+
+    # --- for fetches and stores
+
+    def block_bytes(self, namespace: int) -> int:
+        """Return the size of a namespace's blocks, or 0 if this node does not know the namespace."""
+        return self.store.block_bytes(namespace)
+
+    def reserve(self, namespace: int, key: bytes) -> Reservation | Status:
+        """Reserve an arena slot for a KV block. Return the reservation, or a status that explains why no slot was
+        reserved.
+        """
+        return self.store.reserve(namespace, key, time.monotonic())
+
+    def reserve_all(self, namespace: int, keys: Sequence[bytes]) -> tuple[list[Reservation], bytes]:
+        """Reserve arena slots for several KV blocks. Return the reservations and one status per key. The status is OK
+        if a slot was reserved for that key.
+        """
+        return self.store.reserve_all(namespace, keys, time.monotonic())
+
+    def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Announce to peers the KV blocks that an engine has just stored, and queue the blocks for writing to any lower
+        tier with a write-through policy.
+        """
+        self.publish()
+        for each in self.below:
+            each.demotion.stored(namespace, keys)
+
+    def abort(self, slot: Reservation) -> None:
+        """Free the arena slot that was reserved for a KV block whose transfer did not complete."""
+        self.store.abort(slot)
+
+    def quarantine(self, slot: Reservation, token: tuple[str, int]) -> None:
+        """Quarantine the arena slot of a failed transfer, so that the slot is not reused while the transfer may still
+        write to it.
+        """
+        self.store.quarantine(slot, token)
+
+    def clear_quarantine(self, token: tuple[str, int]) -> None:
+        """Free the arena slots that were withheld from reuse after a failed transfer. ``token`` identifies the
+        transfer. Call this method only once the transfer can no longer write to the slots.
+        """
+        self.store.clear_quarantine(token)
+
+    # --- ownership
+
+    def recover_disk(self) -> None:
+        """Register the KV-cache layouts that a previous run of the agent left on disk, and announce the recovered KV
+        blocks to peers.
+        """
+        assert self.disk is not None
+        for layout in self.disk.store.layouts():
+            with contextlib.suppress(P2PKVError):  # a cache has one layout at a time; an engine's OPEN decides which
+                self.layouts.adopt(layout)
+        self.publish()
+
+    def publish(self) -> None:
+        """Publish the KV blocks that were added to or removed from any storage tier, to peers and to the local block
+        index.
+
+        Before publishing, evict the blocks of tenants that exceed their quotas. Afterwards, offer the blocks that are
+        close to eviction to the lower tiers for writing.
+        """
+        if self._quotas:
+            for namespace, keys in self._quotas.excess(self.store).items():
+                for key in keys:
+                    self.store.delete(namespace, key)
+        changes = self.store.take_changes()
+        named: list[tuple[Sequence[int], Sequence[int]]] = (
+            [] if changes is None else [(changes.dram, changes.namespaces)]
+        )
+        below = self.below
+        if changes is not None:
+            self._advertise_next_tier(changes.gone, below)
+            self._advertise(changes.dram, Tier.DRAM)
+            self._on_stored(changes.dram)
+        for n, each in enumerate(below, 1):
+            gone, added, namespaces = each.take_changes()
+            self._advertise_next_tier([key for key, now in self._tiers(gone) if now == each.tier], below[n:])
+            self._advertise([key for key, now in self._tiers(added) if now == Tier.GONE or now > each.tier], each.tier)
+            if namespaces:
+                named.append((added, namespaces))
+        if self._published:
+            assert self._on_published is not None
+            self._on_published(self._published, named)
+            self._published = []
+        if below:
+            blocks = cold_blocks(self.store)
+            for each in below:
+                each.demotion.offer(blocks)
+
+    @property
+    def hbm_blocks(self) -> int:
+        """Number of distinct KV blocks in the GPU pages that local engines have made available to the agent."""
+        return len(self.pages)
+
+    def on_pages_changed(self, namespace: int, added: bytes, gone: bytes, removed_hashes: Sequence[bytes]) -> None:
+        """Announce to peers the KV blocks that were added to or removed from local engines' GPU pages.
+
+        An added block is announced as being in HBM. A removed block is announced as being in the fastest tier that
+        still has a copy. If no tier has a copy, the block's announcement is withdrawn.
+        """
+        self._announce(array("Q", added), Tier.HBM)
+        if left := array("Q", gone):
+            in_arena = self.store.present(namespace, removed_hashes)
+            self._announce(array("Q", compress(left, in_arena)), Tier.DRAM)
+            if 0 in in_arena:
+                self._advertise_next_tier(array("Q", compress(left, in_arena.translate(_NOT))), self.below)
+        if self._on_published is not None:
+            self._on_published(self._published, [(left, [namespace] * len(left))])
+            self._published = []
+
+    def on_hbm_events(self, gone: Sequence[int], added: Sequence[int]) -> None:
+        """Announce to peers the HBM blocks that local engines' KV events reported as added or removed.
+
+        These entries are used only for routing. Peers cannot fetch the blocks.
+        """
+        for keys, tier in ((gone, Tier.GONE), (added, Tier.HBM)):
+            if keys:
+                packed = hbm_keys(pack_keys(keys))
+                self._ownership.record(unpack_keys(packed), tier, time.monotonic())
+                self._index.apply(SELF_SLOT, packed, tier)
+
+    @property
+    def below(self) -> list[TierBelow]:
+        """This node's storage tiers below DRAM (disk and shared storage), fastest first."""
+        return [each for each in (self.disk, self.shared) if each is not None]
+
+    def _advertise_next_tier(self, keys: Sequence[int], below: Sequence[TierBelow]) -> None:
+        """Announce to peers the new location of KV blocks that were removed from a storage tier.
+
+        Each block is announced in the fastest of the tiers ``below`` that has a copy. If none of those tiers has a
+        copy, the block's announcement is withdrawn.
+        """
+        for each in below:
+            if not keys:
+                return
+            present = each.has(pack_keys(keys))
+            self._advertise([key for key, is_present in zip(keys, present, strict=True) if is_present], each.tier)
+            keys = [key for key, is_present in zip(keys, present, strict=True) if not is_present]
+        if below and keys:
+            self._recently_evicted.add(pack_keys(keys))
+        self._advertise(keys, Tier.GONE)
+
+    def _advertise(self, keys: Sequence[int], tier: Tier) -> None:
+        """Announce that the given KV blocks are in ``tier``. Blocks that are also in an engine's GPU page are skipped,
+        because they stay announced as being in HBM.
+        """
+        if keys:
+            self._announce(array("Q", self.pages.without(pack_keys(keys))) if self.pages else keys, tier)
+
+    def _announce(self, keys: Sequence[int], tier: Tier) -> None:
+        if keys:
+            self._ownership.record(keys, tier, time.monotonic())
+            self._index.apply(SELF_SLOT, pack_keys(keys), tier)
+            if self._on_published is not None:
+                self._published.extend(keys)
+
+    def _tiers(self, keys: Sequence[int]) -> Iterable[tuple[int, int]]:
+        """Return (key, tier) pairs with the tier that the block index currently records for each key on this node."""
+        return zip(keys, self._index.tiers(SELF_SLOT, pack_keys(keys)) if keys else b"", strict=True)
+
+    def tick(self) -> None:
+        """Expire leases, run the lower tiers' maintenance, and publish the changes. Called about once a second."""
+        self.store.expire(time.monotonic())
+        if self.disk is not None:
+            self.disk.tick()
+        if self.shared is not None:
+            self.shared.tick()
+        self.publish()

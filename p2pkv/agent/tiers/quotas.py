@@ -1,0 +1,125 @@
+"""Per-tenant capacity quotas for a storage tier.
+
+When a tenant exceeds its quota, its least recently used KV blocks are evicted. Any capacity beyond the sum of the
+quotas therefore stays available to the tenants that have no quota.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, Protocol
+
+from p2pkv.config import parse_size
+from p2pkv.store.base import StoreStats, slot_bytes_for
+from p2pkv.store.disk import SLOT_BYTES_MIN
+from p2pkv.store.disks import Disks
+from p2pkv.types import DEFAULT_TENANT, Layout
+
+SCAN_BLOCKS_MAX: Final = 16_384
+"""Maximum number of cold blocks scanned to find eviction candidates for one tenant. If the scan finds too few,
+arbitrary blocks of the tenant are evicted.
+"""
+NAMESPACE_BYTES: Final = 8
+"""The size of the namespace id that precedes the hash in a block's identifier."""
+
+
+class QuotaStore(Protocol):
+    """The methods that a storage tier's block store must provide for per-tenant quotas to be enforced."""
+
+    def layouts(self) -> list[Layout]: ...
+    def count(self, namespace: int) -> int: ...
+    def keys(self, namespace: int, limit: int) -> list[bytes]: ...
+    def stats(self) -> StoreStats: ...
+
+    def coldest(self, namespace: int, limit: int) -> Sequence[bytes]:
+        """Return the identifiers of the next KV blocks to be evicted, in eviction order. Each identifier is a namespace
+        ID followed by a block hash.
+
+        The result covers every namespace whose blocks occupy storage slots of the same size as the blocks of
+        ``namespace``.
+        """
+        ...
+
+
+class Quotas:
+    """The per-tenant capacity quotas of one storage tier.
+
+    Args:
+        settings: strings of the form ``tenant=size``. A size may be a percentage of ``capacity_bytes``. The tenant name
+            ``default`` applies to engines that have no tenant.
+        key: the name of the configuration setting, for use in error messages.
+
+    Raises:
+        ConfigError: a quota is not a valid size.
+    """
+
+    def __init__(self, settings: Iterable[str], capacity_bytes: int, *, key: str) -> None:
+        self._limits: dict[str, int] = {}
+        self._checked_commits: int | None = (
+            None  # the store's commit count when all tenants were last within their quotas
+        )
+        for setting in settings:
+            tenant, _, size = setting.partition("=")
+            self._limits["" if tenant == DEFAULT_TENANT else tenant] = parse_size(
+                size, key=key, percent_of=capacity_bytes
+            )
+
+    def __bool__(self) -> bool:
+        return bool(self._limits)
+
+    def limit(self, tenant: str) -> int | None:
+        """Return a tenant's quota in bytes, or None if it has none."""
+        return self._limits.get(tenant)
+
+    def excess(self, store: QuotaStore) -> dict[int, list[bytes]]:
+        """Return the hashes of the blocks to evict to bring all tenants within their quotas, grouped by namespace. The
+        scan is skipped if no block was stored since the quotas were last met.
+        """
+        if not self._limits or (commits := store.stats().commits_total) == self._checked_commits:
+            return {}
+        victims: dict[int, list[bytes]] = {}
+        tenant_layouts: dict[str, list[Layout]] = {}
+        for layout in store.layouts():
+            if layout.tenant in self._limits:
+                tenant_layouts.setdefault(layout.tenant, []).append(layout)
+        used = used_by_tenant(store)
+        for tenant, layouts in tenant_layouts.items():
+            excess = used.get(tenant, 0) - self._limits[tenant]
+            for layout in sorted(layouts, key=lambda each: -store.count(each.namespace) * each.block_bytes):
+                if excess <= 0:
+                    break
+                slot_bytes = _slot_bytes(store, layout)
+                keys = _coldest(store, layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
+                victims[layout.namespace] = keys
+                excess -= len(keys) * slot_bytes
+        if not victims:
+            self._checked_commits = commits
+        return victims
+
+
+def used_by_tenant(store: QuotaStore) -> Mapping[str, int]:
+    """Return the number of bytes that each tenant's KV blocks occupy in the block store. Each block's size is rounded
+    up to the size of its storage slot.
+    """
+    used: dict[str, int] = {}
+    for layout in store.layouts():
+        size = store.count(layout.namespace) * _slot_bytes(store, layout)
+        used[layout.tenant] = used.get(layout.tenant, 0) + size
+    return used
+
+
+def _slot_bytes(store: QuotaStore, layout: Layout) -> int:
+    return max(slot_bytes_for(layout.block_bytes), SLOT_BYTES_MIN if isinstance(store, Disks) else 0)
+
+
+def _coldest(store: QuotaStore, namespace: int, wanted: int) -> list[bytes]:
+    name, limit = namespace.to_bytes(NAMESPACE_BYTES, "little"), 4 * wanted
+    while True:
+        block_ids = store.coldest(namespace, min(limit, SCAN_BLOCKS_MAX))
+        found = [block_id[NAMESPACE_BYTES:] for block_id in block_ids if block_id.startswith(name)][:wanted]
+        if len(found) == wanted:
+            return found
+        if len(block_ids) < limit:  # the scan reached the end of the store, or its limit
+            others = set(store.keys(namespace, wanted + len(found))).difference(found)
+            return found + list(others)[: wanted - len(found)]
+        limit *= 4

@@ -1,0 +1,246 @@
+"""Benchmark reports, printed as one JSON object or as tables.
+
+A report contains result rows and targets. A target is a pass/fail check of a measured value against a threshold. The
+check uses the rounded value that the report prints, so anyone can verify the verdict from the report alone. In the JSON
+output, targets are listed under ``claims``.
+"""
+
+from __future__ import annotations
+
+import datetime
+import math
+import os
+import platform
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Literal, TextIO
+
+import msgspec
+
+import p2pkv
+
+SIGNIFICANT_DIGITS: Final = 4
+"""Significant digits in reported values. More digits would overstate how repeatable the measurements are."""
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True):
+    """A measured value checked against a limit. Created by :func:`at_most`, :func:`below` or :func:`at_least`.
+
+    If the measurement failed, ``value`` is None and ``ok`` is False.
+    """
+
+    id: str
+    value: float | None
+    limit: float
+    unit: str
+    ok: bool
+    relation: Literal["<=", "<", ">="]
+    what: str
+
+
+def at_most(id_: str, value: float, limit: float, unit: str, what: str) -> Target:
+    """Create a benchmark pass/fail check that passes if ``value <= limit``."""
+    shown = rounded(value)
+    return Target(
+        id=id_, value=shown, limit=limit, unit=unit, ok=shown is not None and shown <= limit, relation="<=", what=what
+    )
+
+
+def below(id_: str, value: float, limit: float, unit: str, what: str) -> Target:
+    """Create a benchmark pass/fail check that passes if ``value < limit``."""
+    shown = rounded(value)
+    return Target(
+        id=id_, value=shown, limit=limit, unit=unit, ok=shown is not None and shown < limit, relation="<", what=what
+    )
+
+
+def at_least(id_: str, value: float, limit: float, unit: str, what: str) -> Target:
+    """Create a benchmark pass/fail check that passes if ``value >= limit``."""
+    shown = rounded(value)
+    return Target(
+        id=id_, value=shown, limit=limit, unit=unit, ok=shown is not None and shown >= limit, relation=">=", what=what
+    )
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True):
+    """Base class for the result rows that each benchmark defines. Field names end with their unit."""
+
+
+class Times(Row, frozen=True, kw_only=True):
+    """Result row with the latency percentiles and throughput of a repeatedly timed block read.
+
+    Attributes:
+        failed: the number of reads that missed a block. These reads are excluded from the percentiles.
+        p10_us: the 10th percentile latency, which approximates the latency without CPU contention.
+        over: maps the name of each baseline in the same run to this row's p50 divided by the baseline's p50.
+        cpu_s_gb: the CPU seconds used per 10^9 bytes, on the sending ("owner") and receiving ("reader") side.
+    """
+
+    case: str
+    way: str
+    transport: str
+    link: str
+    blocks: int
+    block_bytes: int
+    samples: int
+    failed: int
+    p10_us: float | None
+    p50_us: float | None
+    p90_us: float | None
+    p99_us: float | None
+    gb_s: float | None
+    over: dict[str, float | None] = {}
+    cpu_s_gb: dict[str, float | None] = {}
+
+
+def times(
+    seconds: Sequence[float],
+    *,
+    case: str,
+    way: str,
+    transport: str = "",
+    link: str = "",
+    blocks: int,
+    block_bytes: int,
+    failed: int = 0,
+    limits: Mapping[str, Sequence[float]] = {},
+    cpu: Mapping[str, float] = {},
+) -> Times:
+    """Summarize latency samples as a result row. Throughput is computed from the median latency, in 10^9 bytes per
+    second.
+
+    Args:
+        limits: maps the name of each baseline to its latency samples, which are used to compute latency ratios.
+        cpu: the total CPU seconds used on the sending ("owner") and receiving ("reader") side.
+    """
+    median = percentile(seconds, 50)
+    moved_gb = len(seconds) * blocks * block_bytes / 1e9
+    return Times(
+        case=case,
+        way=way,
+        transport=transport,
+        link=link,
+        blocks=blocks,
+        block_bytes=block_bytes,
+        samples=len(seconds),
+        failed=failed,
+        p10_us=rounded(percentile(seconds, 10) * 1e6),
+        p50_us=rounded(median * 1e6),
+        p90_us=rounded(percentile(seconds, 90) * 1e6),
+        p99_us=rounded(percentile(seconds, 99) * 1e6),
+        gb_s=rounded(blocks * block_bytes / median / 1e9),
+        over={name: rounded(ratio(median, percentile(samples, 50))) for name, samples in limits.items()},
+        cpu_s_gb={side: rounded(ratio(used, moved_gb)) for side, used in cpu.items()},
+    )
+
+
+def percentile(values: Sequence[float], percent: float) -> float:
+    """Return the nearest-rank percentile of ``values``, or NaN if there are none."""
+    if not values:
+        return math.nan
+    rank = max(1, math.ceil(len(values) * percent / 100))
+    return sorted(values)[rank - 1]
+
+
+def ratio(a: float | None, b: float | None) -> float:
+    """Return ``a / b``, or NaN if either is None or ``b`` is 0."""
+    return math.nan if a is None or not b else a / b
+
+
+def rounded(value: float) -> float | None:
+    """Round to :data:`SIGNIFICANT_DIGITS`. Return None for NaN and infinity, which JSON cannot represent."""
+    if not math.isfinite(value):
+        return None
+    return float(f"{value:.{SIGNIFICANT_DIGITS}g}")
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """A benchmark's results, as printed by ``--json``. ``quick`` is True for a shortened run, whose results have too
+    few samples to be quoted.
+    """
+
+    bench: str
+    version: str
+    when: str
+    cpu: str
+    quick: bool = False
+    rows: Sequence[Row]
+    claims: Sequence[Target]
+
+    @property
+    def ok(self) -> bool:
+        """Whether all of the benchmark's pass/fail checks passed."""
+        return all(target.ok for target in self.claims)
+
+    def to_json(self) -> str:
+        """Encode the report as one line of JSON."""
+        return msgspec.json.encode(self).decode()
+
+
+def make_report(bench: str, rows: Sequence[Row], targets: Sequence[Target], *, quick: bool = False) -> Report:
+    """Create a report stamped with the current time, the p2pkv version and the CPU model."""
+    when = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    cpu = describe_host()
+    return Report(bench=bench, version=p2pkv.__version__, when=when, cpu=cpu, quick=quick, rows=rows, claims=targets)
+
+
+def describe_host(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
+    """Return the CPU model and the number of cores available to this process. The hostname is never included."""
+    model = platform.machine()
+    try:
+        for line in cpuinfo.read_text(encoding="utf-8", errors="replace").splitlines():
+            name, _, value = line.partition(":")
+            if name.strip() == "model name":
+                model = value.strip()
+                break
+    except OSError:
+        pass
+    return f"{model}, {len(os.sched_getaffinity(0))} cores"
+
+
+def write_tables(report: Report, out: TextIO) -> None:
+    """Write a benchmark report as human-readable tables: first the result rows, then the pass/fail checks."""
+    quick = " (quick)" if report.quick else ""
+    command = report.bench if report.bench.startswith("sim") else f"bench {report.bench}"
+    out.write(f"p2pkv {command}{quick}: version {report.version}, {report.when}, {report.cpu}\n")
+    for kind in dict.fromkeys(type(row) for row in report.rows):
+        rows = [row for row in report.rows if type(row) is kind]
+        names = [name for name in kind.__struct_fields__ if any(getattr(row, name) not in ("", {}) for row in rows)]
+        out.write("\n")
+        _write_table([names] + [[_format(getattr(row, name)) for name in names] for row in rows], out)
+    if report.claims:
+        out.write("\n")
+        table = [["target", "value", "", "limit", "unit", "", "description"]]
+        for target in report.claims:
+            verdict = "ok" if target.ok else "NOT OK"
+            table.append(
+                [
+                    target.id,
+                    _format(target.value),
+                    target.relation,
+                    _format(target.limit),
+                    target.unit,
+                    verdict,
+                    target.what,
+                ]
+            )
+        _write_table(table, out)
+
+
+def _write_table(table: Sequence[Sequence[str]], out: TextIO) -> None:
+    widths = [max(len(line[column]) for line in table) for column in range(len(table[0]))]
+    for line in table:
+        out.write("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() + "\n")
+
+
+def _format(value: object) -> str:
+    if value is None:
+        return "-"
+    if isinstance(value, dict):
+        return ", ".join(_pairs(value))
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def _pairs(values: dict[str, float | None]) -> Iterator[str]:
+    for name, value in values.items():
+        yield f"{name} {'-' if value is None else f'{value:.3g}'}"

@@ -1,0 +1,364 @@
+"""``p2pkv bench index``: measure the prefix index, and compare it with two slow Python implementations (a dictionary of
+bitmasks and the reference index).
+
+Each workload runs in its own process (:mod:`p2pkv.bench.index.workload_process`), so that growth in resident memory can
+be attributed to the index. Lookup latency covers the whole Python call, from passing keys in a numpy array to receiving
+the result. Insertions are measured in CPU time.
+
+The slow implementations run with fewer nodes and blocks. Each result row states the sizes that were used.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+import os
+from typing import Final
+
+import msgspec
+
+from p2pkv.bench.harness import http_client, report
+from p2pkv.bench.harness.child import Child
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, percentile, ratio, rounded
+from p2pkv.bench.index.concurrent_writes import ENTRIES_PER_S, ConcurrentResult
+from p2pkv.bench.index.http_server import ServerInfo
+from p2pkv.bench.index.large import LargeIndexResult
+from p2pkv.bench.index.ownership_log import LogResult
+from p2pkv.bench.index.workload_process import KINDS, WorkloadResult
+from p2pkv.bench.index.workloads import CHAIN, WORKLOADS
+from p2pkv.errors import InvalidArgument
+
+NODES: Final = 100
+BLOCKS: Final = 31_000
+NODES_SLOW: Final = 20
+BLOCKS_SLOW: Final = 5_120
+BLOCKS_QUICK: Final = 2_560
+EVENTS: Final = (512, 16, 1)
+"""The batch sizes, in KV blocks per call, at which index insertion is benchmarked. The smallest size is measured with
+only one workload, because it takes 3.1 million calls.
+"""
+CONCURRENT_P99_OVER_IDLE: Final = 2.0
+SAMPLES_CONCURRENT: Final = 3_000_000
+SAMPLES_CONCURRENT_QUICK: Final = 100_000
+CHILD_S: Final = 300.0
+MEMORY_KEYS_MIN: Final = 1_000_000
+"""Minimum number of keys that a workload needs for the benchmark's memory-per-entry threshold to be checked. With fewer
+keys, the index's fixed overhead dominates.
+"""
+
+HTTP_OWNERS: Final = 100
+HTTP_CHAINS: Final = 64
+HTTP_SAMPLES: Final = 4_000
+HTTP_SAMPLES_QUICK: Final = 500
+HTTP_CONNECTIONS: Final = 8
+HTTP_S: Final = 5.0
+HTTP_QUICK_S: Final = 1.0
+HTTP_US: Final = 300.0
+HTTP_PER_S: Final = 2_000.0
+LARGE_ENTRIES: Final = 100_000_000
+LARGE_ENTRIES_QUICK: Final = 2_000_000
+LARGE_BYTES: Final = 24.0
+"""Pass/fail threshold for the memory use of the large benchmark index, in bytes per entry. With 100 million entries,
+the threshold amounts to 2.4 GB.
+"""
+LOG_BLOCKS: Final = 262_144
+LOG_BLOCKS_QUICK: Final = 32_768
+
+LOOKUP_US: Final = {"disjoint": 5.0, "shared": 8.0, "replicated": 8.0}
+LOOKUP_P99_US: Final = 20.0
+STORE_NS: Final = {512: 100.0, 16: 200.0, 1: 1_000.0}
+MEMORY_BYTES: Final = {"disjoint": 24.0, "replicated": 4.0}
+
+
+class LookupRow(Row, frozen=True, kw_only=True):
+    """Result row for the latency of prefix index lookups (``match`` calls) with 512 block keys each. ``answer_rows`` is
+    the number of nodes in a lookup's result.
+    """
+
+    workload: str
+    query: str
+    way: str
+    nodes: int
+    blocks_per_node: int
+    samples: int
+    answer_rows: int
+    p50_us: float | None
+    p99_us: float | None
+
+
+class StoreRow(Row, frozen=True, kw_only=True):
+    """Result row for the CPU time and memory needed to insert a whole workload into the prefix index.
+
+    ``keys`` is the number of keys inserted, including duplicates. ``entries`` is the number of distinct (node, key)
+    pairs. ``rss_bytes_per_entry`` is based on the growth of the process's resident memory, and
+    ``memory_bytes_per_entry`` is based on the size that the index itself reports.
+    """
+
+    workload: str
+    way: str
+    nodes: int
+    keys: int
+    entries: int
+    event_blocks: int
+    ns_per_key: float | None
+    us_per_event: float | None
+    rss_bytes_per_entry: float | None
+    memory_bytes_per_entry: float | None
+
+
+class ConcurrentRow(Row, frozen=True, kw_only=True):
+    """Result row for prefix index lookup latency in one of three cases: no concurrent writes, concurrent inserts and
+    removals, or concurrent inserts only.
+    """
+
+    case: str
+    entries_per_s: float | None
+    samples: int
+    p50_us: float | None
+    p99_us: float | None
+    p99_99_us: float | None
+    wrong: int
+
+
+class HttpRow(Row, frozen=True, kw_only=True):
+    """Result row for ``POST /query_by_hash`` over loopback: latency on one connection, and throughput on several.
+
+    The server and the client are pinned to different CPUs. ``differing`` counts responses that differ from the
+    reference index's.
+    """
+
+    path: str
+    hashes: int
+    owners: int
+    samples: int
+    p50_us: float | None
+    p99_us: float | None
+    connections: int
+    per_s: float | None
+    differing: int
+
+
+class LogRow(Row, frozen=True, kw_only=True):
+    """Result row for the cost of gossiping KV block insertions and evictions to a peer. The sender's CPU time, the
+    receiver's CPU time and the bytes sent are all given per block.
+    """
+
+    event_blocks: int
+    blocks: int
+    owner_ns: float | None
+    reader_ns: float | None
+    wire_bytes: float | None
+    same: bool
+
+
+class LargeIndexRow(Row, frozen=True, kw_only=True):
+    """Result row for a very large index of distinct keys: memory, CPU time to insert, and full-chain lookup latency."""
+
+    entries: int
+    owners: int
+    rss_bytes: int
+    rss_bytes_per_entry: float | None
+    memory_bytes_per_entry: float | None
+    ns_per_key: float | None
+    samples: int
+    p50_us: float | None
+    p99_us: float | None
+    wrong: int
+
+
+def run(*, quick: bool = False, rival: str = "", progress: Progress | None = None) -> Report:
+    """Measure every workload with every index implementation. ``rival="dynamo"`` adds Dynamo's radix tree.
+
+    Raises:
+        InvalidArgument: the baseline is unknown or not installed.
+    """
+    progress = progress or Progress()
+    if rival not in ("", "dynamo"):
+        raise InvalidArgument("unknown baseline", rival=rival, hint="The only index baseline is dynamo.")
+    if rival and importlib.util.find_spec(rival) is None:
+        raise InvalidArgument("the baseline is not installed", rival=rival, hint="pip install ai-dynamo-runtime")
+    rows: list[Row] = []
+    for workload in WORKLOADS:
+        for event in EVENTS:
+            if event == 1 and workload != "disjoint":
+                continue
+            rows += measure("core", workload, NODES, BLOCKS_QUICK if quick else BLOCKS, event, progress)
+            if rival and event == EVENTS[0]:  # Dynamo's events must name their parent, so send only whole chains
+                rows += measure(rival, workload, NODES, BLOCKS_QUICK if quick else BLOCKS, event, progress)
+        for way in ("dict", "reference"):
+            rows += measure(way, workload, NODES_SLOW, BLOCKS_QUICK if quick else BLOCKS_SLOW, EVENTS[0], progress)
+    rows += measure_concurrent(SAMPLES_CONCURRENT_QUICK if quick else SAMPLES_CONCURRENT, progress)
+    rows.append(measure_http(quick, progress))
+    rows.append(measure_size(LARGE_ENTRIES_QUICK if quick else LARGE_ENTRIES, progress))
+    rows += [measure_log(event, LOG_BLOCKS_QUICK if quick else LOG_BLOCKS, progress) for event in EVENTS]
+    return report.make_report("index", rows, check_targets(rows), quick=quick)
+
+
+def measure(way: str, workload: str, nodes: int, blocks: int, event: int, progress: Progress) -> list[Row]:
+    """Measure one workload with one index implementation in a child process, and return its rows."""
+    progress.say(f"index: {workload}, {way}, {nodes} nodes x {blocks} blocks in events of {event}")
+    with Child("index.workload_process", way, workload, str(nodes), str(blocks), str(event)) as child:
+        found = msgspec.json.decode(child.line(CHILD_S), type=WorkloadResult)
+    rows: list[Row] = [
+        StoreRow(
+            workload=workload,
+            way=way,
+            nodes=nodes,
+            keys=found.keys,
+            entries=found.entries,
+            event_blocks=event,
+            ns_per_key=rounded(found.store_s / found.keys * 1e9),
+            us_per_event=rounded(found.store_s / found.events * 1e6),
+            rss_bytes_per_entry=rounded(found.rss_bytes / found.entries),
+            memory_bytes_per_entry=rounded(found.memory_bytes / found.entries) if found.memory_bytes else None,
+        )
+    ]
+    if event != EVENTS[0]:
+        return rows  # the event size does not affect lookups
+    for kind in KINDS:
+        times = found.latencies[kind]
+        rows.append(
+            LookupRow(
+                workload=workload,
+                query=kind,
+                way=way,
+                nodes=nodes,
+                blocks_per_node=blocks,
+                samples=len(times),
+                answer_rows=found.rows[kind],
+                p50_us=rounded(percentile(times, 50) * 1e6),
+                p99_us=rounded(percentile(times, 99) * 1e6),
+            )
+        )
+    return rows
+
+
+def measure_concurrent(samples: int, progress: Progress) -> list[Row]:
+    """Measure lookup latency with a concurrent writer."""
+    progress.say(f"index: {samples} lookups with a concurrent writer at {ENTRIES_PER_S} entries/s")
+    with Child("index.concurrent_writes", str(samples)) as child:
+        found = msgspec.json.decode(child.line(CHILD_S), type=ConcurrentResult)
+    return [
+        ConcurrentRow(
+            case=case,
+            entries_per_s=rounded(found.rates.get(case, 0.0)),
+            samples=len(times),
+            p50_us=rounded(percentile(times, 50) * 1e6),
+            p99_us=rounded(percentile(times, 99) * 1e6),
+            p99_99_us=rounded(percentile(times, 99.99) * 1e6),
+            wrong=found.wrong if case == "writer" else 0,
+        )
+        for case, times in (("idle", found.idle), ("writer", found.writer), ("growth", found.growth))
+    ]
+
+
+def measure_http(quick: bool, progress: Progress) -> HttpRow:
+    """Measure the latency and throughput of prefix queries over HTTP."""
+    progress.say(f"index: /query_by_hash with {CHAIN} hashes and {HTTP_OWNERS} owners")
+    before = os.sched_getaffinity(0)
+    with Child("index.http_server", str(HTTP_OWNERS), str(HTTP_CHAINS)) as child:
+        served = msgspec.json.decode(child.line(CHILD_S), type=ServerInfo)
+        lookups = [http_client.post("/query_by_hash", body.encode()) for body in served.bodies]
+        os.sched_setaffinity(0, {min(before)})
+        try:
+            http_client.measure_latency(served.port, lookups, len(lookups))
+            durations, answers = http_client.measure_latency(
+                served.port, lookups, HTTP_SAMPLES_QUICK if quick else HTTP_SAMPLES
+            )
+            per_s = http_client.measure_throughput(
+                served.port, lookups, HTTP_CONNECTIONS, HTTP_QUICK_S if quick else HTTP_S
+            )
+        finally:
+            os.sched_setaffinity(0, before)
+    wrong = sum(msgspec.json.decode(got) != wanted for got, wanted in zip(answers, served.expected, strict=True))
+    return HttpRow(
+        path="/query_by_hash",
+        hashes=CHAIN,
+        owners=HTTP_OWNERS,
+        samples=len(durations),
+        p50_us=rounded(percentile(durations, 50) * 1e6),
+        p99_us=rounded(percentile(durations, 99) * 1e6),
+        connections=HTTP_CONNECTIONS,
+        per_s=rounded(per_s),
+        differing=wrong,
+    )
+
+
+def measure_size(entries: int, progress: Progress) -> LargeIndexRow:
+    """Measure the memory and lookup latency of an index with ``entries`` entries."""
+    progress.say(f"index: {entries} entries")
+    with Child("index.large", str(entries), str(NODES)) as child:
+        found = msgspec.json.decode(child.line(CHILD_S), type=LargeIndexResult)
+    return LargeIndexRow(
+        entries=found.entries,
+        owners=NODES,
+        rss_bytes=found.rss_bytes,
+        rss_bytes_per_entry=rounded(found.rss_bytes / found.entries),
+        memory_bytes_per_entry=rounded(found.memory_bytes / found.entries),
+        ns_per_key=rounded(found.store_s / found.entries * 1e9),
+        samples=len(found.latencies),
+        p50_us=rounded(percentile(found.latencies, 50) * 1e6),
+        p99_us=rounded(percentile(found.latencies, 99) * 1e6),
+        wrong=found.wrong,
+    )
+
+
+def measure_log(event: int, blocks: int, progress: Progress) -> LogRow:
+    """Measure the cost of gossiping KV block insertions and evictions to a peer, in batches of ``event`` blocks."""
+    progress.say(f"index: ownership log, events of {event} blocks")
+    with Child("index.ownership_log", str(event), str(blocks)) as child:
+        found = msgspec.json.decode(child.line(CHILD_S), type=LogResult)
+    return LogRow(
+        event_blocks=event,
+        blocks=found.blocks,
+        owner_ns=rounded(found.owner_s / found.blocks * 1e9),
+        reader_ns=rounded(found.reader_s / found.blocks * 1e9),
+        wire_bytes=rounded(found.wire_bytes / found.blocks),
+        same=found.same,
+    )
+
+
+def check_targets(rows: list[Row]) -> list[Target]:
+    """Check the prefix index's latency, CPU time and memory use against the benchmark's pass/fail thresholds."""
+    targets = []
+    for row in rows:
+        if isinstance(row, LookupRow) and row.way == "core":
+            id_ = f"index.match.{row.workload}.{row.query}"
+            what = "a chain of 512 keys, from Python"
+            targets.append(at_most(id_, nan_if_none(row.p50_us), LOOKUP_US[row.workload], "us", f"{what}, p50"))
+            targets.append(at_most(f"{id_}.p99", nan_if_none(row.p99_us), LOOKUP_P99_US, "us", f"{what}, p99"))
+        if isinstance(row, StoreRow) and row.way == "core":
+            id_, limit = f"index.store.{row.workload}.{row.event_blocks}", STORE_NS[row.event_blocks]
+            targets.append(at_most(id_, nan_if_none(row.ns_per_key), limit, "ns", "CPU time per inserted key"))
+            if row.event_blocks == EVENTS[0] and row.workload in MEMORY_BYTES and row.keys >= MEMORY_KEYS_MIN:
+                what = "resident bytes per (node, key) entry"
+                id_, limit = f"index.memory.{row.workload}", MEMORY_BYTES[row.workload]
+                targets.append(at_most(id_, nan_if_none(row.rss_bytes_per_entry), limit, "B", what))
+        if isinstance(row, HttpRow):
+            id_, what = "index.http.query_by_hash", f"{row.hashes} hashes, {row.owners} owners"
+            targets.append(at_most(f"{id_}.p50", nan_if_none(row.p50_us), HTTP_US, "us", f"{what}, round trip"))
+            targets.append(at_least(f"{id_}.rate", nan_if_none(row.per_s), HTTP_PER_S, "1/s", f"{what}, one core"))
+            targets.append(at_most(f"{id_}.differing", float(row.differing), 0, "answers", "differ from the reference"))
+        if isinstance(row, LargeIndexRow) and row.entries >= MEMORY_KEYS_MIN:
+            what = f"resident bytes per entry with {row.entries} distinct keys"
+            value = nan_if_none(row.rss_bytes_per_entry) if row.wrong == 0 else math.nan
+            targets.append(at_most("index.memory.large", value, LARGE_BYTES, "B", what))
+    concurrent = {row.case: row for row in rows if isinstance(row, ConcurrentRow)}
+    if concurrent:
+        times = ratio(concurrent["writer"].p99_us, concurrent["idle"].p99_us)
+        targets.append(
+            at_most(
+                "index.beside_writer.p99_over_idle", times, CONCURRENT_P99_OVER_IDLE, "x", "lookup p99, writer vs. idle"
+            )
+        )
+        wrong = sum(row.wrong for row in concurrent.values())
+        targets.append(
+            at_most("index.beside_writer.wrong", float(wrong), 0, "answers", "wrong during or after concurrent writes")
+        )
+    return targets
+
+
+def nan_if_none(value: float | None) -> float:
+    """Convert a missing measurement (None) to NaN, so that any pass/fail check that uses the value fails."""
+    return float("nan") if value is None else value

@@ -1,0 +1,1 @@
+"""Commands that inspect or operate a running agent."""

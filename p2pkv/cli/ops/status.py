@@ -1,0 +1,123 @@
+"""``p2pkv status``: show a node's state, its problems and suggested fixes on one screen."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import textwrap
+from collections.abc import Iterable
+from typing import Any, Final
+
+import typer
+
+from p2pkv.cli.checks.base import size
+from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, node_text, plain
+
+COLOURS: Final = {"error": "red", "warning": "yellow", "note": "blue"}
+MARGIN: Final = 11
+BAR: Final = 20
+LEFT_BEHIND: Final = {
+    "hbm": "exist only in this node's engines (HBM), and are lost with them.",
+    "dram": "exist only in this node's memory, and are lost unless the stopping agent writes them to a lower tier.",
+    "ssd": "exist only on this node's disk: they return after a restart, and are lost if the node is removed.",
+}
+
+
+def status(agent: AgentOption = "", config: ConfigOption = None, json_: JsonOption = False) -> None:
+    """Show a node's tier usage, hit rate, engines, peers and problems. Exits with 1 if any problem is an error."""
+    endpoint = Endpoint(agent, config)
+    report, drain = endpoint.get("/v1/status"), endpoint.get("/v1/drain")
+    if json_:
+        print(json.dumps(report | {"drain": drain}))
+    else:
+        show([*_screen(report, drain), *findings(report["findings"])])
+    raise typer.Exit(1 if any(each["level"] == "error" for each in report["findings"]) else 0)
+
+
+def show(lines: Iterable[str]) -> None:
+    """Print lines to standard output. Colors are omitted if the terminal does not support them or ``NO_COLOR``
+    is set.
+    """
+    no_color = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"  # no-color.org
+    typer.echo("\n".join(lines), color=False if no_color else None)
+
+
+def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
+    uptime = format_duration(report["uptime_s"])
+    rows = [
+        ("node", f"{node_text(report)} at {report['address']}, cell {report['cell']}, p2pkv {report['version']}"),
+        (
+            "state",
+            f"{report['state']}, up for {uptime}; transports {', '.join(report['transports'])}",
+        ),
+    ]
+    if drain["state"] != "no":
+        rows += [("drain", drain_progress(drain)), *(("", line) for line in left_behind(drain))]
+    for tier in report["tiers"]:
+        if not tier["bytes"]:
+            rows.append((tier["tier"], f"{size(tier['used_bytes'])} in {tier['blocks']} blocks, without a limit"))
+            continue
+        full = "#" * round(BAR * min(1.0, tier["used_bytes"] / tier["bytes"]))
+        detail = f"{size(tier['used_bytes'])} of {size(tier['bytes'])} in {tier['blocks']} blocks"
+        rows.append((tier["tier"], f"[{full:.<{BAR}}] {detail}, {size(tier['pinned_bytes'])} pinned"))
+    if report.get("shared_storage") and all(tier["tier"] != "shared" for tier in report["tiers"]):
+        rows.append(("shared", "configured; the node with the lowest ID reports its size"))
+    rows += _hit_rows(report)
+    engines = report["engines"]
+    rows.append(("engines", f"{len(engines)}" + (f": {', '.join(engines[:8])}" if engines else "")))
+    rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))
+    return [f"{name:<{MARGIN}}{plain(text)}" for name, text in rows]
+
+
+def drain_progress(drain: dict[str, Any]) -> str:
+    """Return a one-line summary of a drain's progress."""
+    detail = f"handed over {drain['came']} of {drain['asked']} blocks ({size(drain['came_bytes'])})"
+    return f"{drain['state']}, {detail} in {drain['took_s']:.0f} s" + (f": {drain['why']}" if drain["why"] else "")
+
+
+def left_behind(drain: dict[str, Any]) -> list[str]:
+    """Return output lines that describe the blocks that exist only on a drained node. The list is empty if there are no
+    such blocks.
+    """
+    counts = drain.get("left_behind", {})  # agents of 1.0.0 do not count them
+    lines = [f"{counts[tier]} blocks {fate}" for tier, fate in LEFT_BEHIND.items() if counts.get(tier)]
+    return [*lines, "To hand over more: p2pkv drain --undo, then drain with a larger --top or --within."] * bool(lines)
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in seconds, minutes, hours or days."""
+    for unit, name in ((86_400, "d"), (3_600, "h"), (60, "min")):
+        if seconds >= unit:
+            return f"{seconds / unit:.1f} {name}"
+    return f"{seconds:.0f} s"
+
+
+def findings(found: list[dict[str, Any]]) -> list[str]:
+    """Format diagnostic findings as lines, each followed by its suggested fix."""
+    if not found:
+        return ["", "No problems found."]
+    width = max(60, min(shutil.get_terminal_size((100, 24)).columns, 140))
+    lines = [""]
+    for each in found:
+        mark = typer.style(f"{each['level']:<{MARGIN}}", fg=COLOURS.get(each["level"]))
+        text = f"{plain(each['text'])} [p2pkv-{plain(each['name'])}]"
+        first, *rest = textwrap.wrap(text, width - MARGIN, break_long_words=False, break_on_hyphens=False)
+        todo = textwrap.wrap(plain(each["todo"]), width - MARGIN - 3, break_long_words=False, break_on_hyphens=False)
+        lines += [mark + first, *(" " * MARGIN + line for line in rest)]
+        lines += [" " * MARGIN + ("   " if i else "-> ") + line for i, line in enumerate(todo)]
+    return [*lines, "", "The names in brackets are sections of docs/runbook.md."]
+
+
+def _hit_rows(report: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the rows about hits. vLLM reads only what its lookups found, so its reads do not show its hit rate."""
+    got, rows = report["got"], []
+    if tokens := report.get("lookup_tokens"):
+        rows.append(("cache", f"Hit rate: {100 * report['hit_tokens'] / tokens:.0f} % of {tokens} tokens looked up"))
+    if requested := sum(got.values()):
+        local, remote = (100 * got[name] / requested for name in ("local", "peer"))
+        sources = "peers or shared storage" if report.get("shared_storage") else "peers"
+        detail = f"{local:.0f} % local, {remote:.0f} % from {sources}"
+        text = f"{local + remote:.0f} % of {requested} requested blocks ({detail})"
+        rows.append(("reads", f"Served: {text}") if tokens else ("cache", f"Hit rate: {text}"))
+    return rows or [("cache", "Hit rate: no blocks requested yet")]

@@ -1,0 +1,79 @@
+"""The ranks of an SGLang replica: which shard each one holds, and which prefixes all of them can restore."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+import torch
+from sglang.srt.runtime_context import get_parallel
+
+from p2pkv.errors import ConfigError
+
+
+class ParallelRank(NamedTuple):
+    """A process's rank and world size in pipeline, context and tensor parallelism."""
+
+    pp_rank: int
+    pp_size: int
+    cp_rank: int
+    cp_size: int
+    tp_rank: int
+    tp_size: int
+    dcp_size: int = 1
+    """Number of consecutive tensor-parallel ranks that divide the tokens of a page (decode context parallelism)."""
+
+    def shard(self, *, replicated: bool) -> ParallelRank:
+        """Return the rank whose blocks this rank uses. ``replicated`` means that the pool is not split by heads."""
+        return self._replace(tp_rank=self.tp_rank % self.dcp_size, tp_size=self.dcp_size) if replicated else self
+
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """The parallel sizes, as they appear in a block layout. The DCP size appears only if DCP is enabled."""
+        sizes = (self.pp_size, self.cp_size, self.tp_size)
+        return (*sizes, self.dcp_size) if self.dcp_size > 1 else sizes
+
+
+class AttentionGroup:
+    """The ranks that look up each request together through their linkers. They may be on different nodes.
+
+    Raises:
+        ConfigError: the linker does not support this parallelism.
+    """
+
+    def __init__(self, params: Any) -> None:
+        if params.pp_size > 1:
+            raise ConfigError(
+                "p2pkv's linker does not support --pp-size: SGLang's stages would not agree on a prefix",
+                hint="Use p2pkv's HiCache backend.",
+            )
+        tp_rank, tp_size, dcp_size = 0, 1, get_parallel().attn_dcp_size
+        if torch.distributed.is_initialized():
+            ranks = params.attn_tp_cache_group or params.tp_cache_group
+            tp_rank, tp_size = torch.distributed.get_rank(ranks), torch.distributed.get_world_size(ranks)
+        if dcp_size > 1 and (tp_size % dcp_size or get_parallel().attn_dcp_rank != tp_rank % dcp_size):
+            raise ConfigError(
+                "p2pkv's linker requires each --dcp-size group to consist of consecutive attention-TP ranks",
+                hint=f"Choose a --dcp-size that divides {tp_size}.",
+            )
+        self.rank = ParallelRank(0, 1, params.attn_cp_rank, params.attn_cp_size, tp_rank, tp_size, dcp_size)
+        # The same groups, in the same order, over which SGLang's radix tree reduces the result of a lookup.
+        attention_groups = _with_peers(params.attn_cp_cache_group, params.attn_tp_cache_group)
+        self._groups = attention_groups or _with_peers(params.tp_cache_group)
+
+    def intersect(self, lengths: Collection[int], pages: int) -> list[int]:
+        """Return, in ascending order, the prefix lengths that every rank passes. ``pages`` bounds the lengths.
+
+        This is a collective operation: every rank must call it on its scheduler thread, with the same ``pages``.
+        """
+        if not self._groups:
+            return sorted(lengths)
+        mask = torch.zeros(pages + 1, dtype=torch.int, device="cpu")
+        mask[list(lengths)] = 1
+        for group in self._groups:
+            torch.distributed.all_reduce(mask, op=torch.distributed.ReduceOp.MIN, group=group)
+        return list(mask.nonzero().flatten().tolist())
+
+
+def _with_peers(*groups: Any) -> list[Any]:
+    return [group for group in groups if group is not None and torch.distributed.get_world_size(group) > 1]

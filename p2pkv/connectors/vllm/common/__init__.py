@@ -1,0 +1,8 @@
+"""Code shared by the two vLLM connectors.
+
+* ``layout``, ``config_fields`` and ``workers`` determine which engines may share KV blocks.
+* ``introspection`` and ``versions`` access vLLM's internals and handle differences between vLLM versions.
+* ``prefill_rate`` estimates the time needed to recompute KV blocks.
+* ``sizes`` derives the offloading chunk size and the CPU pool size.
+* ``options`` and ``metrics`` define the connectors' configuration options and Prometheus metrics.
+"""

@@ -1,0 +1,63 @@
+"""The options of the two vLLM connectors."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class CommonOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The options that both vLLM connectors accept. The defaults are suitable for one engine and one agent per host."""
+
+    socket: str | None = None
+    """The path of the agent's Unix socket. Defaults to ``P2PKV_SOCKET``, then to the agent's default path."""
+    model: str | None = None
+    """The model name under which the cache is shared. Defaults to the name that vLLM was started with."""
+    revision: str | None = None
+    """Identifier of the model weights. Defaults to a fingerprint of the weight files, or to the Hugging Face Hub commit
+    hash if the files are not available locally.
+    """
+    tenant: str = ""
+    """The tenant name. Engines of different tenants never share blocks."""
+    lookup_deadline_ms: int = 1000
+    """Timeout in milliseconds for a cache lookup, after which the request's blocks are treated as misses. The agent
+    typically responds within 1 ms, but can take 100 ms on a host with no idle CPU core. If a request's estimated
+    prefill time is shorter than this timeout, the prefill time is used instead. While an earlier lookup has timed out
+    and is still unanswered, new lookups miss immediately.
+    """
+    lookup_wait_ms: float = 1.0
+    """Maximum total time in milliseconds that one scheduler step may block on cache lookups. A lookup typically takes
+    0.2 ms. Once this time is used up, requests with pending lookups are deferred to the next step. Deferring a request
+    takes about ten times as long as a typical lookup. Set to 0 to never block.
+    """
+    load_deadline_ms: int = 30_000
+    """The timeout for loading one request's blocks, after which vLLM recomputes the missing ones. Once the engine's
+    prefill rate is known, a fetch that is slower than prefill is aborted much earlier."""
+    cost_aware: bool = True
+    """Whether to fetch blocks from peers only when that is measured to be faster than recomputing them. If false,
+    every block that a peer has is fetched, subject to the timeout."""
+    new_weights_on_reset: bool = True
+    """Whether the model weights may change in place, through weight updates or level-2 sleep. If true, the workers
+    checksum the weights after every possible change. If false, the weights are assumed to stay as loaded at startup.
+    """
+
+
+class TierOptions(CommonOptions, frozen=True, kw_only=True):
+    """The options of ``P2PKVOffloadingConnector``, or of the ``P2PKVTier`` entry in vLLM's ``secondary_tiers``."""
+
+    open_jobs_max: int = 1024
+    """Maximum number of in-flight load and store jobs. At the limit, new store jobs are skipped and new load jobs fail
+    immediately.
+    """
+
+
+class ConnectorOptions(CommonOptions, frozen=True, kw_only=True):
+    """The options of ``P2PKVConnector``, given in vLLM's ``kv_connector_extra_config``."""
+
+    save: bool = True
+    """Whether to copy every computed KV block into the agent's host memory cache, so that the block stays available
+    after vLLM reuses its GPU page.
+    """
+    direct: bool = True
+    """Whether workers register their GPU pages with NIXL for direct transfers between engines, if the agent uses NIXL.
+    If false, blocks are transferred through the agents' host memory.
+    """

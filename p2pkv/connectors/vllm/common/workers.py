@@ -1,0 +1,345 @@
+"""Tracks whether all workers of a vLLM engine run on this host, and which model weights they hold. Runs in the
+scheduler process.
+
+vLLM can change weights in place (``reload_weights``, ``update_weights``, level-2 sleep). An offloading tier is notified
+only of cache resets, and a reset does not imply new weights: it also happens for pauses and level-1 sleep.
+:class:`EngineWorkers` therefore intercepts the engine's RPCs to its workers. After an RPC that may have changed the
+weights, the workers checksum all parameters before the next request. The checksum takes tens of milliseconds on a GPU.
+
+RPCs are sent only from the engine's thread, because vLLM's channel to the workers is not thread-safe. vLLM 0.33 and
+later may poll offloading tiers on a second thread. That thread cannot request a checksum, so it does not use the cache
+until the engine's thread has verified the weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import inspect
+import logging
+import os
+import sys
+import threading
+import uuid
+import weakref
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any, Final
+
+import cloudpickle
+
+from p2pkv.connectors.weights import weights_fingerprint
+from p2pkv.errors import ConfigError
+
+logger = logging.getLogger("vllm.p2pkv")
+
+WEIGHT_PRESERVING_CALLS: Final = """
+    check_health checkpoint_prepare checkpoint_restore compute_weight_checksums discard execute_dummy_batch
+    execute_model handle_ft_command has_incomplete_weight_update init_weight_transfer_engine list_loras
+    notify_kv_cache_ready pin_lora probe_forward profile remove_lora reset_encoder_cache reset_mm_cache sample_tokens
+    save_sharded_state set_kv_cache_reclaimable shutdown shutdown_weight_transfer_engine supports_draft_weight_updates
+    synchronize_device take_draft_token_ids update_max_model_len
+""".split()  # noqa: SIM905 (more compact than one name per line)
+"""vLLM worker methods that never change the model weights. Any other RPC, except ``get_*`` methods, is assumed to
+possibly change them.
+"""
+
+PRIVATE_PREFIX: Final = "own-"
+"""Prefix of a weights identifier that is unique to one engine. An engine with such an identifier shares no blocks with
+other engines.
+"""
+
+
+def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | None]:
+    """Return a vLLM worker's host identifier and a checksum of its model parameters. Runs in each worker as an RPC.
+
+    The checksum is None if it was not requested or cannot cover all parameters. This function never raises, because an
+    exception would crash a multi-worker vLLM engine.
+    """
+    import hashlib
+    import os
+
+    def host_id() -> str:
+        with open("/proc/sys/kernel/random/boot_id") as file:
+            shared = os.stat("/dev/shm")
+            return f"{file.read().strip()}/{shared.st_dev}/{shared.st_ino}"
+
+    def slices(tensor: Any, limit: int) -> Any:
+        """Yield a tensor's elements in slices of at most ``limit`` bytes, without copying if it is contiguous."""
+        if tensor.is_contiguous():
+            yield from tensor.view(-1).split(limit // tensor.element_size())
+        elif (row_bytes := tensor[0].numel() * tensor.element_size()) > limit:
+            for row in tensor:
+                yield from slices(row, limit)
+        else:
+            yield from (part.contiguous().view(-1) for part in tensor.split(limit // row_bytes))
+
+    def checksum(tensor: Any) -> Any:
+        """Compute a tensor's checksum on the tensor's device, as the sum of its 64-bit words weighted by odd
+        multipliers.
+        """
+        import torch
+
+        device, tensor = tensor.device, tensor.detach()
+        # A GPU needs large slices but has little free memory. On a CPU, slices stay small enough for one thread.
+        limit = 256 << 10 if device.type == "cpu" else 8 << 20
+        if device not in factors:
+            count = torch.arange(limit // 8, dtype=torch.int64, device=device)
+            factors[device] = count.mul_(0x3C6EF372FE94F82A).add_(1)
+        # Traverse in memory order, so that a transposed weight need not be copied.
+        tensor = tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True))
+        total = torch.zeros((), dtype=torch.int64, device=device)
+        for number, elements in enumerate(slices(tensor, limit)):
+            data = elements.view(torch.uint8)
+            if data.numel() % 8 or data.storage_offset() % 8:
+                data = torch.nn.functional.pad(data, (0, -data.numel() % 8)).clone()
+            words = data.view(torch.int64)
+            total += (words * factors[device][: words.numel()]).sum() * (2 * number + 1)
+        return total
+
+    factors: dict[Any, Any] = {}
+    try:
+        host = host_id()
+    except OSError:
+        host = ""
+    if not with_checksum:
+        return host, None
+    try:
+        import torch
+        from vllm.model_executor.model_loader.weight_checksum import _weights
+
+        models = [worker.get_model(), getattr(worker, "get_draft_model", lambda: None)()]
+        weights = [pair for model in models if model is not None for pair in _weights(model)]
+        if any(tensor.numel() == 0 and "weight" in name.rpartition(".")[2] for name, tensor in weights):
+            return host, None  # CPU kernels repack weights into buffers that are not visible here
+        with torch.inference_mode():
+            sums = [(name, str(t.dtype), tuple(t.shape), checksum(t)) for name, t in weights if t.numel()]
+            entries = [(*about, int(total)) for *about, total in sums]
+        return host, hashlib.blake2b(repr(entries).encode(), digest_size=16).hexdigest()
+    except Exception as error:  # vLLM and torch may raise any type
+        logger.info("p2pkv: cannot checksum this worker's weights: %r", error)
+        return host, None
+
+
+# Pickle by value, because a worker on another host may be unable to import this module.
+cloudpickle.register_pickle_by_value(sys.modules[__name__])
+
+
+class WeightsWatch:
+    """A state machine that tracks which model weights an engine's KV blocks were computed with.
+
+    Args:
+        read: callback that returns the checksum of the current weights, or None if no checksum is available. It is
+            called on the engine's thread.
+        loaded: checksum of the weights at startup.
+        notified: whether the caller reports every possible weight change to this object. If false, every cache reset is
+            treated as a possible weight change.
+    """
+
+    def __init__(self, read: Callable[[], str | None], loaded: str | None = None, *, notified: bool = True) -> None:
+        self.engine_thread = threading.get_ident()
+        self._read = read
+        self._notified = notified
+        self._loaded = self._current = loaded
+        self._unverified = False
+        self._used = False  # whether the engine has cached blocks since the last reset
+        self._unknown = False  # whether the weights have changed and cannot be checksummed
+        self._mixed = False  # whether the caches hold blocks computed with earlier weights
+        self._adapters_replaced = False
+        self._private_name = ""
+
+    def mark_unverified(self) -> None:
+        """Record that the weights may have changed, so that they are verified before their next use."""
+        self._unverified = True
+
+    def recheck(self) -> None:
+        """Schedule a precautionary checksum of the model weights, to detect changes that were not made through a vLLM
+        worker RPC.
+
+        The check is skipped if checksums are unavailable and the caller reports all weight changes explicitly. In that
+        case, a failed checksum would needlessly disable KV cache sharing.
+        """
+        self._unverified |= self._loaded is not None or not self._notified
+
+    def replace_adapter(self) -> None:
+        """Disable KV cache sharing after a LoRA adapter was replaced by another with the same name and path.
+
+        Block hashes include only an adapter's name and path, so they cannot distinguish the two adapters.
+        """
+        if not self._adapters_replaced:
+            logger.warning(
+                "p2pkv: a LoRA adapter was replaced by another with the same name and path. KV cache sharing is off "
+                "until this engine restarts; use a separate path for each version of an adapter."
+            )
+        self._adapters_replaced = True
+        self._private_name = _new_private_name()
+
+    def reset(self, *, emptied: bool) -> None:
+        """Handle a vLLM cache reset by rechecking the weights.
+
+        ``emptied`` is true if the GPU prefix cache was also cleared, so that the engine holds no blocks from earlier
+        weights.
+        """
+        self.engine_thread = threading.get_ident()
+        if emptied:
+            self._used = False
+            if self._mixed:
+                self._mixed = False
+                self._private_name = _new_private_name()
+        self.recheck()
+        self._verify()  # checksum now, while no request is waiting
+
+    def use(self) -> str | None:
+        """Return an identifier of the current weights. Call this before computing, storing or loading KV blocks.
+
+        The identifier is empty for the weights loaded at startup. It is unique to this engine if the weights are
+        unknown, or if the caches hold blocks from several weight versions. Returns None if the weights must be
+        checksummed first and the caller is not on the engine's thread.
+        """
+        self._verify()
+        if self._unverified:
+            return None
+        self._used = True
+        if self._mixed or self._unknown or self._adapters_replaced:
+            return self._private_name
+        return "" if self._current == self._loaded else f"memory-{self._current}"
+
+    def _verify(self) -> None:
+        if not self._unverified or threading.get_ident() != self.engine_thread:
+            return
+        current = self._read()
+        if current is None or current != self._current:
+            self._change(current)
+        self._unverified = False  # cleared last, so that other threads never use a half-updated state
+
+    def _change(self, current: str | None) -> None:
+        self._current = current
+        self._unknown = current is None
+        self._mixed |= self._used
+        self._private_name = _new_private_name()
+        if self._mixed:
+            logger.warning(
+                "p2pkv: the weights changed while vLLM's caches held blocks of the old weights. KV cache sharing is "
+                "off until the caches are reset: pause with clear_cache, or call reset_prefix_cache "
+                "with reset_connector=True."
+            )
+        elif self._unknown:
+            logger.warning(
+                "p2pkv: the weights may have changed, and this engine's workers cannot checksum them. KV cache sharing "
+                "is off until the engine restarts. If its weights never change, "
+                "set new_weights_on_reset=false in the connector's options."
+            )
+        else:
+            logger.info("p2pkv: the weights changed; the KV cache is now shared with engines that have the new weights")
+
+
+class EngineWorkers:
+    """The workers of a vLLM engine. Intercepts the executor's calls to them in order to detect weight changes.
+
+    Args:
+        executor: the engine's model executor.
+        weights_change: whether the weights may change in place. If false, they are never checksummed.
+    """
+
+    def __init__(self, executor: Any, *, weights_change: bool = True) -> None:
+        self._executor = weakref.ref(executor)
+        self._weights_change = weights_change
+        self._adapters: dict[tuple[str, str], str] = {}  # (name, path) -> fingerprint; kept, as one may be reloaded
+        self.running: Collection[str] = ()  # the requests scheduled in the last step
+        self._updated = False  # whether any call may have changed the weights
+        reports = self._query_workers()
+        self.hosts = [host for host, _ in reports]
+        self.weights = WeightsWatch(self._checksum, self._checksum_of(reports))
+        _hook(executor, "collective_rpc", self._on_call)
+        _hook(executor, "execute_model", self._on_step)
+
+    def all_on_this_host(self, count: int) -> bool | None:
+        """Return whether there are ``count`` workers that all share this process's ``/dev/shm``, or None if unknown."""
+        host_id = inspect_worker(None, False)[0]
+        if not self.hosts or "" in (host_id, *self.hosts):
+            return None
+        return len(self.hosts) == count and set(self.hosts) == {host_id}
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
+        """Run a function that does not change the weights in every worker, and return the results."""
+        executor: Any = self._executor()
+        # Bypass our own hook. No timeout: after one, vLLM would match every later response to the previous call.
+        return list(type(executor).collective_rpc(executor, function, args=arguments))
+
+    def _query_workers(self) -> list[tuple[str, str | None]]:
+        executor = self._executor()
+        if executor is None or executor.is_sleeping:  # a sleeping worker's memory must not be accessed
+            return []
+        try:
+            return self.call(inspect_worker, self._weights_change)
+        except Exception as error:  # vLLM may raise any type
+            logger.warning("p2pkv: cannot query vLLM's workers for their hosts and weight checksums: %s", error)
+            return []
+
+    def _checksum(self) -> str | None:
+        return self._checksum_of(self._query_workers())
+
+    def _checksum_of(self, reports: list[tuple[str, str | None]]) -> str | None:
+        parallel = getattr(self._executor(), "parallel_config", None)
+        sums = [weights for _, weights in reports]
+        if not sums or None in sums or getattr(parallel, "enable_eplb", False):  # EPLB moves experts at any time
+            return None
+        if self._updated and getattr(parallel, "data_parallel_size", 1) > 1 and getattr(parallel, "is_moe_model", True):
+            return None  # the KV also depends on the experts of other data-parallel ranks, which are not visible here
+        return hashlib.blake2b(repr(sums).encode(), digest_size=16).hexdigest()
+
+    def _on_call(
+        self, method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None, *_: Any, **__: Any
+    ) -> None:
+        self.weights.engine_thread = threading.get_ident()
+        if method == "wake_up" or (method == "sleep" and (kwargs or {}).get("level", 1) < 2):
+            self.weights.recheck()  # level 1 keeps the weights
+        elif method == "add_lora":
+            if self._replaces_adapter(args[0]):
+                self.weights.replace_adapter()
+        elif self._weights_change and not (
+            isinstance(method, str) and (method in WEIGHT_PRESERVING_CALLS or method.startswith("get_"))
+        ):
+            self._updated = True
+            self.weights.mark_unverified()
+
+    def _replaces_adapter(self, adapter: Any) -> bool:
+        """Return whether a LoRA adapter that is being loaded replaces a different adapter with the same name
+        and path.
+        """
+        replaced = bool(adapter.load_inplace)
+        with contextlib.suppress(ConfigError, OSError):  # it is on the Hub, or vLLM cannot load it either
+            current = weights_fingerprint(Path(adapter.lora_path))
+            replaced |= self._adapters.setdefault((adapter.lora_name, adapter.lora_path), current) != current
+        return replaced
+
+    def _on_step(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> None:
+        self.weights.engine_thread = threading.get_ident()
+        self.running = scheduler_output.num_scheduled_tokens
+        if self.running:
+            self.weights.use()
+
+
+def _hook(executor: Any, name: str, call: Callable[..., None]) -> None:
+    """Patch a vLLM executor method to invoke ``call`` first, with the same arguments.
+
+    Exceptions raised by ``call`` are logged and suppressed.
+    """
+    original = getattr(executor, name)  # a plain function if other code has already wrapped it
+    method = weakref.WeakMethod(original) if inspect.ismethod(original) else None
+    wrapper = None if method else original
+
+    def hooked(*args: Any, **kwargs: Any) -> Any:
+        try:
+            call(*args, **kwargs)
+        except Exception:
+            logger.exception("p2pkv: the hook on vLLM's executor method %s failed", name)
+        inner = method() if method else wrapper
+        assert inner is not None  # the executor is alive, since it made this call
+        return inner(*args, **kwargs)
+
+    setattr(executor, name, hooked)
+
+
+def _new_private_name() -> str:
+    return f"{PRIVATE_PREFIX}{os.getpid()}-{uuid.uuid4().hex[:12]}"

@@ -1,0 +1,197 @@
+"""The CUDA implementation of :class:`~p2pkv.connectors.pages.device.Device`, which copies KV pages with vLLM's
+operators.
+
+Device-to-host copies and large host-to-device copies use DMA. Small host-to-device copies use vLLM's gather kernel,
+which reads host memory directly. Arena memory that is not yet registered with CUDA is copied through a pinned staging
+buffer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration, enter_device, side_stream
+from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.pages.device import copy_on_host
+from p2pkv.connectors.pages.runs import Runs, split
+from p2pkv.wire.pages import Memory
+
+DMA_BYTES_MIN: Final = 28 << 10
+"""Minimum size of a byte range that is copied to the GPU by DMA. Smaller ranges are faster with the gather kernel:
+eight times faster at 8 KiB, according to vLLM's H100 measurements.
+"""
+GATHER_RUNS_MIN: Final = 16
+"""Minimum number of byte ranges for which the gather kernel is launched. Batches are padded to a multiple of this
+number, so that Triton compiles only one kernel variant.
+"""
+GATHER_RUNS_MAX: Final = 1 << 16
+"""Maximum number of byte ranges per gather kernel launch. At this size, the kernel's three argument arrays fit in one 2
+MiB PyTorch allocator segment.
+"""
+GATHER_STEP_BYTES: Final = 8 << 10
+"""Number of bytes that one Triton program instance of the gather kernel copies per iteration."""
+WORD_BYTES: Final = 8
+"""Word size of the gather kernel in bytes. Addresses and lengths must be multiples of this size."""
+DESTINATION, SOURCE, LENGTH = range(3)
+
+
+class Cuda:
+    """Copies KV pages between one GPU and host memory.
+
+    Thread-safe. Each thread copies on its own CUDA stream, concurrently with model execution.
+    """
+
+    memory: Memory = "VRAM"
+
+    def __init__(self, index: int) -> None:
+        self.index = index
+        properties = torch.cuda.get_device_properties(index)
+        self.pci_address = (
+            f"{properties.pci_domain_id:04x}:{properties.pci_bus_id:02x}:{properties.pci_device_id:02x}.0"
+        )
+        self._can_gather = torch.version.hip is None  # on ROCm a kernel cannot use the host's address of pinned memory
+        self._slow_copies: Counter[str] = Counter()
+        self._counting = threading.Lock()
+        self._thread = threading.local()
+        self._registrations: list[HostRegistration] = []
+
+    def enter(self) -> None:
+        """Make this GPU the calling thread's current CUDA device, and create the thread's CUDA stream for copies. UCX
+        also requires the current device to be set.
+        """
+        if not hasattr(self._thread, "stream"):
+            enter_device(self.index)
+            self._thread.stream = side_stream()
+
+    def pin(self, address: int, length: int, *, owner: object = None) -> HostRegistration:
+        """Start registering (page-locking) a range of host memory with CUDA in the background, and return a handle to
+        the registration.
+        """
+        registration = HostRegistration(self.index, address, length, owner=owner)
+        self._registrations = [each for each in self._registrations if not each.released] + [registration]
+        return registration
+
+    def warm_up(self) -> None:
+        """Compile the gather kernel, which would otherwise delay the first load by seconds."""
+        with self._on_stream():
+            self._gather(np.zeros((GATHER_RUNS_MIN, 3), np.int64))
+
+    def copy(self, runs: Runs) -> None:
+        """Copy byte ranges, given as rows of (destination address, source address, length), and wait for completion."""
+        if not len(runs):
+            return
+        with self._on_stream():
+            for registration in self._registrations:
+                for host in (DESTINATION, SOURCE):
+                    if not registration.released and 0 <= runs[0, host] - registration.address < registration.length:
+                        self._copy_with_host(runs, host, registration)
+                        return
+            _dma(runs)
+
+    def take_slow_copies(self) -> Counter[str]:
+        """Return and reset the number of slow copies, keyed by reason.
+
+        A copy is slow if it needed the staging buffer or could not use the gather kernel.
+        """
+        with self._counting:
+            counted, self._slow_copies = self._slow_copies, Counter()
+        return counted
+
+    def _count_slow_copy(self, reason: str) -> None:
+        with self._counting:
+            self._slow_copies[reason] += 1
+
+    @contextlib.contextmanager
+    def _on_stream(self) -> Iterator[None]:
+        self.enter()
+        try:
+            with torch.cuda.stream(self._thread.stream):
+                yield
+        finally:
+            self._thread.stream.synchronize()
+
+    def _copy_with_host(self, runs: Runs, host: int, registration: HostRegistration) -> None:
+        """Copy byte ranges between the GPU and host memory, using a staging buffer for host memory that is not yet
+        registered.
+
+        ``host`` is the index of the column of ``runs`` that holds the host addresses.
+        """
+        runs = split(runs, host, registration.address, CHUNK_BYTES)
+        pinned = registration.covers(runs[:, host])
+        self._enqueue(runs[pinned], host)
+        unpinned = runs[~pinned]
+        ends = np.cumsum(unpinned[:, LENGTH])
+        first = 0
+        while first < len(unpinned):
+            last = int(np.searchsorted(ends, ends[first] - unpinned[first, LENGTH] + CHUNK_BYTES, side="right"))
+            self._copy_staged(unpinned[first:last], host)
+            first = last
+
+    def _copy_staged(self, runs: Runs, host: int) -> None:
+        """Copy byte ranges between the GPU and host memory through the calling thread's pinned staging buffer. Their
+        total size must not exceed the buffer size, ``CHUNK_BYTES``.
+        """
+        self._count_slow_copy("unregistered")
+        if not hasattr(self._thread, "staging"):
+            self._thread.staging = torch.empty(CHUNK_BYTES, dtype=torch.uint8, pin_memory=True)
+        on_device, on_host = runs.copy(), runs.copy()
+        staged = self._thread.staging.data_ptr() + np.cumsum(runs[:, LENGTH]) - runs[:, LENGTH]
+        on_device[:, host] = on_host[:, SOURCE if host == DESTINATION else DESTINATION] = staged
+        if host == SOURCE:
+            copy_on_host(on_host)
+        self._enqueue(on_device, host)
+        self._thread.stream.synchronize()
+        if host == DESTINATION:
+            copy_on_host(on_host)
+
+    def _enqueue(self, runs: Runs, host: int) -> None:
+        """Enqueue copies between the GPU and pinned host memory on the current CUDA stream."""
+        if host == SOURCE:
+            small = (runs[:, LENGTH] < DMA_BYTES_MIN) & (np.bitwise_or.reduce(runs, axis=1) % WORD_BYTES == 0)
+            if np.count_nonzero(small) >= GATHER_RUNS_MIN:
+                if self._gather(runs[small]):
+                    runs = runs[~small]
+                else:
+                    self._count_slow_copy("no_gather_kernel")
+        _dma(runs)
+
+    def _gather(self, runs: Runs) -> bool:
+        """Enqueue the Triton gather kernel to copy byte ranges to the GPU. Return False if the caller must fall back to
+        DMA.
+        """
+        if not self._can_gather:
+            return False
+        padded = np.pad(runs, ((0, -len(runs) % GATHER_RUNS_MIN), (0, 0)))
+        try:
+            from vllm.v1.kv_offload.cpu.swap_blocks_triton import swap_blocks_batch
+
+            for first in range(0, len(padded), GATHER_RUNS_MAX):
+                swap_blocks_batch(
+                    *_arguments(padded[first : first + GATHER_RUNS_MAX]), bytes_per_chunk=GATHER_STEP_BYTES
+                )
+        except torch.OutOfMemoryError:  # for its arguments; the next load tries again
+            return False
+        except Exception as error:  # Triton's errors have no common base
+            self._can_gather = False
+            log.warning("p2pkv: vLLM's gather kernel cannot run, so loads of small pages are slower: %r", error)
+        return self._can_gather
+
+
+def _dma(runs: Runs) -> None:
+    """Enqueue DMA copies of all the given byte ranges in a single CUDA driver call."""
+    from vllm._custom_ops import swap_blocks_batch
+
+    if len(runs):
+        swap_blocks_batch(*_arguments(runs))
+
+
+def _arguments(runs: Runs) -> list[Any]:
+    """Convert byte ranges to the (sources, destinations, lengths) tensors that vLLM's ``swap_blocks_batch`` expects."""
+    return [torch.from_numpy(np.ascontiguousarray(runs[:, column])) for column in (SOURCE, DESTINATION, LENGTH)]

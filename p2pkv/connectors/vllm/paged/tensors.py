@@ -1,0 +1,112 @@
+"""Locates a worker's part of each KV block in vLLM's KV cache tensors.
+
+A shard's KV block is the concatenation of the layers in its KV cache group, and each layer is the concatenation of the
+distinct pages of the shard's workers. If every page stores whole attention heads one after another, the block's bytes
+do not depend on the tensor-parallel size.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from vllm.v1.kv_cache_interface import MambaSpec
+
+from p2pkv.connectors.vllm.paged.shards import Parallelism
+from p2pkv.errors import ConfigError
+from p2pkv.wire.pages import PagePart
+
+
+class BlockShape(NamedTuple):
+    """The size and memory layout of one KV-cache group's blocks. All workers of a shard have identical values."""
+
+    block_bytes: int
+    order: str
+
+
+class GroupParts(NamedTuple):
+    """The byte ranges of a KV block that one worker holds, for one KV cache group.
+
+    ``parts`` lists all of the worker's ranges. ``saved`` lists only the ranges that this worker copies to the host
+    cache. A range that is replicated on several ranks is saved only by the lowest of those ranks.
+    """
+
+    shape: BlockShape
+    parts: list[PagePart]
+    saved: list[PagePart]
+
+
+def group_of(
+    group: Any,
+    tensors: Mapping[str, torch.Tensor],
+    *,
+    pages: int,
+    rank: int,
+    ranks: Sequence[int],
+    parallelism: Parallelism,
+) -> GroupParts:
+    """Return the byte ranges of a KV block that the worker ``rank`` holds, in a shard of the workers ``ranks``.
+
+    The KV cache tensors have the shape (attention kernel blocks, heads, tokens, values per head and token). Recurrent
+    state has one head and one token.
+
+    Raises:
+        ConfigError: a KV cache page is not contiguous in memory.
+    """
+    parts: dict[int, PagePart] = {}
+    layers: list[object] = []
+    saved, offset, any_ranks = [], 0, True
+    for name in group.layer_names:
+        tensor, spec = tensors[name], _spec(group, name)
+        if tensor.data_ptr() in parts:  # this layer shares an earlier layer's cache
+            continue
+        paged = tensor.unflatten(0, (pages, -1))
+        page = paged[0]
+        if 1 + sum((size - 1) * step for size, step in zip(page.shape, page.stride(), strict=True)) != page.numel():
+            raise ConfigError("a KV page of this engine is not contiguous", hint="Set VLLM_KV_CACHE_LAYOUT=LBHNC.")
+        head_slices = getattr(spec, "max_tp_shards", None)
+        first_holders: dict[tuple[int, int], int] = {}  # the lowest rank that holds each slice
+        for each in ranks:
+            first_holders.setdefault(parallelism.slice_of(each, head_slices), each)
+        own = parallelism.slice_of(rank, head_slices)
+        start, layer_bytes = offset + list(first_holders).index(own) * page.nbytes, len(first_holders) * page.nbytes
+        part = PagePart(start, page.nbytes, tensor.data_ptr(), paged.stride(0) * tensor.itemsize)
+        parts[part.address] = part
+        if first_holders[own] == rank:
+            saved.append(part)
+        offset += layer_bytes
+        layers.append((name, layer_bytes, str(tensor.dtype), len(page), page.is_contiguous()))
+        if isinstance(spec, MambaSpec):  # the tensor is raw bytes, whose meaning depends on the states' shapes
+            layers.append((spec.shapes, spec.dtypes))
+            any_ranks = False
+        else:
+            any_ranks &= head_slices == 1 or _by_heads(page, spec)
+    order = f"{_slicing(ranks, parallelism, any_ranks=any_ranks)}/layers:{_digest(layers)}"
+    return GroupParts(BlockShape(offset, order), [*parts.values()], saved)
+
+
+def _slicing(ranks: Sequence[int], parallelism: Parallelism, *, any_ranks: bool) -> str:
+    """Return a string that identifies which heads and tokens a shard's block holds, and in which order."""
+    tp, pcp, dcp = parallelism
+    if len(ranks) == tp and pcp == dcp == 1:
+        return "any-tp" if any_ranks else f"tp{tp}"
+    return f"tp{tp}.pcp{pcp}.dcp{dcp}/ranks:{','.join(str(rank % parallelism.stage_ranks) for rank in ranks)}"
+
+
+def _digest(value: object) -> str:
+    return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
+
+
+def _spec(group: Any, layer: str) -> Any:
+    spec = getattr(group, "kv_cache_spec", group)  # from vLLM 0.35 on, the group itself has one for each layer
+    return getattr(spec, "kv_cache_specs", {}).get(layer, spec)
+
+
+def _by_heads(page: torch.Tensor, spec: Any) -> bool:
+    """Return whether a KV cache page stores whole attention heads one after another. Packed formats and ROCm kernels
+    use other memory layouts.
+    """
+    plain = spec.num_head_slots is None and spec.state_content_bytes is None and torch.version.hip is None
+    return plain and spec.kv_quant_mode.name in ("NONE", "FP8_PER_TENSOR") and len(page) == 1 and page.is_contiguous()

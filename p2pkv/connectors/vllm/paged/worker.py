@@ -1,0 +1,261 @@
+"""The worker side of ``P2PKVConnector``. KV loads run in background threads, concurrently with the model's forward
+passes.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import uuid
+from collections import deque
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final, NamedTuple
+
+import torch
+from vllm.config import VllmConfig
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
+from vllm.v1.kv_cache_interface import KVCacheConfig
+
+from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.pages.device import Device, HostDevice
+from p2pkv.connectors.pages.direct import LateRead
+from p2pkv.connectors.pages.generations import Generations
+from p2pkv.connectors.pages.pool import PoolPublisher
+from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.common.workers import inspect_worker
+from p2pkv.connectors.vllm.paged.cuda import Cuda
+from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
+from p2pkv.connectors.vllm.paged.relay import PoolMirror
+from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
+from p2pkv.connectors.vllm.paged.support import parallelism_of
+from p2pkv.connectors.vllm.paged.tensors import BlockShape, group_of
+from p2pkv.errors import ConfigError
+from p2pkv.types import Layout
+from p2pkv.wire.pages import WorkerPages
+
+LOADS: Final = 4
+"""Maximum number of concurrent KV loads per worker. A single load can saturate a network link. Running several hides
+latency, and keeps a load from a slow source from blocking the others.
+"""
+
+
+class _HostEvent:
+    """A stand-in for ``torch.cuda.Event`` on the CPU platform. The event is always complete, because CPU execution is
+    synchronous.
+    """
+
+    def __init__(self) -> None:
+        self._at = time.monotonic()
+
+    def query(self) -> bool:
+        return True
+
+    def synchronize(self) -> None:
+        pass
+
+    def elapsed_time(self, end: _HostEvent) -> float:
+        return (end._at - self._at) * 1000
+
+
+class _TrackedStep(NamedTuple):
+    """A scheduler step's number, and the CUDA events recorded before and after the step's GPU work. ``start`` is None
+    if the step is not timed.
+    """
+
+    number: int
+    start: Any
+    end: Any
+
+
+def host_id() -> str:
+    """Identify the calling process's host and container. Processes with equal IDs can open each other's memory."""
+    return f"{inspect_worker(None, False)[0]}/{os.stat('/proc/self/ns/pid').st_ino}"
+
+
+class WorkerSide:
+    """Runs the KV loads of one vLLM worker and tracks which steps have finished on the GPU. Call its methods from the
+    thread that runs the model.
+    """
+
+    def __init__(
+        self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, tensors: Mapping[str, torch.Tensor]
+    ) -> None:
+        where = next(iter(tensors.values())).device if tensors else torch.device("cpu")
+        if where.type not in ("cpu", "cuda"):
+            raise ConfigError(
+                "p2pkv cannot move pages of this device", device=where, hint="Use P2PKVOffloadingConnector."
+            )
+        self._on_gpu = where.type == "cuda"
+        device: Device = Cuda(where.index) if self._on_gpu else HostDevice()
+        rank = config.parallel_config.rank % config.parallel_config.world_size
+        self._config, self._options, self._tensors = config, options, tensors
+        self._client_name = f"vllm {config.kv_transfer_config.engine_id} rank {rank}"
+        groups = cache.kv_cache_groups
+        self._groups = {n: groups[n] for n in cache.prefix_cacheable_group_ids if groups[n].layer_names}
+        self._generations = Generations.create(cache.num_blocks)
+        self.info = WorkerInfo(rank, uuid.uuid4().hex, host_id(), self._generations.path, bool(self._groups))
+        self._shard: Shard | None = None
+        self._pages: PageWorker | None = None
+        self._mirror: PoolMirror | None = None
+        # A new thread is on GPU 0, where its first CUDA call, even a wait for an event, would create a context.
+        self._threads = ThreadPoolExecutor(LOADS, thread_name_prefix="p2pkv-load", initializer=device.enter)
+        if isinstance(device, Cuda):
+            self._threads.submit(device.warm_up).result()
+        self._loads: dict[Future[bool], Load] = {}
+        self._step = Step(0, [], False)
+        self._step_start: Any = None
+        self._needs_end_event = False
+        self._unfinished: deque[_TrackedStep] = deque()
+        self._rank, self._device, self._done = rank, device, 0
+        self._unsafe: list[int] = []
+        self._late: dict[threading.Event, list[int]] = {}
+
+    def attach(self, shards: Sequence[Shard]) -> dict[int, BlockShape]:
+        """Register this worker's pages with its node's agent, and return its shard's block shapes by KV cache group."""
+        self._shard = shard = next((each for each in shards if self._rank in each.ranks), None)
+        if shard is None:
+            return {}
+        pages, device, parallelism = len(self._generations.by_page), self._device, parallelism_of(self._config)
+        groups = {
+            number: group_of(
+                each, self._tensors, pages=pages, rank=self._rank, ranks=shard.ranks, parallelism=parallelism
+            )
+            for number, each in self._groups.items()
+        }
+        parts = [group.parts for group in groups.values()]
+        storages = [tensor.untyped_storage() for tensor in self._tensors.values()]
+        self._pages = PageWorker(
+            self._options.socket,
+            self._client_name,
+            device,
+            WorkerPages(self.info.name, shard.ranks.index(self._rank), pages, device.memory, device.index, parts),
+            saved=[group.saved for group in groups.values()],
+            allocations=sorted({(each.data_ptr(), each.nbytes()) for each in storages if self._options.direct}),
+            group_ids=list(groups),
+            scheduler_counts_hits=True,
+        )
+        return {number: group.shape for number, group in groups.items()}
+
+    def start_mirror(self, layouts: Sequence[Layout]) -> PoolMirror | None:
+        """Start mirroring the scheduler's pool. Return None in the first shard, which the scheduler publishes."""
+        if (shard := self._shard) is None or shard.number == 0:
+            return None
+        options, publisher = self._options, None
+        generations = Generations.open(shard.workers[0].generations_path)
+        if self._rank == shard.ranks[0]:
+            own = [layout for layout in layouts if layout.rank == shard.number]
+            publisher = PoolPublisher(
+                options.socket, self._client_name, own, shard.names, generations, save=options.save
+            )
+        self._mirror = PoolMirror(shard.number, generations, publisher, options.lookup_deadline_ms / 1000)
+        return self._mirror
+
+    def flush_saves(self) -> None:
+        """Wait briefly for the pending saves of a shard that this worker publishes."""
+        if self._mirror is not None:
+            self._mirror.flush()
+
+    def release_pages(self, update: PoolUpdate | None) -> None:
+        """Stop copying from the pages after a cache reset, because vLLM may unmap them next, as in sleep mode."""
+        if self._mirror is not None and update is not None:
+            self._mirror.apply(update)
+        if self._pages is not None:
+            self._pages.pause_saves()
+
+    def unregister_pages(self) -> None:
+        """Stop direct reads for good, because vLLM is about to replace the pages' physical memory."""
+        if self._pages is not None:
+            self._pages.stop_direct_reads()
+
+    def begin(self, step: Step) -> None:
+        """Start the KV loads of a scheduler step before the forward pass. Repeated calls for one step have no
+        effect."""
+        if step.number == self._step.number:
+            return
+        self._step_start = None
+        self.launched()  # with a drafter, vLLM 0.32 calls it only in the last pipeline stage
+        self._step, self._needs_end_event = step, step.tracked
+        self._step_start = self._record_event() if step.loads or step.timed else None
+        if self._pages is not None and step.fills_pages:
+            self._pages.resume_saves()
+        if self._mirror is not None:
+            self._mirror.relay(step.lookups)
+        shard = None if self._shard is None else self._shard.number
+        for whole in step.loads:
+            load = whole._replace(groups=[group for group in whole.groups if group.layout.rank == shard])
+            deadline = time.monotonic() + load.timeout_s
+            self._loads[self._threads.submit(self._load, load, self._step_start, deadline)] = load
+
+    def launched(self) -> None:
+        """Record a CUDA event that marks the end of the current step's GPU work, including the work of a speculative
+        draft model.
+        """
+        if self._needs_end_event:
+            self._needs_end_event = False
+            start = self._step_start if self._step.timed else None
+            self._unfinished.append(_TrackedStep(self._step.number, start, self._record_event()))
+
+    def results(self) -> KVConnectorTransferResults:
+        """Return the requests whose KV loads have finished or failed since the last call."""
+        results = KVConnectorTransferResults()
+        for ended in [each for each in self._loads if each.done()]:
+            load, error = self._loads.pop(ended), ended.exception()
+            results.finished_recving.add(load.request_id)
+            if error is not None or not ended.result():
+                results.failed_recving.add(load.request_id)
+            if isinstance(error, LateRead):
+                self._late[error.ended] = load.pages
+                self._unsafe += load.pages
+            elif error is not None:
+                log.error("p2pkv: loading KV pages into vLLM failed", exc_info=error)
+        return results
+
+    def report(self) -> WorkerReport:
+        """Return this worker's progress report for the scheduler, which lists the steps that have finished since the
+        last call and their durations. Call :meth:`results` first, so that the report includes the GPU pages of newly
+        timed-out loads.
+        """
+        step_s = {}
+        while self._unfinished and self._unfinished[0].end.query():
+            self._done, start, end = self._unfinished.popleft()
+            if start is not None:
+                step_s[self._done] = start.elapsed_time(end) / 1000
+        if self._late and self._pages is not None:
+            self._pages.progress()
+        safe = [page for ended in list(self._late) if ended.is_set() for page in self._late.pop(ended)]
+        unsafe, self._unsafe = self._unsafe, []
+        node = 0 if self._pages is None or (self._mirror and self._mirror.agent_hangs()) else self._pages.node
+        slow_copies = self._device.take_slow_copies()
+        return WorkerReport({self._rank: self._done}, step_s, unsafe, safe, slow_copies, {self._rank: node})
+
+    def close(self) -> None:
+        """Disconnect from the agent, and wait until no background thread accesses the KV cache."""
+        for part in (self._mirror, self._pages, self._generations):
+            if part is not None:
+                part.close()
+        self._threads.shutdown(cancel_futures=True)
+
+    def _record_event(self) -> Any:
+        """Return an event that completes after all work queued on the model's stream so far."""
+        if not self._on_gpu:
+            return _HostEvent()
+        # With blocking=True a waiting thread sleeps instead of spinning for a whole step.
+        return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True, blocking=True))
+
+    def _load(self, load: Load, step_start: Any, deadline: float) -> bool:
+        busy = frozenset(load.pages) if load.busy_pages is None else load.busy_pages
+        if not busy or step_start.query():
+            return self._load_groups(load.groups, deadline)
+        now = [group.where([page not in busy for page in group.pages]) for group in load.groups]
+        later = [group.where([page in busy for page in group.pages]) for group in load.groups]
+        if not self._load_groups(now, deadline):
+            return False
+        waiting_since = time.monotonic()
+        step_start.synchronize()
+        return self._load_groups(later, deadline + time.monotonic() - waiting_since)  # a prefill would have waited too
+
+    def _load_groups(self, groups: list[Blocks], deadline: float) -> bool:
+        return all(self._pages and self._pages.load(*group, deadline) for group in groups if group.keys)

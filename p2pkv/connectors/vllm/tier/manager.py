@@ -1,0 +1,488 @@
+"""``P2PKVTier``, the secondary offloading tier that ``P2PKVOffloadingConnector`` adds to vLLM.
+
+vLLM copies computed KV blocks from the GPU into its primary tier, which is a shared memory region, and then asks
+``P2PKVTier`` to store them. ``P2PKVTier`` passes the region's file descriptors to the node's agent once. Afterwards it
+sends only block hashes and the blocks' slot indexes in the region. The agent copies the data between the region, its
+own host memory cache and its peers.
+
+Connecting to the agent happens in the background, and all other work runs on the scheduler thread. If vLLM also polls
+tiers between steps, calls may come from a second thread, but never concurrently. The tier guarantees the following:
+
+* Calls block in only four cases. The constructor waits once for the agent, up to the client's timeout.
+  :meth:`P2PKVTier.drain_jobs` waits for in-flight jobs. The lookups of one step may wait up to ``lookup_wait_ms`` in
+  total, because deferring a request to the next step takes far longer. After a possible weight update, the next
+  operation waits for the workers to checksum the weights.
+* A request needs one lookup query per KV cache group. A very long request needs further queries, which are sent one per
+  step. Lookups return RETRY until the response arrives, and MISS after the timeout.
+* Only the prefix that is usable in all KV cache groups is loaded, prefetched and counted as hits (see ``planner``).
+* Failures, such as a missing agent, a full queue, a lost job or an evicted block, never fail a request. vLLM recomputes
+  blocks that cannot be loaded, and blocks that cannot be stored are skipped.
+* The number of in-flight jobs and queries is bounded. An idle tier does not cause vLLM to run scheduler steps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
+from vllm.v1.kv_offload.base import (
+    LookupResult,
+    OffloadingMetricMetadata,
+    OffloadingSpec,
+    OffloadKey,
+    ReqContext,
+    RequestOffloadingContext,
+    ScheduleEndContext,
+    get_offload_block_hash,
+    get_offload_group_idx,
+)
+from vllm.v1.kv_offload.tiering.base import JobResult as TierJobResult
+from vllm.v1.kv_offload.tiering.base import SecondaryTierManager, TransferJob
+from vllm.v1.metrics.cache_hit_source import CacheHitSource
+
+from p2pkv.connectors.options import parse_options
+from p2pkv.connectors.vllm.common import metrics, versions
+from p2pkv.connectors.vllm.common.introspection import (
+    accelerator_was_reset,
+    find_executor,
+    find_kv_cache_config,
+    find_offloading_scheduler,
+    find_vllm_config,
+    positions_in,
+)
+from p2pkv.connectors.vllm.common.layout import build_layouts, with_weights
+from p2pkv.connectors.vllm.common.options import TierOptions
+from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.common.workers import PRIVATE_PREFIX, EngineWorkers, WeightsWatch
+from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
+from p2pkv.connectors.vllm.tier.planner import install_planner
+from p2pkv.connectors.vllm.tier.region import region_files
+from p2pkv.connectors.vllm.tier.session import AgentWatch, SessionOpener, TierSession, connect
+from p2pkv.connectors.vllm.tier.transfers import Transfers
+from p2pkv.errors import AgentUnavailable, Busy, ConfigError, P2PKVError
+from p2pkv.types import Layout, Status
+from p2pkv.wire.engine_types import PrefillRate
+from p2pkv.wire.limits import KEYS_MAX
+
+if TYPE_CHECKING:
+    from p2pkv.client import AgentClient, JobResult
+
+
+DRAIN_POLL_S: Final = 0.001
+SHUTDOWN_DRAIN_S: Final = 2.0
+"""Maximum time in seconds that engine shutdown waits for in-flight KV transfers. Saving the last few blocks does not
+justify a longer delay.
+"""
+
+POLL_S: Final = 0.05
+"""Maximum interval in seconds between polls for the agent's responses while vLLM is looking up KV blocks.
+
+vLLM itself polls only once per scheduler step. A step that scans a long prompt can outlast the lookup timeout, so
+without extra polls a lookup could time out with its response unread.
+"""
+
+WAITS_MAX: Final = 8
+WAIT_S_MIN: Final = 0.00005
+"""Minimum duration, in seconds, that is counted for each wait for a lookup response. A scheduler step may wait
+``lookup_wait_ms`` in total, and this minimum ensures that the limit is reached even if the clock does not advance.
+"""
+
+PREFETCHES_MAX: Final = 8
+PREFETCH_MS: Final = 30_000
+"""Timeout in milliseconds for a KV block prefetch that is triggered by a router's hint."""
+
+_SOURCES: Final = {"local": CacheHitSource.HOST, "peer": CacheHitSource.P2P}
+
+
+class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
+    """A vLLM offloading tier that shares the engine's KV blocks with other engines in the cluster through the node's
+    p2pkv agent.
+
+    Args:
+        offloading_spec: an instance of vLLM's ``TieringOffloadingSpec`` or of a subclass.
+        primary_kv_view: the memory of vLLM's primary (CPU) tier, of shape (chunks, bytes per chunk).
+        tier_type: this class's name, as given in the configuration.
+        backpressure_detector: vLLM's backpressure detector object, or None if none is configured.
+        access_mode: "read" (load only), "write" (store only) or "readwrite". Requires vLLM 0.35.
+        client: agent client to use instead of creating one, for tests. The tier closes the client on shutdown.
+        layouts: KV cache layouts to use instead of those derived from vLLM's configuration, for tests.
+        options: keyword arguments that set the fields of ``TierOptions``.
+
+    Raises:
+        ConfigError: an option is invalid, or the engine's KV cache cannot be shared.
+        LayoutMismatch: the agent already serves this model with a conflicting KV cache layout.
+    """
+
+    # vLLM expects one source per class, but reads this attribute right after each hit. lookup() therefore sets it per
+    # block, so that vLLM's metrics distinguish hits at peers from hits at the local agent.
+    cache_hit_source = CacheHitSource.P2P
+
+    def __init__(
+        self,
+        offloading_spec: OffloadingSpec,
+        primary_kv_view: memoryview,
+        tier_type: str,
+        backpressure_detector: Any = None,
+        *,
+        access_mode: Any = None,
+        client: AgentClient | None = None,
+        layouts: dict[int, Layout] | None = None,
+        **options: Any,
+    ) -> None:
+        versions.check_version(type(self))
+        if access_mode is not None and not versions.HAS_ACCESS_MODE:
+            raise ConfigError("this vLLM version does not support access_mode", hint="Remove it, or run vLLM 0.35.")
+        modes = {} if access_mode is None else {"access_mode": access_mode}
+        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **modes)
+        self._options = parse_options(TierOptions, options, "tier")
+        executor = find_executor()
+        weights_change = self._options.new_weights_on_reset
+        self._workers = workers = (
+            EngineWorkers(executor, weights_change=weights_change) if executor is not None else None
+        )
+        self._weights = workers.weights if workers else WeightsWatch(lambda: None, notified=not weights_change)
+        self._weights_name = ""  # identifies the weights after an in-place update
+        self._layouts = layouts or build_layouts(
+            offloading_spec,
+            find_vllm_config(),
+            find_kv_cache_config(),
+            workers,
+            block_bytes=self.block_size_bytes,
+            model=self._options.model,
+            revision=self._options.revision,
+            tenant=self._options.tenant,
+        )
+        self._prefill_rate = PrefillPace()
+        # The prefill rate is measured in this group's chunks. Windowed groups have other sizes and store few chunks.
+        self._rate_group = min(self._layouts, key=lambda group: bool(self._layouts[group].window_tokens))
+        self._wait_left_s = self._options.lookup_wait_ms / 1000
+        self._lookups = LookupTable(
+            deadline_s=self._options.lookup_deadline_ms / 1000,
+            promised_max=len(primary_kv_view),
+            slot_wait_s=self._options.load_deadline_ms / 1000,
+        )
+        self._polled_at = time.monotonic()
+        self._postponed: set[tuple[str, int]] = set()  # (request, group) that send no more queries in this step
+        self._prefetches: set[int] = set()
+        self._stats = metrics.TierStats(next(iter(self._layouts.values())).model, self._options.tenant)
+        self._transfers = Transfers(
+            self._options, self._stats, block_bytes=self.block_size_bytes, on_loaded=self._on_loaded
+        )
+        self._client = client or connect(self._options.socket, offloading_spec.config.engine_id)
+        try:
+            with region_files(primary_kv_view) as files:
+                self._session = SessionOpener(self._client, files=files, slot_bytes=self.block_size_bytes)
+            try:
+                self._session.start(self._layouts)
+            except P2PKVError:
+                self._session.close()
+                raise
+        except P2PKVError:
+            self._client.close()
+            raise
+        self._agent_watch = AgentWatch(self._client)
+        install_planner(find_offloading_scheduler(), len(primary_kv_view))
+
+    # --- requests ---
+
+    def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
+        """Return an empty offloading context for a new request. The tier starts tracking a request only at its first
+        block lookup.
+        """
+        return versions.RequestContext()
+
+    def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
+        """Look up a KV block. Return HIT if the local agent or a live peer has the block, RETRY while the lookup is
+        pending, and MISS otherwise. vLLM loads every block for which this returns HIT.
+        """
+        now = time.monotonic()
+        answer = self._answer(key, req_context, now)
+        if answer is LookupState.PENDING or (
+            answer.is_hit and not self._lookups.reserve_slots(req_context.req_id, now)
+        ):
+            return LookupResult.RETRY
+        if not answer.is_hit or not self._lookups.promise(req_context.req_id, key):
+            return LookupResult.MISS
+        self.cache_hit_source = _SOURCES[answer.label]
+        return LookupResult.HIT
+
+    def peek(self, key: OffloadKey, req_context: ReqContext, *, at_any_cost: bool = False) -> LookupResult:
+        """Look up a KV block like :meth:`lookup`, but neither reserve a slot for it nor count it as a hit.
+
+        With ``at_any_cost``, a block that is faster to recompute than to fetch is also a hit.
+        """
+        answer = self._answer(key, req_context, time.monotonic())
+        if answer.is_hit or (at_any_cost and answer is LookupState.RECOMPUTE):
+            return LookupResult.MISS if self._lookups.was_loaded(req_context.req_id, key) else LookupResult.HIT
+        return LookupResult.RETRY if answer is LookupState.PENDING else LookupResult.MISS
+
+    def expect_loads(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None:
+        """Record which blocks vLLM is about to load for a request."""
+        self._lookups.expect_loads(req_context.req_id, keys)
+
+    def prefetch(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None:
+        """Start a low-priority fetch of those ``keys`` that a lookup found on peers. The keys belong to one group."""
+        now, remote = time.monotonic(), (LookupState.PEER, LookupState.RECOMPUTE)
+        hashes = [get_offload_block_hash(k) for k in keys if self._lookups.check(req_context.req_id, k, now) in remote]
+        if not hashes or (session := self._current_session()) is None:
+            return
+        cache = session.caches[get_offload_group_idx(keys[0])]
+        for at in range(0, len(hashes), KEYS_MAX):
+            if len(self._prefetches) < PREFETCHES_MAX:
+                with contextlib.suppress(P2PKVError):  # hints are best effort
+                    self._prefetches.add(cache.submit_prefetch(hashes[at : at + KEYS_MAX], deadline_ms=PREFETCH_MS))
+
+    def on_schedule_end(self, context: ScheduleEndContext) -> None:
+        """End a scheduler step, and drop the lookup results of requests that were scheduled or preempted."""
+        now = time.monotonic()
+        self._wait_left_s = self._options.lookup_wait_ms / 1000
+        self._postponed.clear()
+        self._prefill_rate.stepped(now)
+        if self._workers is not None:
+            self._lookups.running(self._workers.running)  # from the previous step; this one has not run yet
+        for request_id in context.new_req_ids:
+            self._lookups.scheduled(request_id)
+            self._prefill_rate.scheduled(request_id, now)
+        for request_id in context.preempted_req_ids:
+            self._lookups.scheduled(request_id)
+            self._prefill_rate.finished(request_id)
+
+    def on_request_finished(self, req_context: ReqContext) -> None:
+        """Drop the state of a finished request. The request's in-flight loads and stores run to completion."""
+        self._lookups.finished(req_context.req_id)
+        self._prefill_rate.finished(req_context.req_id)
+
+    def _answer(self, key: OffloadKey, req_context: ReqContext, now: float) -> LookupState:
+        """Return a block's lookup state, after querying the agent if necessary. The result is never UNKNOWN."""
+        if now - self._polled_at > POLL_S:
+            self._poll_agent()
+        answer = self._lookups.check(req_context.req_id, key, now)
+        if answer.is_hit:
+            return answer
+        if answer is LookupState.UNKNOWN:
+            if (req_context.req_id, get_offload_group_idx(key)) in self._postponed:
+                return LookupState.PENDING
+            if not self._send_query(key, req_context, now):
+                return LookupState.PENDING
+            answer = self._await_answer(req_context.req_id, key, now)
+        if self._lookups.timeouts:
+            self._stats.count(metrics.LOOKUP_FAILURES, self._lookups.timeouts, "timeout")
+            self._lookups.timeouts = 0
+        return LookupState.MISS if answer is LookupState.UNKNOWN else answer
+
+    def _send_query(self, key: OffloadKey, req_context: ReqContext, now: float) -> bool:
+        """Send the agent a lookup query for ``key`` and for the block keys that vLLM will look up next. Return False if
+        the query must be retried in the next scheduler step.
+        """
+        request_id, group, suffix = req_context.req_id, get_offload_group_idx(key), key[-4:]
+        known, size = positions_in(req_context), self._layouts[group].block_tokens
+        # A partial tail ends inside a chunk. Tails are alternatives, not a chain, and vLLM tries the longest first.
+        is_tail = known.get(key, 0) % size > 0
+        positions = {k: end for k, end in known.items() if k.endswith(suffix) and (end % size > 0) is is_tail}
+        if is_tail:
+            positions = dict(sorted(positions.items(), key=lambda item: item[1]))
+        elif positions and group == self._rate_group:
+            self._prefill_rate.set_prompt_blocks(request_id, len(positions))
+        windowed = is_tail or bool(self._layouts[group].window_tokens)
+        keys = self._lookups.keys_to_query(request_id, key, positions, group, windowed=windowed)
+        is_chain = keys[0] == key and not windowed
+        if len(keys) > KEYS_MAX:
+            keys = keys[:KEYS_MAX] if is_chain else keys[-KEYS_MAX:]
+            self._postponed.add((request_id, group))
+        session, first = self._current_session(), self._position_of(keys[0], positions)
+        hashes = [get_offload_block_hash(k) for k in keys]
+        try:
+            if session is None:
+                raise AgentUnavailable("the tier is not connected to the agent")
+            if self._lookups.agent_hangs(now):
+                raise Busy("the agent has not responded to an earlier lookup")
+            pace = self._rate_from(key, positions) if is_chain else PrefillRate()
+            before = _preceding_hashes(key, positions, first) if is_chain else []
+            query_id = session.caches[group].submit_match(hashes, pace=pace, first=first, before=before)
+        except P2PKVError as error:
+            if isinstance(error, Busy) and self._lookups.expects_response(now):  # earlier queries fill the socket
+                self._postponed.add((request_id, group))
+                return False
+            self._stats.count(metrics.LOOKUP_FAILURES, len(keys), self._stats.failure_reason(error))
+            self._lookups.query_not_sent(request_id, keys)
+        else:
+            prefill_s = (
+                self._prefill_rate.seconds(first, len(keys))
+                if is_chain
+                else self._prefill_s(positions.get(keys[-1], 0))
+            )
+            self._lookups.query_sent(request_id, keys, query_id, now, prefill_s)
+        return True
+
+    def _await_answer(self, request_id: str, key: OffloadKey, now: float) -> LookupState:
+        """Wait for the agent's response to a pending block lookup, and return the block's lookup state. The wait is
+        limited to what remains of ``lookup_wait_ms`` in this scheduler step.
+        """
+        answer = self._lookups.check(request_id, key, now)
+        for _ in range(WAITS_MAX):  # responses for other requests may arrive first
+            if answer is not LookupState.PENDING or self._wait_left_s <= 0.0:
+                break
+            self._poll_agent(self._wait_left_s * 1000)
+            until = time.monotonic()
+            self._wait_left_s -= max(until - now, WAIT_S_MIN)
+            now = until
+            answer = self._lookups.check(request_id, key, now)
+        return answer
+
+    def _prefill_s(self, tokens: int) -> float:
+        """Return the estimated prefill time in seconds for a prompt of ``tokens`` tokens."""
+        return self._prefill_rate.seconds(0, max(1, tokens // self._layouts[self._rate_group].block_tokens))
+
+    def _rate_from(self, key: OffloadKey, positions: Mapping[OffloadKey, int]) -> PrefillRate:
+        """Return the engine's measured prefill rate at the given block's position in the prompt. If the ``cost_aware``
+        option is disabled, the rate is reported as unknown.
+        """
+        return self._prefill_rate.of(self._position_of(key, positions)) if self._options.cost_aware else PrefillRate()
+
+    def _position_of(self, key: OffloadKey, positions: Mapping[OffloadKey, int]) -> int:
+        """Return the zero-based position of a KV block within its prompt, or 0 if vLLM does not report the position."""
+        return max(0, positions.get(key, 0) // self._layouts[get_offload_group_idx(key)].block_tokens - 1)
+
+    # --- jobs ---
+
+    def submit_store(self, job_metadata: TransferJob) -> None:
+        """Submit a store job, in which the agent copies KV blocks out of vLLM's primary (CPU) tier. A job that cannot
+        be started fails immediately.
+        """
+        self._record_prefill(job_metadata)
+        self._lookups.running([job_metadata.req_context.req_id])
+        self._transfers.submit(job_metadata, self._current_session(), None)
+
+    def _record_prefill(self, metadata: TransferJob) -> None:
+        """Record how long a request's new blocks took to compute."""
+        known = positions_in(metadata.req_context)
+        positions = [
+            self._position_of(key, known) for key in metadata.keys if get_offload_group_idx(key) == self._rate_group
+        ]
+        if not positions:
+            return
+        self._prefill_rate.computed(metadata.req_context.req_id, min(positions), len(positions), time.monotonic())
+
+    def submit_load(self, job_metadata: TransferJob) -> None:
+        """Submit a load job, in which the agent copies KV blocks into vLLM's primary (CPU) tier. A job that cannot be
+        started fails immediately.
+        """
+        self._lookups.loading(job_metadata.req_context.req_id)
+        positions = positions_in(job_metadata.req_context)
+        session = self._current_session()
+        self._transfers.submit(job_metadata, session, lambda key: self._rate_from(key, positions))
+
+    def _on_loaded(self, request_id: str, done: list[OffloadKey], failed: list[OffloadKey]) -> None:
+        self._prefill_rate.loaded(request_id, time.monotonic())
+        self._lookups.loaded(request_id, done)
+        self._lookups.load_failed(request_id, failed)
+
+    def get_finished_jobs(self) -> Iterable[TierJobResult]:
+        """Process the agent's pending job results and lookup responses, and return the load and store jobs that have
+        finished since the last call.
+        """
+        self._poll_agent()
+        finished, self._transfers.finished = self._transfers.finished, []
+        return finished
+
+    def has_pending_work(self) -> bool:
+        """Return whether any load or store job is in flight or has an uncollected result. If True, vLLM must keep
+        running scheduler steps. Pending lookups are not counted, because their waiting requests already keep the
+        scheduler running.
+        """
+        return bool(self._transfers or self._transfers.finished)
+
+    def drain_jobs(self) -> None:
+        """Block until all load and store jobs have finished, then check whether the model weights have changed. vLLM
+        calls this when it resets its prefix cache.
+        """
+        self._drain(until=None)
+        self._weights.reset(emptied=accelerator_was_reset())
+
+    def _current_session(self) -> TierSession | None:
+        """Return the agent session for the current model weights, or None if the session is not ready. If the weights
+        have changed, a new session is opened in the background.
+        """
+        name = self._weights.use()
+        if name is None:
+            return None
+        if name != self._weights_name:
+            self._weights_name = name
+            self._session.restart(
+                {group: with_weights(layout, name) if name else layout for group, layout in self._layouts.items()},
+                shared=not name.startswith(PRIVATE_PREFIX),
+            )
+        return self._session.current
+
+    def shutdown(self) -> None:
+        """Wait briefly for in-flight KV transfers to finish, then disconnect from the agent. The agent drops any
+        unfinished jobs.
+        """
+        self._drain(until=time.monotonic() + SHUTDOWN_DRAIN_S)
+        self._agent_watch.close()
+        self._session.close()
+        self._client.close()
+
+    def _drain(self, *, until: float | None) -> None:
+        while self._transfers and (until is None or time.monotonic() < until):
+            self._poll_agent()
+            if self._transfers:
+                time.sleep(DRAIN_POLL_S)
+
+    def _poll_agent(self, timeout_ms: float = 0) -> None:
+        updates = self._client.poll(timeout_ms)
+        self._polled_at = now = time.monotonic()
+        for update in updates:
+            if update.kind == "match":
+                self._on_lookup_response(update, now)
+            elif update.kind == "prefetch":
+                self._prefetches.discard(update.job_id)
+            else:
+                self._stats.record_agent_state(not update.lost, self._client.node)
+                self._transfers.on_job_result(update, now)
+        if self._transfers:
+            self._transfers.fail_overdue_loads(now)
+
+    def _on_lookup_response(self, update: JobResult, now: float) -> None:
+        self._stats.record_agent_state(not update.lost, self._client.node)
+        if update.lost:
+            self._stats.count(metrics.LOOKUP_FAILURES, self._lookups.lost(update.job_id), "lost")
+            return
+        # A block's source is meaningful only if the block is present.
+        sources: list[str | None] = [
+            source if ok else "recompute" if status == Status.RECOMPUTE else None
+            for ok, source, status in zip(update.ok, update.sources, update.statuses, strict=True)
+        ]
+        waited_s = self._lookups.record_response(update.job_id, sources, now)
+        if waited_s is not None:
+            self._stats.observe(metrics.LOOKUP_SECONDS, waited_s)
+            self._stats.count(metrics.LOOKUP_BLOCKS, sources.count("recompute"), "recompute")
+            self._stats.count(metrics.LOOKUP_BLOCKS, sources.count(None), "miss")
+
+    # --- metrics ---
+
+    @classmethod
+    def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, OffloadingMetricMetadata]:
+        """Return the definitions of the tier's metrics, for vLLM's ``/metrics``."""
+        return metrics.definitions()
+
+    def get_stats(self) -> OffloadingConnectorStats | None:
+        """Return the metrics observed since the last call."""
+        for result, blocks in self._lookups.found.items():
+            self._stats.count(metrics.LOOKUP_BLOCKS, blocks, result)
+        self._lookups.found.clear()
+        return self._stats.take()
+
+
+def _preceding_hashes(key: OffloadKey, positions: Mapping[OffloadKey, int], count: int) -> list[bytes]:
+    """Return the hashes of the ``count`` KV blocks that precede the block ``key`` in its prompt, or an empty list if
+    the hashes are unknown. The hashes are sent to the agent as input to its eviction policy.
+    """
+    if not 0 < count <= KEYS_MAX:
+        return []
+    end = positions.get(key, 0)
+    hashes = [get_offload_block_hash(k) for k, position in positions.items() if position < end]
+    return hashes if len(hashes) == count else []

@@ -1,0 +1,232 @@
+"""Decides whether fetching KV blocks is faster than recomputing them, using only the local block index and throughput
+estimates.
+
+* Before a KV load, :meth:`CostModel.plan` decides how much of a prompt to fetch by comparing the fetch time with the
+  prefill time. The comparison ignores queueing behind this node's other fetches, because concurrent prompts would also
+  have to queue for prefill.
+* During a KV load, the first missing block has a deadline (:class:`EngineDeadlines`). If the block misses the deadline,
+  the engine recomputes the missing blocks, which bounds the cost of a wrong estimate. The deadline is the later of two
+  times. The first is about 1.5 times the block's planned arrival time. The second is the time to prefill all earlier
+  blocks, plus 5 % of the time to prefill the whole load.
+* After a decision to recompute, :meth:`CostModel.record_recompute` measures the source's throughput in the background
+  if the estimate is stale or missing. Without this measurement, a source whose throughput is underestimated would never
+  be used, so its estimate would never be corrected.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from itertools import accumulate, groupby, takewhile
+from typing import Final
+
+from p2pkv.fetch.health import PeerHealth
+from p2pkv.fetch.plan import Estimate, Plan, PlanLimit, Prefill, Source, plan
+from p2pkv.fetch.schedule import BATCH_S
+
+LAG_SHARE: Final = 0.05
+LATE_FACTOR: Final = 1.5
+LATE_S: Final = 0.005
+PROBE_INTERVAL_S: Final = 15.0
+PROBED_SOURCES_MAX: Final = 8_192
+PROBE_S: Final = 0.2
+"""Target duration in seconds of a background transfer that measures a source's throughput.
+
+The transfer fetches as many blocks as the source should deliver in this time, but no more than the engine could prefill
+in this time. Fetching a single block would measure only one stream or disk read, which can be slower than GPU prefill
+even if the source's total throughput is higher.
+"""
+PROBE_SHARE: Final = 0.1
+"""Maximum fraction of wall-clock time that is spent on throughput probes, across all sources."""
+PREPARE_MAX: Final = 8
+"""Maximum number of peers to connect to in advance of a planned KV load."""
+
+
+def recompute_deadlines_s(planned: Plan, blocks: int, prefill: Prefill) -> list[float]:
+    """Return a deadline for each block of a KV load, in seconds from now. If a block misses its deadline, the engine
+    should stop waiting and recompute the block. Concurrent loads are not taken into account.
+
+    The blocks of one request are transferred over parallel streams and can arrive in any order. Each deadline therefore
+    assumes that the block is the last of its request to arrive.
+    """
+    last_s = LATE_FACTOR * planned.pull_s + LATE_S
+    late_s = [LATE_FACTOR * (end_s + BATCH_S) + LATE_S for end_s in planned.ends_s if end_s + BATCH_S < planned.pull_s]
+    late_s += [last_s] * (blocks - len(late_s))
+    block_s, more_s, _ = prefill
+    computed_s = accumulate((block_s + n * more_s for n in range(blocks)), initial=LAG_SHARE * prefill.of(0, blocks))
+    return [late if late > computed else computed for late, computed in zip(late_s, computed_s, strict=False)]
+
+
+class EngineDeadlines:
+    """State shared by an engine's concurrent KV loads, used to extend the deadlines after which a load falls back to
+    recomputation.
+
+    Each load starts with deadlines that assume no other load is running (:func:`recompute_deadlines_s`). Two amounts
+    are added to those deadlines:
+
+    * The prefill time of the blocks that other loads have received since this load started.
+    * 5 % of the total prefill time of the other running loads.
+
+    Because of the first amount, a burst of loads does not time out while blocks arrive faster than the engine could
+    prefill them. If a source stalls, no blocks arrive, so the loads fall back to recomputation after about 5 % of their
+    combined prefill time.
+    """
+
+    def __init__(self) -> None:
+        self.open_s = 0.0
+        """Total time in seconds that the engine would need to prefill the blocks of all its running KV loads."""
+        self.received_s = 0.0
+        """Total time in seconds that the engine would have needed to prefill all blocks that its KV loads have received
+        so far.
+        """
+
+
+class LoadDeadlines:
+    """The per-block deadlines after which one running KV load falls back to recomputation, adjusted for the engine's
+    other loads.
+
+    Args:
+        own_s: each block's deadline in seconds if no other load were running. See :func:`recompute_deadlines_s`.
+    """
+
+    def __init__(self, race: EngineDeadlines, own_s: Sequence[float], prefill: Prefill, now: float) -> None:
+        self._race = race
+        self._own_s = own_s
+        self._prefill = prefill
+        self._whole_s = prefill.of(0, len(own_s))
+        self._started_at = now
+        self._others_before_s = race.received_s
+        race.open_s += self._whole_s
+
+    def leave(self) -> None:
+        """Unregister a finished load, so that its prefill time no longer counts toward the total of the engine's
+        running loads.
+        """
+        self._race.open_s -= self._whole_s
+
+    def on_block_received(self, position: int) -> None:
+        """Record that the KV block at ``position`` was received. This extends the deadlines of the engine's other
+        running loads by the block's prefill time.
+        """
+        block_s = self._prefill.of(position, position + 1)
+        self._race.received_s += block_s
+        self._others_before_s += block_s  # a load's own blocks do not extend its deadlines
+
+    def until(self, position: int) -> float:
+        """Return the monotonic time at which the load should stop waiting for the block at ``position`` and fall back
+        to recomputation. ``position`` is the load's first missing block.
+        """
+        others_s = self._race.received_s - self._others_before_s + LAG_SHARE * (self._race.open_s - self._whole_s)
+        return self._started_at + self._own_s[position] + others_s
+
+
+class CostModel:
+    """Chooses between fetching and recomputing KV blocks, and re-measures sources that appear too slow to use. Runs on
+    the event loop thread.
+
+    Args:
+        probe_block: callback that fetches one block in the background. It receives the block's namespace and hash.
+        prepare: callback that connects to the given node in the background, unless a connection already exists.
+    """
+
+    def __init__(
+        self,
+        peers: PeerHealth,
+        *,
+        link_bytes_per_s: float,
+        salt: int,
+        probe_block: Callable[[int, bytes], None],
+        prepare: Callable[[int], None] = lambda node: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._peers = peers
+        self._link_bytes_per_s = link_bytes_per_s
+        self._salt = salt
+        self._probe_block = probe_block
+        self._prepare = prepare
+        self._clock = clock
+        self._probed_at: OrderedDict[Source, float] = OrderedDict()
+        self._next_probe_at = float("-inf")
+        self.recomputed_blocks = 0
+        """Number of KV blocks that were available from a remote source but were not fetched, because recomputing them
+        was faster.
+        """
+
+    def estimate(self, source: Source) -> Estimate:
+        """Return a source's estimated latency and throughput, excluding the queueing delay from this node's own
+        in-flight requests.
+        """
+        return self._peers.estimate(source, include_own_pulls=False)
+
+    def plan(
+        self, sources: Sequence[Sequence[Source]], *, block_bytes: int, prefill: Prefill | None, deadline_s: float
+    ) -> Plan:
+        """Plan the fetch of a prompt's consecutive KV blocks, using only sources whose circuit breaker is closed."""
+        usable = self._peers.usable
+        lists = {id(each): each for each in sources}  # most blocks of a chain share one
+        left = {key: [s for s in each if s.node == 0 or usable(s.node)] for key, each in lists.items()}
+        return plan(
+            [left[id(each)] for each in sources],
+            self.estimate,
+            block_bytes=max(1, block_bytes),
+            deadline_s=deadline_s,
+            prefill=prefill,
+            link_bytes_per_s=self._link_bytes_per_s,
+            salt=self._salt,
+        )
+
+    def preconnect(self, planned: Plan) -> None:
+        """Open connections to the peers in a fetch plan ahead of time, because the engine is about to load KV blocks
+        from those peers.
+        """
+        for run in planned.runs[:PREPARE_MAX]:
+            if run.source.is_peer:
+                self._prepare(run.source.node)
+
+    def record_recompute(
+        self,
+        planned: Plan,
+        namespace: int,
+        hashes: Sequence[bytes],
+        sources: Sequence[Sequence[Source]],
+        *,
+        block_bytes: int,
+    ) -> Sequence[bytes]:
+        """Record that available KV blocks will be recomputed instead of fetched, and re-measure their fastest source if
+        its throughput estimate is stale.
+
+        If the measurement needs only one block, this method starts the transfer. If it needs several blocks, their
+        hashes are returned and the caller must fetch them in the background.
+        """
+        if planned.limit is not PlanLimit.RECOMPUTE:
+            return ()
+        first, rest = planned.stop, sources[planned.stop :]
+        self.recomputed_blocks += sum(len(list(same)) for each, same in groupby(rest) if any(s.node for s in each))
+        usable = [source for source in rest[0] if self._peers.usable(source.node)]
+        best = max(usable, key=lambda source: self.estimate(source).bytes_per_s, default=None)
+        if best is None or any(run.source == best for run in planned.runs) or not self._is_due(best):
+            return ()
+        pull_block_s = block_bytes / self.estimate(best).bytes_per_s
+        blocks_max = max(1, int(PROBE_S / max(pull_block_s, planned.rest_s / len(rest))))
+        blocks = len(list(takewhile(lambda each: best in each, rest[:blocks_max])))
+        self._next_probe_at = self._clock() + min(PROBE_INTERVAL_S, blocks * pull_block_s / PROBE_SHARE)
+        if blocks > 1:
+            return hashes[first : first + blocks]
+        self._probe_block(namespace, hashes[first])
+        return ()
+
+    def _is_due(self, source: Source) -> bool:
+        """Return whether a new throughput measurement of the source is due. If it is, record the current time as the
+        source's last probe time.
+        """
+        now = self._clock()
+        if now < self._next_probe_at or self._peers.age_s(source) < PROBE_INTERVAL_S:
+            return False
+        if now - self._probed_at.get(source, -PROBE_INTERVAL_S) < PROBE_INTERVAL_S:
+            return False
+        self._probed_at[source] = now
+        self._probed_at.move_to_end(source)
+        if len(self._probed_at) > PROBED_SOURCES_MAX:
+            self._probed_at.popitem(last=False)
+        return True

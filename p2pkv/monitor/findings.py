@@ -1,0 +1,40 @@
+"""Defines findings, which describe the problems that agents and routers report to operators."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from p2pkv.wire.peer import DIAGNOSTICS_MAX
+
+ERROR: Final = "error"
+WARNING: Final = "warning"
+NOTE: Final = "note"
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A problem that a node reports to operators, with the recommended action in ``todo``.
+
+    ``name`` is the title of the finding's section in docs/runbook.md.
+    """
+
+    name: str
+    level: Annotated[
+        str, Meta(description="error: blocks or cache hits are being lost; warning: they may be; note: information.")
+    ]
+    text: str
+    todo: str
+
+
+def as_findings(problems: Sequence[tuple[str, str]]) -> list[Finding]:
+    """Convert a router's problems, given as (kind, message) pairs, to diagnostic findings.
+
+    If there are too many problems for one response, the excess is replaced by a single finding that gives their count.
+    """
+    texts = [f"{message} ({kind})" for kind, message in problems]
+    if len(texts) > DIAGNOSTICS_MAX:
+        texts[DIAGNOSTICS_MAX - 1 :] = [f"{len(texts) - DIAGNOSTICS_MAX + 1} more problems"]
+    return [Finding("router-degraded", WARNING, text, "The router's log has the details.") for text in texts]

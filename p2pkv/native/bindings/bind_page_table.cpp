@@ -1,0 +1,109 @@
+// Python bindings of the page table. Types and meaning are documented in p2pkv/_native.pyi. Calls keep the GIL.
+#include <nanobind/nanobind.h>
+#include <nanobind/stl/vector.h>
+
+#include <cstring>
+#include <memory>
+#include <unordered_map>
+
+#include "buffer.hpp"
+#include "page_table.hpp"
+
+namespace nb = nanobind;
+using namespace nb::literals;
+using p2pkv::Buffer;
+using p2pkv::PageTable;
+
+namespace {
+
+// Keeps each pool's generations mapped for as long as the table may read them.
+struct BoundTable {
+    PageTable table;
+    std::unordered_map<uint32_t, std::shared_ptr<Buffer>> generations;
+};
+
+std::string_view view(nb::handle bytes) {
+    if (!PyBytes_CheckExact(bytes.ptr())) throw nb::type_error("a block key must be bytes");
+    return {PyBytes_AS_STRING(bytes.ptr()), static_cast<size_t>(PyBytes_GET_SIZE(bytes.ptr()))};
+}
+
+nb::bytes pack(const std::vector<uint64_t>& keys) {
+    return nb::bytes(reinterpret_cast<const char*>(keys.data()), keys.size() * sizeof(uint64_t));
+}
+
+uint32_t add_pool(BoundTable& self, std::vector<uint64_t> spaces, nb::handle generations) {
+    auto buffer = std::make_shared<Buffer>(generations, false);
+    if (reinterpret_cast<uintptr_t>(buffer->data()) % alignof(uint64_t) != 0)
+        throw nb::value_error("generations must be aligned to 8 bytes");
+    const std::span words(static_cast<const uint64_t*>(buffer->data()), buffer->size() / sizeof(uint64_t));
+    const uint32_t pool = self.table.add_pool(std::move(spaces), words);
+    self.generations[pool] = std::move(buffer);
+    return pool;
+}
+
+void remove_pool(BoundTable& self, uint32_t pool) {
+    self.table.remove_pool(pool);
+    self.generations.erase(pool);
+}
+
+nb::str interned(const char* name) { return nb::steal<nb::str>(PyUnicode_InternFromString(name)); }
+
+nb::list apply(BoundTable& self, uint32_t pool, const std::vector<uint32_t>& emptied, nb::list filled) {
+    const nb::str page = interned("page"), group = interned("group"), generation = interned("generation"),
+                  key = interned("key");
+    std::vector<PageTable::Filled> pages;
+    std::vector<nb::object> keys;
+    pages.reserve(filled.size());
+    keys.reserve(filled.size());
+    for (const nb::handle each : filled) {
+        keys.push_back(nb::getattr(each, key));
+        pages.push_back({nb::cast<uint32_t>(nb::getattr(each, page)), nb::cast<uint32_t>(nb::getattr(each, group)),
+                         nb::cast<uint64_t>(nb::getattr(each, generation)), view(keys.back())});
+    }
+    const std::vector<PageTable::Change> changes = self.table.apply(pool, emptied, pages);
+    std::vector<nb::list> filled_by_group(changes.size());
+    for (size_t i = 0; i < pages.size(); ++i) filled_by_group[pages[i].group].append(keys[i]);
+    nb::list out;
+    for (size_t number = 0; number < changes.size(); ++number) {
+        const PageTable::Change& change = changes[number];
+        if (filled_by_group[number].size() == 0 && change.removed.empty()) continue;
+        nb::list removed_hashes;
+        for (const std::string_view hash : change.removed_hashes) removed_hashes.append(nb::bytes(hash.data(), hash.size()));
+        out.append(nb::make_tuple(number, filled_by_group[number], pack(change.added), pack(change.removed), removed_hashes));
+    }
+    return out;
+}
+
+nb::list find(const BoundTable& self, const std::vector<uint32_t>& pools, uint64_t space, nb::handle keys) {
+    const nb::tuple held(keys);
+    std::vector<std::string_view> views;
+    views.reserve(held.size());
+    for (const nb::handle key : held) views.push_back(view(key));
+    nb::list out;
+    for (const PageTable::Found& each : self.table.find(pools, space, views))
+        out.append(nb::make_tuple(each.pool, each.positions, each.pages, each.generations));
+    return out;
+}
+
+nb::bytes without(const BoundTable& self, nb::handle packed) {
+    const Buffer buffer(packed, false);
+    if (buffer.size() % sizeof(uint64_t) != 0) throw nb::value_error("packed keys must be 8 bytes each");
+    std::vector<uint64_t> keys(buffer.size() / sizeof(uint64_t));  // a copy, since the buffer need not be aligned
+    if (!keys.empty()) std::memcpy(keys.data(), buffer.data(), buffer.size());
+    return pack(self.table.without(keys));
+}
+
+}  // namespace
+
+void bind_page_table(nb::module_& m) {
+    nb::class_<BoundTable>(m, "PageTable")
+        .def(nb::init<>())
+        .def("__len__", [](const BoundTable& self) { return self.table.size(); })
+        .def("add_pool", &add_pool, "namespaces"_a, "generations"_a)
+        .def("remove_pool", &remove_pool, "pool"_a)
+        .def("apply", &apply, "pool"_a, "emptied"_a, "filled"_a)
+        .def("find", &find, "pools"_a, "namespace"_a, "keys"_a)
+        .def("without", &without, "keys"_a)
+        .def("filled_pages", [](const BoundTable& self, uint32_t pool) { return self.table.filled_pages(pool); }, "pool"_a)
+        .def("filled_count", [](const BoundTable& self, uint32_t pool) { return self.table.filled_count(pool); }, "pool"_a);
+}

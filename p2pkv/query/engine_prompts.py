@@ -1,0 +1,217 @@
+"""Computes the prefix index keys of a prompt's KV blocks for SGLang, LMCache and TensorRT-LLM. This module performs no
+I/O.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from p2pkv.errors import InvalidArgument
+from p2pkv.index.engine_keys import in_namespace, lmcache_hashes, lmcache_server_hashes, sglang_hashes, trtllm_hashes
+from p2pkv.index.key_recipe import LMCACHE, LMCACHE_SERVER, SGLANG, SGLANG_BIGRAMS, SGLANG_TOKENS, KeyRecipe
+from p2pkv.index.vllm_hashes import TOKEN_BYTES, LoraAdapter
+from p2pkv.query.kv_groups import Groups, LayoutView, PromptKeys, namespace_of
+from p2pkv.query.shards import in_order
+from p2pkv.query.types import PromptQuery
+from p2pkv.types import Layout
+
+BLOCKS_MAX: Final = 1 << 16
+"""Maximum number of blocks that are hashed per prompt. This bounds the cost of a query at SGLang's default page size of
+one token.
+"""
+RECIPES_MAX: Final = 8
+"""Maximum number of distinct hashing configurations (key recipes) among the engines that share a KV cache. The limit
+bounds the cost of a query, which hashes its prompt once per configuration.
+"""
+RANKS_MAX: Final = 255
+"""Maximum number of worker ranks for which LMCache keys are computed. LMCache's server stores a rank in 8 bits."""
+
+_KV_POOL, _MAMBA_POOL, _WINDOW_POOL = range(3)
+"""The KV cache group numbers of SGLang's memory pools. Each number is the pool's position in SGLang's ``PoolName``
+enum.
+"""
+_USE_HASHES: Final = "Query with the engine's own block hashes."
+
+
+def is_sglang(layout: Layout) -> bool:
+    """Return whether a KV cache layout was published by p2pkv's SGLang connector."""
+    return layout.engine == "sglang" and layout.engine_format.startswith("sglang-")
+
+
+def has_engine_keys(layout: Layout) -> bool:
+    """Return whether a KV cache layout belongs to SGLang, LMCache or TensorRT-LLM. The block keys of these engines are
+    computed by :class:`EnginePrompts`.
+    """
+    return is_sglang(layout) or layout.engine.startswith("lmcache/") or _is_trtllm(layout)
+
+
+def _is_trtllm(layout: Layout) -> bool:
+    return layout.engine == "tensorrt-llm" and bool(layout.engine_format)
+
+
+def sglang_fields(layout: Layout) -> tuple[object, ...]:
+    """Return the values that are identical for all pools and ranks of one SGLang engine."""
+    version, _, rest = layout.engine_format.partition("/")
+    return layout.revision, layout.tenant, version, rest.rpartition("/")[2]
+
+
+def sglang_caches(layouts: Iterable[Layout]) -> Iterator[Groups]:
+    """Group one node's SGLang KV cache layouts by engine."""
+    engines: dict[tuple[object, ...], list[Layout]] = {}
+    for layout in layouts:
+        engines.setdefault(sglang_fields(layout), []).append(layout)
+    for pools in engines.values():
+        leads: dict[tuple[str, str, int], list[Layout]] = {}  # the ranks of each main KV pool
+        for pool in pools:
+            if pool.group == _KV_POOL:
+                leads.setdefault((pool.engine_format, pool.kv_dtype, pool.block_tokens), []).append(pool)
+        if not leads:
+            yield from ((pool,) for pool in pools)
+        for (engine_format, _, _), ranks in leads.items():
+            # The format names the parallelism. It differs within an engine where only MLA is replicated on all ranks.
+            others = [pool for pool in pools if pool.group != _KV_POOL]
+            if len(leads) > 1:
+                others = [pool for pool in others if pool.engine_format == engine_format]
+            counts = Counter((pool.group, pool.rank) for pool in others)
+            ambiguous = {group for (group, _), count in counts.items() if count > 1}
+            yield in_order([*ranks, *(pool for pool in others if pool.group not in ambiguous)])
+
+
+def matched_groups(groups: Groups) -> Groups:
+    """Return the KV cache groups that must be checked to determine a node's cached prefix length.
+
+    For engines other than SGLang, all groups are returned.
+
+    For SGLang, each group is a memory pool, and all pools use the page keys of the main KV pool. The main KV pool is
+    returned first, followed by the recurrent-state and sliding-window pools. SGLang does not publish window sizes, so
+    those pools are only required to hold the last page of the prefix. All other pools are omitted, because they are
+    stored and evicted together with the main KV pool.
+    """
+    lead, *others = groups
+    if not is_sglang(lead):
+        return groups
+    ranks = [pool for pool in others if pool.group == lead.group]
+    trailing = [pool for pool in others if pool.group in {_MAMBA_POOL, _WINDOW_POOL} - {lead.group}]
+    return (lead, *ranks, *(LayoutView.of(pool, lead.block_tokens, window_tokens=1) for pool in trailing))
+
+
+class _Chain(NamedTuple):
+    recipe: KeyRecipe
+    adapter: LoraAdapter | None = None
+    rank: int = 0
+
+
+class EnginePrompts:
+    """Computes the prefix index keys of a request's prompt for SGLang, LMCache and TensorRT-LLM. The prompt's hashes
+    are reused across KV caches with the same hashing settings.
+
+    Args:
+        adapters: a callback that takes a KV cache layout and returns the LoRA adapters that the request may refer to.
+            It returns ``[None]`` if the request uses no adapter.
+    """
+
+    def __init__(
+        self, tokens: bytes, query: PromptQuery, adapters: Callable[[Layout], Sequence[LoraAdapter | None]]
+    ) -> None:
+        self._tokens, self._query, self._adapters = tokens, query, adapters
+        self._chains: dict[_Chain, bytes] = {}
+
+    def of(self, groups: Groups, recipes: Sequence[KeyRecipe]) -> list[PromptKeys]:
+        """Return the prompt's prefix index keys for one KV cache. The result has an entry for each hashing
+        configuration that the cache's engines use.
+
+        Raises:
+            InvalidArgument: the keys cannot be computed for this cache.
+        """
+        lead = groups[0]
+        if _is_trtllm(lead):
+            return [self._trtllm(groups)]
+        usable = [recipe for recipe in recipes if not recipe.problem]
+        if recipes and not usable:
+            raise InvalidArgument(recipes[0].problem, hint=_USE_HASHES)
+        if is_sglang(lead):
+            return self._sglang(groups, usable)
+        if not usable:
+            raise InvalidArgument(
+                "the connector has not published how LMCache hashes tokens",
+                hint="Upgrade p2pkv in the environment of LMCache.",
+            )
+        if len(usable) > RECIPES_MAX:
+            raise InvalidArgument(
+                f"the engines of this cache derive block keys in {len(usable)} different ways",
+                hint="Start them with the same model path, hash algorithm and PYTHONHASHSEED.",
+            )
+        return [self._lmcache(lead, recipe) for recipe in usable]
+
+    def _sglang(self, groups: Groups, recipes: Sequence[KeyRecipe]) -> list[PromptKeys]:
+        lead = groups[0]
+        if lead.group != _KV_POOL:
+            raise InvalidArgument(
+                "SGLang's page size is unknown, because the model has no full-attention pool", hint=_USE_HASHES
+            )
+        # The connector of p2pkv 1.0.0 publishes no recipe, so its engines may use either algorithm.
+        published = {recipe.algorithm for recipe in recipes}
+        algorithms = [name for name in (SGLANG_TOKENS, SGLANG_BIGRAMS) if name in published or not published]
+        if any(pool.group == _MAMBA_POOL for pool in groups):  # SGLang then hashes tokens even with EAGLE
+            algorithms = [SGLANG_TOKENS]
+        if not algorithms:
+            raise InvalidArgument("the engine's hash algorithm is unknown", hint="Upgrade the agents and routers.")
+        matched = matched_groups(groups)
+        chains = [
+            self._hashes(_Chain(KeyRecipe(SGLANG, "", lead.block_tokens, algorithm), adapter))
+            for adapter in self._adapters(lead)
+            for algorithm in algorithms
+        ]
+        return [
+            PromptKeys(matched, _keys(matched, chain), functools.partial(_in_pools, groups, chain)) for chain in chains
+        ]
+
+    def _lmcache(self, layout: Layout, recipe: KeyRecipe) -> PromptKeys:
+        def keys_of_all_ranks() -> Iterator[tuple[Layout, bytes]]:
+            for rank in range(min(recipe.world, RANKS_MAX)):  # they share a namespace and differ in their keys
+                yield layout, in_namespace(self._hashes(_Chain(recipe, rank=rank)), namespace_of(layout))
+
+        # LMCache's server may negotiate another chunk size than the one in the adapter's options.
+        same = recipe.block_tokens == layout.block_tokens
+        groups = (layout if same else LayoutView.of(layout, recipe.block_tokens),)
+        return PromptKeys(groups, _keys(groups, self._hashes(_Chain(recipe))), keys_of_all_ranks)
+
+    def _trtllm(self, ranks: Groups) -> PromptKeys:
+        if self._query.cache_salt or self._query.lora_name:
+            raise InvalidArgument(
+                "TensorRT-LLM's keys cannot be computed for a request with a cache salt or adapter", hint=_USE_HASHES
+            )
+        hashes = trtllm_hashes(ranks[0].block_tokens, self._bounded(ranks[0].block_tokens))
+        return PromptKeys(ranks, _keys(ranks, hashes))
+
+    def _hashes(self, chain: _Chain) -> bytes:
+        if chain not in self._chains:
+            recipe, query = chain.recipe, self._query
+            if recipe.block_tokens < 1:
+                raise InvalidArgument("the cache's block size is less than one token")
+            tokens, salt = self._bounded(recipe.block_tokens), query.cache_salt or ""
+            if recipe.scheme == SGLANG:
+                extra_key = query.extra_key or ""
+                hashes = sglang_hashes(recipe, tokens, extra_key=extra_key, cache_salt=salt, lora=chain.adapter)
+            elif recipe.scheme == LMCACHE:
+                hashes = lmcache_hashes(recipe, tokens, tags=query.lmcache_tags or {}, rank=chain.rank)
+            elif recipe.scheme == LMCACHE_SERVER:
+                hashes = lmcache_server_hashes(recipe, tokens, cache_salt=salt, rank=chain.rank)
+            else:
+                raise InvalidArgument("the engine's key format is unknown", hint="Upgrade the agents and routers.")
+            self._chains[chain] = hashes
+        return self._chains[chain]
+
+    def _bounded(self, block_tokens: int) -> bytes:
+        return self._tokens[: BLOCKS_MAX * block_tokens * TOKEN_BYTES]
+
+
+def _keys(groups: Groups, hashes: bytes) -> tuple[bytes, ...]:
+    return tuple(in_namespace(hashes, namespace_of(layout)) for layout in groups)
+
+
+def _in_pools(pools: Groups, hashes: bytes) -> Iterable[tuple[Layout, bytes]]:
+    return zip(pools, _keys(pools, hashes), strict=True)

@@ -1,0 +1,178 @@
+"""Computes the reusable prompt prefix for engines with several KV cache groups or a sliding window. This module
+performs no I/O.
+
+A full-attention group needs every block from the start of the prompt. A windowed group (sliding window, Mamba) needs
+only the blocks that cover the last ``window_tokens`` tokens. A prefix is reusable if every group has the blocks that it
+needs.
+
+Cached blocks are represented as one bitmap per group, in which bit i stands for block i of the prompt.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.types import Layout
+
+PER_GROUP_FIELDS: Final = frozenset({"group", "block_tokens", "block_bytes", "hash_block_tokens", "window_tokens"})
+"""The names of the KV cache layout fields that may differ between the KV cache groups of one engine."""
+PAGED_ENGINE: Final = "vllm-pages"
+"""The ``engine`` of the layouts of ``P2PKVConnector``. Their ``order`` names the layers, so it differs by group too."""
+
+Groups = tuple[Layout, ...]
+"""The layouts of one cache: one for each shard and KV cache group, in that order. Most caches have a single layout."""
+
+
+class LayoutView(Layout, frozen=True, kw_only=True):
+    """A view of a KV cache layout that overrides its block size and attention window for prefix matching. The view
+    keeps the namespace of the underlying layout.
+    """
+
+    stored: Layout
+
+    @staticmethod
+    @functools.lru_cache(maxsize=1_024)
+    def of(stored: Layout, block_tokens: int, window_tokens: int = 0) -> LayoutView:
+        """Return a view of the layout ``stored`` with the given block size and attention window."""
+        fields = stored.asdict() | {"block_tokens": block_tokens, "window_tokens": window_tokens}
+        return LayoutView(stored=stored, **fields)
+
+    @property
+    def namespace(self) -> int:
+        """The namespace ID of the underlying KV cache layout. Overriding the block size or attention window does not
+        change this ID.
+        """
+        return namespace_of(self.stored)
+
+
+def stored_layout(layout: Layout) -> Layout:
+    """Return the underlying layout of a :class:`LayoutView`. Any other layout is returned unchanged."""
+    return layout.stored if isinstance(layout, LayoutView) else layout
+
+
+@functools.lru_cache(maxsize=1_024)
+def namespace_of(layout: Layout) -> int:
+    """Return the namespace ID of a KV cache layout. The result is memoized, because computing the ID takes as long as
+    hashing a long prompt.
+    """
+    return layout.namespace
+
+
+class PromptKeys(NamedTuple):
+    """The keys under which the prefix index lists a prompt's blocks, for one KV cache."""
+
+    groups: Groups
+    keys: tuple[bytes, ...]
+    """The prefix index keys of the prompt's full blocks. Each KV cache group has one byte string of concatenated 8-byte
+    keys.
+    """
+    all_stored: Callable[[], Iterable[tuple[Layout, bytes]]] | None = None
+    """An optional callback that returns (KV cache layout, index keys) pairs for all blocks that the engine stores for
+    the prompt. The callback is needed if the engine stores additional blocks that are not used for prefix matching.
+    """
+    tokens: int | None = None
+    """The length of the prompt, or None if only its block hashes are known."""
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the cache has one shard and one group, with full attention. Any leading blocks are then usable."""
+        return len(self.groups) == 1 and not self.groups[0].window_tokens
+
+    @property
+    def limit_tokens(self) -> int:
+        """The length of the longest prefix that could be a hit.
+
+        An engine computes at least the prompt's last token. It cannot step back from a recurrent state at the end of
+        the prompt, and ``P2PKVConnector`` steps back by a whole block, which moves a sliding window.
+        """
+        lead, keys = self.lead
+        limit = len(keys) // KEY_BYTES * lead.block_tokens
+        windows = {layout.window_tokens for layout in self.groups}
+        if self.tokens and (1 in windows or (lead.engine == PAGED_ENGINE and any(windows))):
+            return min(limit, self.tokens - 1)
+        return limit
+
+    @property
+    def lead(self) -> tuple[Layout, bytes]:
+        """The KV cache layout and index keys of the primary KV cache group. The primary group is the first group with
+        full attention, or the first group if all are windowed. Query results are counted in blocks of this group.
+        """
+        at = leading(self.groups)
+        return self.groups[at], self.keys[at]
+
+    def stored(self) -> Iterable[tuple[Layout, bytes]]:
+        """Return the layouts and index keys of all blocks that the engine stores for the prompt, including blocks that
+        prefix matching ignores.
+        """
+        return self.all_stored() if self.all_stored else zip(self.groups, self.keys, strict=True)
+
+
+def common_fields(layout: Layout) -> tuple[object, ...]:
+    """Return the values of the layout fields that are identical for all KV cache groups and shards of one engine."""
+    fields = layout.asdict() | {"rank": 0, "order": "" if layout.engine == PAGED_ENGINE else layout.order}
+    return tuple(value for name, value in fields.items() if name not in PER_GROUP_FIELDS)
+
+
+def leading(groups: Sequence[Layout]) -> int:
+    """Return the index of the first KV cache group with full attention, or 0 if all groups are windowed."""
+    return next((i for i, layout in enumerate(groups) if not layout.window_tokens), 0)
+
+
+def needed_range(layout: Layout, tokens: int) -> range:
+    """Return the positions of the blocks that a KV cache group needs for a prefix of ``tokens`` tokens."""
+    first = max(0, tokens - layout.window_tokens) // layout.block_tokens if layout.window_tokens else 0
+    return range(first, -(-tokens // layout.block_tokens))
+
+
+def needed(layout: Layout, tokens: int) -> int:
+    """Return a bitmap of the blocks that a KV cache group needs for a prefix of ``tokens`` tokens."""
+    blocks = needed_range(layout, tokens)
+    return (1 << blocks.stop) - (1 << blocks.start)
+
+
+def usable_tokens(groups: Sequence[Layout], held: Sequence[int], limit: int) -> int:
+    """Return the longest prefix, up to ``limit`` tokens, for which every KV cache group has the blocks it needs."""
+    # P2PKVConnector loads only whole blocks of every group.
+    step = math.lcm(*(layout.block_tokens for layout in groups)) if groups[0].engine == PAGED_ENGINE else 1
+    tokens = limit
+    while (tokens := tokens - tokens % step) > 0:
+        # A shorter prefix moves the windows, so groups that accepted the longer one must be checked again.
+        fits = min(_fits(layout, blocks, tokens) for layout, blocks in zip(groups, held, strict=True))
+        if fits == tokens:
+            break
+        tokens = fits
+    return tokens
+
+
+def _fits(layout: Layout, held: int, tokens: int) -> int:
+    """Return the length in tokens of the longest prefix for which one KV cache group has all required blocks. The
+    result is at most ``tokens``.
+    """
+    if layout.window_tokens == 1:  # a recurrent state exists only at block boundaries
+        tokens -= tokens % layout.block_tokens
+    missing = needed(layout, tokens) & ~held
+    if not missing:
+        return tokens
+    if not layout.window_tokens:
+        return ((missing & -missing).bit_length() - 1) * layout.block_tokens
+    window = -(-layout.window_tokens // layout.block_tokens)
+    return _last_run(held, window, tokens // layout.block_tokens) * layout.block_tokens
+
+
+def _last_run(held: int, length: int, end: int) -> int:
+    """Return the longest prefix, of at most ``end`` blocks, whose last ``length`` blocks are all set in the bitmap
+    ``held``.
+
+    A prefix of fewer than ``length`` blocks qualifies if all of its blocks are set.
+    """
+    runs = (held << length | (1 << length) - 1) & (1 << length + end) - 1
+    seen = 1
+    while seen < length:  # bit i: the `seen` blocks up to it are held
+        step = min(seen, length - seen)
+        runs &= runs << step
+        seen += step
+    return runs.bit_length() - length

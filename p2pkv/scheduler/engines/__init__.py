@@ -1,0 +1,1 @@
+"""The router's view of the engines: discovery, health, load and speed."""

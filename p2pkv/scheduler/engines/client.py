@@ -1,0 +1,185 @@
+"""The router's HTTP client for engines, with persistent connections.
+
+It ignores the host's proxy settings and credentials, stores no cookies, and does not decompress responses.
+"""
+
+from __future__ import annotations
+
+import io
+import socket
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+import msgspec
+from multidict import CIMultiDict
+from yarl import URL
+
+from p2pkv.errors import ConfigError
+
+CONNECT_S: Final = 2.0
+IDLE_TIMEOUT_S: Final = 3.0
+"""Idle timeout in seconds of a connection to an engine. It is shorter than uvicorn's 5 s keep-alive timeout, so that no
+request is sent on a connection that the engine is closing.
+"""
+KEY_RELOAD_S: Final = 1.0
+"""Interval in seconds at which the API key file is reloaded, so that the key can be rotated."""
+TCP_KEEPALIVE_S: Final = 5
+TCP_USER_TIMEOUT_S: Final = 30
+"""TCP user timeout: a connection fails if the engine's host acknowledges nothing for this long."""
+LARGE_BYTES: Final = 1 << 20
+ANSWER_BYTES_MAX: Final = 32 << 20
+"""Maximum size in bytes of an engine's response to a request that the router originates, such as a metrics scrape or
+tokenization.
+"""
+FAILURES: Final = (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError)
+"""The exceptions that a request to an unhealthy engine raises."""
+NOT_CONNECTED: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, ConnectionRefusedError)
+"""The exceptions that mean no connection was established, so the engine cannot have received the request."""
+HEADER_BYTES_MAX: Final = 64 << 10
+"""Maximum size in bytes of a header line in an engine's response."""
+
+
+def status_of(error: Exception) -> int:
+    """Return the HTTP status of a failed engine request, or 0 if there was no response."""
+    return error.status if isinstance(error, aiohttp.ClientResponseError) else 0
+
+
+def reason(error: Exception) -> str:
+    """Describe a failed engine request in a few words, for logs and error messages."""
+    return f"status {status_of(error)}" if status_of(error) else str(error) or type(error).__name__
+
+
+class EngineClient:
+    """An HTTP client for engines. Use it as an async context manager, on the event loop's thread.
+
+    Args:
+        key_file: the file that contains the engines' API key. Only :meth:`get` sends this key. Requests made on behalf
+            of a client carry the client's credentials.
+        silence_s: the read timeout. A request fails if the engine sends nothing for this many seconds.
+
+    Raises:
+        ConfigError: the key file is unreadable, or does not contain exactly one key.
+    """
+
+    def __init__(self, *, key_file: str = "", silence_s: float = 3_600.0) -> None:
+        self._key_file = key_file
+        self._silence_s = silence_s
+        self._authorization = ""
+        try:
+            self._read_key()
+        except (OSError, ValueError) as error:
+            raise ConfigError("router.api_key_file cannot be read", reason=reason(error)) from error
+
+    async def __aenter__(self) -> EngineClient:
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_TIMEOUT_S, socket_factory=_keepalive_socket),
+            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=self._silence_s),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            auto_decompress=False,
+            max_field_size=HEADER_BYTES_MAX,
+            skip_auto_headers=["accept", "accept-encoding", "content-type", "user-agent"],
+        )
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._session.close()
+
+    async def get(self, url: str, authorization: str = "", *, within_s: float) -> bytes:
+        """Send a GET request to an engine and return the response body. If ``authorization`` is empty, the router's own
+        API key is sent.
+
+        Raises:
+            aiohttp.ClientError, OSError: the request failed or timed out, or the HTTP status is 400 or higher.
+            ValueError: the response is too large, or the API key file is invalid.
+        """
+        if not authorization and time.monotonic() >= self._read_at + KEY_RELOAD_S:
+            self._read_key()
+        return await self._request_body("GET", url, None, authorization or self._authorization, within_s)
+
+    async def post(self, url: str, body: bytes, authorization: str, *, within_s: float) -> bytes:
+        """Send a JSON POST request to an engine with a client's credentials, and return the response body.
+
+        Raises:
+            aiohttp.ClientError, OSError: the request failed or timed out, or the HTTP status is 400 or higher.
+            ValueError: the response is too large.
+        """
+        return await self._request_body("POST", url, _body(body), authorization, within_s)
+
+    async def status(self, url: str, authorization: str) -> int:
+        """Send a GET request to an engine with a client's credentials, and return the HTTP status. The caller must
+        apply a timeout.
+
+        Raises:
+            aiohttp.ClientError, OSError: the engine did not respond.
+        """
+        headers = {"authorization": authorization} if authorization else {}
+        async with self._session.get(URL(url, encoded=True), headers=headers, allow_redirects=False) as response:
+            return response.status
+
+    async def send(
+        self, url: str, data: bytes, headers: Iterable[tuple[str, str]], method: str = "POST"
+    ) -> aiohttp.ClientResponse:
+        """Forward a request to an engine, and return the response as soon as its headers have arrived. The caller must
+        close the response.
+
+        Raises:
+            aiohttp.ClientError, OSError: the engine did not respond.
+        """
+        return await self._session.request(
+            method,
+            URL(url, encoded=True),
+            data=_body(data) or None,
+            headers=CIMultiDict(headers),
+            allow_redirects=False,
+        )
+
+    async def preflight(self, url: str, headers: Iterable[tuple[str, str]]) -> dict[str, str]:
+        """Send a CORS preflight request to an engine, and return the response headers with lower-case names.
+
+        Raises:
+            aiohttp.ClientError, OSError: the engine did not respond.
+        """
+        timeout = aiohttp.ClientTimeout(total=CONNECT_S)
+        async with self._session.options(
+            URL(url, encoded=True), headers=CIMultiDict(headers), timeout=timeout, allow_redirects=False
+        ) as response:
+            return {name.lower(): value for name, value in response.headers.items()}
+
+    async def _request_body(
+        self, method: str, url: str, data: bytes | io.BytesIO | None, authorization: str, within_s: float
+    ) -> bytes:
+        headers = {"content-type": "application/json"} | ({"authorization": authorization} if authorization else {})
+        timeout = aiohttp.ClientTimeout(total=within_s)
+        async with self._session.request(
+            method, URL(url, encoded=True), data=data, headers=headers, timeout=timeout, raise_for_status=True
+        ) as response:
+            body = bytearray()
+            async for part in response.content.iter_any():
+                body += part
+                if len(body) > ANSWER_BYTES_MAX:
+                    raise ValueError(f"the response has more than {ANSWER_BYTES_MAX} bytes")
+        return bytes(body)
+
+    def _read_key(self) -> None:
+        if self._key_file:
+            words = Path(self._key_file).read_text(encoding="utf-8-sig").split()
+            if len(words) != 1:
+                raise ValueError(f"{self._key_file} must hold the key and nothing else")
+            self._authorization = f"Bearer {words[0]}"
+        self._read_at = time.monotonic()
+
+
+def _keepalive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+    sock = socket.socket(*address[:3])
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, TCP_KEEPALIVE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, TCP_KEEPALIVE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_S * 1000)
+    return sock
+
+
+def _body(data: bytes) -> bytes | io.BytesIO:
+    return io.BytesIO(data) if len(data) > LARGE_BYTES else data  # sent in chunks, which yields to the event loop

@@ -1,0 +1,201 @@
+"""The router's state for one engine: its models, health, load and speed. This module performs no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from p2pkv.errors import ConfigError
+from p2pkv.scheduler.engines.load import EngineLoad
+from p2pkv.scheduler.engines.prefill_rate import PrefillEstimator
+from p2pkv.scheduler.engines.read_rates import ReadRates
+
+PAUSE_S: Final = 2.0
+"""Number of seconds for which the router ranks an engine last after the engine fails a request."""
+STALL_S: Final = 20.0
+"""Seconds after which an engine counts as stalled if it has requests but its metrics have not changed.
+
+This detects an engine core that hangs while its HTTP server still responds. The router ranks a stalled engine last
+until its metrics change.
+"""
+TRIAL_S: Final = 60.0
+"""Interval in seconds between trial requests to an engine that appears stalled, or that is idle and lacks an agent.
+Trial requests are needed because the engine's metrics may not change until it receives a request.
+"""
+GAUGES_STALE_S: Final = 5.0
+"""Seconds of idleness after which gossip overrides an engine's report that a shard has no agent. An engine updates its
+gauges only when it runs a step.
+"""
+SLOW_PROBE_S: Final = 2.0
+"""Seconds that a health probe may go unanswered before the router ranks the engine last. The engine's rank is restored
+when it answers.
+"""
+_PORTS: Final = {"http": 80, "https": 443}
+
+
+class ServedModel(NamedTuple):
+    """A model that an engine serves. ``root`` is its path, and ``parent`` the base model if it is a LoRA adapter."""
+
+    root: str
+    parent: str = ""
+    max_model_len: int | None = None
+
+
+class Endpoint:
+    """One engine that the router can send requests to. Plugins may read its attributes.
+
+    Args:
+        url: the engine's base URL, without a path.
+        node: the node id of the engine's agent, or 0 if the engine has no agent or will report it.
+    """
+
+    def __init__(self, url: str, node: int = 0) -> None:
+        self.url = url
+        self.address = urlsplit(url).netloc
+        self.node = node
+        self.shard_nodes: tuple[int, ...] = ()
+        """The node id of each shard's agent, or 0 for a shard without one. Empty unless the engine reports shards."""
+        self._reported_shards: tuple[int, ...] = ()
+        self._node_alive = True
+        self._busy_at = -math.inf
+        self.agent_trial_at = math.inf
+        """The time from which the engine needs a trial request, so that it reports its current agents."""
+        self.generation_paused = False
+        """Whether the engine is paused by ``POST /pause``. ``load.asleep`` is then also True."""
+        self.models: dict[str, ServedModel] = {}
+        """The models in the engine's last ``/v1/models`` response. Empty until the first response."""
+        self.listed_at = -math.inf
+        self.needs_key = False
+        """Whether the engine rejected the router's ``/v1/models`` request as unauthorized."""
+        self.kind = ""
+        """The engine type, such as ``vllm`` or ``sglang``, taken from the ``owned_by`` field of the engine's
+        ``/v1/models`` response.
+        """
+        self.context_tokens = math.inf
+        """The engine's maximum context length in tokens, taken from its ``/v1/models`` response."""
+        self.load = EngineLoad()
+        self.pace = PrefillEstimator()
+        self.reads = ReadRates()
+        self.draining = False
+        """Whether any of the engine's agents is draining."""
+        self.active = 0
+        """The number of this router's requests in flight at the engine."""
+        self.answered = 0
+        self.asked = False
+        """Whether the first health probe of the engine has finished."""
+        self.down = False
+        """Whether the engine's last health probe failed. A slow response does not count as a failure."""
+        self.probe_started_at = math.inf
+        self.failed_scrapes = 0
+        self.fault = ""
+        """The last logged description of the engine's current problem, or "" if the engine is healthy."""
+        self.stalled = False
+        self._progress_at = -math.inf
+        self.seen_at = -math.inf
+        self.paused_until = -math.inf
+        self.lacks_route_until: dict[str, float] = {}
+
+    @property
+    def nodes(self) -> set[int]:
+        """The node ids of all agents that the engine is known to use."""
+        return {self.node, *self.shard_nodes} - {0}
+
+    @property
+    def has_agents(self) -> bool:
+        """Whether the engine and each of its shards have a known, live agent."""
+        return bool(self.node) and self._node_alive and all(self.shard_nodes)
+
+    @property
+    def waiting(self) -> float:
+        """The number of requests at the engine that await their first token. This is the larger of the count in the
+        engine's metrics and the router's own count.
+        """
+        return max(self.load.waiting, self.pace.sent)
+
+    @property
+    def running(self) -> float:
+        """The number of requests that the engine is decoding. This is the larger of the count in the engine's metrics
+        and the router's own count.
+        """
+        return max(self.load.running, self.active - self.pace.sent)
+
+    def paused(self, now: float) -> bool:
+        """Return whether the engine is ranked last, because it just failed, is stalled, or answers probes slowly."""
+        return now < self.paused_until or now - self.probe_started_at >= SLOW_PROBE_S
+
+    @property
+    def base_model(self) -> str:
+        """The name of the engine's first model that is not a LoRA adapter, or ""."""
+        return next((name for name, served in self.models.items() if not served.parent), "")
+
+    @property
+    def checks_model_name(self) -> bool:
+        """Whether the engine rejects requests for unknown model names. This is False for SGLang and TensorRT-LLM, which
+        accept any name.
+        """
+        return self.kind in ("vllm", "")
+
+    def failed(self, now: float, *, pause_s: float = PAUSE_S) -> None:
+        """Record that the engine failed a request. The router ranks the engine last for the next
+        ``pause_s`` seconds.
+        """
+        self.paused_until = max(self.paused_until, now + pause_s)
+
+    def begin(self, now: float) -> None:
+        """Record that a request is being sent to the engine."""
+        self.active += 1
+        if self.stalled:
+            self.paused_until = now + TRIAL_S
+
+    def take(self, load: EngineLoad, now: float) -> None:
+        """Record the load from a successful metrics scrape, and detect whether the engine has stalled."""
+        if load != self.load or load.waiting or load.running:
+            self._busy_at = now
+        if load != self.load or load.generated is None:
+            if self.stalled:
+                self.stalled, self.paused_until = False, now
+            self._progress_at = now
+        elif not (load.waiting or load.running or self.active):
+            self._progress_at = now
+        elif not self.stalled and now - self._progress_at >= STALL_S:
+            self.stalled, self.paused_until = True, now + TRIAL_S
+        self.load, self.node, self.seen_at = load, load.node or self.node, now
+        if load.node or load.shard_nodes:
+            self.shard_nodes = self._reported_shards = load.shard_nodes
+        self.pace.on_metrics(load.prefills, now)
+
+    def check_agents(self, is_alive: Callable[[int], bool], now: float) -> None:
+        """Correct the agents that the engine last reported, given which nodes are alive according to gossip."""
+        nodes = [node if node and is_alive(node) else 0 for node in self._reported_shards]
+        if now - self._busy_at >= GAUGES_STALE_S:
+            for shard, node in reversed(self.load.former_nodes):
+                if not self._reported_shards[shard] and not nodes[shard] and is_alive(node):
+                    nodes[shard] = node
+        self.shard_nodes, self._node_alive = tuple(nodes), not self.node or is_alive(self.node)
+        if self.has_agents or not (self.load.node or nodes):
+            self.agent_trial_at = math.inf
+        elif self.agent_trial_at == math.inf:
+            self.agent_trial_at = now + TRIAL_S
+        else:
+            self.agent_trial_at = max(self.agent_trial_at, self._busy_at + TRIAL_S)
+
+
+def parse_endpoint(setting: str) -> Endpoint:
+    """Parse an engine setting of the form ``URL`` or ``URL=NODE``.
+
+    Raises:
+        ConfigError: the setting has neither form.
+    """
+    url, _, node = setting.strip().partition("=")
+    url = url.rstrip("/").removesuffix("/v1")  # OpenAI clients include it in their base URL
+    try:
+        parts = urlsplit(url if "://" in url else f"http://{url}")
+        if parts.scheme in _PORTS and parts.hostname and not parts.path and "@" not in parts.netloc:
+            port = "" if parts.port else f":{_PORTS[parts.scheme]}"
+            return Endpoint(f"{parts.scheme}://{parts.netloc}{port}", int(node or "0", 16))
+    except ValueError:
+        pass
+    hint = "Write it as http://10.0.0.5:8000, without a path or a password. An optional =NODE is a hexadecimal ID."
+    raise ConfigError("invalid engine URL", endpoint=setting.rpartition("@")[2], hint=hint)

@@ -1,0 +1,435 @@
+"""Discovers the engines, and probes each engine for its models and its load.
+
+An engine that fails its probes receives only requests that no other engine can take. An engine without metrics is used
+normally, with the router's own request count as its load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+import socket
+import time
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from p2pkv.config import parse_address
+from p2pkv.errors import ConfigError
+from p2pkv.gossip.addresses import format_address
+from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, reason, status_of
+from p2pkv.scheduler.engines.endpoint import PAUSE_S, Endpoint, ServedModel, parse_endpoint
+from p2pkv.scheduler.engines.load import EngineLoad, read_load
+from p2pkv.scheduler.engines.read_rates import reads_of
+from p2pkv.wire.peer import Address, NodeStats
+
+log = logging.getLogger(__name__)
+
+SCRAPE_INTERVAL_S: Final = 0.5
+"""Minimum interval in seconds between metrics scrapes of one engine. Large fleets use a longer interval, to keep the
+total scrape rate within ``SCRAPES_PER_S``.
+"""
+SCRAPES_PER_S: Final = 250
+"""Maximum number of metrics scrapes per second across all engines. Scrapes are limited because they share the event
+loop with inference requests.
+"""
+MODELS_INTERVAL_S: Final = 10.0
+DNS_INTERVAL_S: Final = 5.0
+MODELS_TIMEOUT_S: Final = 30.0
+METRICS_TIMEOUT_S: Final = 5.0
+IS_PAUSED: Final = "/is_paused"
+IS_PAUSED_TIMEOUT_S: Final = 1.0
+"""Timeout in seconds for ``/is_paused``. It is short because vLLM answers only between steps, and the scrape waits."""
+IS_PAUSED_RETRY_S: Final = 5.0
+"""Seconds before ``/is_paused`` is requested again after a timeout or a server error."""
+NO_ROUTE_RETRY_S: Final = 600.0
+"""Seconds before ``/is_paused`` is requested again from an engine that lacks the route, unless the engine restarts."""
+RELIST_TIMEOUT_S: Final = 2.0
+"""Timeout in seconds for refreshing an engine's ``/v1/models`` list while a request for an unknown model is waiting."""
+NAMES_MAX: Final = 1_024
+"""Maximum size of each of the router's two sets of remembered model names. One set holds the base models that engines
+have listed in the past. The other holds names that an engine served although they were missing from its ``/v1/models``
+list.
+"""
+NEEDS_KEY: Final = "requires an API key to list its models: put the key in the file named by router.api_key_file"
+LISTING_CACHE_S: Final = 0.1
+STALE_S: Final = 10.0
+"""Seconds without a response after which an engine is used only as a fallback. The threshold is raised to three metrics
+scrape intervals if that is longer.
+"""
+
+
+class _Model(msgspec.Struct):
+    id: str
+    owned_by: str | None = None
+    root: str | None = None
+    parent: str | None = None
+    max_model_len: int | None = None
+
+
+class _Models(msgspec.Struct):
+    data: list[_Model]
+
+
+class _PauseState(msgspec.Struct):
+    is_paused: bool
+
+
+class Candidates(NamedTuple):
+    """The engines that can serve a request. Engines in ``spare`` are tried only after all engines in ``preferred``."""
+
+    preferred: list[Endpoint]
+    spare: list[Endpoint]
+
+
+class Fleet:
+    """The set of engines that a router sends requests to. Must be used from the event loop thread.
+
+    Args:
+        settings: the engines' URLs. The form ``URL=NODE`` also gives the node id of the engine's agent, for engines
+            that do not report that id.
+        dns: a ``name:port`` that resolves to additional engines, or "".
+        node_stats: a callback that takes a node id and returns the latest statistics of that node's agent.
+        is_alive: a callback that takes a node id and returns whether that node's agent is alive.
+
+    Raises:
+        ConfigError: a URL is invalid, or no engine is configured.
+    """
+
+    def __init__(
+        self,
+        settings: Iterable[str],
+        client: EngineClient,
+        *,
+        dns: str = "",
+        node_stats: Callable[[int], NodeStats | None] = lambda node: None,
+        is_alive: Callable[[int], bool] = lambda node: True,
+    ) -> None:
+        self.all = list({each.url: each for each in map(parse_endpoint, settings)}.values())
+        self._dns = parse_address(dns, key="router.dns") if dns else None
+        if not self.all and self._dns is None:
+            hint = "p2pkv router --endpoint http://10.0.0.5:8000"
+            raise ConfigError("the router has no engine to send requests to", hint=hint)
+        self._client = client
+        self._node_stats = node_stats
+        self._is_alive = is_alive
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._looked_up = self._dns is None
+        self._dns_fault = ""
+        self._complete = False
+        self._cached: dict[str, Candidates] = {}
+        self._unlisted_served: set[str] = set()
+        self._base_models: set[str] = set()
+        self._cached_at = -math.inf
+        self._listed_at = -math.inf
+
+    def start(self) -> None:
+        """Start probing the engines and resolving the DNS name."""
+        for endpoint in self.all:
+            self._tasks[endpoint.url] = asyncio.create_task(self._watch(endpoint))
+        if self._dns is not None:
+            self._tasks["dns"] = asyncio.create_task(self._watch_dns(*self._dns))
+
+    async def stop(self) -> None:
+        """Cancel all engine probes and DNS lookups."""
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+    def usable(self, model: str = "") -> list[Endpoint]:
+        """Return the engines that serve ``model``, are not in sleep mode, and have responded recently. An empty
+        ``model`` matches all engines.
+
+        The returned list is cached and must not be modified.
+        """
+        return self._listing(model).preferred
+
+    async def candidates(self, model: str | None) -> Candidates:
+        """Return the engines to try for a request. ``model`` is "" if the request names no model, and None if the
+        request body cannot be read.
+        """
+        if model is not None:
+            found = self._listing_with_adapter(model)
+            if model and not any(found) and model not in self._unlisted_served and self.models:
+                await self.list_models()
+                found = self._listing_with_adapter(model)
+            if not any(found) and (base := model.partition(":")[0]):
+                found = self._listing(base)
+            if any(found):
+                return found if found.preferred else Candidates(found.spare, [])
+            if model in self.models:  # its engines are asleep
+                return found
+        # An engine may load an adapter on demand, or accept any name. It must not answer for another engine's model.
+        other_model = (
+            len({each.base_model for each in self.all if each.models}) > 1
+            or model in self._base_models
+            or (self.starting is not None and model not in self._unlisted_served)
+        )
+        engines = [each for each in self.all if not each.down and not each.load.asleep]
+        unlisted = [each for each in engines if not each.models]
+        others = [each for each in engines if each.models and (each.checks_model_name or not other_model)]
+        return Candidates(unlisted, others) if unlisted else Candidates(others, [])
+
+    def has_served(self, model: str) -> bool:
+        """Return whether any engine currently lists ``model``, or has listed it as its base model in the past."""
+        return model in self._base_models or model in self.models
+
+    def _listing_with_adapter(self, model: str) -> Candidates:
+        """Return the engines that serve ``model`` and are not in sleep mode. ``model`` may also name a LoRA adapter in
+        SGLang's ``base:adapter`` form.
+        """
+        found = self._listing(model)
+        base, _, adapter = model.partition(":")
+        if any(found) or not adapter:
+            return found
+        preferred, spare = self._listing(adapter)
+        if base in self._base_models:
+            preferred, spare = ([each for each in some if base in each.models] for some in (preferred, spare))
+        return Candidates(preferred, spare)
+
+    def served_unlisted(self, model: str) -> None:
+        """Record that an engine served a model name that is missing from its ``/v1/models`` list. Later requests for
+        this name do not wait for the model lists to be refreshed.
+        """
+        if len(self._unlisted_served) >= NAMES_MAX:
+            self._unlisted_served.clear()
+        self._unlisted_served.add(model)
+
+    def _listing(self, model: str) -> Candidates:
+        """Return the engines whose model list contains ``model`` and that are not in sleep mode. The result is cached
+        for up to ``LISTING_CACHE_S`` seconds.
+        """
+        now = time.monotonic()
+        if now >= self._cached_at + LISTING_CACHE_S:
+            self._cached_at = now
+            self._cached.clear()
+        if model not in self._cached:
+            stale_at = now - max(STALE_S, 3 * self._scrape_interval_s)
+            found = Candidates([], [])
+            for each in self.all:
+                if not each.load.asleep and (not model or model in each.models):
+                    (found.preferred if each.seen_at > stale_at else found.spare).append(each)
+            if not found.preferred:
+                return found  # clients choose the names, so only those that are served take memory
+            self._cached[model] = found
+        return self._cached[model]
+
+    @property
+    def complete(self) -> bool:
+        """Whether the initial probe of every engine has finished or is overdue. If the router did not wait for this, it
+        would send all early requests to the first engine that answered.
+        """
+        if not self._complete:
+            now = time.monotonic()
+            self._complete = self._looked_up and all(each.asked or each.paused(now) for each in self.all)
+        return self._complete
+
+    @property
+    def reachable(self) -> bool:
+        """Whether at least one engine is reachable and not in sleep mode."""
+        return any(not each.down and not each.load.asleep for each in self.all)
+
+    @property
+    def starting(self) -> Endpoint | None:
+        """An engine that has not yet responded to any probe, or None if all have. The models of such an engine are
+        unknown, so it might serve any model.
+        """
+        return next((each for each in self.all if each.seen_at == -math.inf), None)
+
+    @property
+    def models(self) -> dict[str, ServedModel]:
+        """All models that the engines list, by name. If several engines list a model, the entry comes from the engine
+        with the largest context length.
+        """
+        engines = sorted(self.all, key=lambda each: each.context_tokens)
+        return {name: served for each in engines for name, served in each.models.items()}
+
+    @property
+    def faults(self) -> list[str]:
+        """One message for each engine that currently has a problem, plus one if the engines' DNS name cannot be
+        resolved.
+        """
+        faults = [f"engine {each.url} {each.fault}" for each in self.all if each.fault]
+        return [*faults, self._dns_fault] if self._dns_fault else faults
+
+    @property
+    def why_none(self) -> str:
+        """The error message for a request that no engine can take."""
+        return ": ".join(["no engine is available", *self.faults[:1]])
+
+    @property
+    def _scrape_interval_s(self) -> float:
+        """The interval between metrics scrapes of one engine, which grows with the size of the fleet."""
+        return max(SCRAPE_INTERVAL_S, len(self.all) / SCRAPES_PER_S)
+
+    def list_models(self) -> asyncio.Future[None]:
+        """Refresh every usable engine's model list, to discover LoRA adapters that were loaded or moved. Return a
+        future that completes with the refresh.
+
+        Concurrent callers share one refresh. Refreshes are at least one metrics scrape interval apart.
+        """
+        if "models" not in self._tasks or self._tasks["models"].done():
+            self._tasks["models"] = asyncio.create_task(self._list_models())
+        return asyncio.shield(self._tasks["models"])
+
+    async def _list_models(self) -> None:
+        await asyncio.sleep(max(0.0, self._listed_at + self._scrape_interval_s - time.monotonic()))
+        self._listed_at = time.monotonic()
+        await asyncio.gather(*map(self._try_listing, self.usable()))
+
+    async def list_with_key(self, authorization: str) -> None:
+        """Use a client's credentials to list the models of engines that need an API key. The key is not stored."""
+        due = time.monotonic() - MODELS_INTERVAL_S
+        engines = [each for each in self.usable() if each.needs_key and each.listed_at < due]
+        # A wrong key costs one request, not one for each engine.
+        if engines and await self._try_listing(engines.pop(random.randrange(len(engines))), authorization):
+            await asyncio.gather(*(self._try_listing(each, authorization) for each in engines))
+
+    async def _try_listing(self, endpoint: Endpoint, authorization: str = "") -> bool:
+        try:
+            await self._fetch_models(endpoint, RELIST_TIMEOUT_S, authorization)
+        except FAILURES:  # its own probe reports that
+            return False
+        self._cached.clear()
+        return True
+
+    async def _watch_dns(self, name: str, port: int) -> None:
+        """Periodically resolve a DNS name, and add or remove engines to match the resolved addresses. A failed lookup
+        leaves the engines unchanged.
+        """
+        found: dict[str, Endpoint] = {}
+        while True:
+            try:
+                entries = await asyncio.get_running_loop().getaddrinfo(name, port, type=socket.SOCK_STREAM)
+            except OSError as error:
+                if not self._dns_fault:
+                    self._dns_fault = f"cannot resolve {name} ({error.strerror})"
+                    log.warning("%s", self._dns_fault)
+            else:
+                self._dns_fault = ""
+                urls = {f"http://{format_address(Address(str(entry[4][0]), port))}" for entry in entries}
+                for url in found.keys() - urls:
+                    self._tasks.pop(url).cancel()
+                    self.all.remove(found.pop(url))
+                for url in urls - {each.url for each in self.all}:
+                    found[url] = Endpoint(url)
+                    self.all.append(found[url])
+                    self._tasks[url] = asyncio.create_task(self._watch(found[url]))
+                if len(urls) == 1 and not self._looked_up:
+                    log.warning("%s has one address; if it fronts several engines, make it a headless Service", name)
+            self._looked_up = True
+            await asyncio.sleep(DNS_INTERVAL_S)
+
+    async def _watch(self, endpoint: Endpoint) -> None:
+        listed_at = -math.inf
+        last_stats: NodeStats | None = None
+        fraction = random.random()  # jitter the first interval, so that engines found together are not scraped together
+        while True:
+            try:
+                fault = ""
+                # After a fault another engine may have the address. Without metrics, this is the health check.
+                if endpoint.fault or time.monotonic() - listed_at >= MODELS_INTERVAL_S:
+                    fault, listed_at = await self._probe_models(endpoint), time.monotonic()
+                fault = await self._probe_load(endpoint) or fault
+                endpoint.down = False
+            except FAILURES as error:
+                endpoint.failed(
+                    time.monotonic(), pause_s=max(PAUSE_S, 2 * self._scrape_interval_s)
+                )  # beyond the next try
+                endpoint.down = isinstance(error, NOT_CONNECTED) or not isinstance(error, TimeoutError)
+                endpoint.lacks_route_until.pop(IS_PAUSED, None)  # it may restart with other routes
+                fault = f"does not respond ({reason(error)})"
+            if fault != endpoint.fault:
+                log.log(logging.WARNING if fault else logging.INFO, "engine %s %s", endpoint.url, fault or "is healthy")
+            endpoint.fault, endpoint.asked, endpoint.probe_started_at = fault, True, math.inf
+            vitals = self._node_stats(endpoint.node) if endpoint.node else None
+            endpoint.draining = any(
+                each is not None and each.draining for each in map(self._node_stats, endpoint.nodes)
+            )
+            if vitals is not None and vitals is not last_stats:
+                endpoint.reads, last_stats = reads_of(vitals), vitals
+            await asyncio.sleep(fraction * self._scrape_interval_s)
+            fraction = 1.0
+
+    async def _probe_models(self, endpoint: Endpoint) -> str:
+        """Refresh an engine's model list. Return a description of the problem if the engine responded with a 4xx status
+        or an invalid list, and "" otherwise.
+
+        Raises:
+            aiohttp.ClientError, OSError, ValueError: the engine did not respond, or is not serving yet.
+        """
+        fault, endpoint.probe_started_at = "", time.monotonic()
+        try:
+            await self._fetch_models(endpoint, MODELS_TIMEOUT_S)
+        except FAILURES as error:
+            if not isinstance(error, msgspec.DecodeError) and not 400 <= status_of(error) < 500:
+                raise
+            fault = f"does not list its models ({reason(error)})"
+            if status_of(error) in (401, 403):
+                fault = NEEDS_KEY
+        endpoint.needs_key = fault == NEEDS_KEY
+        endpoint.seen_at, endpoint.probe_started_at, endpoint.down = time.monotonic(), math.inf, False
+        return fault
+
+    async def _probe_load(self, endpoint: Endpoint) -> str:
+        """Scrape an engine's metrics. Return a description of the engine's problem, or "" if the engine is healthy.
+
+        Raises:
+            aiohttp.ClientError, ConnectionRefusedError: no connection to the engine could be established.
+        """
+        if not endpoint.fault:  # otherwise its listing has just shown that it responds
+            endpoint.probe_started_at = time.monotonic()
+        path = "/prometheus/metrics" if endpoint.kind == "tensorrt_llm" else "/metrics"
+        try:
+            data = await self._client.get(endpoint.url + path, within_s=METRICS_TIMEOUT_S)
+        except NOT_CONNECTED:
+            raise
+        except FAILURES as error:
+            endpoint.failed_scrapes += 1
+            if endpoint.failed_scrapes > 1:  # its last report is too old
+                endpoint.load = EngineLoad(cache=endpoint.load.cache, tenant=endpoint.load.tenant)
+            endpoint.check_agents(self._is_alive, time.monotonic())
+            return f"has no {path} ({reason(error)}), so only this router's requests count as its load"
+        endpoint.failed_scrapes, endpoint.probe_started_at = 0, math.inf
+        load = read_load(data.decode("utf-8", "replace"))
+        endpoint.generation_paused = (
+            endpoint.kind in ("vllm", "") and not load.asleep and await self._probe_paused(endpoint)
+        )
+        endpoint.take(load._replace(asleep=load.asleep or endpoint.generation_paused), time.monotonic())
+        endpoint.check_agents(self._is_alive, time.monotonic())
+        if endpoint.load.asleep:
+            return "is paused" if endpoint.generation_paused else "is asleep"
+        if endpoint.stalled:
+            return "has requests but makes no progress, so it is the last choice"
+        if 0 in endpoint.shard_nodes:
+            return f"has no agent for shard {endpoint.shard_nodes.index(0)}, so it cannot load cached blocks"
+        return ""
+
+    async def _probe_paused(self, endpoint: Endpoint) -> bool:
+        """Return whether a vLLM engine is paused. Its metrics do not show this."""
+        if time.monotonic() < endpoint.lacks_route_until.get(IS_PAUSED, -math.inf):
+            return endpoint.generation_paused
+        try:
+            answer = await self._client.get(endpoint.url + IS_PAUSED, within_s=IS_PAUSED_TIMEOUT_S)
+            return msgspec.json.decode(answer, type=_PauseState).is_paused
+        except FAILURES as error:
+            no_route = isinstance(error, msgspec.DecodeError) or 400 <= status_of(error) < 500
+            retry_s = NO_ROUTE_RETRY_S if no_route else IS_PAUSED_RETRY_S
+            endpoint.lacks_route_until[IS_PAUSED] = time.monotonic() + retry_s
+            return endpoint.generation_paused and not no_route
+
+    async def _fetch_models(self, endpoint: Endpoint, timeout_s: float, authorization: str = "") -> None:
+        data = await self._client.get(f"{endpoint.url}/v1/models", authorization, within_s=timeout_s)
+        listed = msgspec.json.decode(data, type=_Models).data
+        endpoint.models = {
+            each.id: ServedModel(each.root or each.id, each.parent or "", each.max_model_len) for each in listed
+        }
+        if len(self._base_models) >= NAMES_MAX:
+            self._base_models.clear()
+        self._base_models.update([endpoint.base_model] if endpoint.base_model else ())
+        endpoint.listed_at = time.monotonic()
+        endpoint.kind = (listed[0].owned_by or "") if listed else ""
+        endpoint.context_tokens = max((each.max_model_len or 0 for each in listed), default=0) or math.inf

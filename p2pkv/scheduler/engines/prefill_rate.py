@@ -1,0 +1,145 @@
+"""Estimates an engine's prefill rate and queueing delay. This module performs no I/O.
+
+The estimated queue consists of the requests that this router has sent to the engine and that have not produced a first
+token yet. Requests from other clients appear only in the engine's own count of waiting requests.
+
+The router can observe the first token only in streamed responses. A non-streamed request is therefore assumed to finish
+its prefill at the predicted time.
+
+The prefill rate is learned from the engine's own prefill time metrics, and from streamed requests whose prefill did not
+overlap with another prefill.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Final, NamedTuple
+
+from p2pkv.scheduler.engines.load import Prefills
+
+START_S: Final = 1e-4
+"""Assumed prefill time per token until one has been measured (10,000 tokens per second)."""
+SAMPLE_WEIGHT: Final = 0.2
+"""Weight of the latest sample in the moving average of the prefill time."""
+EQUAL_WITHIN_FACTOR: Final = 2.0
+"""Tolerance factor for differences in prefill rate between engines. An engine whose measured rate is within this factor
+of the median of all engines is assumed to have the median rate. Differences in prompt length and batching alone can
+cause variation of this size.
+"""
+SAMPLES_MIN: Final = 10
+"""Minimum number of prefill measurements before the router uses an engine's own prefill rate instead of the median rate
+of all engines.
+"""
+SLOW_SAMPLE_TTL_S: Final = 60.0
+"""Number of seconds for which a slow prefill measurement of an engine stays in effect. The measurement is ignored
+afterwards, so that the engine receives traffic again.
+"""
+TOKENS_MIN: Final = 256
+"""Minimum number of prefilled tokens for a request to be used in estimating the prefill rate. Timings of shorter
+prefills are too noisy.
+"""
+STEP_S: Final = 0.05
+"""Assumed overhead in seconds that a request's TTFT includes besides prefill: tokenization and waiting for the current
+engine step.
+
+On a GPU, this overhead exceeds the prefill time of a few hundred tokens, and would make the engine look slow. The
+overhead is therefore subtracted from any measurement that is slower than the engine's current estimate.
+"""
+REST_TOKENS: Final = 16
+"""Number of tokens at the end of a prompt that are assumed to need prefill even after a full cache hit."""
+
+
+class _QueuedRequest(NamedTuple):
+    at: float
+    expected_s: float
+    expires_at: float  # when the request is assumed to have left the queue
+
+
+class PrefillEstimator:
+    """The estimated prefill rate and queue of one engine."""
+
+    def __init__(self) -> None:
+        self.token_s = 0.0
+        """The average prefill time per token, in seconds; 0 if it has not been measured."""
+        self.sent = 0
+        """The number of this router's requests at the engine that have no first token yet."""
+        self._queue: dict[int, _QueuedRequest] = {}
+        self._numbers = itertools.count()
+        self._ended_at = float("-inf")
+        self._sampled_at = float("-inf")
+        self._samples = 0
+        self._reported = Prefills()
+
+    def expected_s(self, usual_s: float, now: float) -> float:
+        """Return the engine's expected prefill time per token, in seconds.
+
+        The result is ``usual_s``, the median of all engines, unless enough measurements show that this engine is
+        significantly faster or slower.
+        """
+        faster = 0.0 < self.token_s * EQUAL_WITHIN_FACTOR < usual_s
+        slower = self.token_s > usual_s * EQUAL_WITHIN_FACTOR and now - self._sampled_at < SLOW_SAMPLE_TTL_S
+        return self.token_s if self._samples >= SAMPLES_MIN and (faster or slower) else usual_s
+
+    def on_metrics(self, sums: Prefills, now: float) -> None:
+        """Update the prefill rate from the cumulative prefill metrics that the engine reports."""
+        requests, seconds, tokens = (new - old for new, old in zip(sums, self._reported, strict=True))
+        self._reported = sums
+        if requests > 0 and seconds > 0 and tokens >= requests * TOKENS_MIN:
+            self._add_sample(seconds / requests, tokens / requests, now)
+
+    def queue_s(self, now: float) -> float:
+        """Return the expected number of seconds until the engine has prefilled all requests that this router has sent
+        to it.
+
+        The result is the remaining prefill time of the oldest request plus the full expected prefill time of each later
+        request. If the oldest request is overdue by t seconds, its remaining time is assumed to be t seconds. This
+        keeps a hung engine from appearing idle.
+        """
+        if self._queue:
+            for number in [number for number, each in self._queue.items() if each.expires_at <= now]:
+                self._dequeue(number, self._queue[number].expires_at)
+        if not self._queue:
+            return 0.0
+        oldest, *behind = self._queue.values()
+        begun = max(oldest.at, self._ended_at)  # prefills are assumed to run sequentially
+        return abs(oldest.expected_s - (now - begun)) + sum(each.expected_s for each in behind)
+
+    def begin(self, now: float, expected_s: float, *, streams: bool = True) -> int:
+        """Add a request to the engine's estimated prefill queue, and return an id to pass to :meth:`end`.
+
+        ``streams`` is True if the router will observe the request's first token.
+        """
+        number = next(self._numbers)
+        expires_at = float("inf") if streams else now + self.queue_s(now) + expected_s
+        self._queue[number] = _QueuedRequest(now, expected_s, expires_at)
+        self.sent = len(self._queue)
+        return number
+
+    def end(self, number: int, now: float, tokens: int) -> None:
+        """Remove a request from the engine's estimated prefill queue when its first token arrives.
+
+        ``tokens`` is the number of tokens prefilled, which is used to update the prefill rate. Pass 0 to skip the
+        update.
+        """
+        sent = self._queue.get(number)
+        if sent is None:
+            return
+        alone = len(self._queue) == 1 and sent.at >= self._ended_at  # overlapping prefills cannot be timed separately
+        self._dequeue(number, now)
+        if alone and tokens >= TOKENS_MIN and sent.expires_at == float("inf"):
+            self._add_sample(now - sent.at, tokens, now)
+
+    def _add_sample(self, seconds: float, tokens: float, now: float) -> None:
+        token_s = seconds / tokens
+        if token_s > self.token_s > 0.0:
+            token_s = max(self.token_s, (seconds - STEP_S) / tokens)
+        # Each prompt of a batch counts the whole batch's time, so slow samples are less reliable than fast ones.
+        known_s = self.token_s or token_s
+        self.token_s = known_s + SAMPLE_WEIGHT * (min(token_s, EQUAL_WITHIN_FACTOR * known_s) - known_s)
+        self._sampled_at = now
+        self._samples += 1
+
+    def _dequeue(self, number: int, now: float) -> None:
+        del self._queue[number]
+        self.sent = len(self._queue)
+        self._ended_at = max(self._ended_at, now)

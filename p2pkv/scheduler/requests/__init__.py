@@ -1,0 +1,1 @@
+"""Parses inference requests: their route, body and tokens."""

@@ -1,0 +1,1 @@
+"""Ranks the engines for a request by predicted TTFT."""

@@ -1,0 +1,141 @@
+"""Predicts a request's TTFT at each engine, as the sum of queueing delay, KV cache read time, and prefill time of the
+uncached tokens. This module performs no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from p2pkv.query.coverage import NOT_HELD, Held
+from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.prefill_rate import REST_TOKENS, START_S
+from p2pkv.scheduler.plugins import Candidate, Request
+from p2pkv.types import Tier
+
+
+class PrefixMatch(NamedTuple):
+    """The result of looking up a prompt in the cluster-wide prefix index."""
+
+    reach: int
+    """The length in blocks of the longest prefix that can be assembled from all nodes and shared storage. Any node
+    could fetch this prefix.
+    """
+    keys: Sequence[int]
+    """The index keys of all the prompt's blocks."""
+    block_tokens: int
+    token_bytes: float
+    """The bytes per token of the KV cache groups with full attention, in all shards."""
+    nodes: dict[int, Held]
+    """The prefix that each node holds, by node id. Nodes without a prefix are omitted.
+
+    In a cache with several shards, this is the prefix of shard 0, as far as the other shards exist anywhere.
+    """
+    holder: int = 0
+    """The id of the node that is predicted to supply the prompt's cached prefix if another node fetches that prefix."""
+    holder_sending_bytes: int = 0
+    """The number of bytes that the predicted source node is already sending to other nodes. These transfers delay a new
+    fetch from that node.
+    """
+    in_flight: tuple[Endpoint, int] | None = None
+    """An engine that is currently prefilling a longer prefix of the prompt than the index lists, and the length of that
+    prefix in blocks. None if there is no such engine.
+    """
+    history: Mapping[Endpoint, int] = MappingProxyType({})
+    """The estimated number of the prompt's KV blocks that each engine has cached, based on the prompts that this router
+    previously sent to the engine. Only requests that could not be looked up in the prefix index contribute to the
+    estimate.
+    """
+    unknown: str = ""
+    """Why the prompt's block hashes could not be computed."""
+    windows: Sequence[tuple[int, float]] = ()
+    """The KV cache groups with a sliding window or recurrent state, as (most tokens to load, bytes per token)."""
+    shards: int = 0
+    """The number of shards that the engines of this cache report, or 0 if they report none."""
+    on_nodes: Callable[[tuple[int, ...]], Held] | None = None
+    """Returns the prefix of which every shard is local, given the node id of each shard."""
+    checkpoint: int | None = None
+    """The number of blocks after which the prompt leaves a state checkpoint: the last block boundary before its last
+    token. None if the model has no recurrent state.
+    """
+
+    def loadable_by(self, endpoint: Endpoint) -> bool:
+        """Return whether an engine has all its agents, and is not known to be sharded differently from this cache."""
+        reports = endpoint.load.node or endpoint.shard_nodes
+        return endpoint.has_agents and (not reports or len(endpoint.shard_nodes) == self.shards)
+
+    def local_to(self, endpoint: Endpoint) -> Held:
+        """Return the prefix that an engine can load without the network."""
+        if (self.shards or endpoint.shard_nodes) and not self.loadable_by(endpoint):
+            return NOT_HELD
+        if endpoint.shard_nodes and self.on_nodes is not None:
+            return self.on_nodes(endpoint.shard_nodes)
+        return self.nodes.get(endpoint.node, NOT_HELD)
+
+    def read_bytes(self, endpoint: Endpoint, blocks: int) -> float:
+        """Return the bytes that each node of an engine reads, in parallel, to extend a prefix by ``blocks`` blocks."""
+        tokens = blocks * self.block_tokens
+        size = tokens * self.token_bytes
+        for most_tokens, token_bytes in self.windows:
+            size += min(tokens, most_tokens) * token_bytes
+        return size / len(set(endpoint.shard_nodes)) if endpoint.shard_nodes else size
+
+
+NO_MATCH: Final = PrefixMatch(0, (), 1, 0.0, {})
+
+
+def predict(endpoints: Sequence[Endpoint], request: Request, match: PrefixMatch) -> list[Candidate]:
+    """Predict a request's TTFT at each engine, and return one :class:`Candidate` per engine."""
+    known = sorted(each.pace.token_s for each in endpoints if each.pace.token_s)
+    usual_s = known[(len(known) - 1) // 2] if known else START_S
+    return [_candidate(each, request, match, each.pace.expected_s(usual_s, request.now)) for each in endpoints]
+
+
+def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s: float) -> Candidate:
+    blocks, by_tier = match.local_to(endpoint)
+    if match.in_flight is not None and match.in_flight[0] is endpoint and match.in_flight[1] > blocks:
+        blocks, by_tier = match.in_flight[1], (match.in_flight[1], 0, 0, 0)
+    if (recent := match.history.get(endpoint, 0)) > blocks:
+        blocks, by_tier = recent, (recent, 0, 0, 0)
+    block_s = match.block_tokens * token_s
+    local, pulled, read_s = blocks, 0, 0.0
+    # Agents read blocks only if that is faster than recomputing them.
+    if on_disk := by_tier[2]:
+        read_s = endpoint.reads.disk.seconds(match.read_bytes(endpoint, on_disk))
+        if read_s >= on_disk * block_s:
+            # A shorter prefix would need another window or state checkpoint, which may not exist.
+            local, read_s = 0 if match.windows else blocks - on_disk, 0.0
+    if match.reach > local and match.loadable_by(endpoint):
+        pull_s = _pull_s(endpoint, match, local)
+        if pull_s < (match.reach - local) * block_s:
+            pulled, read_s = match.reach - local, read_s + pull_s
+    local, pulled = local * match.block_tokens, pulled * match.block_tokens
+    queue_s = endpoint.pace.queue_s(request.now)
+    if (
+        foreign_requests := endpoint.load.waiting - endpoint.pace.sent
+    ) > 0:  # assume that they are as long as this request
+        queue_s += foreign_requests * max(request.tokens, REST_TOKENS) * token_s
+    prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
+    return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s)
+
+
+def _pull_s(endpoint: Endpoint, match: PrefixMatch, first: int) -> float:
+    """Estimate the time to fetch a prompt's cached prefix, starting at block ``first``.
+
+    The estimate adds up reads from the source node's memory, reads from its disk, and reads of any remaining blocks
+    from shared storage or other peers.
+    """
+    held, by_tier = match.nodes.get(match.holder, NOT_HELD)
+    reads, size = endpoint.reads, match.read_bytes(endpoint, match.reach - first) / (match.reach - first)
+    at_holder = max(0, min(held, match.reach) - first)
+    on_disk = min(at_holder, by_tier[2])
+    seconds = 0.0
+    if at_holder > on_disk:
+        tier = Tier.HBM if by_tier[0] > by_tier[1] else Tier.DRAM
+        seconds = reads.of(match.holder, tier).seconds((at_holder - on_disk) * size + match.holder_sending_bytes)
+    if on_disk:
+        seconds += reads.of(match.holder, Tier.SSD).seconds(on_disk * size)
+    if rest := match.reach - first - at_holder:
+        seconds += (reads.shared or reads.peers).seconds(rest * size)
+    return seconds

@@ -1,0 +1,1 @@
+"""The router's servers: the HTTP proxy and the Envoy endpoint picker."""

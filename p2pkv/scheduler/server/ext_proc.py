@@ -1,0 +1,239 @@
+"""The endpoint picker: an Envoy external processor that implements the Gateway API Inference Extension protocol.
+
+Envoy sends a request's headers and body, and receives the chosen engine's address in the header
+``x-gateway-destination-endpoint`` and in the dynamic metadata ``envoy.lb``.
+
+Cache-aware routing requires the request body mode ``FULL_DUPLEX_STREAMED`` or ``BUFFERED``. In any other mode, Envoy
+forwards the request before the router has seen the body, so the request is routed by engine load only.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from typing import Final
+from urllib.parse import unquote
+
+import grpc
+from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
+from envoy.extensions.filters.http.ext_proc.v3.processing_mode_pb2 import ProcessingMode
+from envoy.service.ext_proc.v3 import external_processor_pb2 as ext
+from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
+    ExternalProcessorServicer,
+    add_ExternalProcessorServicer_to_server,
+)
+
+from p2pkv.errors import ConfigError
+from p2pkv.scheduler.server.certificate import self_signed
+from p2pkv.scheduler.server.grpc_health import add_health
+from p2pkv.scheduler.server.request import RoutedRequest
+from p2pkv.scheduler.server.traffic import Refused, Traffic
+
+DESTINATION: Final = "x-gateway-destination-endpoint"
+LB: Final = "envoy.lb"
+SUBSET: Final = "envoy.lb.subset_hint"
+DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
+CHUNK_BYTES: Final = 60_000
+"""Maximum number of body bytes per response to Envoy, whose messages are limited to 64 KiB."""
+HEADERS_MAX: Final = 2_000
+"""Maximum number of headers in a request from Envoy. Envoy's own default limit is 100."""
+
+
+class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
+    """The gRPC service that Envoy calls, with one stream per HTTP request. Must be used from the event loop thread.
+
+    Args:
+        ready: a callback that returns True if the router is ready. The gRPC health service reports the result.
+    """
+
+    def __init__(self, traffic: Traffic, *, ready: Callable[[], bool]) -> None:
+        self._traffic = traffic
+        self._ready = ready
+        self._server: grpc.aio.Server | None = None
+        self.port = 0
+
+    async def start(self, address: str, *, tls: bool = False) -> None:
+        """Start the gRPC server on ``host:port``. If ``tls`` is True, serve TLS with a newly generated self-signed
+        certificate.
+
+        Raises:
+            ConfigError: the address cannot be bound.
+        """
+        # A buffered body is one message. With SO_REUSEPORT, a second router would silently share the port.
+        longest = min(2 * self._traffic.body_max + (1 << 20), (1 << 31) - 1)
+        server = grpc.aio.server(options=[("grpc.max_receive_message_length", longest), ("grpc.so_reuseport", 0)])
+        add_ExternalProcessorServicer_to_server(self, server)
+        add_health(server, self._ready)
+        try:
+            if tls:
+                self.port = server.add_secure_port(address, grpc.ssl_server_credentials([self_signed()]))
+            else:
+                self.port = server.add_insecure_port(address)
+        except RuntimeError as error:
+            hint = "Set router.ext_proc to a free port of this host."
+            raise ConfigError("cannot listen for Envoy", address=address, hint=hint) from error
+        await server.start()
+        self._server = server
+
+    async def stop(self, finish_s: float = 0.0) -> None:
+        """Stop accepting requests, and wait up to ``finish_s`` seconds for in-flight requests to finish."""
+        if self._server is not None:
+            await self._server.stop(finish_s)
+
+    async def Process(
+        self, request_iterator: AsyncIterator[ext.ProcessingRequest], context: object
+    ) -> AsyncIterator[ext.ProcessingResponse]:
+        """Handle Envoy's message stream for one HTTP request."""
+        with RoutedRequest(self._traffic) as routed:
+            stream = _Stream(self._traffic, routed)
+            try:
+                async for message in request_iterator:
+                    for response in await stream.handle(message):
+                        yield response
+            except Refused as refused:
+                immediate = ext.ImmediateResponse(body=refused.body, headers=_set(refused.headers.items()))
+                immediate.status.code = refused.status
+                yield ext.ProcessingResponse(immediate_response=immediate)
+
+
+class _Stream:
+    """The state of Envoy's message stream for one HTTP request."""
+
+    def __init__(self, traffic: Traffic, routed: RoutedRequest) -> None:
+        self._traffic = traffic
+        self._routed = routed
+        self._headers: dict[str, str] = {}
+        self._subset: frozenset[str] | None = None
+        self._tunnel = False
+        # The protocol's default, for gateways that do not send their body modes.
+        self._request_mode = self._response_mode = DUPLEX
+
+    async def handle(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
+        """Return the responses to one message from Envoy.
+
+        Raises:
+            Refused: the router rejects the request instead of routing it.
+        """
+        match message.WhichOneof("request"):
+            case "request_headers":
+                return await self._request_headers(message)
+            case "request_body":
+                return await self._request_body(message.request_body)
+            case "request_trailers":
+                body = (
+                    await self._pass_body(ends=False) if self._request_mode == DUPLEX and not self._routed.order else []
+                )
+                return itertools.chain(body, [ext.ProcessingResponse(request_trailers=ext.TrailersResponse())])
+            case "response_headers":
+                return [ext.ProcessingResponse(response_headers=self._response_headers(message))]
+            case "response_body":
+                part = message.response_body
+                self._routed.on_chunk(part.body)
+                echo = _chunk(part.body, part.end_of_stream) if self._response_mode == DUPLEX else ext.BodyResponse()
+                return [ext.ProcessingResponse(response_body=echo)]
+            case "response_trailers":
+                return [ext.ProcessingResponse(response_trailers=ext.TrailersResponse())]
+        return []
+
+    async def _request_headers(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
+        if message.HasField("protocol_config"):
+            modes = message.protocol_config
+            self._request_mode, self._response_mode = modes.request_body_mode, modes.response_body_mode
+        if len(message.request_headers.headers.headers) > HEADERS_MAX:
+            raise self._traffic.refuse(431, f"the request has more than {HEADERS_MAX} headers")
+        self._headers = _headers(message.request_headers)
+        self._subset = _subset(message)
+        self._routed.add(b"")  # rejects the request now if the router is at capacity
+        self._tunnel = (
+            self._headers.get("upgrade", "").lower() == "websocket" or self._headers.get(":method") == "CONNECT"
+        )
+        if self._tunnel:  # its body has no end
+            return [await self._decide("request_headers")]
+        if message.request_headers.end_of_stream or self._request_mode not in (DUPLEX, ProcessingMode.BUFFERED):
+            decided = await self._decide("request_headers")
+            if not message.request_headers.end_of_stream:
+                self._routed.body_withheld(ProcessingMode.BodySendMode.Name(self._request_mode))
+            return [decided]
+        return [] if self._request_mode == DUPLEX else [ext.ProcessingResponse(request_headers=ext.HeadersResponse())]
+
+    async def _request_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
+        if self._tunnel and self._request_mode == DUPLEX:
+            return [ext.ProcessingResponse(request_body=_chunk(part.body, part.end_of_stream))]
+        if self._routed.order:  # already routed
+            # Some Envoys send the last part of a duplex body twice, and fail the request if that is answered.
+            return [] if self._request_mode == DUPLEX else [ext.ProcessingResponse(request_body=ext.BodyResponse())]
+        self._routed.add(part.body)
+        if self._request_mode == DUPLEX:
+            return await self._pass_body(ends=True) if part.end_of_stream else []
+        decided = await self._decide("request_body")
+        self._routed.drop_body()
+        return [decided]
+
+    async def _pass_body(self, *, ends: bool) -> Iterable[ext.ProcessingResponse]:
+        """Return the ext_proc responses that carry the routing decision and then the request body. The body must be
+        sent back because Envoy does not keep a copy in ``FULL_DUPLEX_STREAMED`` mode.
+        """
+        decided = await self._decide("request_headers")
+
+        def responses() -> Iterator[ext.ProcessingResponse]:
+            yield decided
+            body = self._routed.body
+            for at in range(0, max(1, len(body)), CHUNK_BYTES):
+                last = ends and at + CHUNK_BYTES >= len(body)
+                yield ext.ProcessingResponse(request_body=_chunk(body[at : at + CHUNK_BYTES], last))
+            self._routed.drop_body()
+
+        return responses()
+
+    async def _decide(self, field: str) -> ext.ProcessingResponse:
+        """Choose the engines for a request, and return an ext_proc response that gives their addresses to Envoy.
+        ``field`` selects whether the response answers Envoy's headers message or its body message.
+        """
+        routed, path = self._routed, unquote(self._headers.get(":path", "").partition("?")[0])
+        sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
+        await routed.choose(path, self._headers, only=self._subset, sees_response=sees_response)
+        routed.go_to(routed.order[0])
+        names = ",".join(
+            each.endpoint.address for each in routed.order[: 1 + self._traffic.settings.ext_proc_fallbacks]
+        )
+        common = ext.CommonResponse(header_mutation=_set([(DESTINATION, names)]), clear_route_cache=True)
+        response = ext.ProcessingResponse(**{field: {"response": common}})
+        response.dynamic_metadata.update({LB: {DESTINATION: names}})
+        return response
+
+    def _response_headers(self, message: ext.ProcessingRequest) -> ext.HeadersResponse:
+        routed = self._routed
+        served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
+        for fallback in routed.order[1:]:
+            if fallback.endpoint.address == served:
+                routed.abandon(failed=True)
+                routed.go_to(fallback)
+        status = _headers(message.response_headers).get(":status", "")
+        added = routed.on_response(int(status) if status.isdecimal() else 0)
+        return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=_set(added)))
+
+
+def _headers(of: ext.HttpHeaders) -> dict[str, str]:
+    return {each.key.lower(): each.raw_value.decode("latin-1") or each.value for each in of.headers.headers}
+
+
+def _subset(message: ext.ProcessingRequest) -> frozenset[str] | None:
+    """Return the engine addresses that the gateway allows for a request, or None if it allows all."""
+    hint = message.metadata_context.filter_metadata.get(SUBSET)
+    if hint is None or f"{DESTINATION}-subset" not in hint.fields:
+        return None
+    value = hint.fields[f"{DESTINATION}-subset"]
+    listed = [each.string_value for each in value.list_value.values] or value.string_value.split(",")
+    return frozenset(each.strip() for each in listed if each.strip())
+
+
+def _set(headers: Iterable[tuple[str, str]]) -> ext.HeaderMutation:
+    """Return a header mutation that sets these headers, overwriting any values that the client sent."""
+    action = HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD
+    values = [HeaderValue(key=name, raw_value=value.encode()) for name, value in headers]
+    return ext.HeaderMutation(set_headers=[HeaderValueOption(header=each, append_action=action) for each in values])
+
+
+def _chunk(body: bytes, last: bool) -> ext.BodyResponse:
+    chunk = ext.StreamedBodyResponse(body=body, end_of_stream=last)
+    return ext.BodyResponse(response=ext.CommonResponse(body_mutation=ext.BodyMutation(streamed_response=chunk)))

@@ -1,0 +1,69 @@
+"""The router's own metrics, which docs/metrics.md lists."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+from p2pkv.scheduler.server.traffic import Traffic
+from p2pkv.web.prometheus import counter, gauge
+
+
+class _RouterCollector(Collector):
+    def __init__(self, traffic: Traffic) -> None:
+        self._traffic = traffic
+
+    def collect(self) -> Iterator[Metric]:
+        yield from self._engines()
+        yield from self._requests()
+
+    def _engines(self) -> Iterator[Metric]:
+        fleet = self._traffic.chooser.fleet
+        engines, usable, by = fleet.all, set(fleet.usable()), "endpoint"
+        text = "Requests answered by each engine."
+        yield counter("p2pkv_router_requests", text, {each.url: each.answered for each in engines}, by=by)
+        text = "1 if the engine is responsive, awake and not stalled."
+        up = {each.url: each in usable and not each.stalled for each in engines}
+        yield gauge("p2pkv_router_engine_up", text, up, by=by)
+        text = "1 if the engine's agent is draining."
+        yield gauge("p2pkv_router_engine_draining", text, {each.url: each.draining for each in engines}, by=by)
+        text = "Requests from this router that are waiting for their first token."
+        yield gauge("p2pkv_router_waiting", text, {each.url: each.pace.sent for each in engines}, by=by)
+        text = "Requests waiting at the engine, according to its own metrics."
+        yield gauge("p2pkv_router_engine_waiting", text, {each.url: each.load.waiting for each in engines}, by=by)
+        text = "Measured prefill throughput of the engine; 0 until it has been measured."
+        rates = {each.url: each.pace.token_s and 1 / each.pace.token_s for each in engines}
+        yield gauge("p2pkv_router_prefill_tokens_per_second", text, rates, by=by)
+        text = "Expected throughput of the engine's agent when pulling from a peer."
+        rates = {each.url: each.reads.peers.bytes_per_s for each in engines}
+        yield gauge("p2pkv_router_pull_bytes_per_second", text, rates, by=by)
+
+    def _requests(self) -> Iterator[Metric]:
+        traffic = self._traffic
+        text = "Successful requests, by expected cache use: local hit (local), remote hit (pull) or no hit (load)."
+        yield counter("p2pkv_router_picks", text, traffic.picks, by="reason")
+        text = "Prompt tokens of successful requests, by expected source: local, pulled or computed."
+        yield counter("p2pkv_router_prompt_tokens", text, traffic.tokens, by="source")
+        text = "Cached tokens that the index predicted (promised), and how many of them the engine confirmed (came)."
+        yield counter("p2pkv_router_cached_tokens", text, traffic.cached, by="result")
+        text = "Total TTFT of streamed responses, as predicted (predicted) and as measured (seen)."
+        yield counter("p2pkv_router_first_token_seconds", text, traffic.first_token_s, by="result")
+        text = "Requests whose prompt could not be tokenized."
+        yield counter("p2pkv_router_tokenize_failures", text, traffic.chooser.tokenizing.failures)
+        text = "Successful requests that could not be routed by the index, by cause."
+        fallbacks = {cause.value: count for cause, count in traffic.fallbacks.counts.items()}
+        yield counter("p2pkv_router_fallbacks", text, fallbacks, by="cause")
+        yield counter("p2pkv_router_retries", "Attempts in which an engine did not serve a request.", traffic.retries)
+        refused = {str(status): traffic.refused[status] for status in (400, 404, 408, 413, 429, 431, 502, 503, 504)}
+        yield counter("p2pkv_router_refused", "Requests rejected by the router, by HTTP status.", refused, by="status")
+        yield gauge("p2pkv_router_open_requests", "Requests in flight.", traffic.open)
+
+
+def render(traffic: Traffic) -> str:
+    """Return the router's metrics in the Prometheus text format."""
+    registry = CollectorRegistry()
+    registry.register(_RouterCollector(traffic))
+    return generate_latest(registry).decode()

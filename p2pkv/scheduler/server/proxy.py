@@ -1,0 +1,152 @@
+"""The router's HTTP application. It serves the router's own routes, and transparently proxies all other requests to the
+engines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from typing import Final
+
+from starlette.applications import Starlette
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
+
+from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.scheduler.engines.client import FAILURES, EngineClient
+from p2pkv.scheduler.requests.routes import is_admin
+from p2pkv.scheduler.server.forward import Exchange
+from p2pkv.scheduler.server.metrics import render
+from p2pkv.scheduler.server.request import RoutedRequest
+from p2pkv.scheduler.server.retry import ATTEMPTS_MAX
+from p2pkv.scheduler.server.traffic import Refused, Traffic
+
+READY: Final = "ready"
+BODY_S: Final = 120.0
+DISCARD_S: Final = 5.0
+"""Maximum number of seconds spent reading and discarding the body of a rejected request. The body is drained because a
+client does not read the error response until it has finished sending.
+"""
+CORS_HEADERS: Final = ("access-control-allow-origin", "access-control-allow-credentials", "vary")
+
+
+def application(traffic: Traffic, client: EngineClient, state: Callable[[], str]) -> Starlette:
+    """Build the router's Starlette application. ``state`` is a callback that returns :data:`READY`, or the reason that
+    the router is not ready.
+    """
+    forward = _Forward(traffic, client)
+
+    async def alive(request: Request) -> Response:
+        return PlainTextResponse("ok")
+
+    async def ready(request: Request) -> Response:
+        current = state()
+        return PlainTextResponse(current, 200 if current == READY else 503)
+
+    async def metrics(request: Request) -> Response:
+        return PlainTextResponse(render(traffic))
+
+    own = {"/healthz": alive, "/readyz": ready, "/health": ready, "/metrics": metrics}
+    routes = [*(Route(*each) for each in own.items()), Route("/v1/models", _Models(traffic, client, forward))]
+    app = Starlette(routes=routes)
+    app.router.default, app.router.redirect_slashes = forward, False
+    return app
+
+
+class _Models:
+    """An ASGI application that serves ``/v1/models`` by merging the model lists of all engines."""
+
+    def __init__(self, traffic: Traffic, client: EngineClient, forward: _Forward) -> None:
+        self._fleet = traffic.chooser.fleet
+        self._client = client
+        self._forward = forward
+        self._started = int(time.time())
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        models = self._fleet.models
+        engines = self._fleet.usable()
+        # Without router.api_key_file, the listings came from clients' keys: an engine must check this client's.
+        guarded = engines and (not models or any(each.needs_key for each in engines))
+        if guarded or scope["method"] not in ("GET", "HEAD"):
+            await self._forward(scope, receive, send)
+            return
+        common = {"object": "model", "owned_by": "p2pkv", "created": self._started}
+        listed = [
+            {"id": name, **common, "parent": served.parent or None, "max_model_len": served.max_model_len}
+            for name, served in sorted(models.items())
+        ]
+        origin = Request(scope).headers.get("origin")
+        headers = await self._cors_headers(origin) if origin else {}
+        await JSONResponse({"object": "list", "data": listed}, headers=headers)(scope, receive, send)
+
+    async def _cors_headers(self, origin: str) -> dict[str, str]:
+        """Return the CORS headers for a ``/v1/models`` response to ``origin``. They are obtained by sending a preflight
+        request to an engine.
+        """
+        preflight, now = {"origin": origin, "access-control-request-method": "GET"}, time.monotonic()
+        for engine in sorted(self._fleet.usable(), key=lambda each: each.paused(now))[:ATTEMPTS_MAX]:
+            with contextlib.suppress(*FAILURES):
+                headers = await self._client.preflight(f"{engine.url}/v1/models", preflight.items())
+                return {name: headers[name] for name in CORS_HEADERS if name in headers}
+        return {}
+
+
+class _Forward:
+    """An ASGI application that reads a client's request and proxies it to an engine through an :class:`Exchange`."""
+
+    def __init__(self, traffic: Traffic, client: EngineClient) -> None:
+        self._traffic = traffic
+        self._client = client
+        self._allowed = {"/" + path.strip("/") for path in traffic.settings.allow_paths}
+        self._log = LimitedLog(logging.getLogger(__name__))
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request, path = Request(scope, receive), scope["path"]
+        try:
+            if not scope["raw_path"].startswith(b"/"):  # appended to an engine's URL, it would change the host
+                raise self._traffic.refuse(400, "the request's target is not a path")
+            if is_admin(path) and path not in self._allowed:
+                message = "the router does not forward routes that change or expose an engine (router.allow_paths)"
+                raise self._traffic.refuse(404, message)
+            with RoutedRequest(self._traffic) as routed:
+                await self._read(request, routed)
+                # The client's only remaining message is its disconnect, which must also stop the engine.
+                disconnect = asyncio.ensure_future(receive())
+                responding = asyncio.create_task(self._respond(request, routed, send))
+                try:
+                    await asyncio.wait((responding, disconnect), return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    disconnect.cancel()
+                    if responding.cancel():
+                        await asyncio.wait([responding])  # it must not use the request after the request's exit
+                if not responding.cancelled():
+                    responding.result()
+        except Refused as refused:
+            await Response(refused.body, refused.status, refused.headers)(scope, receive, send)
+        except ClientDisconnect:
+            pass
+
+    async def _read(self, request: Request, routed: RoutedRequest) -> None:
+        parts = request.stream()
+        try:
+            async with asyncio.timeout(BODY_S):
+                async for part in parts:
+                    routed.add(part)
+        except TimeoutError:
+            raise self._traffic.refuse(408, f"the body did not arrive within {BODY_S:g} s") from None
+        except Refused:
+            routed.drop_body()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(DISCARD_S):
+                    async for _ in parts:
+                        pass
+            raise
+
+    async def _respond(self, request: Request, routed: RoutedRequest, send: Send) -> None:
+        await routed.choose(request.scope["path"], request.headers)
+        await Exchange(self._traffic, self._client, self._log, request, routed, send).run()

@@ -1,0 +1,70 @@
+"""Decides which engine to retry a request on after an attempt has failed. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.scheduler.plugins import Candidate
+
+ATTEMPTS_MAX: Final = 3
+"""Maximum number of engines on which a request may fail before retries stop. This prevents a request that crashes
+engines from reaching all of them.
+"""
+NOT_SENT: Final = -1
+BROKEN: Final = 0
+"""Pseudo status codes for attempts that got no usable HTTP response. ``NOT_SENT`` means that no connection was
+established. ``BROKEN`` means that the connection ended before any of the response body arrived.
+"""
+OVERLOADED: Final = frozenset({429, 502, 503, 504})
+
+
+def is_failure(outcome: int) -> bool:
+    """Return whether the outcome of an attempt, an HTTP status or a connection failure, shows that the engine is
+    unhealthy or overloaded.
+    """
+    return outcome in (NOT_SENT, BROKEN, 500, *OVERLOADED)
+
+
+class Retries:
+    """The retry state of one request.
+
+    Args:
+        order: the candidate engines, best first. The first engine is the one used for the initial attempt.
+        stateful: True if the request refers to a stored Responses API response, which exists on only one engine.
+    """
+
+    def __init__(self, order: Sequence[Candidate], *, stateful: bool) -> None:
+        self._current, *self._untried = order
+        self._stateful = stateful
+        self._alone = len(order) == 1
+        self._failures = 0
+        self._outcomes: list[int] = []
+        self._base_models: set[str] = set()
+
+    def after(self, outcome: int) -> Candidate | None:
+        """Record the outcome of the latest attempt, and return the engine to retry on, or None if the request should
+        not be retried.
+        """
+        engine, untried = self._current.endpoint, self._untried
+        self._outcomes.append(outcome)
+        self._base_models.add(engine.base_model)
+        if self._alone:  # it may have closed an idle connection just as the request was sent
+            return self._current if self._outcomes == [BROKEN] else None
+        if outcome == 404 and not self._stateful:
+            # An engine of another or an unknown model may have the route or the adapter. Or a listing is outdated.
+            others = [each for each in untried if each.endpoint.base_model not in self._base_models - {""}]
+            untried = others or (untried if self._outcomes.count(404) < ATTEMPTS_MAX else [])
+        elif outcome in (400, 413):  # the prompt may be too long for this engine only
+            untried = [each for each in untried if each.endpoint.context_tokens > engine.context_tokens]
+        elif is_failure(outcome):
+            self._failures += outcome != NOT_SENT
+            if self._failures >= ATTEMPTS_MAX or self._outcomes.count(500) > 1:
+                return None
+        elif outcome != 404:
+            return None
+        if not untried:
+            return None
+        self._current = untried[0]
+        self._untried.remove(self._current)
+        return self._current

@@ -1,0 +1,97 @@
+// Eviction: selects the blocks to remove so that a new one fits. All functions run under the store's mutex.
+#include <algorithm>
+#include <unordered_set>
+
+#include "store.hpp"
+
+namespace p2pkv::store {
+
+namespace {
+
+// A slot size loses an extent only if its coldest block has been idle this many times as long as the requester's. With 1,
+// two equally busy sizes would trade extents forever, each time evicting the hot blocks next to the cold one.
+constexpr double kReclaimAgeRatio = 2.0;
+
+// How many of a slot size's coldest blocks are tried in the search for an extent without leases. Bounds reserve latency.
+constexpr size_t kReclaimVictimsTried = 32;
+
+// How many directly read blocks one eviction may move to the hot end instead of evicting them. The limit applies once to
+// the requester's slot size and once to all others.
+constexpr size_t kSecondChances = 64;
+
+double used_at(const Block& block) { return block.used_at.load(std::memory_order_relaxed); }
+
+}  // namespace
+
+// Try to free a slot of this size by expiring leases or evicting. Returns false if nothing can be evicted.
+bool Store::make_room(SizeClass& size, double now) {
+    if (expire_locked(now) != 0) return true;  // this may have freed a deleted block's slot; if not, the caller retries
+    // The limit keeps an engine that constantly marks every block from making this scan unbounded.
+    size_t chances = kSecondChances;
+    Block* own = size.lru.victim(
+        [&](Block& block) { return held(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
+    if (own == nullptr && chances != kSecondChances) own = size.lru.victim([this](Block& block) { return held(block); });
+    if (sizes_.size() > 1 && reclaim_extent(size, own, now)) return true;
+    if (own == nullptr) return false;
+    evict(*own);
+    return true;
+}
+
+void Store::evict(Block& block) {
+    ++counters_.evictions;
+    unlist(block);
+}
+
+// Evict a whole extent from the other slot size with the coldest block, if that block is cold enough.
+bool Store::reclaim_extent(SizeClass& size, const Block* own, double now) {
+    SizeClass* donor = nullptr;
+    double coldest = 0;
+    size_t chances = kSecondChances;
+    const auto marked = [&](Block& block) { return chances != 0 && take_direct_read(block, now) && chances-- != 0; };
+    for (const auto& other : sizes_) {
+        if (other.get() == &size) continue;
+        const size_t before = chances;
+        Block* victim = other->lru.victim([&](Block& block) { return held(block) || marked(block); });
+        if (victim == nullptr && chances != before)
+            victim = other->lru.victim([this](const Block& block) { return held(block); });
+        // The second chances are used up, but a victim that is still marked must count as just used.
+        if (victim != nullptr && chances == 0 && take_direct_read(*victim, now)) other->lru.access(*victim);
+        if (victim == nullptr || (donor != nullptr && used_at(*victim) >= coldest)) continue;
+        coldest = used_at(*victim);
+        donor = other.get();
+    }
+    if (donor == nullptr) return false;
+    if (own != nullptr && now - coldest <= kReclaimAgeRatio * (now - used_at(*own))) return false;
+    donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
+    const auto window = empty_window(*donor, size);
+    for (Block* block : window) evict(*block);
+    counters_.extents_reclaimed += !window.empty();
+    return !window.empty();
+}
+
+// Return the blocks to evict to free enough adjacent units around one of the donor's coldest blocks; empty if impossible.
+std::vector<Block*> Store::empty_window(SizeClass& donor, const SizeClass& size) {
+    std::vector<Block*> window;
+    std::unordered_set<uint64_t> tried;
+    const uint64_t units = size.slots.units_min;
+    const auto collect_if_evictable = [&](Block& block) {
+        if (block.state.load(std::memory_order_relaxed) != State::live || held(block)) return false;
+        window.push_back(&block);
+        return true;
+    };
+    const auto try_window_at = [&](const Block& victim) {
+        const uint64_t at = victim.offset / slots_.extent_bytes();
+        if (!tried.insert(at).second) return false;
+        const uint64_t first = at + 1 > units ? at + 1 - units : 0;
+        for (uint64_t unit = first; unit <= std::min(at, slots_.units() - units); ++unit) {
+            window.clear();
+            if (slots_.each(static_cast<uint32_t>(unit), static_cast<uint32_t>(unit + units), collect_if_evictable)) return true;
+        }
+        window.clear();
+        return false;
+    };
+    donor.lru.search(kReclaimVictimsTried, [this](const Block& block) { return held(block); }, try_window_at);
+    return window;
+}
+
+}  // namespace p2pkv::store

@@ -1,0 +1,41 @@
+"""Read the ``layout.json`` objects in shared storage, each of which describes the KV cache layout of one namespace."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+import msgspec
+
+from p2pkv.store.shared.blocks import LAYOUTS_MAX
+from p2pkv.store.shared.objects import StorageBackend, WrongLength
+from p2pkv.types import Layout
+
+BYTES_MAX: Final = 64 << 10
+
+
+def stored_layouts(objects: StorageBackend) -> list[Layout]:
+    """Return the KV cache layouts recorded in shared storage, skipping malformed ``layout.json`` objects. Performs
+    blocking I/O.
+
+    Raises:
+        OSError: the storage is unreachable.
+    """
+    layouts: list[Layout] = []
+    for name in objects.find("layout.json"):
+        with contextlib.suppress(WrongLength, msgspec.DecodeError, UnicodeDecodeError):
+            layouts.append(msgspec.json.decode(_read(objects, name), type=Layout))
+        if len(layouts) == LAYOUTS_MAX:
+            break
+    return layouts
+
+
+def _read(objects: StorageBackend, name: str, length: int = 0) -> bytes:
+    """Read an object of unknown length. The first attempt discovers the length, and the second reads the object."""
+    text = bytearray(length)
+    try:
+        return b"" if objects.read(name, memoryview(bytearray()), memoryview(text)) is None else bytes(text)
+    except WrongLength as error:
+        if length or not error.length or error.length > BYTES_MAX:
+            raise
+        return _read(objects, name, error.length)

@@ -1,0 +1,417 @@
+"""The NIXL transport, which transfers KV blocks with one-sided NIXL reads.
+
+The reading node sends a PIN request with the block hashes over the control connection. The response contains the
+blocks' locations in the owning node's arena and their checksums. The reader's NIXL worker process reads the blocks into
+local arena slots. Native threads verify each batch while later batches are in flight. The reader then sends RELEASE.
+
+The owning node grants a lease on PIN, and keeps its NIXL worker process polling while the lease lasts. Polling is
+needed without RDMA hardware, because the owner's process then has to send the bytes itself. UCX does not report whether
+it uses RDMA, so the owner polls in either case.
+
+An abandoned read may still write to its destination slots, so the result lists those slots as ``unsafe``. The
+``on_clear`` callback signals that the slots can be reused, once the transfers have ended or the NIXL worker process has
+exited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from p2pkv.errors import Busy, DeadlineExceeded, P2PKVError, PeerUnavailable, TransportUnavailable
+from p2pkv.transport.base import STATUSES, BlockSource, PullRequest, PullResult, is_timeout
+from p2pkv.transport.connect_time import SetupTime
+from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.transport.nixl.reads import BATCH_BYTES_MAX, NixlReads, ReadRange
+from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess
+from p2pkv.types import CHECKSUM_BYTES, Status
+from p2pkv.wire.fields import Extent
+from p2pkv.wire.peer import NixlConnect, NixlEndpoint, NixlEndpointReply, Pin, Pinned, Release, Released
+
+if TYPE_CHECKING:
+    from p2pkv.gossip.driver import PeerNetwork
+    from p2pkv.gossip.net.link import PeerLink
+    from p2pkv.store.arena import Arena
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+CONNECT_S: Final = 2.0
+"""Timeout in seconds for each step of connecting to a peer's NIXL worker process.
+
+Connecting takes 20 to 200 ms and happens once per pair of processes.
+"""
+SETUP_S: Final = 0.05
+"""Initial estimate of the time in seconds needed to connect two NIXL worker processes."""
+RELEASE_S: Final = 1.0
+ADDRESS_MAX: Final = 1 << 64
+
+
+class _Lease(NamedTuple):
+    """A peer's response to PIN, the NIXL endpoint from which to read the blocks, and the time when PIN was sent."""
+
+    owner: NixlEndpoint
+    pinned: Pinned
+    asked_at: float
+
+
+class NixlTransport:
+    """Reads KV blocks from peers and serves blocks to peers with one-sided NIXL reads, following the rules in
+    :mod:`p2pkv.transport.base`.
+
+    Args:
+        on_clear: callback invoked when the destination arena slots of an abandoned read are safe to reuse. It receives
+            the ``token`` from that read's result.
+        on_endpoint: callback invoked when the NIXL worker process has become ready or has exited.
+        io: the native thread pools that verify the checksums of received blocks.
+        may_send: callback that takes a number of bytes, and returns True if the rate limit allows serving that many
+            bytes to peers now.
+    """
+
+    name = "nixl"
+
+    def __init__(
+        self,
+        *,
+        arena: Arena,
+        io: IoWorkers,
+        source: BlockSource,
+        network: PeerNetwork,
+        node: int,
+        epoch: int,
+        options: NixlOptions,
+        lease_ttl_s: float,
+        on_clear: Callable[[int], None],
+        on_endpoint: Callable[[], None],
+        may_send: Callable[[int], bool] = lambda size: True,
+    ) -> None:
+        self._may_send = may_send
+        self._io = io
+        self._source = source
+        self._network = network
+        self._lease_ttl_s = lease_ttl_s
+        self._on_endpoint = on_endpoint
+        self._setup = SetupTime(SETUP_S)
+        self._owners: dict[int, NixlEndpoint] = {}  # node -> its NIXL process, for connected peers
+        self._connecting: dict[int, asyncio.Task[NixlEndpoint]] = {}
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._stopping = False
+        self.process = NixlProcess(
+            arena.fd,
+            arena.capacity_bytes,
+            node=node,
+            epoch=epoch,
+            options=options,
+            on_ready=self._endpoint_changed,
+            on_down=self._on_down,
+        )
+        self.reads = NixlReads(
+            self.process,
+            quarantine_bytes_max=options.quarantine_bytes_max,
+            quarantine_s=options.quarantine_s,
+            on_clear=on_clear,
+        )
+
+    @property
+    def ready(self) -> bool:
+        """Whether the NIXL process is running and has registered the arena."""
+        return self.process.ready is not None
+
+    async def start(self, *, wait_s: float | None = None) -> None:
+        """Start the NIXL worker process and begin serving KV blocks to peers.
+
+        If ``wait_s`` is given, wait at most that many seconds for the process, and retry a failed start in the
+        background.
+
+        Raises:
+            TransportUnavailable: NIXL is missing or does not work on this host. Raised only if ``wait_s`` is None.
+        """
+        await self.process.start(wait_s=wait_s)
+        self._network.on(Pin, self._on_pin)
+        self._network.on(Release, self._on_release)
+        self._network.on(NixlConnect, self._on_connect)
+
+    async def stop(self) -> None:
+        """Kill the NIXL process; pulls in flight fail."""
+        self._stopping = True
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self.process.stop()
+
+    def peer_gone(self, node: int) -> None:
+        """Disconnect from the peer's NIXL process. The next pull from that peer connects again."""
+        owner = self._owners.pop(node, None)
+        if owner is not None:
+            self.process.disconnect(owner)
+
+    def _endpoint_changed(self) -> None:
+        if not self._stopping:
+            self._on_endpoint()
+
+    def _on_down(self) -> None:
+        self._owners.clear()
+        self._endpoint_changed()
+
+    # --- reader ---
+
+    async def pull(self, request: PullRequest) -> PullResult:
+        """Pin the blocks at the peer, read them with NIXL, verify their checksums and release the lease."""
+        began, all_lost = time.monotonic(), [Status.LOST] * len(request.hashes)
+        pinning = self._run(self._pin(request))
+        cancel_signal: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        request.cancel.on_cancel(cancel_signal.cancel)
+        either: list[asyncio.Future[Any]] = [pinning, cancel_signal]
+        await asyncio.wait(either, timeout=request.deadline_s, return_when=asyncio.FIRST_COMPLETED)
+        took_s = time.monotonic() - began
+        if not pinning.done():
+            pinning.add_done_callback(functools.partial(self._release_late_lease, request.node))
+            if cancel_signal.done():
+                return PullResult(all_lost, 0, "cancelled", setup_s=took_s)
+            return PullResult([Status.TIMEOUT] * len(all_lost), 0, "the peer did not answer in time", setup_s=took_s)
+        if pinning.cancelled():
+            return PullResult(all_lost, 0, "the transport is stopping", setup_s=took_s)
+        try:
+            lease = pinning.result()
+        except P2PKVError as error:
+            status = _status_of(error)
+            waited_s = took_s if status is Status.BUSY else 0.0  # busy counts as a response
+            return PullResult([status] * len(all_lost), 0, str(error), waited_s=waited_s, setup_s=took_s)
+        deadline = began + request.deadline_s
+        waited_s, setup_s = time.monotonic() - lease.asked_at, lease.asked_at - began
+        progress = _PullProgress(self._io, request, lease, deadline)
+        if not progress.runs:
+            self._release(request.node, lease.pinned.lease)
+            return PullResult(progress.statuses, 0, progress.rejection, waited_s=waited_s, setup_s=setup_s)
+        read = self.reads.begin(lease.owner, progress.runs, progress.on_received)
+        request.cancel.on_cancel(lambda: read.end(DeadlineExceeded("the NIXL read was cancelled")))
+        await asyncio.wait([read.over], timeout=max(0.0, deadline - time.monotonic()))
+        read.end(DeadlineExceeded("the NIXL read did not end in time"))
+        self._release(request.node, lease.pinned.lease)
+        failure = read.over.result()
+        if failure is not None:
+            progress.fail(_status_of(failure))
+            if isinstance(failure, PeerUnavailable) and self._owners.get(request.node) is lease.owner:
+                self.peer_gone(request.node)
+        await progress.verified()
+        unsafe = frozenset(progress.wanted[run] for run in read.leave())
+        reason = str(failure or progress.rejection)
+        return PullResult(progress.statuses, progress.bytes, reason, unsafe, read.token, waited_s, setup_s)
+
+    async def _pin(self, request: PullRequest) -> _Lease:
+        """Connect to the peer's NIXL worker process, and ask the peer to pin the requested blocks.
+
+        Retry once if the local or remote NIXL worker process restarted in the meantime. This coroutine keeps waiting
+        for the peer's response after the pull has timed out, so that a lease granted late can still be released.
+        """
+        link = await self._network.reach(request.node, request.deadline_s)
+        pin = Pin(request.namespace, list(request.hashes), int(self._lease_ttl_s * 1000), serve=True)
+        for _ in range(2):
+            owner = self._owners.get(request.node) or await self._connect(request.node, link)
+            asked_at = time.monotonic()
+            pinned = await link.request(pin, max(request.deadline_s, self._lease_ttl_s))
+            assert isinstance(pinned, Pinned)  # the link pairs requests with the type of their answers
+            count = len(request.hashes)
+            lists = (pinned.statuses, pinned.extents, pinned.generations)
+            if any(len(x) != count for x in lists) or len(pinned.checksums) != count * CHECKSUM_BYTES:
+                raise PeerUnavailable("the peer's response to PIN has the wrong length for the requested blocks")
+            connected = self._owners.get(request.node) is owner  # false if the local process has restarted
+            if not pinned.lease or (connected and pinned.nixl == owner.name):
+                return _Lease(owner, pinned, asked_at)
+            self._release(request.node, pinned.lease)
+            self.peer_gone(request.node)
+        raise PeerUnavailable("cannot pin blocks: the peer's NIXL process keeps changing")
+
+    def setup_s(self, node: int) -> float:
+        """Return the expected seconds needed to connect to the node's NIXL process, or 0 if already connected."""
+        return 0.0 if node in self._owners else self._setup.expected_s
+
+    async def prepare(self, node: int) -> None:
+        """Connect to the node's NIXL process in advance of a pull. Failures are only logged."""
+        if node in self._owners or node in self._connecting:
+            return
+        try:
+            await self._connect(node, await self._network.reach(node, CONNECT_S))
+        except P2PKVError as error:
+            log.debug("cannot connect to the NIXL process of node %016x: %s", node, error)
+
+    async def _connect(self, node: int, link: PeerLink) -> NixlEndpoint:
+        """Connect the local NIXL worker process to a peer's NIXL worker process. Concurrent callers share one
+        connection attempt.
+        """
+        task = self._connecting.get(node)
+        if task is None:
+            task = self._connecting[node] = self._run(self._connect_once(node, link))
+            task.add_done_callback(lambda done: self._connected(node, done))
+        return await asyncio.shield(task)
+
+    def _connected(self, node: int, task: asyncio.Task[NixlEndpoint]) -> None:
+        del self._connecting[node]
+        if not task.cancelled() and task.exception() is None:
+            self._owners[node] = task.result()
+
+    async def _connect_once(self, node: int, link: PeerLink) -> NixlEndpoint:
+        local, began = self.process.ready, time.monotonic()
+        if local is None:
+            raise TransportUnavailable("the local NIXL process is being restarted")
+        reply = await link.request(NixlConnect(local, int(CONNECT_S * 1000)), CONNECT_S)
+        assert isinstance(reply, NixlEndpointReply)
+        if reply.endpoint is None:
+            raise PeerUnavailable("the peer's NIXL process is being restarted")
+        await self.process.connect(reply.endpoint, CONNECT_S)
+        self._setup.learn(time.monotonic() - began)
+        return reply.endpoint
+
+    def _release_late_lease(self, node: int, pinning: asyncio.Task[_Lease]) -> None:
+        """Release a lease on a peer's KV blocks that was granted after the block request had timed out or been
+        cancelled.
+        """
+        if not pinning.cancelled() and pinning.exception() is None:
+            self._release(node, pinning.result().pinned.lease)
+
+    def _release(self, node: int, lease: int) -> None:
+        """Send RELEASE for a lease without waiting for the response."""
+        link = self._network.link(node)
+        if link is not None and lease and not self._stopping:
+            self._run(self._release_over(link, lease))
+
+    async def _release_over(self, link: PeerLink, lease: int) -> None:
+        try:
+            await link.request(Release(lease), RELEASE_S)
+        except P2PKVError as error:
+            log.debug("cannot release a lease at a peer, so it will expire instead: %s", error)
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine in a task that is cancelled when the transport stops."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    # --- owner ---
+
+    def _on_pin(self, requester: PeerLink, pin: Pin) -> Pinned:
+        endpoint = self.process.ready
+        if endpoint is None:
+            raise Busy("cannot serve blocks: the NIXL process is being restarted")
+        held = self._source.pin(pin.namespace, pin.hashes, min(pin.ttl_ms / 1000, self._lease_ttl_s), requester.node_id)
+        if held.lease and not self._may_send(sum(block.length for block in held.blocks if block is not None)):
+            self._source.release(held.lease, requester.node_id)
+            raise Busy("the holder has reached its serving rate limit", hint="See transport.serve_max on that node.")
+        if pin.serve and held.lease:
+            self.process.serve(held.lease, time.monotonic() + held.ttl_s)
+        statuses = bytearray()
+        extents: list[Extent] = []
+        generations: list[int] = []
+        checksums = bytearray()
+        for i, block in enumerate(held.blocks):
+            missing = Status.MISS if i < held.considered else Status.BUSY
+            statuses.append(missing if block is None else Status.OK)
+            extents.append(Extent(0, 0) if block is None else Extent(block.offset, block.length))
+            generations.append(0 if block is None else block.generation)
+            checksums += bytes(CHECKSUM_BYTES) if block is None else block.checksum
+        return Pinned(
+            held.lease,
+            int(held.ttl_s * 1000),
+            bytes(statuses),
+            extents,
+            generations,
+            bytes(checksums),
+            endpoint.name,
+        )
+
+    def _on_release(self, requester: PeerLink, release: Release) -> Released:
+        self.process.serve_done(release.lease)
+        return Released(self._source.release(release.lease, requester.node_id))
+
+    def _on_connect(self, requester: PeerLink, connect: NixlConnect) -> NixlEndpointReply:
+        if self.process.ready is not None:
+            until = time.monotonic() + min(connect.serve_ms / 1000, CONNECT_S)
+            self.process.serve(("connect", requester.node_id), until)
+        return NixlEndpointReply(self.process.ready)
+
+
+def _status_of(error: P2PKVError) -> Status:
+    """Map the error that ended a NIXL pull to the status of its undelivered blocks."""
+    if isinstance(error, Busy):
+        return Status.BUSY
+    if isinstance(error, TransportUnavailable):  # the local NIXL process failed, not the peer
+        return Status.LOST
+    return Status.TIMEOUT if is_timeout(error) else Status.UNREACHABLE
+
+
+class _PullProgress:
+    """Tracks which KV blocks of one NIXL transfer from a peer have arrived, and verifies their checksums.
+
+    A large block is split into several byte ranges, so that progress is reported regularly and the peer does not appear
+    stalled.
+
+    Attributes:
+        runs: the byte ranges to read.
+        wanted: for each byte range, the index of its block in the request.
+        bytes: the number of bytes received so far.
+    """
+
+    def __init__(self, io: IoWorkers, request: PullRequest, lease: _Lease, deadline: float) -> None:
+        self._io = io
+        self._request = request
+        self._checksums = lease.pinned.checksums
+        self._deadline = deadline
+        self._verifications: list[asyncio.Task[None]] = []
+        self.statuses = [Status.MISS] * len(request.hashes)
+        self.wanted: list[int] = []
+        self.runs: list[ReadRange] = []
+        self.rejection = ""
+        self.bytes = 0
+        for i, extent in enumerate(lease.pinned.extents):
+            if (status := lease.pinned.statuses[i]) != Status.OK:
+                self.statuses[i] = STATUSES.get(status, Status.INVALID)
+                continue
+            slot = request.slots[i]
+            if extent.length != slot.length or lease.owner.base + extent.offset + extent.length > ADDRESS_MAX:
+                self.statuses[i] = Status.INVALID
+                self.rejection = "the length of the peer's blocks does not match the layout"
+                continue
+            for at in range(0, extent.length, BATCH_BYTES_MAX):
+                self.wanted.append(i)
+                self.runs.append(
+                    ReadRange(extent.offset + at, slot.offset + at, min(BATCH_BYTES_MAX, extent.length - at))
+                )
+        self._missing = Counter(self.wanted)  # block index -> number of its ranges that have not arrived
+
+    def on_received(self, some: range) -> None:
+        """Record that these byte ranges have arrived, and start verifying the blocks that are now complete."""
+        blocks = []
+        for run in some:
+            self.bytes += self.runs[run].length
+            self._missing[block := self.wanted[run]] -= 1
+            if not self._missing[block]:
+                del self._missing[block]
+                blocks.append(block)
+        if blocks:
+            self._verifications.append(asyncio.get_running_loop().create_task(self._verify(blocks, self.bytes)))
+        else:
+            self._request.on_progress([], b"", b"", self.bytes)
+
+    async def _verify(self, blocks: list[int], received_bytes: int) -> None:
+        checksums = b"".join(self._checksums[i * CHECKSUM_BYTES : (i + 1) * CHECKSUM_BYTES] for i in blocks)
+        left_s = max(0.0, self._deadline - time.monotonic())
+        verified = await self._io.verify(*self._request.select(blocks), checksums, deadline_s=left_s)
+        for i, status in zip(blocks, verified.statuses, strict=True):
+            self.statuses[i] = Status(status)
+        self._request.on_progress(blocks, verified.statuses, verified.placed, received_bytes)
+
+    async def verified(self) -> None:
+        """Wait until all completely received blocks have been verified."""
+        await asyncio.gather(*self._verifications)
+
+    def fail(self, status: Status) -> None:
+        """Set the failure status of every block that has not arrived completely."""
+        for i in self._missing:
+            self.statuses[i] = status

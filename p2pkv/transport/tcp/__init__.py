@@ -1,0 +1,1 @@
+"""The TCP transport (:mod:`.transport`), its connection pool (:mod:`.pool`) and congestion control setting."""

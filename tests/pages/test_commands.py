@@ -1,0 +1,26 @@
+"""Operator commands report the blocks that are only in engines' pages."""
+
+import pytest
+
+from tests.cluster.agents import visible
+from tests.cluster.blocks import new_keys
+from tests.cluster.test_admin import OPERATOR, ask, drained
+from tests.cluster.test_operator_commands import command
+from tests.pages.engine import LAYOUT
+
+pytestmark = pytest.mark.cluster
+
+
+def test_evict_explain_and_drain_name_blocks_in_hbm(cluster, start, tmp_path):
+    (tmp_path / "tokens").write_text(f"operator alice {OPERATOR}\n")
+    (agent,) = cluster.start(settings={"http.tokens": tmp_path / "tokens"})
+    start(agent).compute(keys := new_keys(4), range(4))
+    visible(agent.open(LAYOUT), keys)
+    hashes = [key.hex() for key in keys]
+    [plan] = ask(agent, "/v1/plan", model=LAYOUT.model, hashes=hashes)[1]
+    assert [(each["tier"], each["blocks"]) for each in plan["sources"]] == [("hbm", 4)]
+    said = command("evict", "--model", LAYOUT.model, "--hashes", ",".join(hashes), agent=agent, P2PKV_TOKEN=OPERATOR)
+    assert "engines keep 4 of these blocks in HBM" in said.stderr
+    assert "in HBM" in command("evict", "--everything", agent=agent, P2PKV_TOKEN=OPERATOR).stderr
+    ask(agent, "/v1/drain", OPERATOR)
+    assert drained(agent)["left_behind"] == {"hbm": 4}

@@ -1,0 +1,191 @@
+"""Shared storage recovers from deletions, exhausted allowances and foreign objects, and the log gives the cause."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+import redis
+
+from p2pkv.agent import daemon
+from p2pkv.agent.daemon import Agent
+from p2pkv.agent.ops.evict import OperatorEviction
+from p2pkv.agent.tiers import shared, shared_allowance
+from p2pkv.agent.tiers.shared import SharedTier
+from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
+from p2pkv.config import Config, Engine, Http, Peer, Shared, Store, Transport
+from p2pkv.gossip import identity
+from p2pkv.index.hashing import index_keys
+from p2pkv.query.kv_groups import PromptKeys
+from p2pkv.store.shared import cloud
+from p2pkv.store.shared.blocks import NOTE, object_name
+from p2pkv.store.shared.layouts import stored_layouts
+from p2pkv.store.shared.redis import PREFIX
+from p2pkv.store.shared.room import CapacityNote
+from p2pkv.types import NodeId
+from tests.cluster.agents import make_layout
+from tests.storage.test_shared_changes import until
+from tests.storage.test_shared_store import SIZE, SPACE, content, get, key, open_store, put
+
+BLOCKS = range(20)
+KEYS = index_keys(SPACE, [key(i) for i in BLOCKS])
+
+
+class Cell:
+    """A cell of in-process agents. The agent with the smallest node id is the leader."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.directory = directory
+        self.url = str(directory / "kv")
+        self.agents: dict[int, Agent] = {}
+        self._monkeypatch = monkeypatch
+
+    async def start(self, node: int) -> SharedTier:
+        self._monkeypatch.setattr(identity, "_new_node", lambda: NodeId(node))
+        config = Config(
+            state_dir=":memory:",
+            store=Store(capacity="16MiB"),
+            engine=Engine(socket=str(self.directory / str(node))),
+            peer=Peer(port=0, seeds=[f"127.0.0.1:{each.network.card.address.port}" for each in self.agents.values()]),
+            http=Http(enabled=False),
+            transport=Transport(kind="tcp"),
+            shared=Shared(url=self.url, capacity="16MiB"),
+        )
+        self.agents[node] = agent = Agent(config)
+        await agent.start()
+        await until(
+            lambda: (
+                agent.state.ready and all(each.plane.tiers.blocks.shared.leader == min(self.agents) for each in self)
+            )
+        )
+        self._monkeypatch.setattr(agent.plane.tiers.blocks.shared.store, "_block_bytes", lambda namespace: SIZE)
+        return agent.plane.tiers.blocks.shared
+
+    def __iter__(self) -> Iterator[Agent]:
+        return iter(self.agents.values())
+
+    def announced(self) -> set[int]:
+        return {sum(agent.plane.index.contains_any(KEYS)) for agent in self}
+
+    async def write(self, tier: SharedTier, blocks: range) -> None:
+        for i in blocks:
+            await until(partial(put, tier.store, i))
+
+
+@pytest.fixture
+async def cell(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cell]:
+    """Yield a cell whose periodic listings and checks are too infrequent to run during a test."""
+    monkeypatch.setattr(daemon.gc, "freeze", lambda: None)
+    monkeypatch.setattr(daemon, "TICK_S", 0.01)
+    monkeypatch.setattr(shared_allowance, "RETRY_S", 0.01)
+    for name, value in {
+        "CHECK_INTERVAL_S": 3_600.0,
+        "CHECK_INTERVAL_S_MIN": 3_600.0,
+        "RELIST_S": 0.0,
+        "RELIST_FACTOR": 0,
+    }.items():
+        monkeypatch.setattr(shared, name, value)
+    yield (cell := Cell(tmp_path_factory.mktemp("c"), monkeypatch))
+    for node in sorted(cell.agents, reverse=True):
+        await cell.agents[node].stop()
+
+
+@pytest.mark.parametrize("announcer", ["former keeper", "writer"])
+async def test_one_miss_withdraws_the_deleted_blocks_that_another_node_announces(cell: Cell, announcer: str) -> None:
+    if announcer == "former keeper":
+        assert all(put(open_store(cell.url), i) for i in BLOCKS)
+        await cell.start(2)
+        keeper = await cell.start(1)
+        await until(lambda: all(keeper.has(KEYS)))
+    else:
+        keeper = await cell.start(1)
+        await cell.write(await cell.start(2), BLOCKS)
+    await until(lambda: cell.announced() == {len(BLOCKS)})
+    shutil.rmtree(f"{cell.url}/v1/{SPACE:016x}")
+    assert get(keeper.store, 7) is None
+    await until(lambda: cell.announced() == {0})
+
+
+async def test_evicted_blocks_are_withdrawn_by_the_node_that_wrote_them(cell: Cell) -> None:
+    await cell.start(1)
+    await cell.write(await cell.start(2), BLOCKS)
+    await until(lambda: cell.announced() == {len(BLOCKS)})
+    await OperatorEviction(cell.agents[1].plane, dry_run=False).evict_namespaces([SPACE])
+    await until(lambda: cell.announced() == {0})
+
+
+@pytest.mark.parametrize("writer", [1, 2], ids=["keeper", "other"])
+async def test_writes_resume_after_the_storage_was_emptied(cell: Cell, writer: int) -> None:
+    tier = {node: await cell.start(node) for node in (1, 2)}[writer]
+    for first in 0, 100:  # each round exceeds the allowance
+        await cell.write(tier, range(first, first + 100))
+        shutil.rmtree(f"{cell.url}/v1/{SPACE:016x}")
+        Path(cell.url, NOTE).unlink()
+
+
+@pytest.mark.parametrize(
+    ("note", "cause"),
+    [
+        (None, "no capacity note"),
+        (CapacityNote("b", "a", 9, 0), "it is full"),
+        (CapacityNote("b", "a", 9, 1), "used its allowance"),
+    ],
+)
+def test_a_long_pause_is_logged_once_and_its_requests_back_off(
+    note: CapacityNote | None, cause: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    requests = AllowanceRequests()
+    assert [now for now in range(130) if requests.on_refused(note, 5, now)] == [0, 2, 6, 14, 30, 62, 122]
+    assert caplog.text.count(cause) == 1
+    assert requests.on_refused(note, 6, 130), "a new pause"
+
+
+@pytest.mark.parametrize("url", ["directory", "redis"], indirect=True)
+@pytest.mark.parametrize("found_by", ["read", "write"])
+def test_something_else_under_a_block_s_name_is_replaced(
+    url: str, found_by: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = open_store(url)
+    for name in object_name(SPACE, key(1)), NOTE:
+        if url.startswith("unix:"):
+            with redis.Redis.from_url(url) as server:
+                server.lpush(PREFIX + name, "x")
+        else:
+            Path(url, name).mkdir(parents=True)
+    if found_by == "read":
+        assert get(store, 1) is None and not store.objects.exists(object_name(SPACE, key(1)))
+    assert put(store, 1) and get(store, 1) == content(1)
+    assert store.list_and_evict(1 << 30, 0).allowance_bytes
+    assert ("not a string" if url.startswith("unix:") else "it is a directory") in caplog.text
+    assert (store.counters.bad_blocks, store.backoff.errors) == (1, 0)
+
+
+def test_a_directory_with_contents_is_reported_and_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    store = open_store(str(tmp_path))
+    (kept := tmp_path / object_name(SPACE, key(1)) / "kept").mkdir(parents=True)
+    assert get(store, 1) is None and not put(store, 1)
+    assert kept.exists() and "not empty" in caplog.text
+
+
+@pytest.mark.parametrize("url", ["directory", "s3", "redis"], indirect=True)
+def test_layouts_and_a_namespace_are_found_without_a_full_listing(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, layout = open_store(url), make_layout()
+    assert store.register(layout) and put(store, 9, SPACE + 1) and all(put(store, i) for i in range(3))
+    monkeypatch.setattr(store.objects, "entries", None)
+    assert stored_layouts(store.objects) == [layout]
+    for parallel_from in 100, 2:
+        monkeypatch.setattr(cloud, "PARALLEL_FROM", parallel_from)
+        assert sorted(store.keys(SPACE)) == sorted(key(i) for i in range(3))
+
+
+async def test_evicting_prompts_lists_their_namespace_once(cell: Cell, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, layout, listed = (await cell.start(1)).store, make_layout(SIZE), []
+    assert all(put(store, i, layout.namespace) for i in range(3))
+    keys = store.keys
+    monkeypatch.setattr(store, "keys", lambda namespace: listed.append(namespace) or keys(namespace))
+    prompts = [PromptKeys((layout,), (index_keys(layout.namespace, [key(i)]),)) for i in range(2)]
+    await OperatorEviction(cell.agents[1].plane, dry_run=False).evict_prompts(prompts)
+    assert listed == [layout.namespace] and keys(layout.namespace) == [key(2)]

@@ -1,0 +1,136 @@
+"""The findings for shared storage that is full, too large, too slow or read-only."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pkv.agent import daemon  # noqa: TID251
+from p2pkv.agent.daemon import Agent  # noqa: TID251
+from p2pkv.agent.diagnostics.tiers import MISSED_MIN, failing_tiers
+from p2pkv.agent.tiers import shared as shared_tier
+from p2pkv.agent.tiers.shared import SharedTier
+from p2pkv.cli.ops.status import _screen
+from p2pkv.config import Config, Engine, Http, Peer, Shared, Store, Transport
+from p2pkv.store.backoff import ERRORS_IN_A_ROW
+from p2pkv.store.shared import changes
+from p2pkv.store.shared.directory import DirectoryBackend
+from tests.storage.test_shared_changes import until
+from tests.storage.test_shared_store import MIB, open_store, put
+
+Start = Callable[..., Awaitable[tuple[Agent, SharedTier]]]
+
+
+@pytest.fixture
+async def start(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Start]:
+    """Start an agent whose storage is ``tmp_path``, has two blocks, and is listed continuously."""
+    monkeypatch.setattr(daemon.gc, "freeze", lambda: None)
+    monkeypatch.setattr(daemon, "TICK_S", 0.005)
+    monkeypatch.setattr(changes, "IDLE_S_PER_BLOCK", 0.0)
+    for name in "CHECK_INTERVAL_S", "CHECK_INTERVAL_S_MIN":
+        monkeypatch.setattr(shared_tier, name, 0.005)
+    assert put(store := open_store(str(tmp_path)), 1) and put(store, 2)
+    agents: list[Agent] = []
+
+    async def started(**shared: Any) -> tuple[Agent, SharedTier]:
+        config = Config(
+            state_dir=":memory:",
+            store=Store(capacity="16MiB"),
+            engine=Engine(socket=str(tmp_path_factory.mktemp("f") / "s")),
+            peer=Peer(port=0),
+            http=Http(enabled=False),
+            transport=Transport(kind="tcp"),
+            shared=Shared(url=str(tmp_path), **shared),
+        )
+        agents.append(agent := Agent(config))
+        await agent.start()
+        await until(lambda: agent.state.ready)
+        assert agent.plane.tiers.blocks.shared is not None
+        return agent, agent.plane.tiers.blocks.shared
+
+    yield started
+    for agent in agents:
+        await agent.stop()
+
+
+def found(agent: Agent, words: str = "") -> list[tuple[str, str]]:
+    about = [each for each in agent.diagnostics.node_findings() if "shared storage" in each.text and words in each.text]
+    return [(each.name, each.level) for each in about]
+
+
+def refuse_writes(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Make every directory read-only, and return a function that undoes it."""
+
+    def refuse(*_: object) -> bool:
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    write = DirectoryBackend.write
+    monkeypatch.setattr(DirectoryBackend, "write", refuse)
+    return lambda: monkeypatch.setattr(DirectoryBackend, "write", write)
+
+
+async def test_a_full_storage_is_reported_until_it_has_room(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "foreign").write_bytes(bytes(2 * MIB))
+    agent, _ = await start(capacity="1MiB")
+    assert found(agent, "has no room") == [("tier-not-written", "warning")]
+    (tmp_path / "foreign").unlink()
+    await until(lambda: not found(agent))
+
+
+async def test_more_blocks_than_can_be_announced_are_reported(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    agent, _ = await start()
+    assert not found(agent)
+    monkeypatch.setattr(shared_tier, "ANNOUNCED_BLOCKS_MAX", 1)
+    await until(lambda: found(agent, "more blocks than") == [("shared-storage-failing", "warning")])
+
+
+async def test_missed_writes_are_reported_by_their_share(start: Start) -> None:
+    agent, tier = await start()
+    many = MISSED_MIN + 1
+    for missed, written, levels in (1, 0, ["warning"]), (1, 1, []), (many, many, ["note"]), (many, 1, ["warning"]):
+        tier.demotion.missed_blocks, tier.store.counters.written_blocks = missed, written
+        assert found(agent, "too slow") == [("tier-not-written", level) for level in levels]
+
+
+async def test_writes_that_waited_for_an_allowance_are_not_blamed_on_speed(start: Start) -> None:
+    agent, tier = await start()
+    tier.demotion.missed_blocks = tier.demotion.missed_while_paused = 3
+    assert found(agent, "allowance") == [("tier-not-written", "warning")] and not found(agent, "too slow")
+
+
+async def test_corrupt_blocks_are_not_blamed_on_credentials(start: Start) -> None:
+    agent, tier = await start()
+    tier.store.counters.bad_blocks = 1
+    [finding] = [each for each in agent.diagnostics.node_findings() if "corrupt" in each.text]
+    assert "another program" in finding.todo
+
+
+def test_status_does_not_credit_peers_with_reads_from_shared_storage() -> None:
+    report: dict[str, Any] = dict.fromkeys(("node", "address", "cell", "version", "state", "transports", "engines"), "")
+    report |= {"uptime_s": 1, "tiers": [], "peers": {}, "got": {"local": 1, "peer": 1}, "shared_storage": True}
+    expected = "Hit rate: 100 % of 2 requested blocks (50 % local, 50 % from peers or shared storage)"
+    assert expected in "".join(_screen(report, {"state": "no"}))
+
+
+async def test_read_only_storage_is_no_fault_of_a_node_that_only_reads(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refuse_writes(monkeypatch)
+    agent, tier = await start(write="none")
+    await until(lambda: tier.store.backoff.errors >= ERRORS_IN_A_ROW)
+    assert found(agent) == [("shared-storage-failing", "note")] and not failing_tiers(agent.plane.tiers.blocks)
+
+
+async def test_idle_leader_notices_that_writes_work_again(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    allow_writes = refuse_writes(monkeypatch)
+    agent, _ = await start()
+    await until(lambda: found(agent) == [("shared-storage-failing", "error")])
+    allow_writes()
+    await until(lambda: found(agent, "works again"))
+    assert not failing_tiers(agent.plane.tiers.blocks)

@@ -1,0 +1,73 @@
+"""A write or read in flight does not restore a deleted block."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+from p2pkv.agent.cache.delete import delete_local
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.types import Layout
+
+PAGE = 4096
+LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
+KEY = b"a-block-hash"
+
+
+class SlowTier:
+    """A tier whose upload continues after it has read the block, like an object store's."""
+
+    paused = full = False
+
+    def __init__(self) -> None:
+        self.keys: set[bytes] = set()
+        self.uploading, self.finish = threading.Event(), threading.Event()
+        self.on_delete: Callable[[], None] = lambda: None
+
+    def register(self, layout: Layout) -> bool:
+        return True
+
+    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        return bytes(key in self.keys for key in keys)
+
+    def write(self, namespace: int, key: bytes, *_: object) -> bool:
+        self.uploading.set()
+        assert self.finish.wait(30)
+        self.keys.add(key)
+        return True
+
+    def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
+        gone = [key for key in keys if key in self.keys]
+        self.keys.difference_update(gone)
+        self.on_delete()
+        return gone
+
+
+def put(store: DramStore) -> None:
+    slot = store.reserve(store.register(LAYOUT), KEY, 0.0)
+    assert isinstance(slot, Reservation)
+    store.commit(slot, bytes(16), 0.0)
+
+
+async def test_a_deletion_outlasts_transfers_in_flight() -> None:
+    store, tier = DramStore(1_000 * PAGE), SlowTier()
+    arena: Any = SimpleNamespace(view=lambda offset, length: memoryview(bytes(length)))
+    demotion = Demotion(store, arena, tier, RecentlyEvicted(), write="through", stop_s=0.0)
+    blocks: Any = SimpleNamespace(
+        store=store, disk=None, shared=SimpleNamespace(store=tier, demotion=demotion), publish=lambda: None
+    )
+    put(store)
+    demotion.stored(LAYOUT.namespace, [KEY])
+    assert await asyncio.to_thread(tier.uploading.wait, 30)
+    tier.on_delete = lambda: put(store)  # a read from the tier lands in memory
+    deleting = asyncio.create_task(delete_local(blocks, LAYOUT.namespace, [KEY]))
+    await asyncio.wait([deleting], timeout=0.1)
+    tier.finish.set()
+    assert await deleting == {KEY}
+    await demotion.stop()
+    assert tier.keys == set() and store.count(LAYOUT.namespace) == 0

@@ -1,0 +1,309 @@
+"""Loads into an engine's region, with a fake fetcher that the test controls."""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any, cast
+
+import pytest
+import xxhash
+
+from p2pkv.agent.cache import loads
+from p2pkv.agent.cache.loads import RegionLoad
+from p2pkv.agent.cache.regions import MappedRegion
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.cache.writer import SLICE_BLOCKS, store_blocks
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.holders import KnownHolders
+from p2pkv.agent.tiers.local_blocks import LocalBlocks
+from p2pkv.fetch.cost_model import EngineDeadlines
+from p2pkv.fetch.destination import Fetched, OnFetched
+from p2pkv.index.hashing import index_keys
+from p2pkv.index.ownership import OwnershipLog
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.arena import Arena
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.transport.io_workers import CopyOperation, CopyResult, IoWorkers, _uncancelled
+from p2pkv.types import Layout, Status, Tier
+from p2pkv.wire.engine import Done, MapRegion
+from p2pkv.wire.engine_types import BlockOrigin
+
+SLOTS = 4
+SIZE = 262_144
+LAYOUT = Layout(model="m", revision="r", kv_dtype="float16", block_tokens=16, block_bytes=SIZE)
+KEYS = [bytes([i]) * 16 for i in range(SLOTS)]
+ENGINE = 7
+PEER = 3
+"""The index slot of a peer that holds all the blocks."""
+
+
+class FakeFetcher:
+    """A fake fetcher with one fetch, which the test completes."""
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.places: list[int] = []
+        self.on_fetched: OnFetched = lambda each: None
+        self.asked = asyncio.Event()
+        self.cancelled = asyncio.Event()
+        self.end = asyncio.Event()
+
+    def fetch(
+        self,
+        namespace: int,
+        hashes: Sequence[bytes],
+        deadline_s: float,
+        on_fetched: OnFetched,
+        *,
+        positions: Sequence[int],
+        places: Sequence[int],
+        until: Callable[[int], float] | None,
+    ) -> asyncio.Task[object]:
+        self.keys, self.places = [hashes[i] for i in positions], [places[i] for i in positions]
+        self.on_fetched = on_fetched
+        self.asked.set()
+        return asyncio.create_task(self.end.wait())
+
+    def cancel(self, task: asyncio.Task[object]) -> None:
+        self.cancelled.set()
+
+
+class Bench:
+    """A cache service and an engine's region."""
+
+    def __init__(self) -> None:
+        self.arena = Arena.create(32 << 20)
+        self.store = DramStore(self.arena.capacity_bytes)
+        self.io = IoWorkers(self.store.core, self.arena.base_address, copy_threads=1, io_threads=1)
+        index = PrefixIndex()
+        blocks = LocalBlocks(self.store, self.arena, index, OwnershipLog(1, hold_ms=0))
+        self.fetcher = FakeFetcher()
+        self.service = CacheService(
+            node=1,
+            state=NodeState(),
+            blocks=blocks,
+            index=index,
+            holders=KnownHolders(index, self.store, lambda slot: None),
+            fetcher=cast(Any, self.fetcher),
+            cost_model=cast(Any, None),
+            io=self.io,
+            lease_ttl_s=10.0,
+        )
+        self.namespace = blocks.layouts.open(LAYOUT)
+        index.apply(PEER, index_keys(self.namespace, KEYS), Tier.DRAM)
+        self.fd = os.memfd_create("test-engine")
+        os.ftruncate(self.fd, SLOTS * SIZE)
+        self.engine = mmap.mmap(self.fd, SLOTS * SIZE)
+        self.region = MappedRegion([self.fd], MapRegion(1, 0, SIZE, SLOTS))
+
+    def put(self, key: bytes) -> bytes:
+        """Commit a block to the arena, and return its bytes."""
+        content = os.urandom(SIZE)
+        slot = self.store.reserve(self.namespace, key, 0.0)
+        assert isinstance(slot, Reservation)
+        self.arena.view(slot.offset, SIZE)[:] = content
+        self.store.commit(slot, xxhash.xxh3_128_digest(content), 0.0)
+        return content
+
+    def load(self, keys: Sequence[bytes] = KEYS, deadline_s: float = 10.0) -> asyncio.Future[Done]:
+        done = asyncio.get_running_loop().create_future()
+        self.last = RegionLoad(self.service, self.namespace, keys, self.region, range(len(keys)), deadline_s, ENGINE)
+        self.last.start(EngineDeadlines(), None, lambda load, answer: done.set_result(answer))
+        return done
+
+    def bring(self, *fetched: Fetched) -> None:
+        for each in fetched:
+            self.fetcher.on_fetched(each)
+
+    def slot(self, slot: int) -> bytes:
+        return self.engine[slot * SIZE : (slot + 1) * SIZE]
+
+
+@pytest.fixture
+async def bench() -> AsyncIterator[Bench]:
+    made = Bench()
+    made.io.start()
+    yield made
+    await made.region.close()
+    made.io.stop()
+    made.engine.close()
+    os.close(made.fd)
+    made.arena.close()
+
+
+async def test_region_stays_mapped_during_a_fetch(bench: Bench) -> None:
+    """The engine has exited and its load is cancelled, but native threads write until the fetch ends."""
+    load = bench.load()
+    await bench.fetcher.asked.wait()
+    bench.last.cancel()
+    await bench.fetcher.cancelled.wait()
+    unmapping = asyncio.create_task(bench.region.close())
+    await asyncio.wait([load, unmapping], timeout=0.05)
+    assert not load.done() and not unmapping.done()
+    bench.fetcher.end.set()
+    await asyncio.wait([load])
+    await asyncio.wait_for(unmapping, 30)
+
+
+@pytest.mark.parametrize("cancels", [1, 2])
+async def test_region_stays_mapped_until_the_last_copy_ends(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, cancels: int
+) -> None:
+    """Copy threads keep running, however often the load is cancelled."""
+    copies: list[asyncio.Future[CopyResult]] = []
+
+    async def copy(work: CopyOperation, items: Sequence[tuple[int, int, int]], *, deadline_s: float) -> CopyResult:
+        copies.append(asyncio.get_running_loop().create_future())
+        return await _uncancelled(copies[-1])
+
+    monkeypatch.setattr(bench.io, "copy", copy)
+    bench.put(KEYS[0])
+    load = bench.load(KEYS[:2])
+    await bench.fetcher.asked.wait()
+    bench.put(KEYS[1])
+    bench.bring(Fetched([1], Status.OK, False))
+    bench.fetcher.end.set()
+    await asyncio.wait([load], timeout=0.05)
+    assert len(copies) == 2
+    for _ in range(cancels):
+        bench.last.cancel()
+        await asyncio.sleep(0)
+    copies[0].set_result(CopyResult(b"\1", bytes(16)))
+    unmapping = asyncio.create_task(bench.region.close())
+    await asyncio.wait([unmapping], timeout=0.05)
+    too_soon = unmapping.done()
+    copies[1].set_result(CopyResult(b"\1", bytes(16)))
+    await asyncio.wait([load, unmapping], timeout=5.0)
+    assert unmapping.done() and not too_soon
+
+
+async def test_region_stays_mapped_between_store_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    mapped: list[bool] = []
+    copy = bench.io.copy
+
+    async def look_and_copy(
+        work: CopyOperation, items: Sequence[tuple[int, int, int]], *, deadline_s: float
+    ) -> CopyResult:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        mapped.append(bool(bench.region._maps))
+        return await copy(work, items if mapped[-1] else [], deadline_s=deadline_s)
+
+    monkeypatch.setattr(bench.io, "copy", look_and_copy)
+    keys = [i.to_bytes(16, "big") for i in range(2 * SLICE_BLOCKS)]
+    storing = asyncio.create_task(
+        store_blocks(bench.service, bench.namespace, keys, bench.region, [0] * len(keys), 30.0, lambda: True)
+    )
+    await asyncio.sleep(0)
+    await bench.region.close()
+    assert storing.done() and mapped == [True, True]
+
+
+async def test_load_copies_local_blocks_and_places_fetched_ones(bench: Bench) -> None:
+    content = bench.put(KEYS[1])
+    load = bench.load()
+    await bench.fetcher.asked.wait()
+    assert bench.fetcher.keys == [KEYS[0], *KEYS[2:]]
+    base = bench.region.addresses([0])[0]
+    assert bench.fetcher.places == [base, base + 2 * SIZE, base + 3 * SIZE]
+    bench.bring(Fetched([0], Status.OK, True), Fetched([2], Status.MISS, False))
+    bench.bring(Fetched([3], Status.UNREACHABLE, False))
+    bench.fetcher.end.set()
+    done = await load
+    assert list(done.statuses) == [Status.OK, Status.OK, Status.MISS, Status.UNREACHABLE]
+    assert list(done.sources) == [BlockOrigin.PEER, BlockOrigin.LOCAL, BlockOrigin.NONE, BlockOrigin.NONE]
+    assert bench.slot(1) == content and bench.slot(0) == bytes(SIZE), "who placed it has written it"
+    assert bench.service.stats.savings.tokens == 2 * LAYOUT.block_tokens
+
+
+async def test_load_copies_blocks_fetched_by_another_load(bench: Bench) -> None:
+    load = bench.load(KEYS[:2])
+    await bench.fetcher.asked.wait()
+    contents = [bench.put(key) for key in KEYS[:2]]
+    bench.bring(Fetched([0, 1], Status.OK, False))
+    bench.fetcher.end.set()
+    done = await load
+    assert list(done.statuses) == [Status.OK] * 2 and list(done.sources) == [BlockOrigin.PEER] * 2
+    assert [bench.slot(i) for i in range(2)] == contents
+
+
+async def test_truncated_region_is_invalid_and_blocks_stay(bench: Bench) -> None:
+    os.ftruncate(bench.fd, SIZE)
+    load = bench.load(KEYS[:2])
+    await bench.fetcher.asked.wait()
+    for key in KEYS[:2]:
+        bench.put(key)
+    bench.bring(Fetched([0], Status.OK, True), Fetched([1], Status.OK, False))
+    bench.fetcher.end.set()
+    assert list((await load).statuses) == [Status.OK, Status.INVALID]
+    assert bench.store.lookup(bench.namespace, KEYS[1]) is not None
+
+
+async def test_late_block_times_out_and_stays_in_the_arena(bench: Bench) -> None:
+    load = bench.load(KEYS[:1], deadline_s=0.01)
+    await bench.fetcher.asked.wait()
+    await asyncio.sleep(0.02)  # the deadline passes
+    bench.put(KEYS[0])
+    bench.bring(Fetched([0], Status.OK, False))
+    bench.fetcher.end.set()
+    assert list((await load).statuses) == [Status.TIMEOUT]
+    assert bench.slot(0) == bytes(SIZE)
+    assert bench.store.lookup(bench.namespace, KEYS[0]) is not None
+
+
+async def test_error_while_finishing_a_load_is_reported(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench.service.stats, "record", lambda *args, **options: 1 // 0)
+    load = bench.load()
+    bench.fetcher.end.set()
+    assert isinstance(await asyncio.wait_for(load, 30), ZeroDivisionError)
+
+
+async def test_unknown_block_misses_immediately(bench: Bench) -> None:
+    done = await bench.load([b"x" * 16, b"y" * 16])
+    assert list(done.statuses) == [Status.MISS] * 2 and not bench.fetcher.asked.is_set()
+
+
+async def test_duplicate_key_fills_both_slots(bench: Bench) -> None:
+    load = bench.load([KEYS[0], KEYS[0]])
+    await bench.fetcher.asked.wait()
+    content = bench.put(KEYS[0])
+    bench.bring(Fetched([0], Status.OK, False), Fetched([1], Status.OK, False))
+    bench.fetcher.end.set()
+    assert list((await load).statuses) == [Status.OK] * 2
+    assert bench.slot(0) == bench.slot(1) == content
+
+
+async def test_a_long_local_load_is_copied_under_several_leases(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the lease of a 62 GB prompt could expire during the copy, and all of it would be discarded."""
+    monkeypatch.setattr(loads, "COPY_BYTES", 3 * SIZE)
+    contents, released, release = [bench.put(key) for key in KEYS], [], bench.service.blocks.release
+    monkeypatch.setattr(
+        bench.service.blocks, "release", lambda lease, holder: released.append(lease) or release(lease, holder)
+    )
+    assert (await bench.load()).statuses == bytes([Status.OK]) * SLOTS
+    assert [bench.slot(slot) for slot in range(SLOTS)] == contents
+    assert len(set(released)) == 2
+
+
+@pytest.mark.parametrize("status", [Status.OK, Status.BUSY, Status.NO_SPACE])
+async def test_block_without_capacity_or_evicted_is_refetched(bench: Bench, status: Status) -> None:
+    load = bench.load(KEYS[:1])
+    bench.fetcher.asked.clear()
+    bench.bring(Fetched([0], status, False))
+    await asyncio.wait_for(bench.fetcher.asked.wait(), 5.0)
+    bench.bring(Fetched([0], Status.OK, True))
+    bench.fetcher.end.set()
+    assert list((await load).statuses) == [Status.OK]
+
+
+async def test_load_does_not_wait_if_the_store_never_evicts(bench: Bench) -> None:
+    bench.store.evicts = False
+    load = bench.load(KEYS[:1])
+    bench.fetcher.asked.clear()
+    bench.bring(Fetched([0], Status.NO_SPACE, False))
+    bench.fetcher.end.set()
+    assert list((await load).statuses) == [Status.NO_SPACE] and not bench.fetcher.asked.is_set()

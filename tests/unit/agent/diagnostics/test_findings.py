@@ -1,0 +1,149 @@
+"""Tests of the findings derived from node reports, counters and layouts."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import count
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import p2pkv
+from p2pkv.agent.cache.stats import ServiceStats
+from p2pkv.agent.diagnostics.cell import cell_findings
+from p2pkv.agent.diagnostics.history import History
+from p2pkv.agent.diagnostics.node import FAILED, _blocks, is_short, mismatches_in_use
+from p2pkv.gossip.mismatches import mismatches
+from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.monitor.examiner import FEATURE, PeerExamination
+from p2pkv.store.memory import AvailableMemory
+from p2pkv.types import Layout, NodeId
+from p2pkv.wire.peer import UNREACHABLE_PEERS_MAX, Address, Diagnostic, Examined, NodeMetadata
+
+ME = "00000000000000ff"
+LAYOUT = Layout(model="m", revision="r", kv_dtype="bfloat16", block_tokens=16, block_bytes=4_096, hash_seed="aa")
+
+
+def peer(node: int, state: PeerState = PeerState.ALIVE, *, features: Sequence[str] = (FEATURE,)) -> PeerView:
+    card = NodeMetadata(node, 1, Address("10.0.0.1", 7841), "", "", [], ["tcp"], features=[*features])
+    return PeerView(NodeId(node), 1, card.address, state, 1.0, 1, 1, card, 0.1, (), 1)
+
+
+def report(**changes: Any) -> Examined:
+    usual: dict[str, Any] = {"version": p2pkv.__version__, "state": "ready", "clock_ms": 0, "mtu": 1_500}
+    usual |= {"hears_you": True, "unheard": [], "frames": 100_000, "lost": 0, "ailments": []}
+    return Examined(**(usual | changes))
+
+
+def test_healthy_cell_has_no_findings() -> None:
+    assert (
+        cell_findings(
+            ME, [PeerExamination(peer(1), report(), mtu=1_500), PeerExamination(peer(2), report(), mtu=1_500)]
+        )
+        == []
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "asked"),
+    [
+        ("one-way-link", [PeerExamination(peer(1), report(hears_you=False))]),
+        ("one-way-link", [PeerExamination(peer(1, PeerState.UNREACHABLE), report())]),
+        ("one-way-link", [PeerExamination(peer(1), None, "cannot connect")]),
+        ("one-way-link", [PeerExamination(peer(1), report(unheard=[2])), PeerExamination(peer(2), report())]),
+        ("peers-hidden", [PeerExamination(peer(1, PeerState.UNREACHABLE), None, "cannot connect")]),
+        ("mtu-differs", [PeerExamination(peer(1), report(), mtu=9_000, long_lost=True)]),
+        ("mtu-differs", [PeerExamination(peer(1), report(mtu=1_500), mtu=9_000)]),
+        ("mtu-differs", [PeerExamination(peer(1), report(mtu=1_280), mtu=1_280)]),
+        ("clocks-differ", [PeerExamination(peer(1), report(), clock_ms=-2_000)]),
+        ("datagrams-lost", [PeerExamination(peer(1), report(lost=2_000))]),
+        ("version-skew", [PeerExamination(peer(1), report(version="0.0.1"))]),
+        ("version-skew", [PeerExamination(peer(1, features=[]), None, "it does not tell")]),
+        (
+            "memory-short",
+            [PeerExamination(peer(1), report(ailments=[Diagnostic("memory-short", "error", "1 MiB is left", "x")]))],
+        ),
+    ],
+)
+def test_each_fault_is_one_finding_with_advice(name: str, asked: list[PeerExamination]) -> None:
+    [finding] = cell_findings(ME, asked)
+    assert finding.name == name and finding.todo
+    assert "0000000000000001" in finding.text
+
+
+def test_isolated_node_is_one_finding_per_direction() -> None:
+    deaf, mute = report(unheard=list(range(1, 257)), hears_you=False), report(unheard=[999])
+    [own, others] = cell_findings(
+        ME, [*(PeerExamination(peer(node), mute) for node in range(1, 999)), PeerExamination(peer(999), deaf)]
+    )
+    assert own.name == others.name == "one-way-link" and len(own.text + others.text) < 1_000
+
+
+def test_truncated_unreachable_list_does_not_imply_reachability() -> None:
+    full = report(unheard=[*range(10, 10 + UNREACHABLE_PEERS_MAX)])
+    found = cell_findings(ME, [PeerExamination(peer(1), full), PeerExamination(peer(2), report(unheard=[1]))])
+    [finding] = found  # only the failure that node 2 reports; nothing is inferred from node 1's list
+    assert re.match(r"datagrams of \S*0001 .* do not reach \S*0002 ", finding.text)
+
+
+def test_findings_expire_after_an_hour() -> None:
+    counts = Counter[str]()
+    history = History(ServiceStats, counts.copy, count(0.0, 10.0).__next__)
+    store = SimpleNamespace(stats=lambda: SimpleNamespace(blocks_live=1))
+    transfers = SimpleNamespace(sources=SimpleNamespace(open_breakers=0))
+    plane: Any = SimpleNamespace(store=store, transfers=transfers, started_at=0.0)
+    history.tick()
+    counts.update({"rejected": 1, "no space": 1, "evicted": 1_000, f"{FAILED}timeout": 1_000})
+    names = ["blocks-rejected", "pulls-failing", "arena-full", "arena-full"]
+    assert [finding.name for finding in _blocks(plane, history)] == names
+    for _ in range(400):
+        history.tick()
+    assert list(_blocks(plane, history)) == []
+
+
+@pytest.mark.parametrize(
+    ("left", "total", "arena", "short"),
+    [(1, 34, 32, False), (0.05, 34, 32, True), (1, 2, 32, False), (0.05, 2, 32, True), (4, 0, 32, False)],
+    ids=["a pod", "a full pod", "reserved huge pages", "and full", "not known"],
+)
+def test_memory_is_short_when_little_is_left_beside_the_arena(left: float, total: int, arena: int, short: bool) -> None:
+    gib = 1 << 30
+    assert is_short(AvailableMemory(int(left * gib), "memory.max", total * gib), arena * gib) is short
+
+
+def test_layouts_that_never_match_are_named_by_field_and_node() -> None:
+    groups = [LAYOUT, LAYOUT.replace(group=1)]
+    other = [layout.replace(hash_seed="bb") for layout in groups]
+    [found] = mismatches({"a": groups, "b": groups, "c": other})
+    assert (found.nodes, found.others, found.fields) == (("a", "b"), ("c",), (("hash_seed", "aa", "bb"),))
+    assert "PYTHONHASHSEED" in found.advice
+
+
+def test_caches_that_are_kept_apart_on_purpose_are_no_mismatch() -> None:
+    tenant, adapter = LAYOUT.replace(tenant="t"), LAYOUT.replace(lora="l")
+    assert mismatches({"a": [LAYOUT], "b": [tenant], "c": [adapter], "d": [LAYOUT.replace(model="n")]}) == []
+    both = [LAYOUT, LAYOUT.replace(revision="s")]
+    assert mismatches({"a": both, "b": [LAYOUT]}) == [], "the first has an engine for each"
+
+
+def test_long_fields_are_reduced_to_their_differences() -> None:
+    settings = "/".join(f"setting{n}=value" for n in range(20))
+    one, other = (LAYOUT.replace(engine_format=f"vllm-0.{n}/{settings}") for n in (34, 35))
+    [found] = mismatches({"a": [one], "b": [other]})
+    assert found.fields == (("engine_format", "vllm-0.34", "vllm-0.35"),)
+
+
+@pytest.mark.parametrize("change", [{"world": 2}, {}])
+@pytest.mark.parametrize(("peer", "levels"), [("running", ["error"]), ("stopped", []), ("1.0.0", ["warning"])])
+def test_caches_in_use_are_reported_once_per_pair(change: dict[str, int], peer: str, levels: list[str]) -> None:
+    ours = [LAYOUT.replace(group=group, order=f"a{group}") for group in range(3)]
+    theirs = [each.replace(order=f"b{each.group}", **change) for each in ours]
+    idle = {"running": [], "stopped": [each.namespace for each in theirs], "1.0.0": None}[peer]
+    cards = {
+        "a": NodeMetadata(1, 1, Address("", 0), "", "", ours, [], idle_namespaces=[]),
+        "b": NodeMetadata(2, 1, Address("", 0), "", "", theirs, [], idle_namespaces=idle),
+    }
+    assert [each.level for each in mismatches_in_use(cards).values()] == levels

@@ -1,0 +1,179 @@
+"""Tests of which blocks a draining node offers to which peers, without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from p2pkv.agent.ops import drain as drain_module
+from p2pkv.agent.ops.drain import Drain
+from p2pkv.agent.ops.drain_copies import OtherCopies
+from p2pkv.agent.ops.types import DrainRequest
+from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysServer
+from p2pkv.agent.state import NodeState
+from p2pkv.fetch.plan import IN_PAGES, Source
+from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.types import Layout, Tier
+from p2pkv.wire.engine import Warm
+from p2pkv.wire.peer import HOT_MAX
+
+PAGE = 4096
+LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
+OTHER = LAYOUT.replace(model="another")
+
+
+def keys_of(name: str, count: int) -> list[bytes]:
+    return [f"{name}-{i:08}".encode() for i in range(count)]
+
+
+class Leaving:
+    """A draining agent, and peers with given capacities in blocks. The index shows their blocks immediately.
+    The agent's own engines have every block in their pages, which must not prevent the hand-over."""
+
+    def __init__(self, **room: int) -> None:
+        self.state = NodeState()
+        self.room = {int(name[1:]): blocks for name, blocks in room.items()}
+        self.has: dict[int, list[bytes]] = {node: [] for node in self.room}
+        self.shown: set[bytes] = set()
+        """The holders according to the index."""
+        self.offered: list[bytes] = []
+        self.warmed: list[Warm] = []
+        self.store = DramStore(10_000 * PAGE)
+        self.in_use: set[Layout] = set()
+        card = SimpleNamespace(features=[FEATURE], layouts=[])
+        self.network: Any = SimpleNamespace(
+            on=lambda kind, handler: None,
+            card_of=lambda node: card,
+            peers=lambda: [SimpleNamespace(node=node, alive=True, card=card) for node in self.room],
+        )
+        self.service: Any = SimpleNamespace(
+            node=1,
+            store=self.store,
+            holders=SimpleNamespace(of=self._sources, index=PrefixIndex()),
+            blocks=SimpleNamespace(
+                publish=lambda: None, layouts=SimpleNamespace(in_use=self.in_use), disk=None, shared=None
+            ),
+        )
+        self.ahead: Any = SimpleNamespace(propose=self._propose)
+        self.warmup: Any = SimpleNamespace(warm=self.warmed.append)
+        self.hot = HotKeysServer(self.store, self.network)
+        self.drain = Drain(
+            state=self.state,
+            service=self.service,
+            network=self.network,
+            hot=self.hot,
+            prefetcher=self.ahead,
+            warmup=self.warmup,
+        )
+
+    def put(self, keys: Sequence[bytes], layout: Layout = LAYOUT) -> None:
+        """Keys are ordered most recently used first."""
+        namespace = self.store.register(layout)
+        for key in reversed(keys):
+            place = self.store.reserve(namespace, key, 0.0)
+            assert isinstance(place, Reservation)
+            self.store.commit(place, bytes(16), 0.0)
+
+    def _sources(self, keys: bytes) -> list[list[Source]]:
+        shown = {key for each in (LAYOUT, OTHER) for key in unpack_keys(index_keys(each.namespace, [*self.shown]))}
+        return [[IN_PAGES, *[Source(2, Tier.DRAM)] * (key in shown)] for key in unpack_keys(keys)]
+
+    async def _propose(
+        self, node: int, namespace: int, keys: Sequence[bytes], *, leaving: bool
+    ) -> tuple[int, int, str]:
+        assert leaving
+        self.offered += keys
+        has = self.has[node]
+        here = [key for key in keys if key in has]
+        begun = [key for key in keys if key not in has][: self.room[node]]
+        self.room[node] -= len(begun)
+        has += begun
+        self.shown.update(here, begun)
+        return len(here), len(begun), ""
+
+
+async def test_blocks_rejected_by_one_peer_go_to_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first peer already has some blocks, so its response does not identify those it rejected."""
+    monkeypatch.setattr(drain_module, "POLL_INTERVAL_S", 0.001)
+    leaving = Leaving(n2=2, n3=7)
+    leaving.put(keys := keys_of("mine", 10))
+    leaving.has[2], leaving.has[3] = [keys[5]], [keys[9]]
+    await leaving.drain.hand_over(5.0)
+    state = leaving.drain.progress()
+    assert set(keys) == {*leaving.has[2], *leaving.has[3]}
+    assert (state.state, state.came, state.why) == ("done", 10, "peers have all hot blocks")
+
+
+async def test_layouts_in_use_are_offered_first() -> None:
+    leaving = Leaving(n2=100)
+    leaving.put(others := keys_of("others", 3), OTHER)
+    leaving.put(mine := keys_of("mine", 3))
+    leaving.in_use.add(LAYOUT)
+    await leaving.drain.hand_over(5.0)
+    assert leaving.offered == mine + others
+
+
+async def test_drain_yields_while_scanning_the_store() -> None:
+    leaving = Leaving(n2=0)
+    leaving.put(keys := keys_of("elsewhere", 8 * HOT_MAX))
+    leaving.shown.update(keys)
+    leaving.drain.apply(DrainRequest(top_bytes=1 << 40, within_s=5.0))
+    turns = 0
+    while leaving.drain.progress().state != "done":
+        turns += 1
+        await asyncio.sleep(0)
+    assert turns > 8 and leaving.drain.progress().elsewhere == len(keys)
+
+
+async def test_shutdown_waits_for_a_running_drain() -> None:
+    leaving = Leaving(n2=100)
+    leaving.put(keys := keys_of("mine", 3))
+    leaving.drain.apply(DrainRequest(within_s=5.0))
+    await leaving.drain.hand_over(5.0)
+    assert leaving.has[2] == keys and leaving.drain.progress().state == "done"
+
+
+async def test_a_drain_ends_a_warm_up() -> None:
+    leaving = Leaving(n2=0)
+    await leaving.drain.hand_over(5.0)
+    assert leaving.warmed == [Warm(0, 0, stop=True)] and leaving.state.draining
+
+
+@pytest.mark.parametrize("fetches", [True, False])
+async def test_blocks_are_offered_again_when_their_peer_starts_to_drain(
+    monkeypatch: pytest.MonkeyPatch, fetches: bool
+) -> None:
+    """The peer accepts them and then drains, before or after it has fetched them."""
+    monkeypatch.setattr(drain_module, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(drain_module, "STALL_S", 0.05)
+    leaving = Leaving(n2=10)
+    leaving.put(keys := keys_of("mine", 10))
+    taken: list[bytes] = []
+
+    async def propose(node: int, namespace: int, offered: Sequence[bytes], *, leaving: bool) -> tuple[int, int, str]:
+        if node == 3:
+            taken.extend(offered)
+            holders[:] = [Source(3, Tier.DRAM)]
+        elif 3 in room:
+            return 0, 0, "this node is being drained"
+        else:
+            room[3] = 10
+            holders[:] = [Source(2, Tier.DRAM)] * fetches
+        return 0, len(offered), ""
+
+    async def is_staying(copies: OtherCopies, node: int) -> bool:
+        return node == 3
+
+    room, holders = leaving.room, list[Source]()
+    leaving.ahead.propose = propose
+    leaving.service.holders.of = lambda packed: [holders for _ in unpack_keys(packed)]
+    monkeypatch.setattr(OtherCopies, "_is_staying", is_staying)
+    await leaving.drain.hand_over(20.0)
+    assert taken == keys and leaving.drain.progress().why == "peers have all hot blocks"

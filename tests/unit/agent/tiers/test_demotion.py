@@ -1,0 +1,115 @@
+"""Which blocks are written to a tier that is small or paused, and how the others are counted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from p2pkv.agent.cache.delete import delete_local
+from p2pkv.agent.tiers import demotion as demotion_module
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.types import Layout
+from tests.unit.agent.tiers.test_promotion_and_demotion import until
+
+SIZE = 1 << 20
+MEMORY = 16
+LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=SIZE)
+KEYS = [bytes([i]) * 16 for i in range(3 * MEMORY)]
+SMALL = [
+    {"capacity_bytes": 8 * SIZE},
+    {"capacity_bytes": 64 * SIZE, "quotas": Quotas(["default=8MiB"], 64 * SIZE, key="disk.quotas")},
+]
+
+
+class Node:
+    """Memory for ``MEMORY`` blocks, and a tier that keeps the last eight that were written."""
+
+    paused = full = False
+
+    def __init__(self, write: Any = "through", **limits: Any) -> None:
+        self.writes: list[bytes] = []
+        self.store = DramStore(MEMORY * SIZE)
+        self.store.register(LAYOUT)
+        arena: Any = SimpleNamespace(view=lambda offset, length: None)
+        tier: Any = self
+        self.demotion = Demotion(self.store, arena, tier, RecentlyEvicted(), write=write, stop_s=10, **limits)
+
+    def register(self, layout: Layout) -> bool:
+        return True
+
+    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        return bytes(key in self.writes[-8:] for key in keys)
+
+    def write(self, namespace: int, key: bytes, *_: object) -> bool:
+        self.writes.append(key)
+        return True
+
+    async def put(self, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            slot = self.store.reserve(LAYOUT.namespace, key, 0.0)
+            assert isinstance(slot, Reservation)
+            self.store.commit(slot, bytes(16), 0.0)
+            self.demotion.offer(cold_blocks(self.store))
+            self.demotion.stored(LAYOUT.namespace, [key])
+            await until(lambda: self.full or not self.demotion.waiting)
+
+    async def resume(self) -> None:
+        self.full = False
+        self.demotion.offer({})
+        await until(lambda: not self.demotion.waiting)
+
+
+@pytest.fixture(autouse=True)
+def sweep_always(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demotion_module, "SWEEP_S", 0.0)
+
+
+@pytest.mark.parametrize("limits", SMALL)
+async def test_a_small_tier_is_written_through_once(limits: dict[str, Any]) -> None:
+    node = Node(**limits)
+    await node.put(KEYS)
+    assert len(node.demotion._outcomes) <= MEMORY
+    await node.demotion.stop()
+    assert node.writes == KEYS and node.demotion.missed_blocks == 0
+
+
+async def test_a_large_tier_gets_a_lost_block_again() -> None:
+    node = Node(capacity_bytes=64 * SIZE)
+    await node.put(KEYS)
+    assert node.writes.count(KEYS[MEMORY]) == 2
+
+
+@pytest.mark.parametrize("limits", SMALL)
+async def test_a_stop_leaves_the_hottest_blocks_in_a_small_tier(limits: dict[str, Any]) -> None:
+    node = Node("reused", **limits)
+    await node.put(KEYS)
+    await node.demotion.stop()
+    assert sorted(node.writes) == KEYS[-8:]
+
+
+@pytest.mark.parametrize("queue", [4, 4_096])
+async def test_each_lost_block_is_missed_once(queue: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demotion_module, "WAITING_MAX", queue)
+    node = Node()
+    node.full = True
+    await node.put(KEYS)
+    assert node.demotion.waiting <= MEMORY
+    await node.resume()
+    assert node.demotion.missed_blocks == node.demotion.missed_while_paused == len(KEYS) - MEMORY
+    assert len(node.writes) == len(set(node.writes))
+
+
+async def test_deleted_blocks_are_not_missed() -> None:
+    node = Node()
+    node.full = True
+    await node.put(KEYS[:4])
+    blocks: Any = SimpleNamespace(store=node.store, disk=node, shared=None, publish=lambda: None)
+    await delete_local(blocks, LAYOUT.namespace, KEYS[:4], [])
+    await node.resume()
+    assert node.demotion.missed_blocks == 0 and not node.writes

@@ -1,0 +1,116 @@
+"""The eviction policy receives lookups in the background, and LRU takes over if it fails."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from p2pkv.agent.tiers import eviction
+from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.errors import ConfigError
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.lru import Lru
+from p2pkv.store.eviction.policy import Key
+from p2pkv.types import Layout
+
+PAGE = 4096
+LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
+
+
+class RecordingPolicy(Lru):
+    """A policy that records the lookups that it receives."""
+
+    told: list[int] = []
+    times: list[float] = []
+
+    def use(self, chain: Sequence[Key], now: float) -> None:
+        self.told.append(len(chain))
+        self.times.append(now)
+        super().use(chain, now)
+
+    def evict(self, count: int, now: float) -> list[Key]:
+        self.times.append(now)
+        return super().evict(count, now)
+
+
+class Broken(Lru):
+    """A policy that raises an exception."""
+
+    def evict(self, count: int, now: float) -> list[Key]:
+        raise ZeroDivisionError
+
+
+def keys_of(name: str, count: int) -> list[bytes]:
+    return [f"{name}-{i:08}".encode() for i in range(count)]
+
+
+def put(store: DramStore, namespace: int, keys: Sequence[bytes]) -> None:
+    for key in keys:
+        place = store.reserve(namespace, key, 0.0)
+        assert isinstance(place, Reservation)
+        store.commit(place, bytes(16), 0.0)
+
+
+async def turns() -> None:
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+async def test_failing_policy_is_logged_once_and_lru_takes_over(caplog: pytest.LogCaptureFixture) -> None:
+    store = DramStore(100 * PAGE, extent_bytes=100 * PAGE)
+    namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:Broken")
+    for number in range(5):
+        policy.on_lookup(namespace, keys := keys_of(f"prompt {number}", 60))
+        put(store, namespace, keys)
+        policy.on_blocks_stored([])
+        await turns()
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    assert all(store.present(namespace, keys)) and store.stats().evictions_total == 200
+
+
+async def test_lookup_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(eviction, "WAITING_BLOCKS_MAX", 100)
+    monkeypatch.setattr(RecordingPolicy, "told", [])
+    store = DramStore(100 * PAGE)
+    namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:RecordingPolicy")
+    for _ in range(5):
+        policy.on_lookup(namespace, keys_of("prompt", 60))
+    assert not RecordingPolicy.told, "nobody waits for the policy"
+    await turns()
+    assert RecordingPolicy.told == [60, 60]
+
+
+async def test_policy_clock_is_monotonic_with_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(eviction, "STEP_BLOCKS", 1)
+    monkeypatch.setattr(RecordingPolicy, "times", [])
+    store = DramStore(100 * PAGE, extent_bytes=100 * PAGE)
+    namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:RecordingPolicy")
+    for number in range(20):
+        policy.on_lookup(namespace, keys := keys_of(f"prompt {number}", 30))
+        put(store, namespace, keys)
+    await turns()
+    assert len(RecordingPolicy.times) > 20 and RecordingPolicy.times == sorted(RecordingPolicy.times)
+
+
+async def test_lookups_of_a_dropped_namespace_are_discarded() -> None:
+    store = DramStore(100 * PAGE)
+    namespace, policy = store.register(LAYOUT), Eviction(store, "ours")
+    policy.on_lookup(namespace, keys_of("prompt", 60))
+    await turns()
+    policy.on_lookup(namespace, keys_of("prompt", 60))
+    store.drop_namespace(namespace)
+    await turns()
+    other = store.register(LAYOUT.replace(model="other"))
+    policy.on_lookup(other, keys_of("prompt", 60))
+    await turns()
+    store.check_integrity()
+
+
+@pytest.mark.parametrize("name", ["belady", "no_such_module:Lru"])
+def test_unknown_policy_is_a_config_error(name: str) -> None:
+    with pytest.raises(ConfigError, match=r"store\.eviction") as refused:
+        Eviction(DramStore(100 * PAGE), name)
+    assert refused.value.hint

@@ -1,0 +1,115 @@
+"""Promotion and demotion with a lower tier that has corrupt blocks or rejects a layout."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from p2pkv.agent.tiers import promotion
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.promotion import TierTransport
+from p2pkv.store.arena import Arena
+from p2pkv.store.disks import Disks
+from p2pkv.store.dram import DramStore
+from p2pkv.transport.base import CancelToken, PullRequest
+from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.types import Layout, Status
+from tests.unit.store.test_disk import memory, put
+
+MIB = 1 << 20
+SIZE = 4096
+LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=SIZE)
+KEYS = [bytes([i]) * 16 for i in range(3)]
+
+
+class SlowToDelete(Disks):
+    """Disks that delete corrupt blocks only once the test allows it."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__([str(path)], 8 * MIB)
+        self.may_delete = threading.Event()
+
+    def discard_corrupt(self, namespace: int, key: bytes) -> None:
+        self.may_delete.wait(5)
+        super().discard_corrupt(namespace, key)
+
+
+class Scene:
+    """A disk on which all of ``KEYS`` are corrupt."""
+
+    def __init__(self, path: Path) -> None:
+        self.arena, self.store, self.disk = Arena.create(16 * MIB), DramStore(16 * MIB), SlowToDelete(path)
+        self.io = IoWorkers(self.store.core, self.arena.base_address)
+        self.transport = TierTransport("disk", self.disk, self.io, self.arena, threads=1, on_clear=lambda token: None)
+        self.store.register(LAYOUT)
+        self.disk.register(LAYOUT)
+        for key in KEYS:
+            assert self.disk.write(LAYOUT.namespace, key, memory(bytes(SIZE)), b"another checksum", lambda: True)
+
+    async def pull(self, keys: list[bytes]) -> list[Status]:
+        slots, _ = self.store.reserve_all(LAYOUT.namespace, keys, 0.0)
+        pulled = await self.transport.pull(
+            PullRequest(0, LAYOUT.namespace, keys, slots, 10.0, lambda *news: None, CancelToken())
+        )
+        for slot in slots:
+            self.store.core.abort(slot)
+        return pulled.statuses
+
+
+@pytest.fixture
+async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+    scene = Scene(tmp_path)
+    scene.io.start()
+    yield scene
+    scene.disk.may_delete.set()
+    await scene.transport.stop()
+    scene.io.stop()
+    scene.disk.close()
+
+
+async def until(done: Callable[[], object]) -> None:
+    async with asyncio.timeout(10):
+        while not done():
+            await asyncio.sleep(0.001)
+
+
+async def test_corrupt_block_misses_and_is_deleted_once(scene: Scene) -> None:
+    key, disk = KEYS[0], scene.disk
+    assert await scene.pull([key]) == [Status.MISS] and disk.counters.bad_blocks == 0
+    assert await scene.pull([key]) == [Status.MISS] and disk.counters.read_blocks == 1, "it is not read again"
+    assert not put(disk, LAYOUT.namespace, key, bytes(SIZE)), "the delete would hit the good copy"
+    disk.may_delete.set()
+    await until(lambda: not scene.transport._deleting)
+    assert put(disk, LAYOUT.namespace, key, bytes(SIZE))
+    assert await scene.pull([key]) == [Status.OK] and disk.counters.bad_blocks == 1
+
+
+async def test_corrupt_blocks_beyond_the_limit_wait_for_the_next_read(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(promotion, "DELETING_MAX", 2)
+    scene.disk.may_delete.set()
+    for left in 1, 0:
+        assert await scene.pull(KEYS) == [Status.MISS] * 3
+        await until(lambda: not scene.transport._deleting)
+        assert scene.disk.count(LAYOUT.namespace) == left
+
+
+async def test_rejected_layout_counts_as_missed_and_is_logged_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    arena, store = Arena.create(32 * MIB), DramStore(32 * MIB)
+    namespace = store.register(LAYOUT.replace(block_bytes=6 * MIB))
+    for slot in store.reserve_all(namespace, KEYS, 0.0)[0]:
+        store.commit(slot, bytes(16), 0.0)
+    with closing(Disks([str(tmp_path)], 4 * MIB)) as disk:
+        demotion = Demotion(store, arena, disk, RecentlyEvicted(), write="through", stop_s=0)
+        demotion.stored(namespace, KEYS)
+        await until(lambda: not demotion.waiting)
+        await demotion.stop()
+    assert demotion.missed_blocks == 3 and caplog.text.count("rejects the blocks") == 1

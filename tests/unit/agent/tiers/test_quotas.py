@@ -1,0 +1,91 @@
+"""A tenant over its quota loses its least recently used blocks."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from p2pkv.agent.tiers.quotas import Quotas, used_by_tenant
+from p2pkv.errors import ConfigError
+from p2pkv.store.disk import SLOT_BYTES_MIN
+from p2pkv.store.disks import Disks
+from p2pkv.store.dram import DramStore
+from p2pkv.types import Layout, Status
+from tests.unit.store.test_disk import put
+
+SIZE = 4096
+MIB = 1 << 20
+
+
+def layout(tenant: str, model: str = "m") -> Layout:
+    return Layout(model=model, revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=SIZE, tenant=tenant)
+
+
+def fill(store: DramStore, space: Layout, names: range) -> None:
+    store.register(space)
+    for i in names:
+        slot = store.reserve(space.namespace, i.to_bytes(16, "little"), float(i))
+        assert not isinstance(slot, Status)
+        store.commit(slot, bytes(16), float(i))
+
+
+def enforce(quotas: Quotas, store: DramStore) -> int:
+    excess = quotas.excess(store)
+    return sum(store.delete(namespace, key) for namespace, keys in excess.items() for key in keys)
+
+
+def test_quota_evicts_only_the_tenants_coldest_blocks() -> None:
+    store = DramStore(MIB)
+    batch, prod = layout("batch"), layout("prod")
+    for first in range(0, 100, 10):  # in turns
+        fill(store, prod, range(first, first + 5))
+        fill(store, batch, range(first, first + 10))
+    quotas = Quotas(["batch=25%"], MIB, key="store.quotas")
+    assert enforce(quotas, store) == 100 - 64
+    assert store.count(prod.namespace) == 50 and used_by_tenant(store) == {"batch": MIB // 4, "prod": 50 * SIZE}
+    left = {int.from_bytes(key, "little") for key in store.keys(batch.namespace, 100)}
+    assert left == set(range(36, 100)) and enforce(quotas, store) == 0
+
+
+def test_the_quota_counts_all_caches_of_a_tenant() -> None:
+    store = DramStore(MIB)
+    fill(store, layout("a", "large"), range(60))
+    fill(store, layout("a", "small"), range(20))
+    fill(store, layout(""), range(20))
+    assert enforce(Quotas([f"a={40 * SIZE}", "default=1MiB"], MIB, key="store.quotas"), store) == 40
+    assert used_by_tenant(store) == {"a": 40 * SIZE, "": 20 * SIZE}
+
+
+def test_quota_applies_when_all_blocks_are_hot() -> None:
+    """The tenant's coldest blocks are far behind other tenants' in the eviction order."""
+    store = DramStore(512 * MIB)
+    fill(store, layout("cold"), range(20_000))
+    fill(store, layout("hot"), range(300))
+    assert enforce(Quotas([f"hot={100 * SIZE}"], MIB, key="store.quotas"), store) == 200
+
+
+def test_small_blocks_count_with_their_whole_slot_on_the_disk(tmp_path: Path) -> None:
+    ours = layout("a")
+    with closing(Disks([str(tmp_path)], 8 * MIB)) as disk:
+        assert disk.register(ours) and all(put(disk, ours.namespace, bytes([i]) * 16, bytes(SIZE)) for i in range(20))
+        assert used_by_tenant(disk) == {"a": 20 * SLOT_BYTES_MIN}
+        excess = Quotas([f"a={16 * SLOT_BYTES_MIN}"], 8 * MIB, key="disk.quotas").excess(disk)
+        assert len(excess[ours.namespace]) == 4
+
+
+def test_layouts_are_scanned_only_after_new_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, quotas = DramStore(MIB), Quotas([f"a={10 * SIZE}"], MIB, key="store.quotas")
+    fill(store, layout("a"), range(10))
+    assert not quotas.excess(store)
+    with monkeypatch.context() as patch:
+        patch.setattr(DramStore, "layouts", lambda self: pytest.fail("no block came"))
+        assert not quotas.excess(store)
+    fill(store, layout("a"), range(10, 12))
+    assert quotas.excess(store) and enforce(quotas, store) == 2, "the excess is named until it has gone"
+
+
+def test_invalid_size_names_the_setting() -> None:
+    with pytest.raises(ConfigError, match=r"store\.quotas"):
+        Quotas(["a=much"], MIB, key="store.quotas")

@@ -1,0 +1,280 @@
+"""Simulate fetches under virtual time, and compare their duration with the links' combined capacity."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+import sys
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2pkv.agent.peers.probes import DISK_ESTIMATE, SHARED_ESTIMATE
+from p2pkv.fetch.estimates import DEFAULT_SPREAD, Estimates, RateSample
+from p2pkv.fetch.plan import Estimate, Source
+from p2pkv.fetch.schedule import BUSY_PAUSE_MAX_S, TAKEOVERS_MAX, TRIES_MAX, Batch, Schedule
+from p2pkv.types import Tier
+
+MIB = 1 << 20
+GIGABIT = 125e6
+A, B, C, D = (Source(node, Tier.DRAM) for node in (1, 2, 3, 4))
+FIRST_BYTE_S = 0.001
+DEFAULT_ESTIMATE = Estimate(0.001, 1.25e9, spread=DEFAULT_SPREAD)  # ten times the speed of the simulated links
+
+
+class Link:
+    """A simulated link: its speed, and when it fails permanently, with or without an error."""
+
+    def __init__(self, bytes_per_s: float, *, stops_at: float = math.inf, noticed_s: float = 0.1) -> None:
+        self.bytes_per_s = bytes_per_s
+        self.stops_at = stops_at
+        self.noticed_s = noticed_s
+
+
+class Simulation:
+    """Runs a schedule to completion. ``asked`` lists every batch, and ``landed_at`` each block's arrival time."""
+
+    def __init__(self, links: dict[Source, Link], holders: list[list[Source]], block_bytes: int = MIB) -> None:
+        self.links = links
+        self.estimates = Estimates(lambda source: DEFAULT_ESTIMATE)
+        self.now = 0.0
+        self.schedule = Schedule(
+            lambda source: self.estimates.of(source, self.now),
+            block_bytes=block_bytes,
+            batch_bytes_max=lambda: 256 * MIB,
+        )
+        self.block_bytes = block_bytes
+        self.holders = holders
+        self.landed_at: dict[int, float] = {}
+        self.exhausted: set[int] = set()
+        self.asked: list[tuple[Source, list[int]]] = []
+        self._events: list[tuple[float, int, str, Batch, int]] = []
+        self._count = itertools.count()
+        self._over: set[Batch] = set()
+        for position, sources in enumerate(holders):
+            self.schedule.offer([position], sources)
+
+    def _at(self, when: float, what: str, batch: Batch, position: int = -1) -> None:
+        heapq.heappush(self._events, (when, next(self._count), what, batch, position))
+
+    def _ask(self, batch: Batch) -> None:
+        self.schedule.requested(batch)
+        self.asked.append((batch.source, list(batch.positions)))
+        self.estimates.begin(batch.source, len(batch.positions) * self.block_bytes, self.now)
+        link = self.links[batch.source]
+        when = self.now + FIRST_BYTE_S
+        for position in batch.positions:
+            when += self.block_bytes / link.bytes_per_s
+            if when > link.stops_at:
+                self._at(max(self.now, link.stops_at) + link.noticed_s, "broke", batch)
+                return
+            self._at(when, "landed", batch, position)
+        self._at(when, "ended", batch)
+
+    def _end(self, batch: Batch, *, down: bool = False, cancelled: bool = False) -> None:
+        self._over.add(batch)
+        moved = (len(batch.positions) - len(batch.left)) * self.block_bytes
+        left = len(batch.left) * self.block_bytes
+        for position in list(batch.left):
+            (self.schedule.cancelled if cancelled else self.schedule.failed)(batch, position)
+        self.schedule.ended(batch)
+        if down:
+            self.schedule.exclude(batch.source.node)
+        took = self.now - batch.asked_at
+        self.estimates.end(batch.source, left, RateSample(FIRST_BYTE_S, took, moved or self.block_bytes // 2), self.now)
+
+    def to_end(self) -> float:
+        for _ in range(100_000):
+            for position in self.schedule.exhausted():
+                self.exhausted.add(position)
+                self.schedule.withdraw([position])
+            while (batch := self.schedule.next(self.now)) is not None:
+                self._ask(batch)
+            for batch in self.schedule.late(self.now):
+                self._end(batch, cancelled=True)
+            while (batch := self.schedule.next(self.now)) is not None:
+                self._ask(batch)
+            if len(self.landed_at) + len(self.exhausted) == len(self.holders):
+                return max(self.landed_at.values(), default=0.0)
+            while self._events and self._events[0][3] in self._over:
+                heapq.heappop(self._events)
+            wake = self.schedule.wake_at(self.now)
+            if self._events and self._events[0][0] <= wake:
+                self.now, _, what, batch, position = heapq.heappop(self._events)
+                if what == "landed":
+                    assert position not in self.landed_at, "a block has one writer"
+                    self.landed_at[position] = self.now
+                    self.estimates.on_bytes_received(batch.source, self.block_bytes)
+                    self.schedule.received(batch, [position], self.now)
+                    self.schedule.withdraw([position])
+                else:
+                    self._end(batch, down=what == "broke")
+            else:
+                assert wake < math.inf, "nothing is under way, and something is missing"
+                self.now = wake
+        raise AssertionError("it does not end")
+
+
+BLOCKS = 256
+ONE_S = BLOCKS * MIB / GIGABIT
+
+
+def run(links: dict[Source, Link], blocks: int = BLOCKS) -> Simulation:
+    return Simulation(links, [list(links)] * blocks)
+
+
+def test_four_equal_holders_are_almost_four_times_as_fast_as_one() -> None:
+    one = run({A: Link(GIGABIT)}).to_end()
+    four = run({source: Link(GIGABIT) for source in (A, B, C, D)}).to_end()
+    assert one == pytest.approx(ONE_S, rel=0.02)
+    assert one / four > 3.8
+
+
+def test_blocks_arrive_roughly_in_chain_order() -> None:
+    done = run({source: Link(GIGABIT) for source in (A, B, C, D)})
+    took = done.to_end()
+    early = max(done.landed_at[position] for position in range(BLOCKS // 4))
+    assert early < 0.4 * took
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        Link(GIGABIT / 100),
+        Link(GIGABIT, stops_at=0.0, noticed_s=0.1),
+        Link(GIGABIT, stops_at=0.2, noticed_s=0.1),
+        Link(GIGABIT, stops_at=0.2, noticed_s=0.5),
+        Link(GIGABIT, stops_at=0.45, noticed_s=0.5),
+    ],
+    ids=["a hundredth of the speed", "dead before", "killed", "silent", "silent near the end"],
+)
+def test_one_bad_holder_of_four_adds_little_delay(bad: Link) -> None:
+    three = run({source: Link(GIGABIT) for source in (A, B, C)}).to_end()
+    done = run({source: Link(GIGABIT) for source in (A, B, C)} | {D: bad})
+    assert done.to_end() < 1.2 * three
+    assert not done.exhausted
+
+
+def test_unequal_links_reach_their_combined_throughput() -> None:
+    speeds = {A: GIGABIT, B: GIGABIT / 2, C: GIGABIT / 4, D: GIGABIT / 8}
+    took = run({source: Link(speed) for source, speed in speeds.items()}).to_end()
+    assert took < 1.15 * BLOCKS * MIB / sum(speeds.values())
+
+
+def test_only_holder_is_kept_even_if_slow() -> None:
+    done = run({A: Link(GIGABIT / 1000)}, blocks=8)
+    done.to_end()
+    assert len(done.asked) == 1 and len(done.landed_at) == 8
+
+
+def test_small_fetch_is_one_pull_however_many_holders() -> None:
+    done = Simulation({source: Link(1.25e9) for source in (A, B, C, D)}, [[A, B, C, D]] * 4, block_bytes=64 << 10)
+    done.to_end()
+    assert len(done.asked) == 1
+
+
+def test_long_fetch_is_assigned_one_horizon_at_a_time() -> None:
+    done = Simulation({A: Link(1.25e9), B: Link(1.25e9)}, [[A, B]] * 5000, block_bytes=64 << 10)
+    took = done.to_end()
+    assert len(done.landed_at) == 5000
+    assert took < 1.15 * 5000 * (64 << 10) / 2.5e9
+
+
+def test_scheduling_cost_per_block_does_not_grow_with_length() -> None:
+    def lines_per_block(blocks: int) -> float:
+        schedule = Schedule(lambda source: DEFAULT_ESTIMATE, block_bytes=MIB, batch_bytes_max=lambda: 1 << 30)
+        schedule.offer(range(blocks), [A])
+        lines, before = itertools.count(), sys.gettrace()
+
+        def count(*_):
+            next(lines)
+            return count
+
+        sys.settrace(count)
+        try:
+            while not schedule.exhausted() and (batch := schedule.next(0.0)) is not None:
+                schedule.requested(batch)
+                schedule.received(batch, batch.positions, 0.0)
+                schedule.withdraw(batch.positions)
+                schedule.ended(batch)
+        finally:
+            sys.settrace(before)
+        return next(lines) / blocks
+
+    assert lines_per_block(4_096) < 1.2 * lines_per_block(1_024)
+
+
+def test_slow_source_delivers_only_its_exclusive_blocks() -> None:
+    links = {A: Link(GIGABIT), B: Link(GIGABIT / 20)}
+    done = Simulation(links, [[B]] * 4 + [[A, B]] * 60)
+    took = done.to_end()
+    alone = 4 * MIB / (GIGABIT / 20)
+    assert took < 1.3 * max(alone, 60 * MIB / GIGABIT)
+
+
+def test_late_source_is_retried_as_a_last_resort() -> None:
+    """Three sources are slower than estimated and take a block over from each other, and the fourth is dead."""
+    links = {source: Link(1e5) for source in (A, B, C)} | {D: Link(1e5, stops_at=0.0)}
+    done = Simulation(links, [[D, A], [A, B, C, D]])
+    done.to_end()
+    assert set(done.landed_at) == {0, 1}
+
+
+def test_intermittently_busy_source_is_retried_until_done() -> None:
+    """The source may be busy because of this node's own pulls (transport.serve_max)."""
+    schedule = Schedule(lambda source: DEFAULT_ESTIMATE, block_bytes=MIB, batch_bytes_max=lambda: MIB)
+    now, waited = 0.0, []
+    for position in range(20):
+        schedule.offer([position], [A])
+    for answers in [*[["busy"] * 3 + ["here"]] * 19, ["busy"] * 12 + ["here"]]:
+        for answer in answers:
+            batch = schedule.next(now)
+            assert batch is not None
+            schedule.requested(batch)
+            [position] = batch.positions
+            if answer == "busy":
+                schedule.busy(batch, position, now)
+            else:
+                schedule.received(batch, [position], now)
+            schedule.ended(batch)
+            assert not schedule.exhausted()
+            if answer == "busy":
+                waited.append(schedule.wake_at(now) - now)
+                now = schedule.wake_at(now)
+    assert waited[:57] == pytest.approx([0.01, 0.02, 0.04] * 19)
+    assert max(waited) == pytest.approx(BUSY_PAUSE_MAX_S)
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.data())
+def test_each_block_arrives_once_or_exhausts_its_attempts(data: st.DataObject) -> None:
+    speeds = st.floats(1e5, 1e10)
+    links = {
+        source: Link(
+            data.draw(speeds), stops_at=data.draw(st.one_of(st.just(math.inf), st.floats(0, 2))), noticed_s=0.1
+        )
+        for source in (A, B, C, D)[: data.draw(st.integers(1, 4))]
+    }
+    holders = data.draw(st.lists(st.lists(st.sampled_from(list(links)), unique=True), max_size=40))
+    done = Simulation(links, holders)
+    done.to_end()
+    asked: dict[int, list[Source]] = {}
+    for source, positions in done.asked:
+        for position in positions:
+            assert source in holders[position]
+            asked.setdefault(position, []).append(source)
+    for position, sources in enumerate(holders):
+        assert (position in done.landed_at) != (position in done.exhausted)
+        assert len(asked.get(position, [])) <= TRIES_MAX + TAKEOVERS_MAX
+        if any(links[source].stops_at == math.inf for source in sources):
+            assert position in done.landed_at
+
+
+def test_the_first_read_of_a_lower_tier_is_small() -> None:
+    """A batch's blocks are read concurrently, so in a large batch the first block would miss its deadline."""
+    for estimate in DISK_ESTIMATE, SHARED_ESTIMATE:
+        schedule = Schedule(lambda source, known=estimate: known, block_bytes=4 << 20, batch_bytes_max=lambda: 1 << 30)
+        schedule.offer(list(range(16)), [Source(1, Tier.SHARED)])
+        assert schedule.next(0.0).positions == [0, 1]

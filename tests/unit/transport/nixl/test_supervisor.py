@@ -1,0 +1,308 @@
+"""The NIXL supervisor against a scripted process, without NIXL or a child process."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import msgspec
+import pytest
+
+from p2pkv.errors import DeadlineExceeded, PeerUnavailable, TransportUnavailable
+from p2pkv.transport.nixl import messages as wire
+from p2pkv.transport.nixl import supervisor
+from p2pkv.transport.nixl.reads import (
+    BATCH_BYTES_MAX,
+    BATCH_RUNS_MAX,
+    WINDOW_BYTES_MAX,
+    WINDOW_BYTES_MIN,
+    NixlRead,
+    NixlReads,
+    ReadRange,
+    cut,
+)
+from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess
+from p2pkv.wire.frame import FrameDecoder
+from p2pkv.wire.peer import NixlEndpoint
+
+MIB = 1 << 20
+OWNER = NixlEndpoint("a:1:1", b"metadata", 4096, 64 * MIB)
+
+
+class Script:
+    """A fake NIXL process that records the agent's requests and sends scripted responses."""
+
+    pid = 4_000_000
+
+    def __init__(self) -> None:
+        self.sock = socket.socket()
+        self.decoder = FrameDecoder()
+        self.frames: list[Any] = []
+        self.spawned = asyncio.Event()
+        self.greeting: msgspec.Struct | None = wire.Ready(b"metadata", 1 << 40, "0")
+
+    def spawn(self, name: str, *_: object) -> tuple[Script, socket.socket]:
+        self.sock.close()
+        ours, self.sock = socket.socketpair()
+        ours.setblocking(False)
+        self.sock.setblocking(False)
+        self.decoder, self.frames = FrameDecoder(), []
+        if self.greeting is not None:
+            self.say((self.greeting, 0))
+        self.spawned.set()
+        return self, ours
+
+    def kill(self) -> None:
+        self.sock.close()
+
+    def wait(self) -> int:
+        return -9
+
+    def say(self, *messages: tuple[msgspec.Struct, int]) -> None:
+        """Send the messages in one call, so that the agent receives them together."""
+        self.sock.send(b"".join(wire.CODEC.encode(message, request_id) for message, request_id in messages))
+
+    async def hear(self) -> tuple[msgspec.Struct, int]:
+        """Return the agent's next request."""
+        async with asyncio.timeout(30):
+            while not self.frames:
+                data = await asyncio.get_running_loop().sock_recv(self.sock, 1 << 16)
+                self.frames = list(self.decoder.feed(data))
+        frame = self.frames.pop(0)
+        return wire.CODEC.decode(frame), frame.request_id
+
+
+class Agent:
+    """A supervisor, its reads, the scripted process, and an ordered record of events."""
+
+    def __init__(self, script: Script, options: NixlOptions) -> None:
+        self.script = script
+        self.events: list[object] = []
+        self.process = NixlProcess(
+            0,
+            64 * MIB,
+            node=2,
+            epoch=1,
+            options=options,
+            on_down=lambda: self.events.append("down"),
+            on_ready=lambda: self.events.append(f"ready {self.process.incarnation}"),
+        )
+        self.reads = NixlReads(self.process, on_clear=lambda token: self.events.append(("clear", token)))
+
+    async def begin(self, runs: list[ReadRange]) -> tuple[NixlRead, int]:
+        """Start a read, and return it with the request id of its first transfer."""
+        read = self.reads.begin(OWNER, runs, self.events.append)
+        message, request_id = await self.script.hear()
+        assert isinstance(message, wire.Read)
+        return read, request_id
+
+    async def until(self, event: object) -> None:
+        async with asyncio.timeout(30):
+            while event not in self.events:
+                await asyncio.sleep(0.001)
+
+
+@asynccontextmanager
+async def agent(monkeypatch: pytest.MonkeyPatch, **options: object) -> AsyncIterator[Agent]:
+    script = Script()
+    monkeypatch.setattr(supervisor, "spawn", script.spawn)
+    it = Agent(script, msgspec.convert(options, NixlOptions))
+    await it.process.start()
+    try:
+        yield it
+    finally:
+        await it.process.stop()
+        script.sock.close()
+
+
+async def test_read_ends_when_all_batches_arrive_in_any_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        read, first = await it.begin([ReadRange(0, 0, 5 * MIB), ReadRange(8 * MIB, 8 * MIB, 5 * MIB)])
+        message, second = await it.script.hear()
+        base = it.process.ready.base if it.process.ready else 0
+        assert message == wire.Read("a:1:1", [(base + 8 * MIB, 5 * MIB, 0)], [(4096 + 8 * MIB, 5 * MIB, 0)])
+        it.script.say((wire.Ended(), second))
+        await it.until(range(1, 2))
+        assert not read.over.done()
+        it.script.say((wire.Ended(), first))
+        assert await read.over is None
+        assert (it.events[-1], read.leave()) == (range(1), frozenset())
+
+
+async def test_bytes_in_flight_are_bounded_by_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        lengths = [MIB] * 64
+        read = it.reads.begin(OWNER, [ReadRange(i * MIB, i * MIB, MIB) for i in range(64)], it.events.append)
+        for _ in cut(lengths):
+            assert 0 < read.in_flight_bytes <= WINDOW_BYTES_MIN
+            _, request_id = await it.script.hear()
+            it.script.say((wire.Ended(), request_id))
+        assert await read.over is None
+        assert [i for event in it.events if isinstance(event, range) for i in event] == list(range(64))
+
+
+async def test_quarantine_is_cleared_only_after_the_read_was_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        read, request_id = await it.begin([ReadRange(0, 0, MIB)])
+        it.script.say((wire.Ended(), request_id))
+        time.sleep(0.01)  # noqa: ASYNC251 - it has been said by now, and nobody has listened yet
+        assert read.leave() == {0}
+        it.events.append("left")
+        await it.until(("clear", read.token))
+        assert it.events == ["ready 1", "left", ("clear", read.token)]
+        assert it.reads.quarantined_bytes == 0
+
+
+async def test_first_failed_transfer_fails_the_read_and_the_rest_are_awaited(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with agent(monkeypatch) as it:
+        read, first = await it.begin(
+            [ReadRange(0, 0, 8 * MIB), ReadRange(8 * MIB, 8 * MIB, 8 * MIB), ReadRange(0, 16 * MIB, 8 * MIB)]
+        )
+        _, second = await it.script.hear()
+        it.script.say((wire.Failed("because"), first))
+        assert isinstance(await read.over, PeerUnavailable)
+        assert read.leave() == {0, 1}
+        it.script.say((wire.Ended(), second), (wire.Ended(), first))
+        await it.until(("clear", read.token))
+        assert it.events == ["ready 1", ("clear", read.token)], "nothing has landed, and nothing more was asked for"
+
+
+async def test_process_death_clears_the_quarantine_before_the_restart(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with agent(monkeypatch) as it:
+        left, _ = await it.begin([ReadRange(0, 0, MIB)])
+        read, _ = await it.begin([ReadRange(0, MIB, MIB)])
+        left.leave()
+        it.script.sock.shutdown(socket.SHUT_RDWR)
+        assert isinstance(await read.over, TransportUnavailable)
+        await it.until("ready 2")
+        assert it.events == ["ready 1", "down", ("clear", left.token), "ready 2"]
+        assert read.leave() == frozenset()
+        assert it.process.restarts == 1
+
+
+async def test_abandoned_read_triggers_a_ping(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch, hang_s=0.1) as it:
+        read, _ = await it.begin([ReadRange(0, 0, MIB)])
+        read.leave()
+        message, ping = await it.script.hear()
+        assert isinstance(message, wire.Ping)
+        it.script.say((wire.Ended(), ping))
+        await asyncio.sleep(0.2)  # longer than the ping timeout
+        assert it.process.incarnation == 1
+        read, _ = await it.begin([ReadRange(0, 0, MIB)])
+        read.leave()  # this ping gets no response
+        await it.until("ready 2")
+
+
+async def test_connecting_ends_in_time_or_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        with pytest.raises(DeadlineExceeded):
+            await it.process.connect(OWNER, 0.01)
+        assert isinstance((await it.script.hear())[0], wire.Connect)
+        assert await it.script.hear() == (wire.Disconnect("a:1:1"), 0)
+        connecting = asyncio.create_task(it.process.connect(OWNER, 5))
+        _, request_id = await it.script.hear()
+        it.script.say((wire.Failed("because"), request_id))
+        with pytest.raises(PeerUnavailable, match="because"):
+            await connecting
+
+
+async def test_serve_is_sent_when_the_deadline_extends_or_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        now = time.monotonic()
+        it.process.serve("one", now + 10)
+        assert await it.script.hear() == (wire.Serve(now + 10), 0)
+        it.process.serve("two", now + 5)  # covered
+        it.process.serve("three", now + 20)
+        assert await it.script.hear() == (wire.Serve(now + 20), 0)
+        it.process.serve_done("three")
+        assert await it.script.hear() == (wire.Serve(now + 10), 0)
+        it.script.sock.shutdown(socket.SHUT_RDWR)
+        await it.until("ready 2")
+        assert await it.script.hear() == (wire.Serve(now + 10), 0), "its successor serves them, too"
+        it.process.serve_done("one")
+        it.process.serve_done("two")
+        it.process.serve_done("two")
+        assert await it.script.hear() == (wire.Serve(now + 5), 0)
+        assert await it.script.hear() == (wire.Serve(0.0), 0)
+
+
+@pytest.mark.parametrize(
+    "nonsense",
+    [b"\0" * 64, wire.CODEC.encode(wire.Ping()), wire.CODEC.encode(wire.Ready(b"x", 0, "x"))],
+    ids=["no frame", "an agent's message", "ready twice"],
+)
+async def test_process_sending_unexpected_messages_is_replaced(
+    monkeypatch: pytest.MonkeyPatch, nonsense: bytes
+) -> None:
+    async with agent(monkeypatch) as it:
+        read, _ = await it.begin([ReadRange(0, 0, MIB)])
+        it.script.sock.send(nonsense)
+        assert isinstance(await read.over, TransportUnavailable)
+        await it.until("ready 2")
+
+
+async def test_a_failing_callback_costs_no_other_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        complaints: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context["exception"]))
+
+        def broken(_: range) -> None:
+            raise RuntimeError("a caller's bug")
+
+        it.reads.begin(OWNER, [ReadRange(0, 0, MIB)], broken)
+        _, first = await it.script.hear()
+        read, second = await it.begin([ReadRange(0, MIB, MIB)])
+        it.script.say((wire.Ended(), first), (wire.Ended(), second))
+        assert await read.over is None
+        assert [str(complaint) for complaint in complaints] == ["a caller's bug"]
+
+
+async def test_restart_backoff_doubles_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses: list[float] = []
+    real_sleep = asyncio.sleep
+
+    async def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+        await real_sleep(0)
+
+    async with agent(monkeypatch, backoff_s=0.5, backoff_max_s=3.0) as it:
+        monkeypatch.setattr(supervisor.asyncio, "sleep", sleep)
+        async with asyncio.timeout(30):
+            for incarnation in range(2, 8):
+                it.script.spawned.clear()
+                it.script.sock.shutdown(socket.SHUT_RDWR)
+                await it.script.spawned.wait()
+                while it.process.ready is None or it.process.incarnation != incarnation:
+                    await real_sleep(0.001)
+        monkeypatch.undo()
+    assert [pause for pause in pauses if pause >= 0.5] == [0.5, 1.0, 2.0, 3.0, 3.0, 3.0]
+
+
+@pytest.mark.parametrize("lengths", [[1], [MIB] * 64, [8 * MIB] * 32, [80 * MIB] * 3, [4096] * 16_384, [1, 9 * MIB, 1]])
+def test_batches_are_whole_ranges_in_order_and_bounded(lengths: list[int]) -> None:
+    batches = cut(lengths)
+    assert [i for batch in batches for i in batch] == list(range(len(lengths)))
+    for batch in batches:
+        assert 0 < len(batch) <= BATCH_RUNS_MAX
+        assert len(batch) == 1 or sum(lengths[i] for i in batch) <= BATCH_BYTES_MAX
+
+
+async def test_a_read_at_400_gbps_has_milliseconds_of_data_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with agent(monkeypatch) as it:
+        read = it.reads.begin(OWNER, [ReadRange(0, 0, 5 * MIB)] * 1_000, it.events.append)
+        assert 0.005 * 50e9 <= read.in_flight_bytes < WINDOW_BYTES_MAX + BATCH_BYTES_MAX
+
+
+@pytest.mark.parametrize("arena_bytes", [256 << 30, 3 * 10**12])
+def test_the_start_timeout_allows_for_registering_with_each_port(arena_bytes: int) -> None:
+    options = NixlOptions(ucx={"UCX_NET_DEVICES": ",".join(f"mlx5_{n}:1" for n in range(8))})
+    assert options.start_timeout_s(arena_bytes) > 2 * 8 * arena_bytes / 10e9

@@ -1,0 +1,119 @@
+"""I/O workers verify, commit and place received blocks, and a cancelled job stops writing before it returns."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import AsyncIterator
+
+import pytest
+import xxhash
+
+from p2pkv import _native
+from p2pkv.store.arena import Arena
+from p2pkv.store.base import BlockState, Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.transport.io_workers import CopyOperation, IoWorkers, VerifyResult
+from p2pkv.types import Layout, Status
+
+SIZE = 300_000
+LAYOUT = Layout(model="m", revision="r", kv_dtype="float16", block_tokens=16, block_bytes=SIZE)
+
+
+class Bench:
+    """I/O workers and the store into which they receive."""
+
+    def __init__(self) -> None:
+        self.arena = Arena.create(32 << 20)
+        self.store = DramStore(self.arena.capacity_bytes)
+        self.namespace = self.store.register(LAYOUT)
+        self.io = IoWorkers(self.store.core, self.arena.base_address, copy_threads=2, io_threads=1)
+
+    def reserve(self) -> Reservation:
+        slot = self.store.reserve(self.namespace, os.urandom(16), time.monotonic())
+        assert isinstance(slot, Reservation)
+        return slot
+
+    def land(self, content: bytes) -> Reservation:
+        """Reserve a slot and fill it, as a transfer would."""
+        slot = self.reserve()
+        self.arena.view(slot.offset, SIZE)[:] = content
+        return slot
+
+
+@pytest.fixture
+async def bench() -> AsyncIterator[Bench]:
+    made = Bench()
+    made.io.start()
+    yield made
+    made.io.stop()
+    made.store.check_integrity()
+    made.arena.close()
+
+
+async def test_received_blocks_are_verified_committed_and_placed(bench: Bench) -> None:
+    contents = [os.urandom(SIZE) for _ in range(4)]
+    slots = [bench.land(content) for content in contents]
+    region = bytearray(4 * SIZE)
+    base = _native.address_of(region)
+    checksums = [xxhash.xxh3_128_digest(content) for content in contents]
+    checksums[2] = bytes(16)  # does not match the received bytes
+    places = [base, 0, base + 2 * SIZE, base + 3 * SIZE]
+    proven = await bench.io.verify(slots, places, b"".join(checksums), deadline_s=10.0)
+    assert proven == VerifyResult(bytes([Status.OK, Status.OK, Status.REJECTED, Status.OK]), bytes([1, 0, 0, 1]))
+    assert [slot.state == BlockState.LIVE for slot in slots] == [True, True, False, True]
+    assert region[:SIZE] == contents[0] and region[3 * SIZE :] == contents[3] and not any(region[SIZE : 2 * SIZE])
+
+
+async def test_block_too_late_for_its_place_is_still_committed(bench: Bench) -> None:
+    content = os.urandom(SIZE)
+    region = bytearray(SIZE)
+    block, place = bench.land(content), _native.address_of(region)
+    proven = await bench.io.verify([block], [place], xxhash.xxh3_128_digest(content), deadline_s=0.0)
+    assert proven == VerifyResult(bytes([Status.OK]), bytes([0])) and not any(region)
+
+
+@pytest.mark.parametrize("size", [100, 300_000])
+async def test_copy_returns_the_checksum(bench: Bench, size: int) -> None:
+    source, target = bytearray(os.urandom(size)), bytearray(size)
+    item = (_native.address_of(target), _native.address_of(source), size)
+    copied = await bench.io.copy(CopyOperation.COPY_HASH, [item])
+    assert copied.ok == b"\x01" and target == source and copied.digest(0) == xxhash.xxh3_128_digest(source)
+
+
+async def test_a_transfer_ends_although_its_callback_raises(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+    def broken(*_: object) -> None:
+        raise RuntimeError("a bug")
+
+    near, far = socket.socketpair()
+    near.setblocking(False)
+    far.close()
+    with near:
+        block = bench.reserve()
+        receiving = asyncio.create_task(
+            bench.io.receive(near, b"please", [block], (), deadline_s=60.0, on_received=broken)
+        )
+        await asyncio.wait([receiving], timeout=10.0)
+        assert receiving.done() and "a bug" in caplog.text
+        bench.store.abort(block)
+
+
+async def test_cancelled_receive_returns_once_memory_and_socket_are_free(bench: Bench) -> None:
+    near, far = socket.socketpair()
+    near.setblocking(False)
+    with near, far:
+        block = bench.reserve()
+        receiving = asyncio.create_task(
+            bench.io.receive(near, b"please", [block], (), deadline_s=60.0, on_received=lambda *_: None)
+        )
+        loop = asyncio.get_running_loop()
+        far.setblocking(False)
+        assert await loop.sock_recv(far, 100) == b"please"
+        receiving.cancel()
+        await asyncio.wait([receiving], timeout=10.0)
+        assert receiving.cancelled()
+        far.send(b"x")  # the I/O thread must no longer read the socket
+        assert near.recv(10) == b"x"
+        bench.store.abort(block)
