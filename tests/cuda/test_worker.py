@@ -82,6 +82,7 @@ def test_a_load_creates_no_context_on_another_gpu(cluster, start):
     (agent,) = cluster.start(capacity="1GiB")
     store(agent)
     before, rank, pages = standin.devices_with_a_context(), start(agent), list(range(len(KEYS)))
+    assert rank.pages.wait_registered(100)  # earlier loads use the staging buffer, which has its own wait
     assert rank.load(pages)
     rank.verify(pages)
     assert standin.devices_with_a_context() == before
