@@ -329,7 +329,7 @@ class FailoverSetup:
             ok = self._cache.get_into([key], [self._buffer], deadline_ms=DEADLINE_MS)
             seconds.append(time.perf_counter() - began)
             if ok != [True]:
-                raise P2PKVError("a local get missed", get=i)
+                raise P2PKVError("a get of a locally cached block missed", get=i)
             if self._buffer != self._blocks[key]:
                 raise IntegrityError("a local get returned corrupt data", key=key.hex())
         return seconds

@@ -394,7 +394,7 @@ class FaultSetup:
             samples = agent.metrics()
         found = [value for sample, value in samples.items() if sample.partition("{")[0] == name]
         if not found:
-            raise P2PKVError("the agent does not export the metric", metric=name)
+            raise P2PKVError("the agent does not export a metric that the benchmark needs", metric=name)
         return sum(found)
 
     def _served(self) -> int:

@@ -94,7 +94,9 @@ def use(
     others = [other for other in keyring if other != keyring.in_use]
     if key is None and len(others) != 1:
         raise ConfigError(
-            "cannot determine which key to use", others=[f"{other.id:08x}" for other in others], hint="Pass the key ID."
+            "cannot determine which cell key to switch to",
+            others=[f"{other.id:08x}" for other in others],
+            hint="Pass the key ID.",
         )
     _save(file, keyring.use(others[0].id if key is None else _id(key)), json_)
 

@@ -29,14 +29,16 @@ def token(
     agent's group.
     """
     if role not in ROLES:
-        raise InvalidArgument("unknown token role", role=role, hint=f"Roles are {' and '.join(ROLES)}.")
+        raise InvalidArgument("unknown role for an API token", role=role, hint=f"Roles are {' and '.join(ROLES)}.")
     if not NAME.fullmatch(name):
-        raise InvalidArgument("invalid token name", name=name, hint="Use up to 64 letters, digits and _ . @ - only.")
+        raise InvalidArgument(
+            "invalid name for an API token", name=name, hint="Use up to 64 letters, digits and _ . @ - only."
+        )
     new = not file.exists()
     known = [] if new else read(file)
     if any(each.name == name for each in known):
         raise InvalidArgument(
-            "a token with this name already exists", name=name, hint=f"Remove its line from {file} first."
+            "an API token with this name already exists", name=name, hint=f"Remove its line from {file} first."
         )
     try:
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -48,7 +50,9 @@ def token(
             out.write(_appended(before, f"{role} {name} {secrets.token_urlsafe(TOKEN_BYTES)}\n"))
     except OSError as error:
         hint = "Run this as the file's owner."
-        raise ConfigError("the token file cannot be written", path=file, reason=error.strerror, hint=hint) from error
+        raise ConfigError(
+            "the API token file cannot be written", path=file, reason=error.strerror, hint=hint
+        ) from error
     print(f"{file}: {len(known) + 1} tokens, added {name} ({role})")
 
 

@@ -293,12 +293,19 @@ class Cache:
         slot_bytes = whole(slot_bytes, "slot_bytes", MASK64) or self.layout.block_bytes
         if offset > MASK64 - slots * slot_bytes:
             raise InvalidArgument(
-                "the region exceeds the maximum file size", offset=offset, slots=slots, slot_bytes=slot_bytes
+                "the shared memory region exceeds the maximum file size",
+                offset=offset,
+                slots=slots,
+                slot_bytes=slot_bytes,
             )
         if len(files) > REGION_FILES_MAX:
-            raise InvalidArgument("too many files for a region", files=len(files), limit=REGION_FILES_MAX)
+            raise InvalidArgument("too many files for a shared memory region", files=len(files), limit=REGION_FILES_MAX)
         if slot_bytes < self.layout.block_bytes:
-            raise InvalidArgument("a slot is smaller than a block", slot=slot_bytes, block=self.layout.block_bytes)
+            raise InvalidArgument(
+                "a slot of the shared memory region is smaller than a block",
+                slot=slot_bytes,
+                block=self.layout.block_bytes,
+            )
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         connection = self._client.connection(deadline)
         try:
@@ -389,5 +396,7 @@ class Cache:
     def _job_of(self, keys: Sequence[bytes], region: Region, slots: Sequence[int]) -> tuple[list[bytes], list[int]]:
         if not isinstance(region, Region) or region.client is not self._client:
             hint = "Pass a region that map_region() returned on this client."
-            raise InvalidArgument("region does not belong to this client", type=type(region).__name__, hint=hint)
+            raise InvalidArgument(
+                "the shared memory region does not belong to this client", type=type(region).__name__, hint=hint
+            )
         return block_keys(keys, slots, "slots"), slots_of(slots)

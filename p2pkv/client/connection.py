@@ -92,7 +92,7 @@ def _directory(descriptors: list[int], arena: memoryview) -> _native.DirectoryRe
 @functools.cache
 def _log_unusable(reason: str) -> None:
     """Log a warning that the shared-memory block index is unusable. Each distinct reason is logged only once."""
-    log.warning("cannot use the arena's directory, so all gets go through the agent: %s", reason)
+    log.warning("cannot use the shared-memory block index, so every get needs a request to the agent: %s", reason)
 
 
 def _handshake(sock: socket.socket, path: str, name: str, deadline: float) -> tuple[Ready, list[int]]:

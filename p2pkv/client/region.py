@@ -45,7 +45,9 @@ class Region:
         """Register the region with the agent, initially or after a reconnect."""
         fds, slots = zip(*self._files, strict=True)
         if len(fds) > 1 and connection.ready.protocol < ENGINE_PROTOCOL_MAX:
-            raise Unavailable("the agent is too old for a region of several files", hint="Upgrade the agent.")
+            raise Unavailable(
+                "the agent is too old to map a shared memory region of several files", hint="Upgrade the agent."
+            )
         request = MapRegion(self.number, self.offset, self.slot_bytes, slots[0], list(slots[1:]))
         connection.request(request, Ok, deadline=deadline, fds=fds)
 

@@ -49,4 +49,8 @@ class AgentMetric:
                     if number:
                         _gauge(self._engine).labels(f"{number:016x}", *self._names).set(in_use)
             except (ImportError, OSError, ValueError) as error:
-                log.warning("p2pkv: cannot publish the agent's node ID in /metrics; give routers URL=NODE: %s", error)
+                log.warning(
+                    "p2pkv: cannot publish the agent's node ID in /metrics, so routers must list this engine "
+                    "as ENGINE_URL=NODE_ID: %s",
+                    error,
+                )

@@ -75,7 +75,9 @@ def placements(engine: GPULoadStoreSpec, chunk_ids: Ids, blocks_per_chunk: int) 
         skip = first_index % blocks_per_chunk if size else 0
         chunk_count = -(-(size + skip) // blocks_per_chunk)
         if chunk_at + chunk_count > len(chunk_ids):
-            raise ValueError(f"{len(chunk_ids)} chunks are too few for groups of {list(engine.group_sizes)} blocks")
+            raise ValueError(
+                f"{len(chunk_ids)} chunks are too few for KV-cache groups of {list(engine.group_sizes)} blocks"
+            )
         yield [
             Placement(
                 int(blocks[block_at + i]),
@@ -87,7 +89,7 @@ def placements(engine: GPULoadStoreSpec, chunk_ids: Ids, blocks_per_chunk: int) 
         block_at += size
         chunk_at += chunk_count
     if chunk_at != len(chunk_ids):
-        raise ValueError(f"got {len(chunk_ids)} chunks for KV-cache groups that fill {chunk_at}")
+        raise ValueError(f"got {len(chunk_ids)} offloading chunks, but the KV-cache groups need {chunk_at}")
 
 
 class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
@@ -135,7 +137,7 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
 
     def _submit(self, job_id: int, engine: Any, host: LoadStoreSpec, *, is_store: bool) -> bool:
         if not isinstance(host, BlockIDsLoadStoreSpec):
-            raise TypeError(f"cannot copy to or from a {type(host).__name__}")
+            raise TypeError(f"cannot copy KV blocks to or from a {type(host).__name__}")
         if not isinstance(engine, GPULoadStoreSpec):
             engine = self._blocks_at(engine)
         with self._changed:

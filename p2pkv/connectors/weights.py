@@ -105,7 +105,7 @@ def weights_identity(model_config: Any, load_config: Any, *, need_revision: bool
     loaded = getattr(getattr(model_config, "hf_config", None), "_commit_hash", None)
     if snapshot is not None and loaded not in (None, snapshot.name):
         raise ConfigError(
-            f"{name!r} moved from commit {loaded} to {snapshot.name} while this engine started",
+            f"model {name!r} moved from commit {loaded} to {snapshot.name} while this engine started",
             hint="Restart vLLM, preferably with --revision set to a commit.",
         )
     if snapshot is not None and any(_weight_files(snapshot)):

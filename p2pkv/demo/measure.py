@@ -133,5 +133,7 @@ def wait_visible(agent_url: str, model: str, prompt: list[int], tokens: int, tim
         if best >= tokens:
             return time.monotonic() - started
         if time.monotonic() - started > timeout_s:
-            raise ProcessFailed(f"only {best} of {tokens} tokens became visible within {timeout_s:.0f} s: {answer}")
+            raise ProcessFailed(
+                f"only {best} of {tokens} prompt tokens were indexed within {timeout_s:.0f} s: {answer}"
+            )
         time.sleep(0.05)

@@ -136,7 +136,7 @@ class EnginePrompts:
             return self._sglang(groups, usable)
         if not usable:
             raise InvalidArgument(
-                "the connector has not published how LMCache hashes tokens",
+                "cannot compute LMCache's keys: the connector has not published how LMCache hashes tokens",
                 hint="Upgrade p2pkv in the environment of LMCache.",
             )
         if len(usable) > RECIPES_MAX:

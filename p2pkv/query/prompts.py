@@ -317,7 +317,7 @@ def _adapters(layout: Layout, query: PromptQuery, paths: Mapping[str, Sequence[s
         return [None, *(known or [LoraAdapter(name, "")])]
     if not known:
         raise InvalidArgument(
-            "the block hashes cover the path of the LoRA adapter, which is unknown", lora_name=name,
+            "cannot compute block hashes: they include the path of the LoRA adapter, which is unknown", lora_name=name,
             hint="Pass lora_path as given to the engine, or add the adapter to the agent's http.adapters.",
         )  # fmt: skip
     return [*known]

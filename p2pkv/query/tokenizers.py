@@ -72,7 +72,7 @@ class Tokenizers:
             raise UnknownModel("no tokenizer is configured for this model", model=model, hint=hint)
         ids = await self._workers.run(lambda: _encode(tokenizer, text), is_disconnected)
         if len(ids) > TOKENS_MAX:
-            raise InvalidArgument("the text has too many tokens", limit=TOKENS_MAX)
+            raise InvalidArgument("the prompt has too many tokens", limit=TOKENS_MAX)
         return ids
 
 

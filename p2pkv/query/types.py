@@ -68,7 +68,7 @@ class PromptQuery(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         if self.tenant_id is None:
             self.tenant_id = self.tenant
         elif self.tenant not in (None, self.tenant_id):
-            raise ValueError("tenant_id and tenant differ")
+            raise ValueError("the fields tenant_id and tenant differ")
 
 
 class QueryByTokens(PromptQuery, kw_only=True):

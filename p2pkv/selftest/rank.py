@@ -201,7 +201,9 @@ class Rank:
         worker, began = self._workers[command.worker].pages, time.monotonic()
         if not worker.load(group.layout, command.keys[span], group.target_pages[span], began + LOAD_S):
             cause = "".join(f": {line}" for line in self._warnings.lines[-1:])
-            raise SelfTestFailed(f"the load failed{cause}", hint="See the agents' logs, and `p2pkv status`.")
+            raise SelfTestFailed(
+                f"loading the test blocks failed{cause}", hint="See the agents' logs, and `p2pkv status`."
+            )
         return Timed(time.monotonic() - began)
 
     def _scatter(self, command: messages.Scatter) -> Timed:

@@ -357,7 +357,7 @@ class _SelfTest:
                     seconds.append(time.monotonic() - began)
                     if statuses:
                         cause = ", ".join(sorted(status.name for status in statuses))
-                        raise SelfTestFailed(f"the save failed: {cause}", hint="See the agent's log.")
+                        raise SelfTestFailed(f"saving the test blocks failed: {cause}", hint="See the agent's log.")
                     self.ranks.ask(lambda n: messages.VerifyArena(workers[n], group, keys), Done)
                 self._record("save", group, len(keys), seconds)
             with self._transfer_step("load", group):
@@ -427,7 +427,10 @@ class _SelfTest:
         self.ranks.ask(lambda n: messages.Seed(engine.workers[n], group, keys), Done)
         engine.pool.fill((page, group, key) for page, key in zip(self._groups[group].source_pages, keys, strict=True))
         if _wait_visible(engine.caches[group], keys, engine.node, len(keys)) < len(keys):
-            raise SelfTestFailed("the agent does not list the blocks in the pages", hint="See the agent's log.")
+            raise SelfTestFailed(
+                "the test blocks in the simulated engine's KV cache did not appear in the agent's index",
+                hint="See the agent's log.",
+            )
 
     def _load(self, engine: _Engine, group: int, keys: list[bytes], untimed: int = 0) -> tuple[float, dict[str, int]]:
         """Load test blocks into their destination KV cache pages and verify them. Return the load time of the slowest

@@ -88,7 +88,9 @@ class Arena:
             ConfigError: the host lacks the memory, the requested page type, or memfd support.
         """
         if huge not in HUGE_MODES:
-            raise ConfigError("unknown arena page mode", huge=huge, hint=f"Use one of {', '.join(HUGE_MODES)}")
+            raise ConfigError(
+                "unknown huge page mode for the arena", huge=huge, hint=f"Use one of {', '.join(HUGE_MODES)}"
+            )
         if not hasattr(os, "memfd_create"):
             raise ConfigError("cannot create the arena: this system has no memfd", hint="The agent needs Linux")
         reasons: list[str] = []
@@ -123,7 +125,7 @@ class Arena:
     def _on_shmem(cls, capacity_bytes: int, root: Path, huge: HugeMode, reasons: list[str]) -> Arena:
         length = capacity_bytes // mmap.PAGESIZE * mmap.PAGESIZE
         if length < 1:
-            raise ConfigError("the arena is smaller than one page", capacity_bytes=capacity_bytes)
+            raise ConfigError("the arena is smaller than one memory page", capacity_bytes=capacity_bytes)
         # Mapping does not reserve shared memory. Without this check, an oversized arena ends in an OOM kill much later.
         available = available_memory(root)
         if length > available.bytes:

@@ -186,7 +186,7 @@ class DramStore:
         slot_bytes = slot_bytes_for(layout.block_bytes)
         if layout.block_bytes > max(self._lease_bytes_max, ALWAYS_ACCEPTED_BYTES):
             raise OutOfSpace(
-                "a block of this layout is larger than one reader may hold, which is half of the arena",
+                "a block of this layout exceeds half of the arena, which is the most that one reader may hold",
                 hint="Give the agent a larger arena, or the engine smaller blocks",
                 block_bytes=layout.block_bytes,
                 lease_bytes_max=self._lease_bytes_max,

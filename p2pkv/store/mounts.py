@@ -83,7 +83,7 @@ class MountGuard:
                 try:
                     self._file.write_bytes(msgspec.json.encode(now))
                 except OSError as error:
-                    log.warning("cannot save the mount of %s: %s", self._directory, error)
+                    log.warning("cannot record which file system %s is mounted on: %s", self._directory, error)
 
     def _current(self) -> Mount | None:
         """Return the mount that the directory is on, or would be created on."""

@@ -61,4 +61,6 @@ class HttpTls:
 
 def _no_passphrase() -> str:
     """Reject an encrypted key. Without this callback, OpenSSL would block on a passphrase prompt."""
-    raise ConfigError("http.tls_key has a passphrase", hint="Agents start unattended: store it without one.")
+    raise ConfigError(
+        "http.tls_key has a passphrase, which is not supported", hint="Agents start unattended: store it without one."
+    )

@@ -66,7 +66,9 @@ def parse_header(
             hint="Is something other than p2pkv, or a newer p2pkv, connected to this port?",
         )  # fmt: skip
     if length > body_bytes_max:
-        raise RemoteProtocolError("frame is too large", bytes=length, limit=body_bytes_max, type=message_type)
+        raise RemoteProtocolError(
+            "a received frame is too large", bytes=length, limit=body_bytes_max, type=message_type
+        )
     return length, message_type, flags, request_id
 
 

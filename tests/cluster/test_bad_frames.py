@@ -225,7 +225,7 @@ def test_invalid_engine_requests_are_rejected_individually(pair: list[AgentProce
     with engine_connection(pair[0], layout=LAYOUT) as connection:
         refusals = {
             "namespace": connection.ask(engine.Get(namespace ^ 1, keys, 100)),
-            "no such region": connection.ask(engine.Store(namespace, keys, 5, [0, 1], 100)),
+            "has not mapped a shared memory region": connection.ask(engine.Store(namespace, keys, 5, [0, 1], 100)),
             "descriptor": connection.ask(engine.MapRegion(1, 0, 65_536, 4)),
         }
         for words, answer in refusals.items():

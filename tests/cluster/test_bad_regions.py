@@ -156,7 +156,9 @@ def test_unmapped_region_cannot_be_used(connection: RawConnection, memory: int) 
     connection.ask(engine.MapRegion(1, 0, BLOCK, SLOTS), (memory,))
     assert isinstance(connection.ask(engine.UnmapRegion(1)), engine.Ok)
     assert isinstance(connection.ask(engine.UnmapRegion(1)), engine.Ok)
-    assert_rejected(connection.ask(engine.Store(NAMESPACE, new_keys(1), 1, [0], 1000)), "no such region")
+    assert_rejected(
+        connection.ask(engine.Store(NAMESPACE, new_keys(1), 1, [0], 1000)), "has not mapped a shared memory region"
+    )
 
 
 def test_store_from_truncated_region_fails_only_missing_slots(

@@ -47,7 +47,7 @@ def test_recorded_trace_can_be_simulated(cluster: Cluster, tokens: Path, tmp_pat
     [agent] = cluster.start(settings={"http.tokens": tokens})
     trace, keys = tmp_path / "trace.jsonl.gz", new_keys(8)
     refused = command("record", str(trace), "--for", "1s", agent=agent)
-    assert refused.returncode == 2 and "needs a token" in refused.stderr and not trace.exists()
+    assert refused.returncode == 2 and "needs an API token" in refused.stderr and not trace.exists()
     environment = os.environ | {"P2PKV_HTTP_PORT": str(agent.http_port), "P2PKV_HTTP_TOKENS": str(tokens)}
     recording = subprocess.Popen(
         [sys.executable, "-m", "p2pkv.cli", "record", str(trace)], env=environment, text=True,

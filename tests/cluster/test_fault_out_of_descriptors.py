@@ -107,7 +107,7 @@ def test_region_mapping_can_be_retried_after_descriptor_exhaustion(cluster: Clus
 def test_rejected_engine_receives_the_reason(cluster: Cluster) -> None:
     [agent] = cluster.start(1, http_on=False, settings={"engine.connections_max": 2})
     agent.open(SMALL)
-    refused = pytest.raises(AgentUnavailable, match=r"out of descriptors.*ulimit")
+    refused = pytest.raises(AgentUnavailable, match=r"out of file descriptors.*ulimit")
     with out_of_descriptors(agent, ATTACH_NEEDS - 2), AgentClient(agent.socket) as late, refused:
         late.open(SMALL)
     agent.open(SMALL)

@@ -58,7 +58,7 @@ def test_drain_and_evict_take_the_nodes_own_token(cluster: Cluster, tokens: Path
     keys = new_keys(20)
     assert all(first.open(make_layout(SIZE)).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
     refused = command("evict", "--everything", agent=first)
-    assert refused.returncode == 2 and "needs a token" in refused.stderr
+    assert refused.returncode == 2 and "needs an API token" in refused.stderr
     mine = {"P2PKV_HTTP_TOKENS": str(tokens)}
     assert "20 blocks" in command("evict", "--everything", "--dry-run", agent=first, **mine).stdout
     drained = command("drain", agent=first, **mine)

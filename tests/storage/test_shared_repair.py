@@ -130,7 +130,7 @@ async def test_writes_resume_after_the_storage_was_emptied(cell: Cell, writer: i
     ("note", "cause"),
     [
         (None, "no capacity note"),
-        (CapacityNote("b", "a", 9, 0), "it is full"),
+        (CapacityNote("b", "a", 9, 0), "the storage is full"),
         (CapacityNote("b", "a", 9, 1), "used its allowance"),
     ],
 )

@@ -65,9 +65,11 @@ class MappedRegion:
             InvalidArgument: a slot is outside the region, or the region is being unmapped.
         """
         if self._closing:
-            raise InvalidArgument("the region is being unmapped")
+            raise InvalidArgument("the engine's shared memory region is being unmapped")
         if slots and max(slots) >= self.slots:
-            raise InvalidArgument("a slot is outside its region", slot=max(slots), slots=self.slots)
+            raise InvalidArgument(
+                "a requested slot is outside the engine's shared memory region", slot=max(slots), slots=self.slots
+            )
         size = self.slot_bytes
         if len(self._bases) == 1:
             base = self._bases[0]
@@ -82,7 +84,7 @@ class MappedRegion:
         if not self._failed:
             self._failed = True
             hint = "The file was truncated, or its file system is full: see df -h /dev/shm (docker run --shm-size)."
-            log.warning("cannot access a page of an engine's region, so its loads and stores fail. %s", hint)
+            log.warning("KV loads and stores fail: the agent cannot access part of an engine's shared memory. %s", hint)
 
     def acquire(self) -> None:
         """Take a reference that keeps the shared memory region mapped until :meth:`release` is called."""
@@ -118,19 +120,25 @@ def _map(fd: int, offset: int, length: int) -> mmap.mmap:
     """Map ``length`` bytes of a file, starting at ``offset``, for reading and writing."""
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode):
-        raise InvalidArgument("a region must be a memfd or a file", mode=oct(status.st_mode))
+        raise InvalidArgument(
+            "cannot map the engine's shared memory: it must be a memfd or a file", mode=oct(status.st_mode)
+        )
     if length == 0 or offset + length > status.st_size:
         raise InvalidArgument(
-            "a region's file is smaller than the declared size",
+            "the engine's shared memory file is smaller than the declared size",
             needs=offset + length,
             has=status.st_size,
             hint="Give the file its full size (ftruncate) before mapping it.",
         )
     if offset % mmap.ALLOCATIONGRANULARITY:
-        raise InvalidArgument("a region's offset is not a multiple of the page size", offset=offset)
+        raise InvalidArgument(
+            "the offset into the engine's shared memory file is not a multiple of the OS page size", offset=offset
+        )
     try:
         return mmap.mmap(fd, length, offset=offset)
     except (OSError, ValueError, OverflowError) as error:
         if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):  # mmap duplicates the fd
-            raise Busy("the agent is out of descriptors", hint=DESCRIPTORS_HINT) from error
-        raise InvalidArgument("a region cannot be mapped for reading and writing", reason=error) from error
+            raise Busy("the agent is out of file descriptors", hint=DESCRIPTORS_HINT) from error
+        raise InvalidArgument(
+            "the engine's shared memory cannot be mapped for reading and writing", reason=error
+        ) from error

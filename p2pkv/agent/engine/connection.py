@@ -175,7 +175,7 @@ class EngineConnection:
         message = self._decode(frame)
         if self._attached is None:
             if not isinstance(message, Attach):
-                raise RemoteProtocolError("the first message must be ATTACH", got=type(message).__name__)
+                raise RemoteProtocolError("an engine's first message must be ATTACH", got=type(message).__name__)
             self._on_attach(message, frame.request_id)
             return
         if not isinstance(message, AnyRequest):
@@ -209,7 +209,9 @@ class EngineConnection:
     def _on_attach(self, message: Attach, request_id: int) -> None:
         if not message.protocol_min <= ENGINE_PROTOCOL_MAX or not message.protocol_max >= ENGINE_PROTOCOL_MIN:
             raise RemoteProtocolError(
-                "no common protocol version", engine=message.protocol_max, agent=ENGINE_PROTOCOL_MAX
+                "the engine and the agent have no common protocol version",
+                engine=message.protocol_max,
+                agent=ENGINE_PROTOCOL_MAX,
             )
         self._attached = message
         protocol = min(ENGINE_PROTOCOL_MAX, message.protocol_max)
@@ -234,7 +236,7 @@ class EngineConnection:
         except OSError as error:
             log.warning("engine %s was disconnected: %s", self.name, error)  # the engine exited, or EMFILE
             if error.errno in (errno.EMFILE, errno.ENFILE):
-                self._send_error(request_id, "busy", f"the agent is out of descriptors. {DESCRIPTORS_HINT}")
+                self._send_error(request_id, "busy", f"the agent is out of file descriptors. {DESCRIPTORS_HINT}")
             self.close()
         finally:
             for descriptor in descriptors:
@@ -265,8 +267,11 @@ class EngineConnection:
         try:
             if len(fds) < message.files:
                 if self._wire.fds_lost:
-                    raise Busy("the agent is out of descriptors", hint=DESCRIPTORS_HINT)
-                raise InvalidArgument("the request lacks a file descriptor for some of its files", received=len(fds))
+                    raise Busy("the agent is out of file descriptors", hint=DESCRIPTORS_HINT)
+                raise InvalidArgument(
+                    "cannot map the engine's shared memory: the request lacks a file descriptor for some of the files",
+                    received=len(fds),
+                )
             self._session.map(message, fds)
         finally:
             _close_all(fds)

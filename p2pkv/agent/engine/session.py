@@ -158,9 +158,11 @@ class EngineSession:
             self.pages.attach(message, fds[0])
             return
         if message.region in self._regions:
-            raise InvalidArgument("the region id is already in use", region=message.region)
+            raise InvalidArgument(
+                "cannot map the engine's shared memory: the region id is already in use", region=message.region
+            )
         if len(self._regions) >= self._context.regions_max:
-            raise Busy("too many regions", limit=self._context.regions_max)
+            raise Busy("the engine has mapped too many regions of shared memory", limit=self._context.regions_max)
         self._regions[message.region] = MappedRegion(fds, message)
 
     def close_caches(self) -> None:
@@ -221,13 +223,17 @@ class EngineSession:
         layout = self.check_namespace(message.namespace)
         region = self._regions.get(message.region)
         if region is None:
-            raise InvalidArgument("no such region", region=message.region)
+            raise InvalidArgument(
+                "the engine has not mapped a shared memory region with this id", region=message.region
+            )
         if len(message.slots) != len(message.keys):
             raise InvalidArgument(
-                "the request needs one slot per key", keys=len(message.keys), slots=len(message.slots)
+                "a load or store request needs one slot per key", keys=len(message.keys), slots=len(message.slots)
             )
         if region.slot_bytes < layout.block_bytes:
-            raise InvalidArgument("the region's slots are smaller than a block", slot=region.slot_bytes)
+            raise InvalidArgument(
+                "the slots of the engine's shared memory region are smaller than a block", slot=region.slot_bytes
+            )
         return region
 
 

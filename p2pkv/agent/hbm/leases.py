@@ -91,7 +91,7 @@ class PageLeases:
 
     def _describe(self, sender: object, message: DescribePool) -> PoolDescribed:
         if message.lease not in self._leases:
-            raise Busy("the page lease has expired")
+            raise Busy("the lease on the engine's KV cache pages has expired")
         return PoolDescribed([worker.pages for worker in self._leases[message.lease][1].workers])
 
     def _release(self, sender: object, message: ReleasePages) -> PagesReleased:

@@ -39,7 +39,7 @@ class Pool:
     def __init__(self, spec: AttachPool, fd: int, is_connected: Callable[[], bool], table: PageTable) -> None:
         self.groups = {namespace: group for group, namespace in enumerate(spec.namespaces)}
         if len(self.groups) < len(spec.namespaces):
-            raise InvalidArgument("two KV-cache groups of the pool have the same namespace")
+            raise InvalidArgument("two KV-cache groups of the engine's page pool have the same namespace")
         try:
             if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
                 raise ValueError("the page pool's shared memory file is not sealed against shrinking")

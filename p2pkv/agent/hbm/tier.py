@@ -88,7 +88,10 @@ class HbmTier:
         """
         workers = self.pools.workers
         if pages.name in workers or len(workers) >= WORKERS_MAX:
-            raise Busy("the worker is already attached, or the limit of workers is reached", limit=WORKERS_MAX)
+            raise Busy(
+                "cannot attach an engine worker: it is already attached, or the limit of workers is reached",
+                limit=WORKERS_MAX,
+            )
 
         def on_gone(worker: WorkerConnection) -> None:
             del workers[pages.name]
@@ -99,7 +102,9 @@ class HbmTier:
             workers[pages.name] = WorkerConnection(pages, sock, self._service.blocks.arena.fd, on_gone)
         except OSError as error:
             os.close(duplicate if sock is None else sock.detach())
-            raise InvalidArgument("the worker's socket cannot be used", reason=error.strerror) from error
+            raise InvalidArgument(
+                "cannot attach an engine worker: its socket cannot be used", reason=error.strerror
+            ) from error
 
     def add_pool(self, pool: Pool) -> None:
         """Make an engine's GPU page pool available for reads. If the engine has requested it, also start saving the
@@ -157,7 +162,7 @@ class PagesSession:
                 self.counted = Counted.BLOCKS
             return
         if self._pool is not None:
-            raise InvalidArgument("the engine has already attached a page pool on this connection")
+            raise InvalidArgument("the engine has already attached a KV page pool on this connection")
         for namespace in message.namespaces:
             self._check(namespace)
         self._pool = Pool(message, fd, self._still_there, self._tier.pools.table)
@@ -170,7 +175,7 @@ class PagesSession:
                 return self._tier.fabric
             case PagesChanged():
                 if self._pool is None:
-                    raise InvalidArgument("the engine has not attached a page pool on this connection")
+                    raise InvalidArgument("the engine has not attached a KV page pool on this connection")
                 filled = self._tier.pools.apply(self._pool, message)
                 self._tier.savings.record_reported(message.hit_tokens, message.hit_prefill_us / 1e6)
                 if (queue := self._tier.save_queues.get(self._pool)) is not None:

@@ -97,7 +97,7 @@ class WorkerConnection:
         self._wire.close()
         self._on_gone(self)
         if reason:  # the worker may still execute its orders, so their slots stay in quarantine
-            log.warning("worker %s was disconnected: %s", self.pages.name, reason)
+            log.warning("engine worker %s was disconnected: %s", self.pages.name, reason)
             return
         for saved in self._saves.values():
             asyncio.get_running_loop().call_later(SETTLE_S, saved.set_result, False)

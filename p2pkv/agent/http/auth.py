@@ -73,15 +73,17 @@ def parse(text: str) -> list[Token]:
             continue
         if not "".join(words).isascii():
             hint = "Retype the line: it may have an invisible character, or curly quotes."
-            raise ConfigError("a line of the token file has a character that is not ASCII", line=number, hint=hint)
+            raise ConfigError("a line of the API token file has a character that is not ASCII", line=number, hint=hint)
         if len(words) != 3 or words[0] not in ROLES or not NAME.fullmatch(words[1]) or not TOKEN.fullmatch(words[2]):
             hint = f"Write the role ({' or '.join(ROLES)}), the user's name and a token of 20+ characters. {HINT}"
-            raise ConfigError("a line of the token file is not ROLE NAME TOKEN", line=number, hint=hint)
+            raise ConfigError("a line of the API token file is not ROLE NAME TOKEN", line=number, hint=hint)
         if any(hmac.compare_digest(words[2], other.secret) for other in tokens):
-            raise ConfigError("a token appears twice in the token file", line=number, hint="Give each user their own.")
+            raise ConfigError(
+                "a token appears twice in the API token file", line=number, hint="Give each user their own."
+            )
         tokens.append(Token(*words))
     if len(tokens) > TOKENS_MAX:
-        raise ConfigError("the token file has too many tokens", tokens=len(tokens), limit=TOKENS_MAX)
+        raise ConfigError("the API token file has too many tokens", tokens=len(tokens), limit=TOKENS_MAX)
     return tokens
 
 
@@ -95,13 +97,13 @@ def read(path: str | Path) -> list[Token]:
         with open(path, "rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
         if len(data) > FILE_BYTES_MAX:
-            raise ConfigError("the token file is too large", path=path, limit=FILE_BYTES_MAX)
+            raise ConfigError("the API token file is too large", path=path, limit=FILE_BYTES_MAX)
         return parse(data.decode(encoding_of(data), errors="replace"))  # only comments may contain non-ASCII text
     except OSError as error:
         hint = HINT
         if isinstance(error, PermissionError):
             hint = f"Make the file readable by this process (uid {os.geteuid()}), through its owner or group."
-        raise ConfigError("the token file cannot be read", path=path, reason=error.strerror, hint=hint) from error
+        raise ConfigError("the API token file cannot be read", path=path, reason=error.strerror, hint=hint) from error
 
 
 class Tokens:
@@ -131,7 +133,7 @@ class Tokens:
         """
         if not self._path:
             hint = "Set http.tokens to a token file and restart the agent. " + HINT
-            raise NotAllowed("operator requests are disabled: this agent has no tokens", hint=hint, known=True)
+            raise NotAllowed("operator requests are disabled: this agent has no API tokens", hint=hint, known=True)
         self._refresh()
         presented = authorization[len(SCHEME) :].strip() if authorization[: len(SCHEME)].lower() == SCHEME else ""
         digest, found = _digest(presented), None
@@ -139,7 +141,7 @@ class Tokens:
             if hmac.compare_digest(known, digest):
                 found = token
         if found is None:
-            message = "the bearer token is not known" if presented else "this request needs a token"
+            message = "the bearer token is not known" if presented else "this request needs an API token"
             raise NotAllowed(message, hint="Send one of the agent's http.tokens: Authorization: Bearer TOKEN.")
         if right not in ROLES[found.role]:
             roles = " or ".join(role for role, rights in ROLES.items() if right in rights)
@@ -157,9 +159,9 @@ class Tokens:
         self._stamp, self._known = stamp, []  # revoked tokens stay revoked even if the new file is invalid
         try:
             self._known = _with_digests(read(self._path))
-            log.info("reloaded tokens: %s", ", ".join(f"{t.name} ({t.role})" for _, t in self._known) or "none")
+            log.info("reloaded API tokens: %s", ", ".join(f"{t.name} ({t.role})" for _, t in self._known) or "none")
         except ConfigError as error:
-            log.error("rejecting all tokens until the token file is fixed: %s", error)
+            log.error("rejecting all API tokens until the token file is fixed: %s", error)
 
 
 def _with_digests(tokens: list[Token]) -> list[tuple[bytes, Token]]:

@@ -119,7 +119,9 @@ class _Body:
             async with asyncio.timeout_at(self._deadline):
                 message = await self._receive()
         except TimeoutError:
-            raise HttpError(408, "timed out receiving the body", hint=f"Send it within {BODY_S:.0f} s.") from None
+            raise HttpError(
+                408, "timed out receiving the request body", hint=f"Send it within {BODY_S:.0f} s."
+            ) from None
         self._received_bytes += len(message.get("body", b""))
         self._complete = not message.get("more_body", False)
         await self.admit(self._received_bytes)  # a chunked body has no Content-Length

@@ -194,7 +194,9 @@ class KvEvents:
         topics = by_topic(self._caches, self._topic)
         for topic, layouts in topics.items() if self.publisher is not None else ():
             if not layouts and self._topics.get(topic, True):
-                log.warning("not publishing KV events on topic %r: it would mix several caches on this node", topic)
+                log.warning(
+                    "not publishing KV events on topic %r: several caches on this node map to that topic", topic
+                )
         self._topics = topics
         if now:  # keep the assignments while an engine is briefly disconnected from the agent
             self.engines.use(now, topics)

@@ -207,7 +207,11 @@ class Drain:
             run.ended_at = time.monotonic()
         left = ", ".join(f"{blocks} in {tier}" for tier, blocks in (+run.left_behind).items()) or "none"
         log.info(
-            "drained: peers took %d of %d blocks: %s; without another copy: %s", run.came, run.asked, run.why, left
+            "drained: peers took %d of %d blocks: %s; blocks left without another copy: %s",
+            run.came,
+            run.asked,
+            run.why,
+            left,
         )
 
     async def _hand_over(self, run: _DrainProgress) -> str:

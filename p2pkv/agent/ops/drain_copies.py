@@ -106,7 +106,9 @@ class OtherCopies:
                 problem = f"no response within {PROBE_S:.0f} s"
         if problem:
             self._shared_failed = True
-            log.warning("the drain does not count copies in the shared storage: %s", problem)
+            log.warning(
+                "the drain cannot check the shared storage, so it does not count block copies there: %s", problem
+            )
 
     def _sample(self, shared: SharedTier) -> list[str]:
         """Return the object names of a few of this node's blocks that are believed to be in shared storage."""

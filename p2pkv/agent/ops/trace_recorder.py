@@ -63,7 +63,7 @@ class Recordings:
         recording = self._recordings.get(name)
         if recording is None:
             hint = f"A recording ends after {IDLE_TIMEOUT_S:.0f} s without a fetch, or when the agent stops."
-            raise InvalidArgument("there is no such recording", hint=hint)
+            raise InvalidArgument("there is no such trace recording", hint=hint)
         recording.fetched_at = self._clock()
         requests, blocks = list[RecordedRequest](), 0
         while recording.waiting and blocks < RESPONSE_BLOCKS:
@@ -78,7 +78,9 @@ class Recordings:
     def _begin(self) -> str:
         if len(self._recordings) >= RECORDINGS_MAX:
             hint = "Wait until another recording has ended."
-            raise InvalidArgument("cannot start a recording: too many are active", limit=RECORDINGS_MAX, hint=hint)
+            raise InvalidArgument(
+                "cannot start a trace recording: too many are active", limit=RECORDINGS_MAX, hint=hint
+            )
         name = secrets.token_hex(8)
         self._recordings[name] = _Recording(self._clock())
         return name

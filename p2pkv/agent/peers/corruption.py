@@ -121,7 +121,9 @@ class CorruptionReports:
         for key in good:
             self.exclusions.lift(node, suspect.namespace, key)
         if good:
-            log.warning("%d block(s) from %s are intact at the source: corrupted in transit", len(good), label)
+            log.warning(
+                "%d block(s) from %s were corrupted in transit: they are intact at the source", len(good), label
+            )
 
     # --- holder
 

@@ -70,7 +70,7 @@ async def next_page(store: DramStore | DiskStore, namespace: int, after: bytes) 
         scan = store.hot_page(namespace, HOT_MAX, place)
         if scan is None and place == begin:
             raise InvalidArgument(
-                "cannot continue listing blocks: the last block of the previous page was evicted",
+                "cannot continue listing blocks: the last block of the previous response was evicted",
                 hint="Restart from the first page.",
             )
         if scan is not None and (scan.keys or not scan.place):

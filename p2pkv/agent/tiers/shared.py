@@ -267,7 +267,10 @@ class SharedTier:
         until = time.monotonic() + timeout_s
         while not (self._listed or sharing(self._network).listed):
             if time.monotonic() >= until:
-                log.warning("the shared storage was not listed within %.0f s; its blocks miss until it is", timeout_s)
+                log.warning(
+                    "the shared storage was not scanned within %.0f s; its blocks are cache misses until it is",
+                    timeout_s,
+                )
                 return
             await asyncio.sleep(READY_POLL_S)
 

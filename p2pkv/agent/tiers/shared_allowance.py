@@ -45,14 +45,17 @@ class AllowanceRequests:
             self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
             if now >= self._warn_at:
                 self._warn_at = now + WARN_S
-                log.warning("writes to the shared storage are paused until the leader has listed it: %s", _cause(note))
+                log.warning(
+                    "writes to the shared storage are paused until the leader node measures its free space: %s",
+                    _cause(note),
+                )
         self._request_at = now + self._retry_s
         return True
 
 
 def _cause(note: CapacityNote | None) -> str:
     if note is None:
-        return "it has no capacity note, so it is new or was emptied, or the leader cannot write to it"
+        return "the storage has no capacity note, so it is new or was emptied, or the leader cannot write to it"
     if not note.each:
-        return f"it is full, with {note.bytes >> 20} MiB in use; raise shared.capacity"
+        return f"the storage is full, with {note.bytes >> 20} MiB in use; raise shared.capacity"
     return f"this node has used its allowance of {note.each / (1 << 20):.1f} MiB, its share of the free shared.capacity"

@@ -154,11 +154,13 @@ class MissReports:
             link = await self._network.reach(node, REPORT_S)
             await link.request(Recheck(namespace, list(keys)), REPORT_S)
         except P2PKVError as error:
-            log.info("cannot report %d vanished shared block(s) to %s: %s", len(keys), node, error)
+            log.info("cannot report %d block(s) missing from the shared storage to node %s: %s", len(keys), node, error)
 
     async def _on_recheck(self, sender: object, message: Recheck) -> Rechecked:
         if self._rechecks >= RECHECKS_MAX or self._store.paused:
-            raise Busy("the shared storage cannot be checked now")
+            raise Busy(
+                "cannot check the shared storage for missing blocks: it is paused, or too many checks are in flight"
+            )
         self._rechecks += 1
         try:
             vanished = await asyncio.get_running_loop().run_in_executor(

@@ -56,7 +56,7 @@ def read(path: Path) -> list[Request]:
         last = None
         for key in line.hash_ids:
             if before.setdefault(key, last) != last:
-                raise _bad(path, number, f"{key!r} follows {last!r} here and {before[key]!r} elsewhere")
+                raise _bad(path, number, f"hash id {key!r} follows {last!r} here and {before[key]!r} elsewhere")
             last = key
         if line.hash_ids:
             chain = [numbers.setdefault(key, len(numbers)) for key in line.hash_ids]

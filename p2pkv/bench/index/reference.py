@@ -112,7 +112,7 @@ class ReferenceIndex:
             self._turn += 1
         self._check_node(start)
         if not 1 <= limit <= 256:
-            raise InvalidArgument("limit out of range", limit=limit)
+            raise InvalidArgument("the limit on matching nodes must be 1 to 256", limit=limit)
         ring = sorted(self._visible(), key=lambda node: (node < start, node))
         chain = unpack_keys(keys)
         offsets, entries = [0], list[int]()
@@ -152,4 +152,4 @@ class ReferenceIndex:
 
     def _check_node(self, node: int) -> None:
         if not 0 <= node < self._max_nodes:
-            raise InvalidArgument("node out of range", node=node)
+            raise InvalidArgument("node number out of range", node=node)

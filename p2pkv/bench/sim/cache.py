@@ -103,7 +103,7 @@ def hits(trace: Sequence[Request], policy: Policy, size: int, first: int, tick: 
                 hint = "evict(count, now) must return exactly count distinct keys, all of them cached."
                 name = type(policy).__name__
                 raise InvalidArgument(
-                    "the policy returned invalid keys to evict", policy=name, request=number, hint=hint
+                    "the eviction policy returned invalid keys to evict", policy=name, request=number, hint=hint
                 )
         if not number % STEP:
             tick(number)

@@ -92,7 +92,7 @@ def _create(path: Path) -> Iterator[IO[bytes] | gzip.GzipFile]:
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:
-        raise ConfigError("the trace cannot be written", path=path, reason=error.strerror) from error
+        raise ConfigError("the trace file cannot be written", path=path, reason=error.strerror) from error
     with os.fdopen(descriptor, "wb") as plain:
         if path.suffix != ".gz":
             yield plain

@@ -137,7 +137,9 @@ def _write(path: Path, files: dict[str, str]) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:
         hint = "Choose another path with --output."
-        raise ConfigError("the archive cannot be written", path=path, reason=error.strerror, hint=hint) from error
+        raise ConfigError(
+            "the support bundle cannot be written", path=path, reason=error.strerror, hint=hint
+        ) from error
     folder = path.name.partition(".")[0]
     with os.fdopen(descriptor, "wb") as out, tarfile.open(fileobj=out, mode="w:gz") as archive:
         for name, text in sorted(files.items()):

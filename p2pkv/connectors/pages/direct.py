@@ -187,7 +187,9 @@ class DirectReader:
             self._reads = [read for read in self._reads if not read.ended.is_set()]
             stalled = [read for read in self._reads if read.into_pages]
             if stalled and all(read.late and now > read.started + ABANDON_S for read in stalled):
-                log.warning("p2pkv: a direct read hangs; all blocks go through the arena until this engine restarts")
+                log.warning(
+                    "p2pkv: a direct read from a peer hangs; all blocks go through the arena until this engine restarts"
+                )
                 self.abandoned = True
                 for read in stalled:
                     read.ended.set()
@@ -216,12 +218,16 @@ class DirectReader:
             if pool not in self._holders and len(self._holders) >= HOLDERS_MAX:
                 idle = next((name for name, each in self._holders.items() if self._disconnect(each)), None)
                 if idle is None:
-                    raise PeerUnavailable("direct reads from too many engines are in flight", limit=HOLDERS_MAX)
+                    raise PeerUnavailable(
+                        "direct KV cache reads from too many engines are in flight", limit=HOLDERS_MAX
+                    )
                 del self._holders[idle]
             holder = self._holders.setdefault(pool, holder)
             self._holders.move_to_end(pool)
             if holder.backoff_until and (time.monotonic() < holder.backoff_until or not self._disconnect(holder)):
-                raise PeerUnavailable("direct reads from this engine are paused because the last one failed")
+                raise PeerUnavailable(
+                    "direct KV cache reads from this peer engine are paused because the last one failed"
+                )
             holder.backoff_until = 0.0
         return holder
 
@@ -244,7 +250,7 @@ class DirectReader:
         memory: Memory = own.memory if into_pages else "DRAM"
         with self._lock:
             if not self.usable:
-                raise PeerUnavailable("cannot start a direct read: an earlier one has stalled")
+                raise PeerUnavailable("cannot start a direct read of a peer's KV cache: an earlier one has stalled")
             self._reads.append(read)
         try:
             for rank, runs in by_rank.items():
@@ -254,7 +260,9 @@ class DirectReader:
                     remote = self._descriptors(runs[at : at + POST_RUNS], 1, worker.memory, worker.device)
                     with self._lock:
                         if read.error or self.abandoned:
-                            raise RuntimeError("cannot continue a direct read: an earlier one has stalled")
+                            raise RuntimeError(
+                                "cannot continue a direct read of a peer's KV cache: an earlier one has stalled"
+                            )
                         if worker.name not in holder.connected:
                             self._nixl.add_remote_agent(worker.nixl)
                             holder.connected.add(worker.name)
@@ -300,5 +308,7 @@ class DirectReader:
             raise PeerUnavailable("the KV pages were deregistered during a direct read")
         if read.error:
             read.holder.backoff_until = time.monotonic() + BACKOFF_S
-            log.warning("p2pkv: cannot read a peer's pages directly; its blocks go through the arena: %s", read.error)
+            log.warning(
+                "p2pkv: cannot read a peer's KV cache directly, so its blocks go through the arena: %s", read.error
+            )
             raise LateRead(read.ended) if read.late and read.into_pages else PeerUnavailable(read.error)

@@ -271,7 +271,7 @@ class PageWorker:
         arena = agent.arena
         runs = runs_of(in_arena(self._saved[order.group], arena.address), order.pages, order.offsets)
         if max(order.pages) >= self._own.pages or (runs[:, 1] + runs[:, 2] > arena.address + len(arena)).any():
-            raise RemoteProtocolError("the agent asked to save a page or to fill an arena slot that does not exist")
+            raise RemoteProtocolError("the agent's save request names a KV page or an arena slot that does not exist")
         with self._saving:
             if not self._saves_paused:
                 self._device.copy(runs[:, (1, 0, 2)])

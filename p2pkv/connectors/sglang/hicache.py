@@ -52,7 +52,7 @@ def _buffer_meta(pool: Any, indices: torch.Tensor) -> Any:
     # SGLang's method refuses checkpoints that have side states, such as a short convolution or an n-gram context.
     parts = [part for index in indices.tolist() for part in pool._iter_page_tensors(index) if part.numel()]
     if not all(part.is_contiguous() for part in parts):
-        raise ValueError("its checkpoints are not stored page by page")
+        raise ValueError("a recurrent-state checkpoint is not contiguous in memory")
     return [part.data_ptr() for part in parts], [part.nbytes for part in parts]
 
 
@@ -106,7 +106,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         try:
             first = _buffer_meta(host_pool, torch.arange(host_pool.page_size))
         except (AttributeError, NotImplementedError, ValueError) as error:
-            raise ConfigError(f"p2pkv cannot access the pages of SGLang's pool {host_pool_name}: {error}") from error
+            raise ConfigError(f"p2pkv cannot access the KV pages of SGLang's pool {host_pool_name}: {error}") from error
         if first is None:
             return
         if host_pool.page_size == 1 and host_pool_name == PoolName.KV:

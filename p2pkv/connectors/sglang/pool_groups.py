@@ -45,7 +45,7 @@ def pool_group(params: Any, components: Collection[ComponentType]) -> tuple[Devi
         raise ConfigError(f"{problem}: {error}", hint=hint) from error
     # Some of SGLang's descriptions ignore DCP, and would address the rows of other pages.
     if dcp and not getattr(group.entry_map.get(PoolName.KV), "dcp_sharded", False):
-        raise ConfigError(f"{problem}: SGLang does not map its pages to the rows of a rank", hint=hint)
+        raise ConfigError(f"{problem}: SGLang does not describe how the KV pages are sharded across ranks", hint=hint)
     return group, False
 
 
@@ -142,7 +142,9 @@ def _token_entry(
     dcp_size, to_rows = get_parallel().attn_dcp_size, None
     if dcp_size > 1:
         if pool.page_size * dcp_size != page_tokens:
-            raise ValueError(f"its pages of {pool.page_size} tokens are not shards of the radix tree's {page_tokens}")
+            raise ValueError(
+                f"KV pages of {pool.page_size} tokens are not shards of the radix tree's {page_tokens}-token pages"
+            )
         dcp_rank = get_parallel().attn_dcp_rank
         to_rows = functools.partial(dcp_layout.maybe_dcp_kernel_indices, dcp_size=dcp_size, dcp_rank=dcp_rank)
     return DevicePoolEntry(

@@ -44,9 +44,9 @@ def read(path: str | Path) -> Keyring:
         hint = "Create a key file with `p2pkv keys generate --file PATH`."
         if isinstance(error, PermissionError):
             hint = f"Make the key file readable by the current user (uid {os.geteuid()}), through its owner or group."
-        raise ConfigError("the key file cannot be read", path=path, reason=error.strerror, hint=hint) from error
+        raise ConfigError("the cell key file cannot be read", path=path, reason=error.strerror, hint=hint) from error
     if len(data) > BYTES_MAX:
-        raise ConfigError("the key file is too large", path=path, limit=BYTES_MAX)
+        raise ConfigError("the cell key file is too large", path=path, limit=BYTES_MAX)
     try:
         return parse(decode(data, path))
     except ConfigError as error:
@@ -80,7 +80,7 @@ def write(path: str | Path, keyring: Keyring) -> None:
             raise
     except OSError as error:
         hint = HINTS.get(error.errno or 0, "")
-        raise ConfigError("the key file cannot be written", path=path, reason=error.strerror, hint=hint) from error
+        raise ConfigError("the cell key file cannot be written", path=path, reason=error.strerror, hint=hint) from error
 
 
 def _copy_permissions(target: Path, descriptor: int) -> None:

@@ -102,7 +102,9 @@ class Keyring(tuple[Key, ...]):
     def _require(self, key_id: int) -> Key:
         key = self.get(key_id)
         if key is None:
-            raise InvalidArgument("no such key", key=f"{key_id:08x}", installed=[f"{known.id:08x}" for known in self])
+            raise InvalidArgument(
+                "the key file has no such key", key=f"{key_id:08x}", installed=[f"{known.id:08x}" for known in self]
+            )
         return key
 
 

@@ -167,7 +167,9 @@ class Handshake:
             RemoteProtocolError: the peer is rejected. The error's ``code`` is sent to the peer.
         """
         if frame.type != PeerType.HELLO:
-            raise RemoteProtocolError("unexpected frame type", type=frame.type, phase="waiting for HELLO")
+            raise RemoteProtocolError(
+                "unexpected frame type during the peer handshake", type=frame.type, phase="waiting for HELLO"
+            )
         hello = CODEC.decode(frame)
         assert isinstance(hello, Hello)
         claimed = incarnation_of(hello.card)
@@ -184,7 +186,7 @@ class Handshake:
                 text, code="cell", hint="If both nodes should be in one cell, set peer.cell to the same name."
             )
         if hello.role not in ("control", "data"):
-            raise RemoteProtocolError("unknown role in HELLO", role=hello.role[:32])
+            raise RemoteProtocolError("the peer's HELLO names an unknown connection role", role=hello.role[:32])
         own = self._cell.incarnation
         to = tickets.check_hello(self._opener, hello.ticket, claimed=claimed, own=own, now=monotonic())
         if to is None:

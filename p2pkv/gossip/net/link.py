@@ -248,7 +248,7 @@ class PeerLink(asyncio.Protocol):
         elif not self.dialed and type(message) in ANSWERS:
             self._owner.on_request(self, frame.request_id, message)
         else:
-            raise RemoteProtocolError("unexpected frame type", type=frame.type)
+            raise RemoteProtocolError("unexpected frame type on a peer connection", type=frame.type)
 
     def _on_reply(self, request_id: int, message: msgspec.Struct) -> None:
         if not 0 < request_id <= self._next_id:

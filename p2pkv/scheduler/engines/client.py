@@ -167,7 +167,7 @@ class EngineClient:
         if self._key_file:
             words = Path(self._key_file).read_text(encoding="utf-8-sig").split()
             if len(words) != 1:
-                raise ValueError(f"{self._key_file} must hold the key and nothing else")
+                raise ValueError(f"{self._key_file} must hold the API key and nothing else")
             self._authorization = f"Bearer {words[0]}"
         self._read_at = time.monotonic()
 

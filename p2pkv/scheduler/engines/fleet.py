@@ -319,7 +319,10 @@ class Fleet:
                     self.all.append(found[url])
                     self._tasks[url] = asyncio.create_task(self._watch(found[url]))
                 if len(urls) == 1 and not self._looked_up:
-                    log.warning("%s has one address; if it fronts several engines, make it a headless Service", name)
+                    log.warning(
+                        "%s resolves to only one address; if several engines are behind it, make it a headless Service",
+                        name,
+                    )
             self._looked_up = True
             await asyncio.sleep(DNS_INTERVAL_S)
 

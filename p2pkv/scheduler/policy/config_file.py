@@ -84,16 +84,18 @@ def read_policy(path: str) -> PickerConfig:
         with Path(path).open("rb") as file:
             content = file.read(BYTES_MAX + 1)
     except OSError as error:
-        raise ConfigError("the policy cannot be read", path=path, reason=error.strerror) from error
+        raise ConfigError("the routing policy cannot be read", path=path, reason=error.strerror) from error
     try:
         if len(content) > BYTES_MAX:
             raise ValueError(f"the file is larger than {BYTES_MAX >> 20} MiB")
         return msgspec.convert(_find_config(_parse(_decode(content))), PickerConfig, strict=False)
     except RecursionError:
-        raise ConfigError(f"the policy is not a valid {KIND}", path=path, reason="it is nested too deeply") from None
+        raise ConfigError(
+            f"the routing policy is not a valid {KIND}", path=path, reason="it is nested too deeply"
+        ) from None
     except (yaml.YAMLError, ValueError, msgspec.ValidationError) as error:
         reason = " ".join(str(error).split())[:1000]
-        raise ConfigError(f"the policy is not a valid {KIND}", path=path, reason=reason) from error
+        raise ConfigError(f"the routing policy is not a valid {KIND}", path=path, reason=reason) from error
 
 
 def _decode(content: bytes) -> str:
@@ -111,7 +113,7 @@ def _decode(content: bytes) -> str:
     for pattern, replacement, outcome in (_SPACES, " ", "read as a space"), (_ZERO_WIDTH, "", "ignored"):
         if found := pattern.search(text):
             line, name = text.count("\n", 0, found.start()) + 1, unicodedata.name(found[0]).lower()
-            log.warning("policy line %d contains U+%04X (%s), which is %s", line, ord(found[0]), name, outcome)
+            log.warning("routing policy line %d contains U+%04X (%s), which is %s", line, ord(found[0]), name, outcome)
             text = pattern.sub(replacement, text)
     return text
 
@@ -151,7 +153,7 @@ def _load_documents(text: str) -> list[Any]:
                         repeated.add((key.start_mark.line + 1, key.value))
                     keys.add(key.value)
     if repeated:
-        log.warning("policy line %d repeats the key %r; only its last value is used", *min(repeated))
+        log.warning("routing policy line %d repeats the key %r; only its last value is used", *min(repeated))
     return [loader.construct_document(root) for root in roots]
 
 
@@ -162,7 +164,7 @@ def _find_config(documents: list[Any]) -> Any:
     found = [each for document in documents for each in _configs(document, "", set())]
     if len(found) > 1:
         places = ", ".join(place or "the top level" for place, _ in found[:5])
-        raise ValueError(f"the file contains {len(found)} policies (at {places}); keep one")
+        raise ValueError(f"the file contains {len(found)} routing policies (at {places}); keep one")
     if found:
         return found[0][1]
     if all(document is None for document in documents):

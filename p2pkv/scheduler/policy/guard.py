@@ -21,20 +21,20 @@ def _subset(result: Any, *arguments: Any) -> list[Any]:
     offered = {id(getattr(each, "endpoint", each)) for each in arguments[-1]}
     chosen = list(result or ())
     if any(id(getattr(each, "endpoint", each)) not in offered for each in chosen):
-        raise ValueError("the result contains an item that was not offered")
+        raise ValueError("the plugin returned an engine that was not among the candidates")
     return chosen
 
 
 def _scores(result: Any, request: Request, candidates: Sequence[Candidate]) -> list[float]:
     scores = [float(each) for each in result]
     if len(scores) != len(candidates) or any(map(math.isnan, scores)):
-        raise ValueError(f"expected one number for each of {len(candidates)} candidates")
+        raise ValueError(f"expected one score for each of {len(candidates)} candidate engines")
     return scores
 
 
 def _order(result: Any, candidates: Sequence[Candidate], scores: Sequence[float]) -> list[Candidate]:
     if not (order := _subset(result, candidates)) and candidates:
-        raise ValueError("the result is empty")
+        raise ValueError("the plugin returned no engine")
     return order
 
 

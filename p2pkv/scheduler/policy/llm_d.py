@@ -111,7 +111,9 @@ def build(plugin: Plugin, declared: Sequence[Plugin]) -> tuple[Any, list[str]]:
             except msgspec.ValidationError as error:
                 if field.required:
                     context = {"type": plugin.type, "parameter": name, "reason": str(error)}
-                    raise ConfigError("a plugin's required parameter is missing or invalid", **context) from error
+                    raise ConfigError(
+                        "a routing plugin's required parameter is missing or invalid", **context
+                    ) from error
                 unused.append(f"{name} ({error})")  # version 1.0 loaded files with any parameters
     built = maker(**values)
     if isinstance(built, own.Sessions) and built.strategy == "session_id":

@@ -55,12 +55,16 @@ class RoutingPolicy:
         for each in config.plugins:
             name = each.name or each.type
             if name in built:
-                raise ConfigError("two plugins have the same name", name=name, hint="Give each a unique name.")
+                raise ConfigError("two routing plugins have the same name", name=name, hint="Give each a unique name.")
             built[name] = _build(each, config.plugins, used=name in used)
         self._guarded = [each for each in built.values() if isinstance(each, GuardedPlugin)]
         if missing := used - built.keys():
             hint = f"Declared plugins: {', '.join(built)}."
-            raise ConfigError("a profile refers to an undeclared plugin", plugin=ascii(min(missing)), hint=hint)
+            raise ConfigError(
+                "the routing policy's scheduling profile refers to an undeclared plugin",
+                plugin=ascii(min(missing)),
+                hint=hint,
+            )
         if not any(hasattr(built[name], "order") for name in used):  # llm-d then takes a declared picker
             declared = [each.name or each.type for each in config.plugins if each.type.endswith("-picker")]
             references += [Reference(name) for name in declared[:1]]
@@ -69,11 +73,11 @@ class RoutingPolicy:
             if built[reference.plugin_ref] is not None:
                 self._add(built[reference.plugin_ref], reference)
         if unused := [name for name, plugin in built.items() if plugin is not None and name not in used]:
-            log.warning("policy: ignoring %s: not in the scheduling profile", ", ".join(unused))
+            log.warning("routing policy: ignoring plugin %s: not in the scheduling profile", ", ".join(unused))
         if sections := config.ignored_sections():
-            log.warning("policy: ignoring the sections %s", ", ".join(sections))
+            log.warning("routing policy: ignoring the unsupported sections %s", ", ".join(sections))
         if not (self.scorers or self.preferences or isinstance(self.picker, llm_d_plugins.RandomPicker)):
-            log.warning("policy: no scorer is in effect, so neither cache nor load decides the engine")
+            log.warning("routing policy: no scorer is in effect, so engines are chosen without regard to cache or load")
         deciding = [*self.preferences, *(scorer for scorer, _ in self.scorers), self.picker]
         self.by_cache_and_load = all(type(each) in BY_CACHE_AND_LOAD for each in deciding)
         """Whether all plugins rank engines only by cached prefix and load. If True, the router needs to score only a
@@ -90,7 +94,9 @@ class RoutingPolicy:
         elif hasattr(plugin, "order"):
             self.picker = plugin
         else:
-            raise ConfigError("a plugin needs a method keep, prefer, score or order", plugin=reference.plugin_ref)
+            raise ConfigError(
+                "a routing plugin needs a method keep(), prefer(), score() or order()", plugin=reference.plugin_ref
+            )
         if hasattr(plugin, "picked"):
             self._listeners.append(plugin.picked)
         if hasattr(plugin, "response_headers"):
@@ -155,7 +161,7 @@ def _profile(config: PickerConfig) -> list[Reference]:
     if len(profiles) > 1:
         hint = "The router does not support disaggregated prefill and decode. Keep one profile."
         names = ", ".join(profile.name for profile in profiles)
-        raise ConfigError("there is more than one scheduling profile", profiles=names, hint=hint)
+        raise ConfigError("the routing policy has more than one scheduling profile", profiles=names, hint=hint)
     return list(profiles[0].plugins)
 
 
@@ -165,24 +171,30 @@ def _build(plugin: Plugin, declared: Sequence[Plugin], *, used: bool) -> Any:
     if kind in llm_d.IMPLEMENTED:
         built, parameters = llm_d.build(plugin, declared)
         if parameters:
-            log.warning("policy: ignoring parameters of %s: %s", kind, ", ".join(parameters))
+            log.warning(
+                "routing policy: ignoring unsupported or invalid parameters of plugin %s: %s",
+                kind,
+                ", ".join(parameters),
+            )
         if used and kind in llm_d.APPROXIMATED:
-            log.warning("policy: %s differs from llm-d's: %s", kind, llm_d.APPROXIMATED[kind])
+            log.warning(
+                "routing policy: plugin %s differs from llm-d's implementation: %s", kind, llm_d.APPROXIMATED[kind]
+            )
         return built
     if reason := llm_d.refusal_reason(plugin):
         if used or kind.endswith("-screener"):  # a screener acts outside of profiles
             hint = "Remove it, and give the router only the engines that may serve its requests."
             raise ConfigError("the router does not support this policy plugin", type=kind, reason=reason, hint=hint)
-        log.warning("policy: ignoring %s: not in the scheduling profile", kind)
+        log.warning("routing policy: ignoring plugin %s: not in the scheduling profile", kind)
         return None
     if reason := llm_d.ignore_reason(kind):
         if not llm_d.supplies_session_ids(plugin, declared):
-            log.warning("policy: ignoring %s: %s", kind, reason)
+            log.warning("routing policy: ignoring plugin %s: %s", kind, reason)
         return None
     try:
         made = (PLUGINS.get(kind) or _import(kind))(**plugin.parameters or {})
     except (TypeError, ValueError) as error:
-        raise ConfigError("the plugin does not take these parameters", type=kind, reason=str(error)) from error
+        raise ConfigError("the routing plugin does not take these parameters", type=kind, reason=str(error)) from error
     return made if kind in PLUGINS else GuardedPlugin(kind, made)
 
 
@@ -192,9 +204,9 @@ def _import(kind: str) -> Any:
     if not (module and attribute):
         near = get_close_matches(kind[:100], [*PLUGINS, *llm_d.IMPLEMENTED], 1)
         hint = f"Did you mean {near[0]}?" if near else f"Built in: {', '.join(PLUGINS)}; your own is module:Class."
-        raise ConfigError("there is no such plugin", type=ascii(kind), hint=hint)
+        raise ConfigError("there is no such routing plugin", type=ascii(kind), hint=hint)
     try:
         return getattr(importlib.import_module(module), attribute)
     except (ImportError, AttributeError, SyntaxError) as error:
         hint = "Check that its directory is in PYTHONPATH."
-        raise ConfigError("cannot import the plugin", type=kind, reason=str(error), hint=hint) from error
+        raise ConfigError("cannot import the routing plugin", type=kind, reason=str(error), hint=hint) from error

@@ -139,7 +139,7 @@ class RequestTokenizer:
                 continue
             if found := token_field(answer, field):
                 return found[0]
-            raise ValueError(f"the response of {engine.url}{path} has no tokens")
+            raise ValueError(f"the response of {engine.url}{path} has no token IDs")
         hint = " (vLLM needs --enable-scale-out)" if route.renders and not route.tokenizes else ""
         raise ValueError(f"{engine.url} cannot tokenize requests to {body.path}{hint}")
 

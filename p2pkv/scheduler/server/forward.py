@@ -173,7 +173,7 @@ class Exchange:
         else:
             reply.first_chunk = await response.content.readany()
         if reply.is_stream and not reply.first_chunk and scope["method"] == "POST":
-            raise aiohttp.ClientPayloadError("the stream ended without an event")
+            raise aiohttp.ClientPayloadError("the engine's response stream ended before the first event")
         return reply
 
     async def _send_head(self, reply: _Reply, added: list[tuple[str, str]]) -> None:

@@ -138,7 +138,7 @@ class _Forward:
                 async for part in parts:
                     routed.add(part)
         except TimeoutError:
-            raise self._traffic.refuse(408, f"the body did not arrive within {BODY_S:g} s") from None
+            raise self._traffic.refuse(408, f"the request body did not arrive within {BODY_S:g} s") from None
         except Refused:
             routed.drop_body()
             with contextlib.suppress(TimeoutError):

@@ -74,7 +74,7 @@ class DirectoryBackend:
         """
         if not (in_use := os.path.isdir(self._top + FORMAT)):
             if not self._root.parent.is_dir():
-                raise FileNotFoundError(errno.ENOENT, "is it mounted?", str(self._root.parent))
+                raise FileNotFoundError(errno.ENOENT, "no such directory; is it mounted?", str(self._root.parent))
             try:
                 self._mount.check()
             except NotMounted as error:

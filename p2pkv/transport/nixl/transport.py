@@ -303,7 +303,9 @@ class NixlTransport:
         held = self._source.pin(pin.namespace, pin.hashes, min(pin.ttl_ms / 1000, self._lease_ttl_s), requester.node_id)
         if held.lease and not self._may_send(sum(block.length for block in held.blocks if block is not None)):
             self._source.release(held.lease, requester.node_id)
-            raise Busy("the holder has reached its serving rate limit", hint="See transport.serve_max on that node.")
+            raise Busy(
+                "the source node has reached its serving rate limit", hint="See transport.serve_max on that node."
+            )
         if pin.serve and held.lease:
             self.process.serve(held.lease, time.monotonic() + held.ttl_s)
         statuses = bytearray()

@@ -250,7 +250,10 @@ def test_linker_rejects_a_pool_description_that_ignores_dcp(start, monkeypatch):
     replica = start(Linker, "a")
     params = CacheInitParams(False, None, replica.allocator, 2 * PAGE, mtp_draft_device_pools=(replica.pool,))
     monkeypatch.setattr(linker_pool_assembler, "resolve_hybrid_device_pool_group", lambda **_: replica.linker._group)
-    with get_parallel().override(attn_dcp_size=2), pytest.raises(ConfigError, match="does not map its pages"):
+    with (
+        get_parallel().override(attn_dcp_size=2),
+        pytest.raises(ConfigError, match="does not describe how the KV pages"),
+    ):
         pool_group(params, replica.tree.components)
 
 

@@ -53,7 +53,7 @@ def test_unusable_directory_is_ignored(
             assert connection.broken is None and connection.directory is None
             connection.close()
     agent.close()
-    assert len(caplog.records) == 1 and "directory" in caplog.text
+    assert len(caplog.records) == 1 and "block index" in caplog.text
 
 
 @pytest.mark.parametrize("protocol", [4, 5])

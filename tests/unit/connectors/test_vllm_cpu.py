@@ -115,7 +115,7 @@ def test_placements_skip_empty_groups_and_reject_wrong_chunk_counts() -> None:
     assert found == [[], [(7, 3, 1), (8, 4, 0)]]
     with pytest.raises(ValueError, match="too few"):
         list(placements(engine([7, 8], indices=[1]), np.array([3], dtype=np.int32), 2))
-    with pytest.raises(ValueError, match="that fill"):
+    with pytest.raises(ValueError, match="groups need"):
         list(placements(engine([7]), np.array([3, 4], dtype=np.int32), 2))
 
 

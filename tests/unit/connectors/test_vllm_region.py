@@ -69,7 +69,7 @@ def test_private_or_misaligned_memory_is_rejected() -> None:
         pass
     fds = [os.memfd_create("a"), os.memfd_create("b")]
     memory = in_files((fds[0], 3), (fds[1], 1))
-    with pytest.raises(ConfigError, match="rows"), region_files(rows_of(memory, 2 * ROW)):
+    with pytest.raises(ConfigError, match="not aligned"), region_files(rows_of(memory, 2 * ROW)):
         pass
     for fd in fds:
         os.close(fd)

@@ -110,7 +110,7 @@ def test_an_arena_larger_than_this_host_is_refused() -> None:
 
 @pytest.mark.parametrize("capacity", [0, 4095, -1])
 def test_empty_arena_is_rejected(capacity: int) -> None:
-    with pytest.raises(ConfigError, match="smaller than one page"):
+    with pytest.raises(ConfigError, match="smaller than one memory page"):
         Arena.create(capacity)
 
 

@@ -78,7 +78,7 @@ def build_layouts(
     """
     if vllm_config is None:
         raise ConfigError(
-            "cannot find vLLM's configuration from the tier's constructor",
+            "p2pkv's offloading tier cannot find vLLM's configuration at startup",
             hint="This vLLM constructs tiers in an unknown way. Run a version that p2pkv supports.",
         )
     config = spec.config

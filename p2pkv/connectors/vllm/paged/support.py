@@ -78,7 +78,8 @@ def require_recompute_policy(config: VllmConfig) -> None:
     """
     if config.kv_transfer_config.kv_load_failure_policy != "recompute":
         raise ConfigError(
-            "P2PKVConnector requires the recompute policy; otherwise a block evicted during a load fails its request",
+            "P2PKVConnector requires kv_load_failure_policy=recompute; otherwise a block evicted during a load "
+            "fails its request",
             hint='Add "kv_load_failure_policy": "recompute" at the top level of --kv-transfer-config.',
         )
 

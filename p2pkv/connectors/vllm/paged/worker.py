@@ -86,7 +86,9 @@ class WorkerSide:
         where = next(iter(tensors.values())).device if tensors else torch.device("cpu")
         if where.type not in ("cpu", "cuda"):
             raise ConfigError(
-                "p2pkv cannot move pages of this device", device=where, hint="Use P2PKVOffloadingConnector."
+                "P2PKVConnector cannot copy a KV cache on this type of device",
+                device=where,
+                hint="Use P2PKVOffloadingConnector.",
             )
         self._on_gpu = where.type == "cuda"
         device: Device = Cuda(where.index) if self._on_gpu else HostDevice()

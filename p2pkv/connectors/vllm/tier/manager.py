@@ -296,7 +296,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         hashes = [get_offload_block_hash(k) for k in keys]
         try:
             if session is None:
-                raise AgentUnavailable("the tier is not connected to the agent")
+                raise AgentUnavailable("the offloading tier is not connected to the agent")
             if self._lookups.agent_hangs(now):
                 raise Busy("the agent has not responded to an earlier lookup")
             pace = self._rate_from(key, positions) if is_chain else PrefillRate()

@@ -59,7 +59,7 @@ def region_files(view: memoryview) -> Iterator[list[RegionFile]]:
         for part in _mapped(np.asarray(view).ctypes.data, rows * row_bytes):
             length = part.end - part.begin
             if part.offset or length % row_bytes:
-                raise _unshareable("its rows are not aligned with its files", path=part.path)
+                raise _unshareable("the KV chunks are not aligned with the backing files", path=part.path)
             fds.append(_open(part))
             files.append(RegionFile(fds[-1], length // row_bytes))
         yield files
@@ -80,7 +80,7 @@ def _mapped(address: int, length: int) -> list[_Mapped]:
         if until <= at or at >= end:
             continue
         if begin > at or inode == "0":
-            raise _unshareable("it is not shared memory")
+            raise _unshareable("the CPU offloading buffer is not shared memory")
         major, minor = (int(each, 16) for each in device.split(":"))
         file = (major, minor, int(inode))
         part = _Mapped(at, min(until, end), int(offset, 16) + at - begin, file, path[0] if path else "")
@@ -91,7 +91,7 @@ def _mapped(address: int, length: int) -> list[_Mapped]:
             parts.append(part)
         at = part.end
     if at < end:
-        raise _unshareable("it is not shared memory")
+        raise _unshareable("the CPU offloading buffer is not shared memory")
     return parts
 
 
@@ -104,7 +104,7 @@ def _open(part: _Mapped) -> int:
             status = path.stat()
             if (os.major(status.st_dev), os.minor(status.st_dev), status.st_ino) == part.file:
                 return os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    raise _unshareable("its file was deleted and is no longer open", path=part.path)
+    raise _unshareable("the backing file was deleted and is no longer open", path=part.path)
 
 
 def _unshareable(why: str, **context: object) -> ConfigError:

@@ -139,7 +139,7 @@ class Transfers:
         batch.
         """
         if session is None:
-            raise AgentUnavailable("the tier is not connected to the agent")
+            raise AgentUnavailable("the offloading tier is not connected to the agent")
         if len(self._parts) >= self._options.open_jobs_max:
             raise Busy("too many loads and stores are in flight", limit=self._options.open_jobs_max)
         cache, hashes = session.caches[group], [get_offload_block_hash(key) for key in keys]

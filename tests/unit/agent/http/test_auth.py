@@ -54,7 +54,7 @@ def test_invalid_authorization_is_rejected(file: Path, shown: str) -> None:
 
 
 def test_without_token_file_requests_are_denied_with_a_hint() -> None:
-    with pytest.raises(NotAllowed, match="this agent has no tokens"):
+    with pytest.raises(NotAllowed, match="this agent has no API tokens"):
         Tokens("").admit(f"Bearer {ALICE}", DRAIN)
     with pytest.raises(NotAllowed):
         Tokens("").admit("Bearer ", DRAIN)

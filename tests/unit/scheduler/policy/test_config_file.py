@@ -50,7 +50,7 @@ REFUSED = {
     "YAML nodes": f"{POLICY}metadata: &self [*self]\n".encode(),
     "nested too deeply": b"[" * 700,
     "the file is empty": b"# to do\n",
-    "2 policies .at /data/a, /data/b": f"data:\n  a: {EMBEDDED}  b: {EMBEDDED}        # other\n".encode(),
+    "2 routing policies .at /data/a, /data/b": f"data:\n  a: {EMBEDDED}  b: {EMBEDDED}        # other\n".encode(),
     "weight": POLICY.replace("3", ".inf").encode(),
     "month must be": f"{POLICY}metadata: 2026-13-01\n".encode(),
     "Did you mean queue-scorer": POLICY.replace("queue-scorer", "queue\u2013scorer").encode(),

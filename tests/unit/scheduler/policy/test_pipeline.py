@@ -88,7 +88,7 @@ def test_llm_d_policy_loads_unchanged(tmp_path: Path, caplog: pytest.LogCaptureF
     path.write_text(LLM_D)
     policy = RoutingPolicy.load(str(path))
     assert [weight for _, weight in policy.scorers] == [1, 2]
-    assert "decode-filter" in caplog.text and "parameters of prefix-cache-scorer" in caplog.text
+    assert "decode-filter" in caplog.text and "parameters of plugin prefix-cache-scorer" in caplog.text
     assert order(policy, [engine(2), engine(3)], {3: 4096})[0] == 3
     assert order(policy, [engine(2), engine(3, waiting=3)], {3: 1024})[0] == 2
 
@@ -97,7 +97,7 @@ def test_llm_d_policy_loads_unchanged(tmp_path: Path, caplog: pytest.LogCaptureF
     ("change", "says"),
     [
         (("weight: 2", "wait: 2"), "wait"),
-        (("queue-scorer\n- type", "queue-score\n- type"), "no such plugin"),
+        (("queue-scorer\n- type", "queue-score\n- type"), "no such routing plugin"),
         (("pluginRef: prefix\n", "pluginRef: other\n"), "an undeclared plugin"),
         (("kind: EndpointPickerConfig", "kind: Pod"), "EndpointPickerConfig"),
         (("plugins:\n- type", "plugins: [\n- type"), "not a valid EndpointPickerConfig.* line 5"),
