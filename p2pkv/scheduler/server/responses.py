@@ -59,28 +59,26 @@ class StoredResponses:
 
     async def _search(self, response_id: str, engines: Sequence[Endpoint], authorization: str) -> Endpoint | None:
         path = f"{RESPONSES}/{quote(response_id, safe='')}"
-        result: asyncio.Future[Endpoint | None] = asyncio.get_running_loop().create_future()
 
-        async def probe(remaining: Iterator[Endpoint]) -> None:
+        async def probe(remaining: Iterator[Endpoint]) -> tuple[int, Endpoint | None]:
             for engine in remaining:
-                status = 0
                 async with self._probes:
                     with contextlib.suppress(*FAILURES):
-                        status = await self._client.status(engine.url + path, authorization)
-                if status in (200, 401) and not result.done():  # a client without a valid key gets no further probes
-                    result.set_result(engine if status == 200 else None)
-
-        def exhausted(_: object) -> None:
-            if not result.done():
-                result.set_result(None)
+                        if (status := await self._client.status(engine.url + path, authorization)) in (200, 401):
+                            return status, engine
+            return 404, None
 
         shared = iter(engines)
-        probes = asyncio.gather(*(probe(shared) for _ in range(min(len(engines), PROBES_MAX))), return_exceptions=True)
+        probes = [asyncio.create_task(probe(shared)) for _ in range(min(len(engines), PROBES_MAX))]
         try:
-            probes.add_done_callback(exhausted)
-            return await result
+            for finished in asyncio.as_completed(probes):
+                status, engine = await finished
+                if status != 404:  # a client without a valid key gets no further probes
+                    return engine if status == 200 else None
+            return None
         finally:
-            probes.cancel()
+            for each in probes:
+                each.cancel()
 
     def _remember(self, response_id: str, engine: Endpoint) -> None:
         self._owners[response_id] = engine.url
