@@ -51,6 +51,11 @@ SLICE_BYTES: Final = 2 << 10
 
 This bounds how many pipelined requests are queued, and how far a request can exceed a size limit before it is rejected.
 """
+READ_AHEAD_BYTES: Final = 64 << 10
+"""Number of unparsed bytes at which a connection with a queued pipelined request is no longer read.
+
+Reading continues below this limit, because the server notices a client's disconnect only while it reads.
+"""
 TURN_S: Final = 0.002
 """Maximum time in seconds spent parsing one connection's input before yielding to the event loop."""
 LINGER_S: Final = 2.0
@@ -99,6 +104,10 @@ class _Flow(FlowControl):
     def resume_reading(self) -> None:
         if not self.held:
             super().resume_reading()
+
+    def read_ahead(self) -> None:
+        """Resume reading even if ``held`` is True."""
+        super().resume_reading()
 
 
 class LimitedHttpProtocol(WithoutUpgrades):
@@ -165,6 +174,8 @@ class LimitedHttpProtocol(WithoutUpgrades):
             self._unparsed = memoryview(bytes(self._unparsed) + data if self._unparsed else data)
             if not self.flow.held:
                 self._parse()
+            elif len(self._unparsed) >= READ_AHEAD_BYTES:
+                self.flow.pause_reading()
 
     def _parse(self) -> None:
         """Parse the connection's buffered HTTP input.
@@ -192,6 +203,9 @@ class LimitedHttpProtocol(WithoutUpgrades):
             self._reject(error.__context__ if isinstance(error.__context__, _Rejection) else malformed)
             return
         was_held, self.flow.held = self.flow.held, bool(self._unparsed or self.pipeline)
+        if self.pipeline and len(self._unparsed) < READ_AHEAD_BYTES:
+            self.flow.read_ahead()
+            return
         if self.flow.held:
             self.flow.pause_reading()
             if not self.pipeline:

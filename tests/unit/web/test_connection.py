@@ -152,3 +152,22 @@ async def test_connections_are_limited_and_busy_ones_are_kept(
     assert await statuses(await served.send(b"")) == [503]
     served.release.set()
     assert await statuses(busy) == [200, 200]
+
+
+@pytest.mark.parametrize("pipelined", [1, 1_000])
+async def test_disconnect_is_noticed_behind_pipelined_requests(served: EchoServer, pipelined: int) -> None:
+    await served.send(WAIT + WAIT * pipelined)
+    await until(lambda: served.started)
+    served.writers[0].close()
+    await until(lambda: not served.connections)
+    assert served.started == 1
+
+
+async def test_reading_behind_a_pipelined_request_is_bounded(served: EchoServer) -> None:
+    reader = await served.send(WAIT * 2)
+    await until(lambda: served.started)
+    served.writers[0].write(GET + b"content-length: 4000000\r\n\r\n" + bytes(4_000_000) + LAST)
+    await until(lambda: not served.connections[0].transport.is_reading())
+    assert len(served.connections[0]._unparsed) < 1 << 20
+    served.release.set()
+    assert await statuses(reader) == [200] * 4
