@@ -51,7 +51,16 @@ class Engine:
                 if engine.dead:
                     self.connection.shutdown(socket.SHUT_RDWR)
                     self.close_connection = True
-                return not engine.dead and super().parse_request()
+                if engine.dead or not super().parse_request():
+                    return False
+                if "authorization" in self.headers:
+                    engine.authorizations.add((self.path, self.headers["authorization"]))
+                return True
+
+            def end_headers(self) -> None:
+                if "x-echo" in self.headers:
+                    self.send_header("x-echo", self.headers["x-echo"])
+                super().end_headers()
 
             def do_GET(self) -> None:
                 engine.answers_probes.wait(30)
@@ -186,6 +195,8 @@ class Engine:
         self.answers_probes.set()
         self.asked.clear()
         self.models, self.key = ["m"], ""
+        self.authorizations: set[tuple[str, str]] = set()
+        """The path and the ``Authorization`` header, decoded as Latin-1, of each request that had one."""
         self.metrics: str | None = ""
         """Extra lines for ``/metrics``, or None if the engine has no metrics."""
         self.tokenized: list[dict[str, Any]] = []

@@ -248,3 +248,14 @@ def test_without_a_key_file_a_clients_key_tells_which_engine_has_which_model() -
             assert ask(url, SHORT, {"authorization": "Bearer wrong"})[0] == 401
             assert [by(ask(url, SHORT | {"model": model}, key)) for model in "ab" * 6] == list("ab" * 6)
             assert ask(f"{router.url}/v1/models")[0] == 401
+
+
+@pytest.mark.parametrize("raw", [b"Jos\xe9", b"Jos\xc3\xa9", b"\xff\xed\xb3\xa9\x80"])
+def test_header_bytes_are_unchanged_in_both_directions(router: Running, raw: bytes) -> None:
+    value = raw.decode("latin-1")  # as http.client and http.server encode and decode headers
+    sent = {"x-echo": value, "authorization": value}
+    status, _, headers = ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x" * 2_000}, sent)
+    assert (status, headers["x-echo"]) == (200, value)
+    ask(f"{router.url}/v1/responses/resp_unknown", None, sent)
+    seen = {each for engine in router.engines for each in engine.authorizations}
+    assert seen == {(path, value) for path in ("/tokenize", "/v1/completions", "/v1/responses/resp_unknown")}

@@ -14,10 +14,10 @@ from typing import Final
 
 import aiohttp
 import msgspec
-from multidict import CIMultiDict
 from yarl import URL
 
 from p2pkv.errors import ConfigError
+from p2pkv.scheduler.engines.raw_headers import raw_headers
 
 CONNECT_S: Final = 2.0
 IDLE_TIMEOUT_S: Final = 3.0
@@ -54,6 +54,8 @@ def reason(error: Exception) -> str:
 
 class EngineClient:
     """An HTTP client for engines. Use it as an async context manager, on the event loop's thread.
+
+    Header values, including ``authorization`` arguments, are bytes decoded as Latin-1, as in Starlette.
 
     Args:
         key_file: the file that contains the engines' API key. Only :meth:`get` sends this key. Requests made on behalf
@@ -115,7 +117,7 @@ class EngineClient:
         Raises:
             aiohttp.ClientError, OSError: the engine did not respond.
         """
-        headers = {"authorization": authorization} if authorization else {}
+        headers = raw_headers([("authorization", authorization)] if authorization else [])
         async with self._session.get(URL(url, encoded=True), headers=headers, allow_redirects=False) as response:
             return response.status
 
@@ -132,7 +134,7 @@ class EngineClient:
             method,
             URL(url, encoded=True),
             data=_body(data) or None,
-            headers=CIMultiDict(headers),
+            headers=raw_headers(headers),
             allow_redirects=False,
         )
 
@@ -144,14 +146,15 @@ class EngineClient:
         """
         timeout = aiohttp.ClientTimeout(total=CONNECT_S)
         async with self._session.options(
-            URL(url, encoded=True), headers=CIMultiDict(headers), timeout=timeout, allow_redirects=False
+            URL(url, encoded=True), headers=raw_headers(headers), timeout=timeout, allow_redirects=False
         ) as response:
-            return {name.lower(): value for name, value in response.headers.items()}
+            return {name.lower().decode("latin-1"): value.decode("latin-1") for name, value in response.raw_headers}
 
     async def _request_body(
         self, method: str, url: str, data: bytes | io.BytesIO | None, authorization: str, within_s: float
     ) -> bytes:
-        headers = {"content-type": "application/json"} | ({"authorization": authorization} if authorization else {})
+        headers = raw_headers([("authorization", authorization)] if authorization else [])
+        headers["content-type"] = "application/json"
         timeout = aiohttp.ClientTimeout(total=within_s)
         async with self._session.request(
             method, URL(url, encoded=True), data=data, headers=headers, timeout=timeout, raise_for_status=True
@@ -168,7 +171,7 @@ class EngineClient:
             words = Path(self._key_file).read_text(encoding="utf-8-sig").split()
             if len(words) != 1:
                 raise ValueError(f"{self._key_file} must hold the API key and nothing else")
-            self._authorization = f"Bearer {words[0]}"
+            self._authorization = f"Bearer {words[0]}".encode().decode("latin-1")
         self._read_at = time.monotonic()
 
 

@@ -214,7 +214,7 @@ class _Stream:
 
 
 def _headers(of: ext.HttpHeaders) -> dict[str, str]:
-    return {each.key.lower(): each.raw_value.decode("latin-1") or each.value for each in of.headers.headers}
+    return {each.key.lower(): (each.raw_value or each.value.encode()).decode("latin-1") for each in of.headers.headers}
 
 
 def _subset(message: ext.ProcessingRequest) -> frozenset[str] | None:

@@ -151,7 +151,7 @@ class Exchange:
         scope = self._request.scope
         target = scope["raw_path"] + (b"?" + scope["query_string"] if scope["query_string"] else b"")
         headers = [
-            (name, value.encode("latin-1").decode(errors="replace"))  # aiohttp writes UTF-8
+            (name, value)
             for name, value in self._request.headers.items()
             if name not in HOP_HEADERS and name != "content-length"
         ]
