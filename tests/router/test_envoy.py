@@ -141,6 +141,15 @@ def test_repeated_last_body_chunk_is_answered_once(router: Running) -> None:
     assert answers == ["request_headers", "request_body"]
 
 
+@pytest.mark.parametrize(("mode", "status"), [("FULL_DUPLEX_STREAMED", 413), ("BUFFERED", 413), ("NONE", 0)])
+def test_declared_body_over_the_limit_is_rejected_if_it_would_be_read(router: Running, mode: str, status: int) -> None:
+    headers = {"headers": {"headers": [{"key": "content-length", "raw_value": b"99999999999"}]}}
+    message = ProcessingRequest(request_headers=headers, protocol_config={"request_body_mode": mode})
+    with grpc.insecure_channel(f"127.0.0.1:{router.ext_proc}") as channel:
+        answers = ExternalProcessorStub(channel).Process(iter([message]), timeout=30)
+        assert [each.immediate_response.status.code for each in answers] == [status]
+
+
 def test_grpc_health_service_reports_status(router: Running) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{router.ext_proc}") as channel:
         stub = health_pb2_grpc.HealthStub(channel)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import http.client
 import json
+import socket
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,29 @@ def test_the_engine_rejects_bad_requests_itself(router: Running, body: object, s
 def test_body_over_the_limit_is_rejected(router: Running) -> None:
     status, answer, _ = ask(f"{router.url}/v1/completions", {"model": "m", "prompt": "x" * (7 << 20)})
     assert status == 413 and b"router.body_max" in answer
+
+
+@pytest.mark.parametrize("expect", [b"expect: 100-continue\r\n", b""])
+def test_declared_body_over_the_limit_is_rejected_before_it_is_sent(router: Running, expect: bytes) -> None:
+    with (
+        socket.create_connection(("127.0.0.1", int(router.url.rpartition(":")[2])), 30) as client,
+        client.makefile("rb") as lines,
+    ):
+        client.sendall(b"POST /v1/completions HTTP/1.1\r\nhost: a\r\n%scontent-length: 99999999999\r\n\r\n" % expect)
+        assert lines.readline().startswith(b"HTTP/1.1 413 ")
+        assert b"connection: close\r\n" in iter(lines.readline, b"\r\n")
+
+
+def test_chunked_body_over_the_limit_is_rejected(router: Running) -> None:
+    client = http.client.HTTPConnection(router.url.removeprefix("http://"), timeout=30)
+    client.request("POST", "/v1/completions", iter([bytes(1 << 20)] * 20))
+    with client.getresponse() as answer:
+        assert answer.status == 413
+    client.close()
+
+
+def test_a_client_that_sends_a_large_body_first_gets_the_rejection_of_its_route(router: Running) -> None:
+    assert ask(f"{router.url}/update_weights_from_tensor", bytes(30 << 20))[0] == 404
 
 
 @pytest.mark.parametrize(("drops", "status"), [(1, 200), (2, 502)])

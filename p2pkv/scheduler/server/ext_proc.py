@@ -143,13 +143,14 @@ class _Stream:
             raise self._traffic.refuse(431, f"the request has more than {HEADERS_MAX} headers")
         self._headers = _headers(message.request_headers)
         self._subset = _subset(message)
-        self._routed.add(b"")  # rejects the request now if the router is at capacity
+        buffers = self._request_mode in (DUPLEX, ProcessingMode.BUFFERED)
+        self._routed.admit(self._headers.get("content-length", "") if buffers else "")
         self._tunnel = (
             self._headers.get("upgrade", "").lower() == "websocket" or self._headers.get(":method") == "CONNECT"
         )
         if self._tunnel:  # its body has no end
             return [await self._decide("request_headers")]
-        if message.request_headers.end_of_stream or self._request_mode not in (DUPLEX, ProcessingMode.BUFFERED):
+        if message.request_headers.end_of_stream or not buffers:
             decided = await self._decide("request_headers")
             if not message.request_headers.end_of_stream:
                 self._routed.body_withheld(ProcessingMode.BodySendMode.Name(self._request_mode))

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from starlette.applications import Starlette
@@ -29,8 +29,8 @@ from p2pkv.scheduler.server.traffic import Refused, Traffic
 READY: Final = "ready"
 BODY_S: Final = 120.0
 DISCARD_S: Final = 5.0
-"""Maximum number of seconds spent reading and discarding the body of a rejected request. The body is drained because a
-client does not read the error response until it has finished sending.
+"""Maximum number of seconds spent reading and discarding the body of a rejected request. The body is drained because
+many clients do not read the error response until they have finished sending.
 """
 CORS_HEADERS: Final = ("access-control-allow-origin", "access-control-allow-credentials", "vary")
 
@@ -107,6 +107,7 @@ class _Forward:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request, path = Request(scope, receive), scope["path"]
+        parts = request.stream()
         try:
             if not scope["raw_path"].startswith(b"/"):  # appended to an engine's URL, it would change the host
                 raise self._traffic.refuse(400, "the request's target is not a path")
@@ -114,7 +115,8 @@ class _Forward:
                 message = "the router does not forward routes that change or expose an engine (router.allow_paths)"
                 raise self._traffic.refuse(404, message)
             with RoutedRequest(self._traffic) as routed:
-                await self._read(request, routed)
+                routed.admit(request.headers.get("content-length", ""))  # the first read sends "100 Continue"
+                await self._read(parts, routed)
                 # The client's only remaining message is its disconnect, which must also stop the engine.
                 disconnect = asyncio.ensure_future(receive())
                 responding = asyncio.create_task(self._respond(request, routed, send))
@@ -127,26 +129,33 @@ class _Forward:
                 if not responding.cancelled():
                     responding.result()
         except Refused as refused:
-            await Response(refused.body, refused.status, refused.headers)(scope, receive, send)
+            await _reject(request, parts, refused, send)
         except ClientDisconnect:
             pass
 
-    async def _read(self, request: Request, routed: RoutedRequest) -> None:
-        parts = request.stream()
+    async def _read(self, parts: AsyncIterator[bytes], routed: RoutedRequest) -> None:
         try:
             async with asyncio.timeout(BODY_S):
                 async for part in parts:
                     routed.add(part)
         except TimeoutError:
             raise self._traffic.refuse(408, f"the request body did not arrive within {BODY_S:g} s") from None
-        except Refused:
-            routed.drop_body()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(DISCARD_S):
-                    async for _ in parts:
-                        pass
-            raise
 
     async def _respond(self, request: Request, routed: RoutedRequest, send: Send) -> None:
         await routed.choose(request.scope["path"], request.headers)
         await Exchange(self._traffic, self._client, self._log, request, routed, send).run()
+
+
+async def _reject(request: Request, unread: AsyncIterator[bytes], refused: Refused, send: Send) -> None:
+    """Send the router's own error response at once, and then discard the ``unread`` parts of the request body."""
+    response = Response(refused.body, refused.status, refused.headers)
+    # If the client never sends the rest of the body, its next request on this connection would be read as that rest.
+    if refused.status in (408, 413) or "expect" in request.headers:
+        response.headers["connection"] = "close"
+    await send({"type": "http.response.start", "status": refused.status, "headers": response.raw_headers})
+    await send({"type": "http.response.body", "body": refused.body, "more_body": True})
+    with contextlib.suppress(TimeoutError, ClientDisconnect):
+        async with asyncio.timeout(DISCARD_S):
+            async for _ in unread:
+                pass
+    await send({"type": "http.response.body"})

@@ -33,6 +33,7 @@ TOKENS_SLACK: Final = 8
 """Maximum number of tokens by which an engine's prompt token count may fall below the router's count without being
 reported as a mismatch. The engine's count may omit trailing tokens such as a think tag.
 """
+_LENGTH: Final = re.compile(r"[0-9]{1,100}")
 # Generated text cannot match these, because its quotes are escaped.
 _CACHED_TOKENS: Final = re.compile(rb'"cache(?:d|_read_input)_tokens": ?([0-9]{1,9})[,}]')
 _PROMPT_TOKENS: Final = re.compile(rb'"prompt_tokens": ?([1-9][0-9]{0,8})[,}]')
@@ -77,21 +78,33 @@ class RoutedRequest:
             self._compare_usage(self._chosen, self._current)
         self._release_engine()
 
+    def admit(self, content_length: str) -> None:
+        """Check the request against the router's limits before its body is read. ``content_length`` is the value of
+        that header, or "" if the size of the body is unknown.
+
+        Raises:
+            Refused: the body will be too large, or the router is at capacity.
+        """
+        self._check_room(int(content_length) if _LENGTH.fullmatch(content_length) else 0)
+
     def add(self, part: bytes) -> None:
         """Append received bytes to the request body.
 
         Raises:
             Refused: the body is too large, or the router is at capacity.
         """
+        self._check_room(len(part))
+        self._received += part
+        self._traffic.body_bytes += len(part)
+
+    def _check_room(self, more_bytes: int) -> None:
         traffic = self._traffic
-        if len(self._received) + len(part) > traffic.body_max:
+        if len(self._received) + more_bytes > traffic.body_max:
             raise traffic.refuse(413, f"the request body exceeds {traffic.body_max} bytes (router.body_max)")
         if not self._admitted:
             raise traffic.refuse(429, "too many requests are in flight (router.requests_max)")
-        if traffic.body_bytes + len(part) > BODIES * traffic.body_max:
+        if traffic.body_bytes + more_bytes > BODIES * traffic.body_max:
             raise traffic.refuse(429, f"buffered request bodies exceed {BODIES} times router.body_max")
-        self._received += part
-        traffic.body_bytes += len(part)
 
     def drop_body(self) -> None:
         """Free the buffered request body. The request cannot be retried afterwards."""
