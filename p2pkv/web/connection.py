@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -63,6 +64,15 @@ LINGER_S: Final = 2.0
 
 Closing a socket with unread input sends a TCP reset, which can make the client lose the error response.
 """
+_ABORT: Final = "abort"
+
+
+def abort_response(scope: Mapping[str, Any]) -> None:
+    """Close a request's connection without terminating the response, so that the client can tell it is incomplete.
+
+    ASGI has no message for this, and uvicorn logs an error if the application just returns.
+    """
+    scope["state"][_ABORT]()
 
 
 class _Rejection(Exception):
@@ -236,6 +246,7 @@ class LimitedHttpProtocol(WithoutUpgrades):
         """
         self._check_limits()
         self.scope["state"][CERTIFIED] = self._certified
+        self.scope["state"][_ABORT] = self._abort
         previous = self.cycle
         super().on_headers_complete()
         self._framing_bytes = 0
@@ -313,6 +324,10 @@ class LimitedHttpProtocol(WithoutUpgrades):
         if self.transport.can_write_eof():
             self.transport.write_eof()
         self._close_after(LINGER_S)
+
+    def _abort(self) -> None:
+        self._disconnect()
+        self.transport.close()
 
     def _disconnect(self) -> None:
         if self._serving is not None:

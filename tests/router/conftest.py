@@ -10,7 +10,7 @@ import pytest
 from p2pkv.demo.measure import scrape, total
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
-from tests.router.process import RouterProcess
+from tests.router.process import RouterProcess, ask
 
 
 class Running(NamedTuple):
@@ -34,5 +34,14 @@ def router(_router: Running) -> Running:
     """Return the shared router, with its engines reset to idle and healthy."""
     for engine in _router.engines:
         engine.reset()
-    eventually(lambda: total(scrape(_router.url), "p2pkv_router_engine_up") == 2)
+
+    def healthy() -> bool:
+        if total(scrape(_router.url), "p2pkv_router_engine_up") == 2:
+            return True
+        ask(f"{_router.url}/v1/completions", {"model": "m", "prompt": "x"})  # a failing engine needs a trial request
+        return False
+
+    eventually(healthy, 70.0)
+    for engine in _router.engines:
+        engine.reset()
     return _router

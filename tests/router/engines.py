@@ -168,6 +168,9 @@ class Engine:
                 for line in engine.stream_events or [*(f"data: {i}" for i in range(tokens)), "data: [DONE]"]:
                     time.sleep(TOKEN_S)
                     self.wfile.write(f"{len(line) + 2:x}\r\n{line}\n\n\r\n".encode())
+                    if engine.breaks_streams:
+                        self.close_connection = True
+                        return
                 self.wfile.write(b"0\r\n\r\n")
 
             def answer(self, data: bytes, status: int = 200, **headers: str) -> None:
@@ -208,6 +211,8 @@ class Engine:
         self.stored: list[str] = []
         self.stream_events: list[str] | None = None
         """Events that streams send instead of tokens. If empty, streams break off."""
+        self.breaks_streams = False
+        """If set, streams break off after their first event."""
         self.prefilled.set()
 
     def __enter__(self) -> Engine:

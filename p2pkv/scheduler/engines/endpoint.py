@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from p2pkv.errors import ConfigError
+from p2pkv.scheduler.engines.health import Failure, RequestHealth
 from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.engines.prefill_rate import PrefillEstimator
 from p2pkv.scheduler.engines.read_rates import ReadRates
@@ -83,6 +84,8 @@ class Endpoint:
         self.active = 0
         """The number of this router's requests in flight at the engine."""
         self.answered = 0
+        self.failures = dict.fromkeys(Failure, 0)
+        self.health = RequestHealth()
         self.asked = False
         """Whether the first health probe of the engine has finished."""
         self.down = False
@@ -122,8 +125,12 @@ class Endpoint:
         return max(self.load.running, self.active - self.pace.sent)
 
     def paused(self, now: float) -> bool:
-        """Return whether the engine is ranked last, because it just failed, is stalled, or answers probes slowly."""
-        return now < self.paused_until or now - self.probe_started_at >= SLOW_PROBE_S
+        """Return whether the engine is ranked last: it fails requests, is stalled, or answers probes slowly."""
+        return (
+            now < self.paused_until
+            or now - self.probe_started_at >= SLOW_PROBE_S
+            or self.health.ranked_last(now, self.active)
+        )
 
     @property
     def base_model(self) -> str:

@@ -343,6 +343,8 @@ class Fleet:
                     time.monotonic(), pause_s=max(PAUSE_S, 2 * self._scrape_interval_s)
                 )  # beyond the next try
                 endpoint.down = isinstance(error, NOT_CONNECTED) or not isinstance(error, TimeoutError)
+                if endpoint.down:  # its replacement must not inherit the backoff
+                    endpoint.health.reset()
                 endpoint.lacks_route_until.pop(IS_PAUSED, None)  # it may restart with other routes
                 fault = f"does not respond ({reason(error)})"
             if fault != endpoint.fault:

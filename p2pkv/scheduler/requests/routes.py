@@ -75,6 +75,11 @@ def is_admin(path: str) -> bool:
     return not stored_response_id(path) and _ADMIN.search(path) is not None
 
 
+def only_tokenizes(path: str) -> bool:
+    """Return whether an engine serves a URL path with its tokenizer alone, without running the model."""
+    return path.endswith(("tokenize", "render", "/count_tokens", "/input_tokens"))
+
+
 def stored_response_id(path: str) -> str:
     """Return the Responses API response id in a URL path, or "" if the path does not refer to a stored response."""
     found = _STORED_RESPONSE.fullmatch(path)

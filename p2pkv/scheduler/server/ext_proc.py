@@ -24,6 +24,7 @@ from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
 )
 
 from p2pkv.errors import ConfigError
+from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.server.certificate import self_signed
 from p2pkv.scheduler.server.grpc_health import add_health
 from p2pkv.scheduler.server.request import RoutedRequest
@@ -129,9 +130,12 @@ class _Stream:
             case "response_body":
                 part = message.response_body
                 self._routed.on_chunk(part.body)
+                if part.end_of_stream:
+                    self._routed.on_end()
                 echo = _chunk(part.body, part.end_of_stream) if self._response_mode == DUPLEX else ext.BodyResponse()
                 return [ext.ProcessingResponse(response_body=echo)]
             case "response_trailers":
+                self._routed.on_end()
                 return [ext.ProcessingResponse(response_trailers=ext.TrailersResponse())]
         return []
 
@@ -207,10 +211,13 @@ class _Stream:
         served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
         for fallback in routed.order[1:]:
             if fallback.endpoint.address == served:
-                routed.abandon(failed=True)
+                routed.on_failure(Failure.GATEWAY_RETRY, "the gateway retried it on another engine")
+                routed.abandon()
                 routed.go_to(fallback)
         status = _headers(message.response_headers).get(":status", "")
         added = routed.on_response(int(status) if status.isdecimal() else 0)
+        if message.response_headers.end_of_stream or self._response_mode == ProcessingMode.NONE:
+            routed.on_end()
         return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=_set(added)))
 
 

@@ -6,20 +6,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
-import re
 from typing import Final
 
 import aiohttp
 from starlette.requests import Request
 from starlette.types import Send
 
-from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, reason
+from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.server.request import RoutedRequest
-from p2pkv.scheduler.server.retry import BROKEN, NOT_SENT, Retries, is_failure
+from p2pkv.scheduler.server.retry import BROKEN, NOT_SENT, Retries, error_in_stream, is_failure
 from p2pkv.scheduler.server.traffic import Refused, Traffic
+from p2pkv.web.connection import abort_response
 
 HOLD_HEAD_S: Final = 2.0
 """Maximum number of seconds for which the router delays the headers of a streaming response while waiting for the
@@ -32,8 +31,6 @@ HOP_HEADERS: Final = frozenset({
     "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "transfer-encoding",
     "upgrade", "http2-settings", "host", "expect", "date",
 })  # fmt: skip
-_ERROR_EVENT: Final = re.compile(rb'(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")')
-_ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
 
 
 class _Reply:
@@ -50,27 +47,18 @@ class _Reply:
         """The effective HTTP status of the engine's response. vLLM reports an early failure as a stream with status 200
         whose first event is an error. In that case, the error's status code is returned, or 500 if the error has none.
         """
-        if self.is_stream and _ERROR_EVENT.match(self.first_chunk):
-            code = _ERROR_CODE.search(self.first_chunk)
-            return int(code[1]) if code else 500
-        return self.response.status
+        error = error_in_stream(self.first_chunk, first_event_only=True) if self.is_stream else None
+        return error or self.response.status
 
 
 class Exchange:
     """Proxies one request between a client and the engines. ``routed`` provides the body and the ranked engines."""
 
     def __init__(
-        self,
-        traffic: Traffic,
-        client: EngineClient,
-        log: LimitedLog,
-        request: Request,
-        routed: RoutedRequest,
-        send: Send,
+        self, traffic: Traffic, client: EngineClient, request: Request, routed: RoutedRequest, send: Send
     ) -> None:
         self._traffic = traffic
         self._client = client
-        self._log = log
         self._request = request
         self._routed = routed
         self._send = send
@@ -91,10 +79,12 @@ class Exchange:
             try:
                 reply = await self._best_reply()
                 if self._head_sent and not reply.is_stream:
+                    abort_response(self._request.scope)
                     return
                 added = self._routed.on_response(reply.outcome)
             except Refused:
                 if self._head_sent:
+                    abort_response(self._request.scope)
                     return
                 raise
             self._routed.drop_body()
@@ -115,10 +105,13 @@ class Exchange:
                 reply = await self._attempt(candidate)
                 outcome, cause = reply.outcome, f"status {reply.outcome}"
             except aiohttp.SocketTimeoutError:
-                routed.abandon(failed=True)
+                routed.on_failure(Failure.TIMEOUT, "no response within router.silence_s")
+                routed.abandon()
                 raise self._traffic.refuse(504, "the engine did not respond within router.silence_s") from None
             except FAILURES as error:
                 outcome, cause = NOT_SENT if isinstance(error, NOT_CONNECTED) else BROKEN, reason(error)
+            if is_failure(outcome):
+                routed.on_failure(Failure.CONNECTION if reply is None else Failure.STATUS, cause)
             sent |= outcome != NOT_SENT
             following = retries.after(outcome) if self._can_retry else None
             if following is None and outcome == 404 and self._can_retry and not relisted:
@@ -130,9 +123,7 @@ class Exchange:
                 kept = reply
             if following is None and reply is not None and reply is kept:
                 return reply
-            if is_failure(outcome):
-                self._warn(candidate, f"failed a request: {cause}")
-            routed.abandon(failed=is_failure(outcome))
+            routed.abandon()
             if following is None:
                 break
             candidate = following
@@ -199,10 +190,8 @@ class Exchange:
                 await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
                 chunk = await content.readany()
         except FAILURES as error:
-            self._warn(reply.candidate, f"broke off a response: {reason(error)}")
+            self._routed.on_failure(Failure.MID_RESPONSE, f"its response broke off: {reason(error)}")
+            abort_response(self._request.scope)
             return
+        self._routed.on_end()
         await self._send({"type": "http.response.body"})
-
-    def _warn(self, candidate: Candidate, text: str) -> None:
-        url = candidate.endpoint.url
-        self._log.emit(text, url, f"engine {url} {text}", logging.WARNING)

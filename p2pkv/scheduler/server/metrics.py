@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -25,8 +26,11 @@ class _RouterCollector(Collector):
         engines, usable, by = fleet.all, set(fleet.usable()), "endpoint"
         text = "Requests answered by each engine."
         yield counter("p2pkv_router_requests", text, {each.url: each.answered for each in engines}, by=by)
-        text = "1 if the engine is responsive, awake and not stalled."
-        up = {each.url: each in usable and not each.stalled for each in engines}
+        text = "Requests that each engine failed, by cause."
+        failures = {(each.url, cause.value): count for each in engines for cause, count in each.failures.items()}
+        yield counter("p2pkv_router_engine_failures", text, failures, by=(by, "cause"))
+        text, now = "1 if the engine is responsive, awake, not stalled and not failing its requests.", time.monotonic()
+        up = {each.url: each in usable and not each.stalled and not each.health.failing(now) for each in engines}
         yield gauge("p2pkv_router_engine_up", text, up, by=by)
         text = "1 if the engine's agent is draining."
         yield gauge("p2pkv_router_engine_draining", text, {each.url: each.draining for each in engines}, by=by)

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections.abc import AsyncIterator, Callable
 from typing import Final
@@ -17,7 +16,6 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.engines.client import FAILURES, EngineClient
 from p2pkv.scheduler.requests.routes import is_admin
 from p2pkv.scheduler.server.forward import Exchange
@@ -103,7 +101,6 @@ class _Forward:
         self._traffic = traffic
         self._client = client
         self._allowed = {"/" + path.strip("/") for path in traffic.settings.allow_paths}
-        self._log = LimitedLog(logging.getLogger(__name__))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request, path = Request(scope, receive), scope["path"]
@@ -143,7 +140,7 @@ class _Forward:
 
     async def _respond(self, request: Request, routed: RoutedRequest, send: Send) -> None:
         await routed.choose(request.scope["path"], request.headers)
-        await Exchange(self._traffic, self._client, self._log, request, routed, send).run()
+        await Exchange(self._traffic, self._client, request, routed, send).run()
 
 
 async def _reject(request: Request, unread: AsyncIterator[bytes], refused: Refused, send: Send) -> None:

@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.health import WIDESPREAD_S, Failure
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.body import RequestBody
-from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, RESPONSES, RESUME, WAKE_UP, stored_response_id
+from p2pkv.scheduler.requests.routes import (
+    CHAT,
+    COMPLETIONS,
+    RESPONSES,
+    RESUME,
+    WAKE_UP,
+    only_tokenizes,
+    stored_response_id,
+)
 from p2pkv.scheduler.requests.tokens import THREAD_BYTES
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import InFlightPrompt
 from p2pkv.scheduler.routing.ranking import RoutingDecision, ordered
+from p2pkv.scheduler.server.retry import error_in_stream, is_failure
 from p2pkv.scheduler.server.traffic import Refused, Traffic
 
 BODIES: Final = 8
@@ -58,6 +69,8 @@ class RoutedRequest:
         self._path = ""
         self._chosen: RoutingDecision | None = None
         self._streams = False
+        self._is_inference = False
+        self._failed_at: set[Endpoint] = set()
         self._current: Candidate | None = None
         self._queue_number: int | None = None  # in the engine's queue, until the first token
         self._in_flight: InFlightPrompt | None = None
@@ -75,6 +88,7 @@ class RoutedRequest:
         self._traffic.open -= 1
         self.drop_body()
         if self._current is not None and self._chosen is not None and self._succeeded:
+            self._count(self._chosen, self._current)
             self._compare_usage(self._chosen, self._current)
         self._release_engine()
 
@@ -163,6 +177,7 @@ class RoutedRequest:
         self.order = (
             self._within_queue_limit(self._chosen.order) if body.prompt or not response_id else self._chosen.order
         )
+        self._is_inference = body.prompt is not None or (bool(body.model) and not only_tokenizes(path))
         # A stream of the Responses API begins before anything is computed.
         self._streams = (
             sees_response and body.prompt is not None and body.json.value("stream") is True and path != RESPONSES
@@ -223,13 +238,37 @@ class RoutedRequest:
         self._queue_number = engine.pace.begin(now, candidate.prefill_s, streams=self._streams)
         engine.begin(now)
 
-    def abandon(self, *, failed: bool) -> None:
-        """Record that the current engine did not serve the request. If ``failed`` is True, the engine is considered
-        unhealthy or overloaded and is temporarily ranked last.
+    def on_failure(self, failure: Failure, detail: str) -> None:
+        """Record that the current engine failed the request, and rank that engine last for a while. A request counts
+        once for each engine.
         """
+        self._succeeded = False
+        if self._current is None or self._chosen is None or self._current.endpoint in self._failed_at:
+            return
+        engine, now = self._current.endpoint, time.monotonic()
+        self._failed_at.add(engine)
+        engine.failures[failure] += 1
+        engine.failed(now)  # an engine that fails at once must not look like the least loaded one
+        if not engine.health.problem(now):
+            text = f"engine {engine.url} failed a request: {detail}"
+            self._traffic.log.emit(failure, engine.url, text, logging.WARNING)
+        if self._is_inference:
+            fleet = self._traffic.chooser.fleet
+            others = [each for each in fleet.usable(engine.base_model) if each is not engine]
+            also_failed = sum(now - each.health.failed_at < WIDESPREAD_S for each in others)
+            engine.health.failed(detail, now, widespread=2 * also_failed >= len(others))
+
+    def on_end(self) -> None:
+        """Record that the response has ended normally. A successful inference shows that the engine is healthy."""
+        if self._current is not None and self._succeeded and self._is_inference:
+            engine = self._current.endpoint
+            if engine.health.failing(time.monotonic()):
+                self._traffic.log.emit("recovered", engine.url, f"engine {engine.url} is healthy", logging.INFO)
+            engine.health.reset()
+
+    def abandon(self) -> None:
+        """Record that the current engine did not serve the request."""
         if self._current is not None:
-            if failed:
-                self._current.endpoint.failed(time.monotonic())
             self._traffic.retries += 1
             self._succeeded = False
             self._release_engine()
@@ -256,14 +295,13 @@ class RoutedRequest:
             raise refused
         if status == 404 and _is_adapter(model, engine):
             fleet.list_models()  # it may have moved
-        if status >= 500:  # an engine that fails at once must not look like the least loaded one
-            engine.failed(time.monotonic())
+        if is_failure(status):
+            self.on_failure(Failure.STATUS, f"status {status}")
         if not self._succeeded:
             # The headers depend on what is cached. On a rejected request they would let clients test prompts for free.
             return [("x-p2pkv-endpoint", engine.url)] if status >= 500 and traffic.settings.why_header else []
         if unlisted:
             fleet.served_unlisted(model)
-        self._count(chosen, at)
         return self.headers()
 
     def headers(self) -> list[tuple[str, str]]:
@@ -285,9 +323,14 @@ class RoutedRequest:
             traffic.fallbacks.record(fallback, time.monotonic())
 
     def on_chunk(self, chunk: bytes) -> None:
-        """Inspect a chunk of the response body, to measure the TTFT and read the reported token usage."""
+        """Inspect a chunk of the response body, to measure the TTFT and to find errors and the token usage."""
         at, chosen = self._current, self._chosen
         if at is None or chosen is None or not self._succeeded or not chunk:
+            return
+        if status := error_in_stream(chunk):
+            self._succeeded = False
+            if is_failure(status):
+                self.on_failure(Failure.MID_RESPONSE, f"its stream reported error {status}")
             return
         if self._queue_number is not None:
             now = time.monotonic()

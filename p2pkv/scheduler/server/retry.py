@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -17,6 +18,22 @@ BROKEN: Final = 0
 established. ``BROKEN`` means that the connection ended before any of the response body arrived.
 """
 OVERLOADED: Final = frozenset({429, 502, 503, 504})
+# Generated text cannot match these, because its quotes are escaped.
+_ERROR_EVENT: Final = re.compile(rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")', re.MULTILINE)
+_ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
+
+
+def error_in_stream(chunk: bytes, *, first_event_only: bool = False) -> int | None:
+    """Return the status code of an error event in a chunk of a stream, 500 if the error has none, or None if there is
+    no error event. vLLM reports failures in this way once it has sent status 200.
+    """
+    if b'"error"' not in chunk:
+        return None
+    event = _ERROR_EVENT.match(chunk) if first_event_only else _ERROR_EVENT.search(chunk)
+    if event is None:
+        return None
+    code = _ERROR_CODE.search(chunk, event.start())
+    return int(code[1]) if code else 500
 
 
 def is_failure(outcome: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 
@@ -9,6 +10,7 @@ import msgspec
 
 from p2pkv.config import Router as Settings
 from p2pkv.config import parse_size
+from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.routing.fallbacks import Fallbacks
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.responses import StoredResponses
@@ -35,6 +37,7 @@ class Traffic:
         self.responses = responses
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
+        self.log = LimitedLog(logging.getLogger(__name__))
         self.open = 0
         self.body_bytes = 0
         self.retries = 0
@@ -52,8 +55,10 @@ class Traffic:
 
     def problems(self) -> list[tuple[str, str]]:
         """Return the router's current problems as (kind, message) pairs, for display by ``p2pkv status``."""
+        fleet, now = self.chooser.fleet, time.monotonic()
         return [
-            *self.fallbacks.recent(time.monotonic()),
-            *(("engine", each) for each in self.chooser.fleet.faults),
+            *self.fallbacks.recent(now),
+            *(("engine", each) for each in fleet.faults),
+            *(("engine", f"engine {each.url} {text}") for each in fleet.all if (text := each.health.problem(now))),
             *(("plugin", each) for each in self.chooser.policy.failures()),
         ]
