@@ -23,7 +23,7 @@ from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -42,7 +42,7 @@ from p2pkv.store.disk_files import (
     open_blocks,
 )
 from p2pkv.store.dram import BYTES_MAX, NAMESPACES_MAX, HotBlocksPage, StoreChanges
-from p2pkv.store.journal import RECORD_BYTES, Journal
+from p2pkv.store.journal import RECORD_BYTES, Journal, count_blocks
 from p2pkv.store.mounts import MountGuard
 from p2pkv.types import Layout
 
@@ -64,12 +64,26 @@ _RECORD_LOCATION: Final = struct.Struct("<16xQQI9xB64s18x")
 """The fields of a journal record that locate a block: namespace, offset, length, hash length and hash."""
 
 
-class DiskManifest(msgspec.Struct, kw_only=True):
+class DiskManifest(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The contents of a disk tier's ``manifest.json``."""
 
     format: int
     extent_bytes: int
     layouts: list[Layout]
+    blocks: int | None = None
+    """The number of blocks at a clean shutdown. None while an agent runs, and after a crash."""
+
+
+class StartupLoss(NamedTuple):
+    """The blocks of an earlier run that a disk could not restore. ``blocks`` is None if their number is unknown."""
+
+    blocks: int | None
+    cause: str
+
+    @property
+    def counted(self) -> int:
+        """The number that is added to the bad block counter. A loss of unknown size counts as one block."""
+        return self.blocks or 1
 
 
 class DiskStats(msgspec.Struct):
@@ -96,6 +110,7 @@ class DiskStore:
         self.capacity_bytes = capacity_bytes
         self.counters = DiskStats()
         self.restored_blocks = 0
+        self.startup_loss: StartupLoss | None = None
         self._lock_fd = lock_fd
         self._manifest = manifest
         self._layouts: OrderedDict[int, Layout] = OrderedDict()  # most recently written last
@@ -141,9 +156,10 @@ class DiskStore:
             undo.callback(os.close, lock_fd)
             check_free_space(directory, directory, capacity_bytes)
             found_bytes = (directory / BLOCKS).stat().st_size if (directory / BLOCKS).exists() else 0
-            store = cls(directory, capacity_bytes, _read_manifest(directory, capacity_bytes), lock_fd, mount)
+            manifest, manifest_problem = _read_manifest(directory, capacity_bytes)
+            store = cls(directory, capacity_bytes, manifest, lock_fd, mount)
             undo.callback(os.close, store._fd)
-            store._restore(found_bytes)
+            store._restore(found_bytes, manifest_problem)
             mount.remember()
             undo.pop_all()
         return store
@@ -171,21 +187,59 @@ class DiskStore:
                 with open(directory / LOCK, "rb") as lock:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
-    def _restore(self, found_bytes: int) -> None:
+    def _restore(self, found_bytes: int, manifest_problem: str) -> None:
         for layout in self._manifest.layouts:
             self._open_layout(layout)
         records = self._journal.read()
-        self.restored_blocks, damaged = self._core.restore(records, time.monotonic())
-        if damaged:
-            log.warning("skipped %d damaged records in the disk tier's journal", damaged)
-        if lost := self._drop_beyond(found_bytes):
-            self.restored_blocks -= lost
-            log.warning("%s was deleted or truncated: %d blocks are lost", self.directory / BLOCKS, lost)
+        restored, damaged = self._core.restore(records, time.monotonic())
+        truncated = self._drop_beyond(found_bytes)
+        self.restored_blocks = restored - truncated
+        if loss := self._find_loss(records, found_bytes, manifest_problem, damaged=damaged, truncated=truncated):
+            self.startup_loss = loss
+            self.counters.bad_blocks += loss.counted
+            log.warning("%s", self.describe_loss(loss))
+        elif damaged:
+            log.warning("skipped %d damaged records in the journal of the disk tier in %s", damaged, self.directory)
         for namespace in [each for each in self._layouts if not self._core.count(each)]:
             self._core.drop(namespace)
             del self._layouts[namespace]
         self._save_layouts()
         self._journal.begin(self._core.records)
+
+    def _find_loss(
+        self, records: bytes, found_bytes: int, manifest_problem: str, *, damaged: int, truncated: int
+    ) -> StartupLoss | None:
+        """Compare the restored blocks with what the earlier run left, and return the loss, if any."""
+        if manifest_problem and records:
+            lost = count_blocks(records)
+            return StartupLoss(lost, manifest_problem) if lost else None
+        if manifest_problem:
+            if found_bytes:
+                return StartupLoss(None, f"{manifest_problem}, and the journal is missing or empty")
+            return StartupLoss(None, "its files were deleted") if self._mount.remembered else None
+        causes = []
+        if no_journal := not records and bool(self._manifest.layouts):
+            causes.append("the journal is missing or empty")
+        if damaged:
+            causes.append(f"the journal has {damaged} damaged records")
+        if truncated:
+            causes.append(f"the file '{BLOCKS}' was deleted or truncated")
+        if found_bytes > self._blocks_bytes and records:
+            causes.append("disk.capacity was lowered")
+        if self._manifest.blocks is not None:
+            lost = self._manifest.blocks - self.restored_blocks
+        elif no_journal:
+            return StartupLoss(None, causes[0])
+        elif found_bytes > self._blocks_bytes:
+            lost = count_blocks(records) - self.restored_blocks
+        else:
+            lost = damaged + truncated
+        return StartupLoss(lost, ", and ".join(causes) or "the journal is incomplete") if lost > 0 else None
+
+    def describe_loss(self, loss: StartupLoss) -> str:
+        """Return the sentence that the log and ``p2pkv status`` show for blocks that were lost at startup."""
+        blocks = "any" if loss.blocks is None else loss.blocks
+        return f"the disk tier in {self.directory} could not restore {blocks} blocks at startup: {loss.cause}"
 
     # ---- files that change under a running agent
 
@@ -225,6 +279,8 @@ class DiskStore:
             _replace_fd(self._lock_fd, lock_directory(self.directory))
         self._repair_pending = True
         lost = self._drop_beyond(os.fstat(self._fd).st_size if is_at(self._fd, self.directory / BLOCKS) else 0)
+        with self._counters_lock:
+            self.counters.bad_blocks += lost
         if not is_at(self._fd, self.directory / BLOCKS) and not os.fstat(self._fd).st_nlink:
             os.ftruncate(self._fd, 0)  # the new file needs this space
         # A write that is in flight may land in the old file. Its block fails the checksum when it is read.
@@ -244,14 +300,11 @@ class DiskStore:
         """Drop the blocks that extend beyond the first ``size`` bytes of the block file. Return the number dropped."""
         if size >= self._blocks_bytes:
             return 0
-        lost = sum(
+        return sum(
             self._core.delete(namespace, key[:key_bytes])
             for namespace, offset, length, key_bytes, key in _RECORD_LOCATION.iter_unpack(self._core.records())
             if offset + slot_bytes_for(length) > size
         )
-        with self._counters_lock:
-            self.counters.bad_blocks += lost
-        return lost
 
     # ---- layouts
 
@@ -300,8 +353,8 @@ class DiskStore:
         self._layouts[layout.namespace] = layout
         return True
 
-    def _save_layouts(self) -> None:
-        manifest = msgspec.structs.replace(self._manifest, layouts=list(self._layouts.values()))
+    def _save_layouts(self, blocks: int | None = None) -> None:
+        manifest = msgspec.structs.replace(self._manifest, layouts=list(self._layouts.values()), blocks=blocks)
         new = self.directory / f"{MANIFEST}.new"
         with open(new, "wb") as file:
             file.write(msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
@@ -457,7 +510,12 @@ class DiskStore:
             self.backoff.record_failure("write the journal of", error, write=True)
 
     def close(self) -> None:
-        """Sync the journal and unlock the directory. No thread may be reading or writing."""
+        """Save the metadata and unlock the directory. No thread may be reading or writing."""
+        try:
+            if is_at(self._lock_fd, self.directory / LOCK):  # otherwise it is unmounted, or another agent's
+                self._save_layouts(self._core.stats()["blocks_live"])
+        except OSError as error:
+            log.warning("cannot save the metadata of the disk tier in %s: %s", self.directory, error)
         with contextlib.suppress(OSError):
             self._journal.close()
         os.close(self._fd)
@@ -472,10 +530,11 @@ def _replace_fd(fd: int, new_fd: int) -> None:
     os.close(new_fd)
 
 
-def _read_manifest(directory: Path, capacity_bytes: int) -> DiskManifest:
-    """Read the disk tier's manifest.
+def _read_manifest(directory: Path, capacity_bytes: int) -> tuple[DiskManifest, str]:
+    """Return the disk tier's manifest and an empty string.
 
-    Return a new, empty manifest if the file is missing or damaged, or if its extent size does not suit the capacity.
+    If the file is missing or damaged, or if its extent size does not suit the capacity, return a new, empty manifest
+    and the reason.
     """
     new = DiskManifest(format=FORMAT, extent_bytes=extent_bytes_for(capacity_bytes), layouts=[])
     try:
@@ -486,9 +545,8 @@ def _read_manifest(directory: Path, capacity_bytes: int) -> DiskManifest:
             raise ConfigError("the disk tier was written by a later version", path=directory, format=found, hint=hint)
         manifest = msgspec.json.decode(data, type=DiskManifest)
     except FileNotFoundError:
-        return new
+        return new, f"{MANIFEST} is missing"
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        log.warning("the disk tier in %s has a damaged manifest and starts empty: %s", directory, error)
-        return new
+        return new, f"{MANIFEST} is damaged ({error})"
     fits = PAGE_BYTES <= manifest.extent_bytes <= capacity_bytes // 2 and manifest.extent_bytes % PAGE_BYTES == 0
-    return manifest if fits else new
+    return (manifest, "") if fits else (new, f"the extent size in {MANIFEST} does not suit disk.capacity")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import struct
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +19,20 @@ PREFIX: Final = "journal-"
 NAME: Final = re.compile(rf"{PREFIX}([0-9]{{8,}})")
 """The pattern of journal file names. Other files, such as an editor's backup, are neither read nor deleted."""
 CHUNK_BYTES: Final = 1 << 20
+_IDENTITY: Final = struct.Struct("<16xQQ12xB65s18x")
+"""The fields of a record that identify its block: namespace, offset, kind, and the hash with its length."""
+_STORED: Final = 1
+
+
+def count_blocks(records: bytes) -> int:
+    """Estimate how many blocks the records describe, without the layouts that restoring them needs."""
+    slots: dict[int, tuple[int, bytes]] = {}
+    kinds: dict[tuple[int, bytes], int] = {}
+    for namespace, offset, kind, key in _IDENTITY.iter_unpack(records):
+        kinds[namespace, key] = kind
+        if kind == _STORED:
+            slots[offset] = namespace, key
+    return sum(kinds[block] == _STORED for block in set(slots.values()))
 
 
 class Journal:

@@ -55,6 +55,11 @@ class MountGuard:
             with contextlib.suppress(OSError, msgspec.DecodeError):
                 self._known = msgspec.json.decode(self._file.read_bytes(), type=Mount)
 
+    @property
+    def remembered(self) -> bool:
+        """Whether a mount has been recorded for the directory, by this run of the agent or an earlier one."""
+        return self._known is not None
+
     def check(self) -> None:
         """Check that the storage directory is on the expected mount. Call this when the directory contains no p2pkv
         files.

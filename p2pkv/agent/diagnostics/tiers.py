@@ -17,6 +17,7 @@ from p2pkv.store.backoff import ERRORS_IN_A_ROW, TierHealth
 DISK: Final = "the disk tier"
 SHARED: Final = "the shared storage"
 CHECK_DISK: Final = "Check the device and its free space: dmesg; df -h"
+LOST_AT_STARTUP: Final = f"{DISK}: lost at startup"
 MISSED_MIN: Final = 100
 """Number of KV blocks per hour that a storage tier may fail to write before a diagnostic finding is reported. If the
 tier wrote no blocks at all during that hour, a single unwritten block is enough.
@@ -45,6 +46,10 @@ def tier_faults(blocks: LocalBlocks) -> Counter[str]:
         counts[f"{name}: written"] = tier.store.counters.written_blocks
         counts[f"{name}: missed"] = tier.demotion.missed_blocks
         counts[f"{name}: missed while paused"] = tier.demotion.missed_while_paused
+    for disk in blocks.disk.store.all if blocks.disk is not None else ():
+        if disk.startup_loss is not None:
+            counts[f"{DISK}: corrupt"] -= disk.startup_loss.counted
+            counts[LOST_AT_STARTUP] += disk.startup_loss.counted
     return counts
 
 
@@ -75,6 +80,11 @@ def tier_findings(blocks: LocalBlocks, last_hour: Counter[str]) -> Iterator[Find
             yield Finding(kind, WARNING, text, todo)
         if not any(map(_is_failing, tier.health)):
             yield from _not_written(name, tier, last_hour)
+    if blocks.disk is not None and last_hour[LOST_AT_STARTUP]:
+        todo = "Unless this was intended, exclude disk.path from cleanup jobs, and check the device: dmesg"
+        for disk in blocks.disk.store.all:
+            if disk.startup_loss is not None:
+                yield Finding("disk-failing", WARNING, disk.describe_loss(disk.startup_loss), todo)
     if blocks.shared is not None and blocks.shared.has_too_many_blocks:
         text = f"{SHARED} has more blocks than can be announced, so the oldest ones are never read"
         yield Finding("shared-storage-failing", WARNING, text, "Lower shared.capacity, or use larger blocks.")

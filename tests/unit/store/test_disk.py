@@ -347,3 +347,72 @@ def test_blocks_truncated_while_stopped_are_not_announced(tmp_path: Path, layout
     with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
         found = [block for i in range(10) if (block := get(disk, ours.namespace, key(i))) is not None]
         assert len(found) == disk.restored_blocks == 4 and all(found)
+
+
+def journal_of(path: Path) -> Path:
+    return next(path.glob("journal-*"))
+
+
+def damage_every_other_record(path: Path) -> None:
+    records = journal_of(path).read_bytes()
+    journal_of(path).write_bytes(bytes(byte ^ (at % (2 * RECORD_BYTES) == 20) for at, byte in enumerate(records)))
+
+
+LOSSES: dict[str, tuple[Callable[[Path], object], str, int | None, int | None]] = {  # lost after a stop; after a crash
+    "manifest deleted": (lambda path: (path / MANIFEST).unlink(), "manifest.json is missing", 10, 10),
+    "manifest damaged": (lambda path: (path / MANIFEST).write_text("{"), "manifest.json is damaged", 10, 10),
+    "journal deleted": (lambda path: journal_of(path).unlink(), "journal is missing", 10, None),
+    "journal emptied": (lambda path: os.truncate(journal_of(path), 0), "journal is missing or empty", 10, None),
+    "journal damaged": (damage_every_other_record, "5 damaged records", 5, 5),
+    "blocks deleted": (lambda path: (path / BLOCKS).unlink(), "deleted or truncated", 10, 10),
+    "both deleted": (lambda path: (journal_of(path).unlink(), (path / MANIFEST).unlink()), "missing", None, None),
+}
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+@pytest.mark.parametrize("damage", LOSSES)
+def test_a_loss_while_stopped_is_reported_once(
+    tmp_path: Path, layout: MakeLayout, key: Key, damage: str, crashed: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    do, cause, *lost = LOSSES[damage]
+    with closing(filled(tmp_path / "stopped", layout(SIZE), key)):
+        shutil.copytree(tmp_path / "stopped", tmp_path / "crashed")
+    do(path := tmp_path / ("crashed" if crashed else "stopped"))
+    DiskStore.check(path, 16 * MIB)
+    with closing(DiskStore.open(path, 16 * MIB)) as disk:
+        assert disk.startup_loss is not None and disk.startup_loss.blocks == lost[crashed]
+        assert disk.counters.bad_blocks == (lost[crashed] or 1)
+    with closing(DiskStore.open(path, 16 * MIB)) as disk:
+        assert disk.startup_loss is None
+    [warning] = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    assert cause in warning and str(path) in warning
+
+
+def test_a_shortened_journal_is_reported(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    filled(tmp_path, layout(SIZE), key).close()
+    os.truncate(journal_of(tmp_path), 7 * RECORD_BYTES)
+    with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
+        assert disk.startup_loss == (3, "the journal is incomplete")
+
+
+def test_a_deleted_directory_is_reported(tmp_path: Path, layout: MakeLayout) -> None:
+    for loss in None, (None, "its files were deleted"):
+        with closing(DiskStore.open(tmp_path / "disk", 16 * MIB, state_dir=tmp_path)) as disk:
+            assert disk.startup_loss == loss
+        shutil.rmtree(tmp_path / "disk")
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+def test_only_a_lowered_capacity_loses_blocks_of_a_full_disk(
+    tmp_path: Path, layout: MakeLayout, key: Key, crashed: bool
+) -> None:
+    ours, disk = layout(SIZE), DiskStore.open(tmp_path / "disk", 16 * MIB)
+    assert disk.register(ours) and all(put(disk, ours.namespace, key(i), content(i)) for i in range(200))
+    disk.delete(ours.namespace, [key(199)])
+    for capacity in 16 * MIB, 8 * MIB:
+        before = disk.count(ours.namespace)
+        if not crashed:
+            disk.close()
+        disk = reopened(disk.directory, capacity)
+        lost = (before - disk.restored_blocks, "disk.capacity was lowered")
+        assert disk.startup_loss == (None if capacity == 16 * MIB else lost)
