@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.ops.drain_copies import OtherCopies
+from p2pkv.agent.ops.drain_copies import STEP_BLOCKS, OtherCopies
 from p2pkv.agent.ops.types import DrainRequest, DrainState
 from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysServer, next_page
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
@@ -74,6 +74,7 @@ COUNT_S: Final = 5.0
 """Timeout in seconds for counting the KV blocks that exist only on this node at the end of a drain. It is sufficient
 for a few million blocks.
 """
+COMPLETE: Final = "peers have all hot blocks"
 
 _Pages = Callable[[int, bytes], Awaitable[list[bytes]]]
 """Async callback that lists a namespace's KV blocks in the arena or on one disk, most recently used first. It takes the
@@ -99,6 +100,8 @@ class _DrainProgress:
     """Monotonic time at which a peer last accepted or finished fetching KV blocks during the drain."""
     pending: dict[int, list[tuple[int, list[bytes]]]] = field(default_factory=dict)
     """The KV blocks that each peer has accepted during the drain but not yet fetched, as (namespace, keys) pairs."""
+    accepted: dict[int, set[bytes]] = field(default_factory=dict)
+    """The KV blocks that peers have accepted in any pass, by namespace."""
     full: set[int] = field(default_factory=set)
     budget_bytes: int = 0
     """Number of bytes that may still be offered to peers in the current drain pass, out of the ``top_bytes`` limit."""
@@ -203,6 +206,7 @@ class Drain:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(COUNT_S):
                     await run.copies.count_left_behind(run.left_behind)
+                    await self._recount(run)
         finally:
             run.ended_at = time.monotonic()
         left = ", ".join(f"{blocks} in {tier}" for tier, blocks in (+run.left_behind).items()) or "none"
@@ -213,6 +217,21 @@ class Drain:
             run.why,
             left,
         )
+
+    async def _recount(self, run: _DrainProgress) -> None:
+        """Count each accepted block once, and as handed over only if it still has another copy."""
+        came = came_bytes = 0
+        for namespace, accepted in run.accepted.items():
+            keys = list(accepted)
+            for first in range(0, len(keys), STEP_BLOCKS):
+                batch = keys[first : first + STEP_BLOCKS]
+                kept = len(batch) - len(run.copies.without_copy(namespace, batch))
+                came += kept
+                came_bytes += kept * self._service.store.block_bytes(namespace)
+                await asyncio.sleep(0)
+        run.asked, run.came, run.came_bytes = sum(map(len, run.accepted.values())), came, came_bytes
+        if run.came < run.asked and run.why == COMPLETE:
+            run.why = "peers did not keep all blocks that they had fetched"
 
     async def _hand_over(self, run: _DrainProgress) -> str:
         """Hand this draining node's hot KV blocks over to peers, and return a message that explains why the hand-over
@@ -250,7 +269,7 @@ class Drain:
             await self._wait_for_pending(run)
             if run.pending:
                 return "peers stalled before fetching all accepted blocks"
-        return "peers have all hot blocks"
+        return COMPLETE
 
     async def _list_offers(self, run: _DrainProgress, stores: list[_Pages]) -> list[tuple[Layout, list[bytes]]]:
         """Return batches of the most recently used KV blocks that exist only on this node, to be offered to peers
@@ -310,6 +329,7 @@ class Drain:
                 continue
             taken, keys = keys[: present + started], keys[present + started :]
             if taken:
+                run.accepted.setdefault(namespace, set()).update(taken)
                 run.pending.setdefault(peer, []).append((namespace, taken))
                 run.progress_at = time.monotonic()
             elif not run.pending.get(peer):
@@ -331,6 +351,7 @@ class Drain:
             await asyncio.sleep(POLL_INTERVAL_S)
             unique = run.copies.without_copy(layout.namespace, left)
             if came := len(left) - len(unique):
+                run.accepted.setdefault(layout.namespace, set()).update(set(left).difference(unique))
                 run.came += came
                 run.came_bytes += came * layout.block_bytes
                 left, progress_at = unique, time.monotonic()

@@ -24,6 +24,7 @@ from p2pkv.errors import Busy, P2PKVError
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.fetcher import wait_for_fetch
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.store.base import slot_bytes_for
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Done
 from p2pkv.wire.engine import Replicated as ReplicatedAnswer
@@ -42,8 +43,12 @@ to replicate.
 """
 INDEX_POLL_S: Final = 0.02
 BATCH_S: Final = 30.0
-LEAVING_SHARE: Final = 0.125
-"""Maximum fraction of the arena that may be evicted at a time to take over KV blocks from a draining peer."""
+LEAVING_SHARE: Final = 0.25
+"""Fraction of the arena that draining peers may fill together if that requires evictions. With a much larger share, the
+later blocks of a hand-over would evict its earlier ones.
+"""
+HAND_OVER_S: Final = 60.0
+"""Time in seconds after a draining peer's last accepted request for which its blocks count against that fraction."""
 FREE_RESERVE_SHARE: Final = 0.02
 """Fraction of the arena's capacity that must remain free when KV blocks are fetched for replication or cache warm-up.
 """
@@ -91,6 +96,7 @@ class Prefetcher:
         self._network = network
         self._replicating: set[asyncio.Task[None]] = set()
         self._pending_bytes = 0  # of accepted proposals whose blocks have not arrived yet
+        self._handed_over: dict[object, tuple[int, float]] = {}  # by draining peer: accepted bytes, and their expiry
         self._filling = asyncio.Lock()
         self.stats = WarmStats()
         network.on(Replicate, self._on_replicate)
@@ -134,27 +140,37 @@ class Prefetcher:
             await wait_for_fetch(fetching)
         return statuses
 
-    def _free_blocks(self, namespace: int, pending_bytes: int = 0, *, leaving: bool = False) -> int:
-        """Return how many KV blocks of a namespace fit in the arena's free memory.
+    def _slot_bytes(self, namespace: int) -> int:
+        return slot_bytes_for(max(1, self._service.blocks.block_bytes(namespace)))
 
-        Set ``leaving`` if the blocks come from a draining peer. Such blocks may evict existing blocks from a fixed
-        fraction of the arena, so that fraction is added to the free memory.
-        """
+    def _free_blocks(self, namespace: int, pending_bytes: int = 0) -> int:
+        """Return how many KV blocks of a namespace fit in the arena's free memory."""
         stats = self._service.store.stats()
-        share = LEAVING_SHARE if leaving else -FREE_RESERVE_SHARE
-        free = stats.free_bytes + int(share * stats.capacity_bytes) - pending_bytes
-        return max(0, free) // max(1, self._service.blocks.block_bytes(namespace))
+        free = stats.free_bytes - int(FREE_RESERVE_SHARE * stats.capacity_bytes) - pending_bytes
+        return max(0, free) // self._slot_bytes(namespace)
+
+    def _accept_hand_over(self, sender: object, namespace: int, offered: int) -> int:
+        """Accept as many of a draining peer's blocks as the arena will keep, and return their number."""
+        now, store, slot_bytes = time.monotonic(), self._service.store, self._slot_bytes(namespace)
+        self._handed_over = {peer: entry for peer, entry in self._handed_over.items() if entry[1] > now}
+        share_bytes = int(LEAVING_SHARE * store.stats().capacity_bytes) if store.evicts else 0
+        by_eviction = (share_bytes - sum(size for size, _ in self._handed_over.values())) // slot_bytes
+        if accepted := min(offered, max(by_eviction, self._free_blocks(namespace, self._pending_bytes))):
+            before, _ = self._handed_over.get(sender, (0, 0.0))
+            self._handed_over[sender] = before + accepted * slot_bytes, now + HAND_OVER_S
+        return accepted
 
     async def _fill(
         self, namespace: int, keys: Sequence[bytes], deadline_s: float, *, leaving: bool = False
     ) -> FillResult:
         """Fetch as many of the given KV blocks as fit in free memory. Calls are serialized so that concurrent batches
-        cannot claim the same free memory.
+        cannot claim the same free memory. If ``leaving`` is set, the blocks were accepted from a draining peer, and
+        all are fetched.
         """
         async with self._filling:
             present = self._service.store.present(namespace, keys)
             missing = [key for key, here in zip(keys, present, strict=True) if not here]
-            requested = missing[: self._free_blocks(namespace, leaving=leaving)]
+            requested = missing if leaving else missing[: self._free_blocks(namespace)]
             statuses = await self._pull(namespace, requested, deadline_s)
         return FillResult(sum(present), len(requested), statuses.count(Status.OK), len(missing) - len(requested))
 
@@ -216,14 +232,17 @@ class Prefetcher:
             service.blocks.layouts.adopt(layout)
         present = service.store.present(namespace, proposal.hashes)
         missing = [key for key, here in zip(proposal.hashes, present, strict=True) if not here]
-        missing = missing[: self._free_blocks(namespace, self._pending_bytes, leaving=proposal.leaving)]
+        if not proposal.leaving:
+            missing = missing[: self._free_blocks(namespace, self._pending_bytes)]
         if not missing:
             return Replicated(sum(present), 0)
         if len(self._replicating) >= REPLICATING_MAX:
             self.stats.replicate_refused += len(missing)
             raise Busy("this node is busy with earlier replication requests")
+        if proposal.leaving and not (missing := missing[: self._accept_hand_over(sender, namespace, len(missing))]):
+            return Replicated(sum(present), 0)
 
-        block_bytes = service.blocks.block_bytes(namespace)
+        block_bytes = self._slot_bytes(namespace)
         self._pending_bytes += len(missing) * block_bytes
         task = asyncio.get_running_loop().create_task(
             self._pull_proposed(namespace, block_bytes, missing, leaving=proposal.leaving)

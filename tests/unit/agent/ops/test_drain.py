@@ -177,3 +177,17 @@ async def test_blocks_are_offered_again_when_their_peer_starts_to_drain(
     monkeypatch.setattr(OtherCopies, "_is_staying", is_staying)
     await leaving.drain.hand_over(20.0)
     assert taken == keys and leaving.drain.progress().why == "peers have all hot blocks"
+
+
+async def test_blocks_that_a_peer_evicts_again_are_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    leaving = Leaving(n2=10)
+    leaving.put(keys := keys_of("mine", 10))
+
+    async def evict(copies: OtherCopies) -> bool:
+        leaving.shown.difference_update(keys[:4])
+        return False
+
+    monkeypatch.setattr(OtherCopies, "recheck", evict)
+    await leaving.drain.hand_over(20.0)
+    state = leaving.drain.progress()
+    assert (state.asked, state.came, state.came_bytes) == (10, 6, 6 * PAGE) and "did not keep" in state.why

@@ -234,3 +234,13 @@ async def test_draining_node_does_not_warm_up() -> None:
     scene.state.begin_drain()
     with pytest.raises(Busy, match="drained"):
         await scene.warmed()
+
+
+@pytest.mark.parametrize(("used", "room"), [(0, 62), (64, 16)])
+async def test_a_hand_over_does_not_evict_its_own_blocks(used: int, room: int) -> None:
+    scene, offered, accepted = Scene(64, {LAYOUT: []}), keys_of("offered", 100), 0
+    scene.put(keys_of("mine", used))
+    for _ in range(20):
+        accepted += scene._handlers[Replicate](scene, Replicate(LAYOUT.namespace, offered[accepted:], True)).begun
+        await scene.idle()
+    assert scene.here(offered) == accepted == room
