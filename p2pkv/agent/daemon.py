@@ -382,6 +382,8 @@ class Agent:
             chain = [*before, *keys]
             self.plane.tiers.eviction.on_lookup(namespace, chain)
             self._recordings.on_lookup(namespace, chain)
+            for tier in self.plane.tiers.blocks.below:
+                tier.demotion.on_prompt(namespace, chain)
 
 
 async def _run_ticks(ticks: Sequence[Callable[[], None]]) -> None:

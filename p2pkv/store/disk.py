@@ -376,6 +376,15 @@ class DiskStore:
         """
         return self.backoff.writes_paused or self._repair_failed
 
+    @property
+    def write_failing(self) -> bool:
+        """Whether the latest write failed with an I/O error."""
+        return self.backoff.health.writes is not None
+
+    def touch(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Mark blocks as recently used, the last one first."""
+        self._core.touch(namespace, keys, time.monotonic())
+
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return one byte per key: 1 if the block is on this disk, else 0."""
         return self._core.present(namespace, keys)

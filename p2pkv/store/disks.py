@@ -67,6 +67,14 @@ class Disks:
     def full(self) -> bool:
         return not self._writable()
 
+    @property
+    def write_failing(self) -> bool:
+        return any(disk.write_failing for disk in self.all)
+
+    def touch(self, namespace: int, keys: Sequence[bytes]) -> None:
+        for disk in self.all:
+            disk.touch(namespace, keys)
+
     def _writable(self) -> list[DiskStore]:
         return [disk for disk in self.all if not disk.paused and not disk.full]
 

@@ -36,6 +36,11 @@ class LowerTier(Protocol[B]):
         """Whether the tier currently rejects writes."""
         ...
 
+    @property
+    def write_failing(self) -> bool:
+        """Whether the latest write to the tier, or to one of its devices, failed with an I/O error."""
+        ...
+
     def register(self, layout: Layout) -> bool:
         """Prepare the storage tier to store blocks with the given KV cache layout. Return False if the tier cannot
         store such blocks. Performs blocking I/O.

@@ -284,3 +284,29 @@ def test_damaged_layout_description_is_skipped(storage: Path) -> None:
     assert shared.register(LAYOUT)
     shared.objects.write(f"v1/{0:016x}/layout.json", b"", memoryview(b'{"model": "\xff"}'), lambda: True)
     assert stored_layouts(shared.objects) == [LAYOUT]
+
+
+def test_status_reports_blocks_that_were_lost_while_stopped(
+    cluster: Cluster, disk: dict[str, object], tmp_path: Path
+) -> None:
+    [agent] = cluster.start(1, settings=disk)
+    store(agent, 4, "disk")
+    assert agent.terminate() == 0
+    (tmp_path / "disk" / "manifest.json").unlink()
+    [agent] = cluster.start(1, settings=disk)
+    assert agent.metric("p2pkv_disk_bad_blocks_total") == 4
+    assert "could not restore 4 blocks" in str(agent.http("/v1/status")[1])
+
+
+@pytest.mark.parametrize("write", ["through", "all", "reused"])
+def test_the_first_turn_of_a_conversation_is_the_newest_in_shared_storage(
+    cluster: Cluster, shared: dict[str, object], storage: Path, write: str
+) -> None:
+    [agent] = cluster.start(1, settings=shared | {"shared.write": write})
+    cache, keys = agent.open(LAYOUT), new_keys(12)
+    for end in 4, 8, 12:
+        cache.match(keys[:end])
+        assert all(cache.put(keys[end - 4 : end], blocks_of(keys[end - 4 : end], SIZE), deadline_ms=30_000))
+    assert agent.terminate() == 0
+    used_at = [(storage / object_name(LAYOUT.namespace, key)).stat().st_mtime_ns for key in keys]
+    assert used_at == sorted(used_at, reverse=True)

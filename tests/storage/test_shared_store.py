@@ -392,3 +392,17 @@ def test_a_write_that_hangs_is_reported(tmp_path: Path, monkeypatch: pytest.Monk
     store.backoff.check_hangs()
     failure = store.backoff.health.writes
     assert failure is not None and failure.errors == 1 and "no response" in failure.last_error
+
+
+def test_a_touched_prompt_is_evicted_from_its_end(tmp_path: Path) -> None:
+    store = open_store(str(tmp_path))
+    assert all(put(store, i) for i in range(20))
+    store.touch(SPACE, [key(i) for i in range(21)])
+    store.list_and_evict(10 * SIZE, 0)
+    assert [i for i in range(20) if get(store, i)] == list(range(8))
+
+
+def test_touching_ignores_missing_blocks(store: SharedStore, caplog: pytest.LogCaptureFixture) -> None:
+    assert put(store, 1)
+    store.touch(SPACE, [key(1), key(2)])
+    assert get(store, 1) == content(1) and get(store, 2) is None and "cannot mark" not in caplog.text

@@ -8,11 +8,12 @@ without being written.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import logging
 import math
 import time
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -36,7 +37,14 @@ COLD_SHARE: Final = 0.25
 blocks that are next in the eviction order.
 """
 WAITING_MAX: Final = 4_096
-"""Maximum number of KV blocks queued for writing to a lower tier. Additional blocks are not queued."""
+"""Maximum number of KV blocks in the queue of writes to a lower tier. With write-through, additional blocks wait in a
+backlog, which the number of blocks in memory bounds. With other policies, they are not queued.
+"""
+LINKS_MAX: Final = 1 << 17
+"""Maximum number of blocks in each of the two generations of :class:`PromptOrder`'s links, at about 120 bytes each."""
+STEP_BLOCKS: Final = 1_024
+"""Number of KV blocks that :class:`PromptOrder` processes per event loop iteration."""
+REORDER_STOP_S: Final = 2.0
 THREADS: Final = 4
 """Number of threads per storage device that write KV blocks to a lower storage tier."""
 EVICTED_KEYS_MAX: Final = 1_000_000
@@ -59,7 +67,7 @@ class _Outcome(enum.Enum):
     """
 
     WRITTEN = enum.auto()  # written through, to a tier that may evict it before memory does
-    DROPPED = enum.auto()  # the queue was full; it is missed if it leaves memory unwritten
+    DROPPED = enum.auto()  # the queue was full or the write failed; it is missed if it leaves memory unwritten
     REFUSED = enum.auto()  # the tier rejects its layout; already counted as missed
 
 
@@ -99,6 +107,80 @@ def cold_blocks(store: DramStore) -> dict[int, list[Block]]:
     return blocks
 
 
+class PromptOrder:
+    """Keeps a prompt's earlier blocks more recently used than its later ones in a lower tier, so that the tier evicts
+    the prompt from its end. Runs on the event loop thread.
+
+    Args:
+        touch: blocking callback that marks a namespace's blocks as used, the last one first.
+        pause_s: minimum interval between two rounds of ``touch`` calls. A longer one merges more uses of a prompt.
+    """
+
+    def __init__(self, touch: Callable[[int, Sequence[bytes]], None], pause_s: float) -> None:
+        self._touch = touch
+        self._pause_s = pause_s
+        self._links: dict[int, dict[bytes, bytes]] = {}  # by namespace: each block's predecessor in its prompt
+        self._old_links: dict[int, dict[bytes, bytes]] = {}
+        self._linked = 0
+        self._used: deque[tuple[int, bytes]] = deque(maxlen=LINKS_MAX)
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-order")
+        self._task: asyncio.Task[None] | None = None
+        self._stopping = asyncio.Event()
+
+    def link(self, namespace: int, chain: Sequence[bytes]) -> None:
+        """Record that the blocks follow each other in a prompt."""
+        if self._linked >= LINKS_MAX:
+            self._old_links, self._links, self._linked = self._links, {}, 0
+        if len(chain) > 1:
+            links = self._links.setdefault(namespace, {})
+            before = len(links)
+            links.update(zip(chain[1:], chain, strict=False))
+            self._linked += len(links) - before
+
+    def on_used(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Schedule marking the blocks as used, followed by all known blocks before them."""
+        self._used.extend((namespace, key) for key in reversed(keys))
+        if self._used and (self._task is None or self._task.done()) and not self._stopping.is_set():
+            self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def _run(self) -> None:
+        loop, took_s = asyncio.get_running_loop(), 0.0
+        while self._used:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), max(self._pause_s, took_s))
+            began = loop.time()
+            for namespace, keys in (await self._take_prompts()).items():
+                for end in range(len(keys), 0, -STEP_BLOCKS):
+                    batch = keys[max(0, end - STEP_BLOCKS) : end]
+                    await loop.run_in_executor(self._thread, self._touch, namespace, batch)
+            took_s = loop.time() - began
+
+    async def _take_prompts(self) -> dict[int, list[bytes]]:
+        """Return the used blocks and their predecessors: recent prompts first, and each prompt from its start."""
+        used, self._used = self._used, deque(maxlen=LINKS_MAX)
+        ordered: dict[int, list[bytes]] = {}
+        seen: set[tuple[int, bytes]] = set()
+        for namespace, key in reversed(used):
+            links, old_links = self._links.get(namespace, {}), self._old_links.get(namespace, {})
+            path = []
+            while key and (namespace, key) not in seen:
+                seen.add((namespace, key))
+                path.append(key)
+                key = links.get(key) or old_links.get(key, b"")
+                if len(seen) % STEP_BLOCKS == 0:
+                    await asyncio.sleep(0)
+            ordered.setdefault(namespace, []).extend(reversed(path))
+        return ordered
+
+    async def stop(self) -> None:
+        """Apply the pending uses, for at most :data:`REORDER_STOP_S` seconds."""
+        self._stopping.set()
+        if self._task is not None:
+            await asyncio.wait([self._task], timeout=REORDER_STOP_S)
+            self._task.cancel()
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+
 class Demotion:
     """Writes KV blocks from memory to one lower storage tier. Runs on the event loop thread, and performs the writes in
     its own thread pool.
@@ -114,6 +196,7 @@ class Demotion:
             stored block, even if the tier appears to have a copy.
         capacity_bytes: the tier's capacity, or 0 for no limit.
         quotas: the per-tenant capacity quotas of the tier.
+        order: the tier's prompt order, or None if the tier's eviction order cannot be changed.
     """
 
     def __init__(
@@ -130,6 +213,7 @@ class Demotion:
         exact: bool = True,
         capacity_bytes: int = 0,
         quotas: Quotas | None = None,
+        order: PromptOrder | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._store = store
@@ -140,12 +224,16 @@ class Demotion:
         self._capacity_bytes = capacity_bytes or math.inf
         self._memory_bytes = store.stats().capacity_bytes
         self._quotas = quotas
+        self._order = order
         self._write_max = write_max
         self._stop_s = stop_s
         self._clock = clock
         self._writing_max = THREADS * devices
         self._threads = ThreadPoolExecutor(self._writing_max, thread_name_prefix="p2pkv-demote")
         self._waiting: OrderedDict[tuple[int, bytes], Block] = OrderedDict()
+        self._backlog: OrderedDict[Block, None] = OrderedDict()
+        self._aborted = 0  # consecutive writes whose block was evicted meanwhile
+        self._backlog_swept = 0  # its length after the last full sweep
         self._outcomes: OrderedDict[Block, _Outcome] = OrderedDict()
         self._outcomes_swept = 0  # their number after the last sweep
         self._sweep_at = clock()
@@ -168,9 +256,9 @@ class Demotion:
     @property
     def waiting(self) -> int:
         """Number of KV blocks that are being written to the lower tier, or that are queued for writing and have not
-        been evicted.
+        been evicted. Evicted blocks in the write-through backlog are included until they are swept.
         """
-        return len(self._writing) + sum(map(self._in_memory, list(self._waiting.values())))
+        return len(self._writing) + len(self._backlog) + sum(map(self._in_memory, list(self._waiting.values())))
 
     @property
     def write_limit_reached(self) -> bool:
@@ -185,13 +273,20 @@ class Demotion:
         """Cancel the queued lower-tier writes of KV blocks that are about to be deleted. Otherwise the blocks would be
         counted as evicted before they could be written.
         """
-        for key in keys if self._waiting or self._outcomes else ():
+        for key in keys if self._waiting or self._backlog or self._outcomes else ():
             self._waiting.pop((namespace, key), None)
             if (block := self._store.lookup(namespace, key)) is not None:
                 self._outcomes.pop(block, None)
+                self._backlog.pop(block, None)
+
+    def on_prompt(self, namespace: int, chain: Sequence[bytes]) -> None:
+        """Record the order of a prompt's blocks, after the current request has been answered."""
+        if self._order is not None and self._write_policy != "none":
+            asyncio.get_running_loop().call_soon(self._order.link, namespace, chain)
 
     def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue newly stored KV blocks for writing to the lower tier, if the write policy is write-through."""
+        self.on_prompt(namespace, keys)
         if self._write_policy == "through":
             blocks = [block for key in keys if (block := self._store.lookup(namespace, key))]
             self.offer({namespace: blocks}, skip_present=self._exact)
@@ -211,9 +306,12 @@ class Demotion:
                     continue
                 if self._outcomes.get(block, _Outcome.DROPPED) is not _Outcome.DROPPED:
                     continue
-                if len(self._waiting) < WAITING_MAX or (namespace, block.key) in self._waiting:
+                if (namespace, block.key) in self._waiting or (len(self._waiting) < WAITING_MAX and not self._backlog):
                     self._outcomes.pop(block, None)
                     self._waiting[namespace, block.key] = block
+                elif self._write_policy == "through":
+                    self._outcomes.pop(block, None)
+                    self._backlog[block] = None
                 else:
                     self._outcomes[block] = _Outcome.DROPPED
         if self._clock() >= self._sweep_at:
@@ -230,6 +328,13 @@ class Demotion:
         self._sweep_at = self._clock() + SWEEP_S
         for name in [name for name, block in self._waiting.items() if not self._in_memory(block)]:
             self._count_if_missed(self._waiting.pop(name))
+        self._refill()
+        self._backlog_swept = min(self._backlog_swept, len(self._backlog))
+        if len(self._backlog) > 2 * self._backlog_swept + WAITING_MAX:  # amortized: the backlog has doubled
+            for block in [block for block in self._backlog if not self._in_memory(block)]:
+                del self._backlog[block]
+                self._count_if_missed(block)
+            self._backlog_swept = len(self._backlog)
         added = max(0, len(self._outcomes) - self._outcomes_swept)
         for _ in range(min(len(self._outcomes), WAITING_MAX + 2 * added)):
             block, outcome = self._outcomes.popitem(last=False)
@@ -238,6 +343,15 @@ class Demotion:
             elif outcome is _Outcome.DROPPED:
                 self._count_if_missed(block)
         self._outcomes_swept = len(self._outcomes)
+
+    def _refill(self) -> None:
+        """Move blocks from the write-through backlog to the queue, oldest first."""
+        while self._backlog and len(self._waiting) < WAITING_MAX:
+            block, _ = self._backlog.popitem(last=False)
+            if self._in_memory(block):
+                self._waiting[block.namespace, block.key] = block
+            else:
+                self._count_if_missed(block)
 
     def _count_if_missed(self, block: Block) -> None:
         """Count a KV block as evicted before it could be written to the lower storage tier. The block is not counted if
@@ -256,6 +370,7 @@ class Demotion:
         return self._capacity_bytes if quota is None else min(quota, self._capacity_bytes)
 
     def _start_writes(self) -> None:
+        self._refill()
         if not self._waiting and not self._writing:
             self._backlog_paused = False
         while self._waiting and len(self._writing) < self._writing_max:
@@ -263,6 +378,7 @@ class Demotion:
                 self._backlog_paused = True
                 return
             name, block = self._waiting.popitem(last=False)
+            self._refill()
             if name in self._writing:  # offered when it was stored, and again when it became cold
                 continue
             if not self._in_memory(block):
@@ -280,32 +396,49 @@ class Demotion:
         if self._waiting.get(name) is block:
             del self._waiting[name]
         self._outcomes.pop(block, None)
+        self._backlog.pop(block, None)
         if future.cancelled():
             return
+        if self._order is not None:
+            self._order.on_used(block.namespace, [block.key])
         if future.exception() is not None:
-            log.error("a block could not be demoted: %r", future.exception())
+            log.error("cannot demote a block to a lower tier: %r", future.exception())
+            self._outcomes[block] = _Outcome.DROPPED
         elif written := future.result():
+            self._aborted = 0
             # If so small a tier has evicted the block by the time it is cold, it holds only newer ones.
             if self._write_policy == "through" and self._tenant_capacity(block.namespace) <= self._memory_bytes:
                 self._outcomes[block] = _Outcome.WRITTEN
-        elif self._tier.full:
+        elif not self._accepts_writes():
             self._waiting.setdefault(name, block)
             self._waiting.move_to_end(name, last=False)
         elif written is not None:
             if not self._in_memory(block):
                 self._count_if_missed(block)
+                self._on_aborted()
+            elif self._tier.write_failing:
+                self._outcomes[block] = _Outcome.DROPPED
         else:
             self._outcomes[block] = _Outcome.REFUSED
             self.missed_blocks += 1
             if self._clock() >= self._warn_at:
                 self._warn_at = self._clock() + WARN_S
                 log.warning(
-                    "a lower tier rejects the blocks of namespace %016x: it is too small for blocks of %d bytes, "
-                    "or is not writable",
+                    "a lower tier rejects the blocks of namespace %016x: it is too small for blocks of %d bytes",
                     block.namespace,
                     block.length,
                 )
         self._start_writes()
+
+    def _on_aborted(self) -> None:
+        """Move the queue behind the backlog if eviction keeps overtaking the writes. Otherwise a tier that is too slow
+        would only start writes of blocks that are about to be evicted, and complete none.
+        """
+        self._aborted += 1
+        if self._backlog and self._aborted >= 2 * self._writing_max:
+            self._aborted = 0
+            self._backlog.update(dict.fromkeys(self._waiting.values()))
+            self._waiting.clear()
 
     def _accepts_writes(self) -> bool:
         return not self._tier.paused and not self._tier.full
@@ -322,7 +455,7 @@ class Demotion:
         if layout is None:
             return False
         if not self._tier.register(layout):
-            return None
+            return False if self._tier.write_failing else None
         data = self._arena.view(block.offset, slot_bytes_for(block.length))
         return self._tier.write(block.namespace, block.key, data, block.checksum, lambda: self._in_memory(block))
 
@@ -347,6 +480,7 @@ class Demotion:
             self._stop_s = 0.0
         until = self._clock() + self._stop_s
         self._waiting.clear()
+        self._backlog.clear()
         used = Counter[str]()  # by tenant; blocks beyond the tier's capacity would displace the hotter ones
         for layout in self._store.layouts():
             place = b""
@@ -369,4 +503,4 @@ class Demotion:
                 if len(keys) < len(page.keys) or not (place := page.place):
                     break
         self._waiting.clear()
-        await shutdown_pool(self._threads)
+        await asyncio.gather(shutdown_pool(self._threads), *([self._order.stop()] if self._order else []))

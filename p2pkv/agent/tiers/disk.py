@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion, PromptOrder, RecentlyEvicted
 from p2pkv.agent.tiers.promotion import TierTransport, shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.config import Disk as DiskSettings
@@ -24,6 +24,8 @@ from p2pkv.types import Tier
 
 FEATURE: Final = "disk"
 """The feature flag that a node advertises if it has a disk tier."""
+REORDER_S: Final = 0.05
+"""Minimum interval in seconds between updates of the disks' eviction order."""
 _SELF = 0
 
 
@@ -63,7 +65,8 @@ class DiskTier:
         """
         capacity = parse_size(settings.capacity, key="disk.capacity")
         disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
-        transport = TierTransport("disk", disk, io, arena, threads=settings.threads * len(disk.all), on_clear=on_clear)
+        order, threads = PromptOrder(disk.touch, REORDER_S), settings.threads * len(disk.all)
+        transport = TierTransport("disk", disk, io, arena, threads=threads, on_clear=on_clear, on_read=order.on_used)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
         demotion = Demotion(
             store,
@@ -76,6 +79,7 @@ class DiskTier:
             devices=len(disk.all),
             capacity_bytes=disk.capacity_bytes,
             quotas=quotas,
+            order=order,
         )
         return cls(disk, transport, demotion, quotas)
 

@@ -66,6 +66,7 @@ class TierTransport(Generic[B]):
         threads: the maximum number of concurrent reads.
         on_clear: callback invoked once all reads that outlived a request have finished. It receives a token that
             identifies the arena slots of those reads, which are now safe to reuse.
+        on_read: callback invoked with the namespace and hashes of the blocks that a request has read.
     """
 
     def __init__(
@@ -77,7 +78,9 @@ class TierTransport(Generic[B]):
         *,
         threads: int,
         on_clear: Callable[[tuple[str, int]], None],
+        on_read: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
     ) -> None:
+        self._on_read = on_read
         self.name = name
         self.tier = tier
         self._io = io
@@ -155,6 +158,7 @@ class TierTransport(Generic[B]):
             for i in run:
                 if i not in pull.settled:
                     pull.statuses[i] = Status.TIMEOUT
+        self._on_read(request.namespace, [request.hashes[i] for i in sorted(pull.settled)])
         return PullResult(pull.statuses, pull.bytes_moved, "", unsafe, token, pull.waited_s)
 
     def _delete_corrupt(self, namespace: int, key: bytes) -> None:

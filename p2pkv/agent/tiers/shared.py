@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion, PromptOrder, RecentlyEvicted
 from p2pkv.agent.tiers.promotion import SHUTDOWN_TIMEOUT_S, TierTransport
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
 from p2pkv.agent.tiers.shared_index import SharedAnnouncements
@@ -39,6 +39,7 @@ from p2pkv.store.backoff import PAUSE_S, TierHealth
 from p2pkv.store.dram import DramStore
 from p2pkv.store.shared.blocks import ANNOUNCED_BLOCKS_MAX, SharedBlock, SharedListing, SharedStore
 from p2pkv.store.shared.changes import ChangeSignals, ListingSchedule
+from p2pkv.store.shared.objects import Touchable
 from p2pkv.store.shared.urls import open_backend
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import NodeId, Tier
@@ -97,6 +98,8 @@ FORGET_S: Final = 600.0
 the leader node has found those blocks in the storage and announces them instead.
 """
 ANNOUNCE_PAUSE_S: Final = 0.01
+REORDER_S: Final = 1.0
+"""Minimum interval in seconds between updates of the timestamps of recently written or read prompts."""
 
 
 class Sharing(NamedTuple):
@@ -190,8 +193,16 @@ class SharedTier:
             on_deleted=lambda namespace, keys: announcements.deleted(index_keys(namespace, keys)),
             on_missing=self._on_missing,
         )
+        reorders = isinstance(self.store.objects, Touchable) and settings.write != "none"
+        order = PromptOrder(self.store.touch, REORDER_S) if reorders else None
         self.transport: TierTransport[SharedBlock] = TierTransport(
-            "shared", self.store, io, arena, threads=settings.threads, on_clear=on_clear
+            "shared",
+            self.store,
+            io,
+            arena,
+            threads=settings.threads,
+            on_clear=on_clear,
+            on_read=order.on_used if order else lambda namespace, keys: None,
         )
         self.demotion = Demotion(
             store,
@@ -202,6 +213,7 @@ class SharedTier:
             stop_s=settings.stop_s,
             exact=False,
             capacity_bytes=self.capacity_bytes,
+            order=order,
         )
         self.read_only = settings.write == "none"
         self.leader: int | None = None

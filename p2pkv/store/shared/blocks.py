@@ -24,7 +24,7 @@ from p2pkv.store.backoff import Backoff
 from p2pkv.store.base import Pinned
 from p2pkv.store.shared.changes import ChangeSignals, read_marker, write_marker
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
-from p2pkv.store.shared.objects import FORMAT, ObjectInfo, StorageBackend, WrongLength, WrongType
+from p2pkv.store.shared.objects import FORMAT, ObjectInfo, StorageBackend, Touchable, WrongLength, WrongType
 from p2pkv.store.shared.room import CapacityNote, WriteAllowance, read_note, write_note
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, BLOCK_HASH_BYTES_MIN, Layout
 
@@ -165,6 +165,7 @@ class SharedStore:
         self._on_written = on_written
         self._on_deleted = on_deleted
         self._layouts: set[int] = set()
+        self._touch_warned = False
         self._allowance = WriteAllowance(objects, NOTE) if bounded else None
         self._failing_operations: set[str] = set()  # a listing's operations whose latest attempt failed
 
@@ -176,6 +177,27 @@ class SharedStore:
     @property
     def full(self) -> bool:
         return self.backoff.writes_paused or (self._allowance is not None and self._allowance.full)
+
+    @property
+    def write_failing(self) -> bool:
+        return self.backoff.health.writes is not None
+
+    def touch(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Mark blocks as recently used, the last one first, if the backend supports that. Blocking.
+
+        A failure does not pause the tier, because it affects only the eviction order.
+        """
+        if not isinstance(self.objects, Touchable) or self.paused or self.write_failing:
+            return
+        try:
+            self.objects.touch([object_name(namespace, key) for key in reversed(keys)])
+        except OSError as error:
+            if not self._touch_warned:
+                self._touch_warned = True
+                log.warning(
+                    "cannot mark blocks as used in the shared storage, so prompts may lose their first blocks: %s",
+                    error.strerror or error,
+                )
 
     def take_rejected_write(self) -> RejectedWrite | None:
         """Return and clear the record of the most recent shared-storage write that exceeded this node's write quota.

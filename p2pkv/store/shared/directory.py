@@ -161,6 +161,15 @@ class DirectoryBackend:
         with contextlib.suppress(OSError):  # another user's file or a read-only mount: the write time applies
             os.utime(self._top + name)
 
+    def touch(self, names: Sequence[str]) -> None:
+        for name in names:
+            now = time.time_ns()  # the kernel's own timestamps are too coarse to order the files
+            try:
+                _ignore_missing(partial(os.utime, self._top + name, ns=(now, now)))
+            except PermissionError:  # only the owner may choose the time
+                with contextlib.suppress(PermissionError):
+                    _ignore_missing(partial(os.utime, self._top + name))
+
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
             _ignore_missing(partial(_remove, self._top + name))

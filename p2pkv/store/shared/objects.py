@@ -7,7 +7,7 @@ OSError with the backend's own error message.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 FORMAT: Final = "v1"
 """The format version, which is the first path component of every object that p2pkv writes."""
@@ -38,6 +38,15 @@ class WrongType(WrongLength):
     def __init__(self, name: str, kind: str) -> None:
         super().__init__(name)
         self.kind = kind
+
+
+@runtime_checkable
+class Touchable(Protocol):
+    """A backend that can refresh an object's timestamp without rewriting it. Object stores cannot."""
+
+    def touch(self, names: Sequence[str]) -> None:
+        """Mark objects as used, in the given order, ignoring those that do not exist."""
+        ...
 
 
 class StorageBackend(Protocol):

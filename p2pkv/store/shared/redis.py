@@ -115,6 +115,11 @@ class RedisBackend:
     def renew(self, name: str, head: memoryview, body: memoryview, is_whole: Callable[[memoryview], bool]) -> None:
         """Do nothing: reading a key already resets its idle time."""
 
+    def touch(self, names: Sequence[str]) -> None:
+        with _as_os_errors():
+            if names:
+                self._client.touch(*(PREFIX + name for name in names))
+
     def delete(self, names: Sequence[str]) -> None:
         with _as_os_errors():
             if names:

@@ -416,3 +416,10 @@ def test_only_a_lowered_capacity_loses_blocks_of_a_full_disk(
         disk = reopened(disk.directory, capacity)
         lost = (before - disk.restored_blocks, "disk.capacity was lowered")
         assert disk.startup_loss == (None if capacity == 16 * MIB else lost)
+
+
+def test_a_touched_prompt_is_evicted_from_its_end(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours, prompt = layout(SIZE), [key(i) for i in range(10)]
+    with closing(filled(tmp_path, ours, key)) as disk:
+        disk.touch(ours.namespace, prompt)
+        assert [place[8:] for place in disk.coldest(ours.namespace, 10)] == prompt[::-1]

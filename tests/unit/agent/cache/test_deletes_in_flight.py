@@ -22,7 +22,7 @@ KEY = b"a-block-hash"
 class SlowTier:
     """A tier whose upload continues after it has read the block, like an object store's."""
 
-    paused = full = False
+    paused = full = write_failing = False
 
     def __init__(self) -> None:
         self.keys: set[bytes] = set()

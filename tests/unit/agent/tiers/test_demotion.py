@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.tiers import demotion as demotion_module
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
+from p2pkv.agent.tiers.demotion import Demotion, PromptOrder, RecentlyEvicted, cold_blocks
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
@@ -30,7 +31,7 @@ SMALL = [
 class Node:
     """Memory for ``MEMORY`` blocks, and a tier that keeps the last eight that were written."""
 
-    paused = full = False
+    paused = full = write_failing = False
 
     def __init__(self, write: Any = "through", **limits: Any) -> None:
         self.writes: list[bytes] = []
@@ -102,7 +103,7 @@ async def test_each_lost_block_is_missed_once(queue: int, monkeypatch: pytest.Mo
     assert node.demotion.waiting <= MEMORY
     await node.resume()
     assert node.demotion.missed_blocks == node.demotion.missed_while_paused == len(KEYS) - MEMORY
-    assert len(node.writes) == len(set(node.writes))
+    assert sorted(node.writes) == KEYS[-MEMORY:], "every block that is still in memory is written"
 
 
 async def test_deleted_blocks_are_not_missed() -> None:
@@ -113,3 +114,51 @@ async def test_deleted_blocks_are_not_missed() -> None:
     await delete_local(blocks, LAYOUT.namespace, KEYS[:4], [])
     await node.resume()
     assert node.demotion.missed_blocks == 0 and not node.writes
+
+
+async def test_a_storage_error_is_not_blamed_on_the_block_size(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = Node()
+    monkeypatch.setattr(node, "register", lambda layout: not node.write_failing)
+    node.write_failing = True
+    await node.put(KEYS[:1])
+    node.write_failing = False
+    await node.put(KEYS[1:MEMORY])
+    assert "too small" not in caplog.text and KEYS[0] in node.writes and node.demotion.missed_blocks == 0
+
+
+async def test_a_new_turn_marks_the_whole_conversation_as_used_from_its_end() -> None:
+    touched: list[bytes] = []
+    order = PromptOrder(lambda namespace, keys: touched.extend(reversed(keys)), 600.0)
+    order.link(1, KEYS[:4])
+    order.link(1, KEYS[3:8])
+    for key in KEYS[4:8]:
+        order.on_used(1, [key])
+    await order.stop()
+    assert touched == KEYS[:8][::-1]
+
+
+async def test_writes_get_ahead_of_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory evicts two blocks during each write."""
+    monkeypatch.setattr(demotion_module, "WAITING_MAX", 4)
+    monkeypatch.setattr(demotion_module, "THREADS", 1)
+    node, left = Node(), list(KEYS)
+
+    def store(count: int) -> list[bytes]:
+        keys, left[:count] = left[:count], []
+        for slot in node.store.reserve_all(LAYOUT.namespace, keys, 0.0)[0]:
+            node.store.commit(slot, bytes(16), 0.0)
+        return keys
+
+    def write(namespace: int, key: bytes, data: object, checksum: bytes, still_good: Callable[[], bool]) -> bool:
+        loop.call_soon_threadsafe(node.demotion.stored, namespace, store(2))
+        if still_good() and left:
+            node.writes.append(key)
+        return still_good()
+
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(node, "write", write)
+    node.demotion.stored(LAYOUT.namespace, store(MEMORY))
+    await until(lambda: not node.demotion.waiting)
+    assert node.writes
