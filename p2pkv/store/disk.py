@@ -42,7 +42,7 @@ from p2pkv.store.disk_files import (
     open_blocks,
 )
 from p2pkv.store.dram import BYTES_MAX, NAMESPACES_MAX, HotBlocksPage, StoreChanges
-from p2pkv.store.journal import RECORD_BYTES, Journal, count_blocks
+from p2pkv.store.journal import RECORD_BYTES, Journal, count_blocks, renumber
 from p2pkv.store.mounts import MountGuard
 from p2pkv.types import Layout
 
@@ -60,6 +60,8 @@ The journal is compacted when it holds twice as many records as there are stored
 """
 JOURNAL_BYTES_MIN: Final = 64 << 10
 LEASE_S_MAX: Final = 600.0
+ORDERED_BLOCKS_MAX: Final = 500_000
+"""Maximum number of blocks on a disk for which a shutdown saves the eviction order. It bounds the shutdown time."""
 _RECORD_LOCATION: Final = struct.Struct("<16xQQI9xB64s18x")
 """The fields of a journal record that locate a block: namespace, offset, length, hash length and hash."""
 
@@ -518,11 +520,21 @@ class DiskStore:
         except OSError as error:
             self.backoff.record_failure("write the journal of", error, write=True)
 
+    def _records_in_eviction_order(self) -> bytes:
+        """Return a record per block, numbered so that a restart restores the current eviction order."""
+        by_slot_size = {max(SLOT_BYTES_MIN, slot_bytes_for(each.block_bytes)): each for each in self.layouts()}
+        places = (place for each in by_slot_size.values() for place in self.coldest(each.namespace, ORDERED_BLOCKS_MAX))
+        blocks = (self._core.lookup(int.from_bytes(place[:8], "little"), place[8:]) for place in places)
+        records = (record for block in blocks if block is not None and (record := self._core.record(block)))
+        return renumber(records, after=self._core.record_gone(0, b""))
+
     def close(self) -> None:
         """Save the metadata and unlock the directory. No thread may be reading or writing."""
         try:
             if is_at(self._lock_fd, self.directory / LOCK):  # otherwise it is unmounted, or another agent's
-                self._save_layouts(self._core.stats()["blocks_live"])
+                self._save_layouts(blocks := self._core.stats()["blocks_live"])
+                if blocks <= ORDERED_BLOCKS_MAX:
+                    self._journal.begin(self._records_in_eviction_order)
         except OSError as error:
             log.warning("cannot save the metadata of the disk tier in %s: %s", self.directory, error)
         with contextlib.suppress(OSError):

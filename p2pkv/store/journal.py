@@ -10,9 +10,11 @@ import os
 import re
 import struct
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
+
+import xxhash
 
 RECORD_BYTES: Final = 128
 PREFIX: Final = "journal-"
@@ -33,6 +35,15 @@ def count_blocks(records: bytes) -> int:
         if kind == _STORED:
             slots[offset] = namespace, key
     return sum(kinds[block] == _STORED for block in set(slots.values()))
+
+
+def renumber(records: Iterable[bytes], after: bytes) -> bytes:
+    """Return the records with ascending generations that follow the generation of the record ``after``."""
+    result = bytearray()
+    for generation, record in enumerate(records, int.from_bytes(after[8:16], "little") + 1):
+        fields = generation.to_bytes(8, "little") + record[16:]
+        result += xxhash.xxh3_64_intdigest(fields).to_bytes(8, "little") + fields
+    return bytes(result)
 
 
 class Journal:

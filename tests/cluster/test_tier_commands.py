@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 from p2pkv.errors import LayoutMismatch, P2PKVError
 from p2pkv.index.key_recipe import LMCACHE, KeyRecipe
+from p2pkv.store.disk import DiskStore
 from p2pkv.store.shared.blocks import object_name
 from p2pkv.store.shared.layouts import stored_layouts
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible, wait_for_holder
@@ -299,10 +301,10 @@ def test_status_reports_blocks_that_were_lost_while_stopped(
 
 
 @pytest.mark.parametrize("write", ["through", "all", "reused"])
-def test_the_first_turn_of_a_conversation_is_the_newest_in_shared_storage(
-    cluster: Cluster, shared: dict[str, object], storage: Path, write: str
+def test_the_first_turn_of_a_conversation_is_evicted_last(
+    cluster: Cluster, disk: dict[str, object], shared: dict[str, object], storage: Path, write: str
 ) -> None:
-    [agent] = cluster.start(1, settings=shared | {"shared.write": write})
+    [agent] = cluster.start(1, settings=disk | shared | {"disk.write": write, "shared.write": write})
     cache, keys = agent.open(LAYOUT), new_keys(12)
     for end in 4, 8, 12:
         cache.match(keys[:end])
@@ -310,3 +312,5 @@ def test_the_first_turn_of_a_conversation_is_the_newest_in_shared_storage(
     assert agent.terminate() == 0
     used_at = [(storage / object_name(LAYOUT.namespace, key)).stat().st_mtime_ns for key in keys]
     assert used_at == sorted(used_at, reverse=True)
+    with closing(DiskStore.open(str(disk["disk.path"]), 256 * SIZE)) as stopped:
+        assert [place[8:] for place in stopped.coldest(LAYOUT.namespace, 12)] == keys[::-1]

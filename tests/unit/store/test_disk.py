@@ -301,7 +301,7 @@ def test_stray_files_are_neither_read_nor_deleted(tmp_path: Path, layout: MakeLa
         ".nfs0001",
         ".DS_Store",
     ]
-    directories = ["lost+found", "journal-old", "journal-00000002"]
+    directories = ["lost+found", "journal-old", "journal-00000003"]
     for name in files:
         (tmp_path / name).write_bytes(b"mine" * 100)
     for name in directories:
@@ -423,3 +423,15 @@ def test_a_touched_prompt_is_evicted_from_its_end(tmp_path: Path, layout: MakeLa
     with closing(filled(tmp_path, ours, key)) as disk:
         disk.touch(ours.namespace, prompt)
         assert [place[8:] for place in disk.coldest(ours.namespace, 10)] == prompt[::-1]
+    with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
+        assert [place[8:] for place in disk.coldest(ours.namespace, 10)] == prompt[::-1]
+
+
+def test_a_shutdown_keeps_the_blocks_of_every_size(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    layouts = [layout(size, revision=str(size)) for size in (1_000, 9_000, SIZE, 3 * MIB)]
+    with closing(DiskStore.open(tmp_path, 64 * MIB)) as disk:
+        for each in layouts:
+            assert disk.register(each) and put(disk, each.namespace, key(0), content(0, each.block_bytes))
+    with closing(DiskStore.open(tmp_path, 64 * MIB)) as disk:
+        assert all(get(disk, each.namespace, key(0), each.block_bytes) for each in layouts)
+        assert journal_of(tmp_path).stat().st_size == len(layouts) * RECORD_BYTES
