@@ -446,7 +446,7 @@ class FetchRequest(Generic[P]):
         if moved_bytes > pull.received_bytes:
             fetcher.peers.on_bytes_received(batch.source, moved_bytes - pull.received_bytes)
             pull.received_bytes, pull.progress_at, pull.node_responsive = moved_bytes, now, False
-            if pull.silent:
+            if pull.silent and not pull.cancel.cancelled:  # an aborted pull reports bytes from before the stall
                 pull.silent = False
                 fetcher.on_peer_recovered(batch.source.node)
 

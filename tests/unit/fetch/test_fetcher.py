@@ -655,6 +655,21 @@ async def test_holder_serving_other_pulls_is_not_stalled() -> None:
     assert await asyncio.wait_for(fetching, 10.0) == [Status.OK] * 6
 
 
+async def test_bytes_reported_by_an_aborted_pull_do_not_close_the_breaker() -> None:
+    """A transport reports the bytes of a partly received block only when the pull ends."""
+    stuck = paused(asyncio.Event(), asyncio.Event())
+
+    async def stalls_within_a_block(request: PullRequest) -> PullResult:
+        result = await stuck(request)
+        request.on_progress([], b"", b"", LENGTH // 2)
+        return result
+
+    bench = Bench(stalls_within_a_block)
+    bench.fetcher.stall_s = bench.fetcher.lost_s = 0.01
+    assert Status.OK not in await asyncio.wait_for(bench.fetch(KEYS, deadline_s=60.0), 10.0)
+    assert not bench.known.usable(1) and bench.is_clean()
+
+
 async def test_dead_connection_to_a_responsive_holder_is_retried() -> None:
     """The connection is dead, but no error was reported."""
     stuck, asked = paused(asyncio.Event(), asyncio.Event()), 0
