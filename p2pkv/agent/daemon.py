@@ -394,7 +394,7 @@ async def _run_ticks(ticks: Sequence[Callable[[], None]]) -> None:
             try:
                 tick()
             except Exception:  # a bug in one component must not stop the others: leases have to expire
-                log.exception("%s failed", tick.__qualname__)
+                log.exception("the periodic task %s failed", tick.__qualname__)
 
 
 def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:

@@ -146,7 +146,9 @@ def disk(tier: DiskTier | None) -> Iterator[Metric]:
     yield counter("p2pkv_disk_read_blocks", "Blocks read from the disk.", counters.read_blocks)
     yield counter("p2pkv_disk_read_bytes", "Bytes read from the disk.", counters.read_bytes)
     yield counter(
-        "p2pkv_disk_bad_blocks", "Corrupt blocks found on disk. No engine received them.", counters.bad_blocks
+        "p2pkv_disk_bad_blocks",
+        "Disk blocks that were corrupt or lost at startup. No engine received them.",
+        counters.bad_blocks,
     )
     yield counter("p2pkv_disk_errors", "Failed disk reads and writes.", 0 if tier is None else tier.store.errors)
     yield gauge("p2pkv_disk_waiting_blocks", "Blocks queued for or being written to disk.", waiting)

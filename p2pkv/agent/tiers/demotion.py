@@ -148,12 +148,12 @@ class PromptOrder:
         while self._used:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), max(self._pause_s, took_s))
-            began = loop.time()
+            began = time.monotonic()
             for namespace, keys in (await self._take_prompts()).items():
                 for end in range(len(keys), 0, -STEP_BLOCKS):
                     batch = keys[max(0, end - STEP_BLOCKS) : end]
                     await loop.run_in_executor(self._thread, self._touch, namespace, batch)
-            took_s = loop.time() - began
+            took_s = time.monotonic() - began
 
     async def _take_prompts(self) -> dict[int, list[bytes]]:
         """Return the used blocks and their predecessors: recent prompts first, and each prompt from its start."""

@@ -203,7 +203,10 @@ class DirectReader:
         with self._lock:
             if self._registered is None:
                 return
-            log.warning("p2pkv: the KV cache is remapped; all blocks go through the arena until this engine restarts")
+            log.warning(
+                "p2pkv: the engine reallocated its KV cache memory, so peers can no longer read it directly; "
+                "blocks are copied through the agent's shared memory until this engine restarts"
+            )
             registered, self._registered, self.abandoned = self._registered, None, True
             self._nixl.deregister_memory(registered)
             for read in self._reads:

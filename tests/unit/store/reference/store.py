@@ -177,7 +177,7 @@ class ReferenceStore:
             fields = layout.conflicts(space.layout)
             if fields or space is known:
                 raise LayoutMismatch(
-                    "the layout conflicts with an open layout of the same cache",
+                    "another engine already uses this cache with a different KV block layout",
                     fields=fields,
                     hint=f"Make all engines of this model agree on {', '.join(fields)}" if fields else "",
                 )
