@@ -251,6 +251,35 @@ def test_hung_agent_of_another_host_delays_only_the_first_load(fleet, monkeypatc
         fleet.agents[3].continue_tree()
 
 
+@pytest.mark.parametrize(
+    ("hosts", "arguments"), [((0,), {}), ((0, 0, 1, 1), {}), ((0, 1), {"stages": [[0], [0]]})], ids=["one", "TP", "PP"]
+)
+def test_load_does_not_wait_for_its_timeout_if_an_agent_hangs(fleet, monkeypatch, hosts, arguments):
+    a, b = fleet.pair(hosts, {"load_deadline_ms": 3_600_000}, **arguments)
+    sides = [worker.p2pkv_worker for worker in b.model_executor.workers]
+    prompt, later, hung = fleet.computed_by(a), fleet.computed_by(a), fleet.agents[2 + hosts[-1]]
+    request = b.add(prompt)
+    planned = b.scheduler.schedule()
+    while not planned.kv_connector_metadata.loads:  # the scheduler first needs a report from the other shards
+        assert not planned.num_scheduled_tokens
+        b.step(planned)
+        planned = b.scheduler.schedule()
+    hung.stop_tree()  # after the lookup
+    try:
+        with monkeypatch.context() as patch:
+            for side in sides[hosts.index(hosts[-1]) :]:
+                patch.setattr(side._pages._agent.connection, "_hang_timeout_s", 0.1)
+            b.step(planned)
+            eventually(lambda: all(load.done() for side in sides for load in side._loads), 60, why="the loads end")
+            assert sides[-1]._pages.node == 0, "the worker reports the hang, so the scheduler starts no further loads"
+    finally:
+        hung.continue_tree()
+    b.computes()
+    assert request.num_output_tokens == 1
+    fleet.wait_seen(later, 160)
+    assert b.computes(later) == 5
+
+
 @pytest.mark.parametrize("retention", [0, None])
 def test_memory_pressure_gives_correct_state_on_all_hosts_and_leaks_no_pages(fleet, retention):
     engines = fleet.pair(

@@ -146,10 +146,15 @@ def test_engine_works_after_a_reset(start: Callable[..., Engine], agents: list[A
     engine.idle()
 
 
-def test_hung_agent_holds_slots_but_not_requests(start: Callable[..., Engine], agents: list[AgentProcess]) -> None:
+@pytest.mark.parametrize("load_deadline_ms", [100, 3_600_000])
+def test_hung_agent_holds_slots_but_not_requests(
+    start: Callable[..., Engine], agents: list[AgentProcess], monkeypatch: pytest.MonkeyPatch, load_deadline_ms: int
+) -> None:
+    if load_deadline_ms > PATIENCE_MS:
+        monkeypatch.setattr("p2pkv.connectors.vllm.common.options.CommonOptions.hang_timeout_s", 0.1)
     a = start(agents[0])
-    b = start(agents[1], load_deadline_ms=100, lookup_wait_ms=PATIENCE_MS)
-    keys = keys_of(6, 3)
+    b = start(agents[1], load_deadline_ms=load_deadline_ms, lookup_wait_ms=PATIENCE_MS)
+    keys = keys_of(6 if load_deadline_ms == 100 else 66, 3)
     a.store(a.request("first", keys), keys, [61, 62, 63])
     a.idle()
     shared(b, agents[1], keys)

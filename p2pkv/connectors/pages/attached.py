@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
 from typing import Final
 
-from p2pkv.client.connection import Connection
+from p2pkv.connectors.pages.watched import WatchedConnection
 from p2pkv.errors import InvalidArgument, LayoutMismatch, P2PKVError
 from p2pkv.paths import find_socket
 
@@ -38,9 +39,17 @@ class ReconnectThread:
     Args:
         serve: a callback that receives each new connection. The callback must call :meth:`ready` once it has set up the
             connection. It must return or raise when the connection is no longer usable.
+        hang_timeout_s: the time after which requests stop waiting for an agent that answers nothing.
     """
 
-    def __init__(self, socket: str | None, name: str, serve: Callable[[Connection], None]) -> None:
+    def __init__(
+        self,
+        socket: str | None,
+        name: str,
+        serve: Callable[[WatchedConnection], None],
+        hang_timeout_s: float = math.inf,
+    ) -> None:
+        self._hang_timeout_s = hang_timeout_s
         self._socket = socket
         self._name = name
         self._serve = serve
@@ -87,7 +96,12 @@ class ReconnectThread:
             self._delay_s = min(2 * self._delay_s, RETRY_S[1])
 
     def _connect_and_serve(self) -> None:
-        connection = Connection(self._socket or find_socket(), name=self._name, deadline=request_deadline())
+        connection = WatchedConnection(
+            self._socket or find_socket(),
+            name=self._name,
+            deadline=request_deadline(),
+            hang_timeout_s=self._hang_timeout_s,
+        )
         try:
             self._serve(connection)
         finally:

@@ -8,6 +8,7 @@ forward pass.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
 import socket
@@ -27,6 +28,7 @@ from p2pkv.connectors.pages.attached import POLL_INTERVAL_S, REQUEST_TIMEOUT_S, 
 from p2pkv.connectors.pages.device import Device
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.runs import in_arena, runs_of
+from p2pkv.connectors.pages.watched import WatchedConnection
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
 from p2pkv.transport.rails import ucx_settings
 from p2pkv.types import Layout, Status
@@ -46,7 +48,7 @@ class _Agent:
     of this object.
     """
 
-    def __init__(self, connection: Connection, fd: int, device: Device) -> None:
+    def __init__(self, connection: WatchedConnection, fd: int, device: Device) -> None:
         self.connection = connection
         self.arena = arena = _native.Mapping(fd, connection.ready.arena_bytes, True)
         self.opened: dict[int, Layout] = {}  # by group
@@ -65,6 +67,7 @@ class PageWorker:
         allocations: the address and length of each memory allocation to register with NIXL. If empty, NIXL is not used.
         group_ids: the layouts' ``group`` for each entry of ``own.groups``, if they are not numbered from 0.
         scheduler_counts_hits: whether the engine's scheduler reports the tokens that loads save.
+        hang_timeout_s: the time after which loads fail if the agent answers nothing, whatever their deadline.
 
     Raises:
         InvalidArgument: the agent rejects this worker.
@@ -81,6 +84,7 @@ class PageWorker:
         allocations: Sequence[tuple[int, int]],
         group_ids: Sequence[int] = (),
         scheduler_counts_hits: bool = False,
+        hang_timeout_s: float = math.inf,
     ) -> None:
         self._group_ids = group_ids or range(len(own.groups))
         self._scheduler_counts_hits = scheduler_counts_hits
@@ -92,14 +96,14 @@ class PageWorker:
         self._unregistered = allocations
         self._direct: DirectReader | None = None
         self._agent: _Agent | None = None
-        self._reconnect = ReconnectThread(socket_path, name, self._serve)
+        self._reconnect = ReconnectThread(socket_path, name, self._serve, hang_timeout_s)
         self._reconnect.start()
         self.close = self._reconnect.close
 
     @property
     def node(self) -> int:
-        """The node ID of the agent, or 0 while disconnected."""
-        return 0 if (agent := self._agent) is None else agent.connection.ready.node
+        """The node ID of the agent, or 0 while it is disconnected or hangs."""
+        return 0 if (agent := self._agent) is None or agent.connection.agent_hangs() else agent.connection.ready.node
 
     @property
     def registered_bytes(self) -> int:
@@ -141,7 +145,7 @@ class PageWorker:
         Raises:
             LateRead: a NIXL read from a peer timed out and may still write to the pages.
         """
-        if (agent := self._agent) is None:
+        if (agent := self._agent) is None or agent.connection.agent_hangs():
             return False
         self._device.enter()
         batch = max(1, min(wire.PAGES_MAX, len(agent.arena) // ARENA_SHARE // layout.block_bytes))
@@ -219,7 +223,7 @@ class PageWorker:
 
     # --- orders
 
-    def _serve(self, connection: Connection) -> None:
+    def _serve(self, connection: WatchedConnection) -> None:
         self._device.enter()
         self._register(connection.request(wire.AskFabric(), wire.Fabric, deadline=request_deadline()))
         direct = None if self._direct is None or self._direct.abandoned else self._direct

@@ -26,7 +26,7 @@ with warnings.catch_warnings():
     from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
     from p2pkv.connectors.vllm import P2PKVTier
-    from p2pkv.connectors.vllm.common import metrics
+    from p2pkv.connectors.vllm.common import metrics, versions
     from p2pkv.connectors.vllm.tier import manager as module
     from p2pkv.connectors.vllm.tier import session, transfers
     from p2pkv.connectors.vllm.tier.hints import wants_prefetch
@@ -656,6 +656,32 @@ def test_wait_budget_is_per_step_not_per_request(start: Callable[..., Engine], a
     engine.step_ends()
     engine.lookups(engine.request("next"), [bytes([201]) * 16 + bytes(4)])
     assert len([wait for wait in agent.waited_ms if wait > 0]) > waits
+
+
+@pytest.mark.skipif(not versions.DEFERS_RELEASE, reason="this vLLM cannot fail a load while it holds slots")
+@pytest.mark.parametrize("hangs", [True, False])
+def test_load_fails_before_its_timeout_only_if_the_agent_hangs(
+    start: Callable[..., Engine], agent: Any, hangs: bool
+) -> None:
+    engine = start(cost_aware=False)
+    job = engine.job(engine.request("r"), KEYS[:2], [0, 1], load=True)
+    slow_load, results = agent._waiting.pop(), {}
+    for _ in range(6):
+        engine.clock.now += 1.0
+        results |= engine.finished()
+        if not hangs:
+            agent.run()
+    assert {number: result.success for number, result in results.items()} == ({job: False} if hangs else {})
+    assert engine.counted(metrics.LOAD_FAILURES) == ({("late",): 2} if hangs else {})
+
+    agent._waiting.append(slow_load)
+    agent.run()
+    engine.finished()
+    engine.hold_everywhere(HASHES)
+    job = engine.job(engine.request("next"), KEYS[:2], [2, 3], load=True)
+    assert not engine.finished(), "the agent is responsive again"
+    agent.run()
+    assert engine.finished()[job].success
 
 
 def test_zero_wait_budget_never_blocks(start: Callable[..., Engine], agent: Any) -> None:

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+HANG_S_MIN: Final = 3.0
+"""Minimum time in seconds without any response before a load gives up on the agent. An agent on a host with no idle CPU
+core may pause for a second or two, and recomputing a long prompt takes longer than that.
+"""
 
 
 class CommonOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -39,6 +46,11 @@ class CommonOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Whether the model weights may change in place, through weight updates or level-2 sleep. If true, the workers
     checksum the weights after every possible change. If false, the weights are assumed to stay as loaded at startup.
     """
+
+    @property
+    def hang_timeout_s(self) -> float:
+        """The time after which loads fail if the agent answers nothing, even if their own timeout is longer."""
+        return max(HANG_S_MIN, self.lookup_deadline_ms / 1000)
 
 
 class TierOptions(CommonOptions, frozen=True, kw_only=True):

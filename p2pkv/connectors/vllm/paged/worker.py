@@ -138,6 +138,7 @@ class WorkerSide:
             allocations=sorted({(each.data_ptr(), each.nbytes()) for each in storages if self._options.direct}),
             group_ids=list(groups),
             scheduler_counts_hits=True,
+            hang_timeout_s=self._options.hang_timeout_s,
         )
         return {number: group.shape for number, group in groups.items()}
 

@@ -436,6 +436,8 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         updates = self._client.poll(timeout_ms)
         self._polled_at = now = time.monotonic()
         for update in updates:
+            if self._transfers.on_response(update, now):
+                continue
             if update.kind == "match":
                 self._on_lookup_response(update, now)
             elif update.kind == "prefetch":
@@ -444,7 +446,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
                 self._stats.record_agent_state(not update.lost, self._client.node)
                 self._transfers.on_job_result(update, now)
         if self._transfers:
-            self._transfers.fail_overdue_loads(now)
+            self._transfers.fail_overdue_loads(self._session.current, now)
 
     def _on_lookup_response(self, update: JobResult, now: float) -> None:
         self._stats.record_agent_state(not update.lost, self._client.node)
