@@ -1,5 +1,6 @@
 """``P2PKVConnector`` with recurrent state, several hosts and sleep mode, under vLLM's scheduler with real agents."""
 
+import contextlib
 import itertools
 import json
 import random
@@ -21,6 +22,7 @@ with warnings.catch_warnings():
     from tests.vllm.paged_engine import connector
     from tests.vllm.sharded_engine import HAS_LAYER_CONFIGS, ShardedEngine
 
+from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.device import HostDevice
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
@@ -320,6 +322,32 @@ def test_engine_shares_before_during_and_after_sleep(fleet, hosts, monkeypatch):
     assert b.computes(prompt) == 5
     assert a.computes(prompt) == 5
     assert b.computes(fleet.computed_by(a)) == 5
+
+
+def test_request_right_after_sleep_finds_the_blocks_of_all_hosts(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pkv.connectors.pages.pool.FLUSH_S", 9.0)
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.relay.INDEX_WAIT_S", 30.0)
+    with Cluster() as cluster:
+        fleet = Fleet(cluster.start(2, settings={"peer.hold_ms": 1000}), tmp_path)
+        cluster.connected()
+        for stages in (None, [[0, 1], [0, 1]]):
+            with contextlib.closing(fleet.start([0, 1], {"save": True}, kinds=HYBRID, stages=stages, sleep=True)) as a:
+                a.computes(prompt := prompt_of())
+                sleep(a)  # before the second agent has gossiped its blocks
+                assert a.computes(prompt) == 5
+            fleet.name += " with stages"
+
+
+def test_reset_reports_the_blocks_that_another_host_has_not_announced(fleet, monkeypatch, caplog):
+    a = fleet.start([0, 1], {"save": True})
+    monkeypatch.setattr("p2pkv.connectors.pages.pool.FLUSH_S", 9.0)
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.relay.INDEX_WAIT_S", 0.1)
+    monkeypatch.setattr(log, "handlers", [caplog.handler])
+    mirror = a.model_executor.workers[1].p2pkv_worker._mirror
+    monkeypatch.setattr(mirror._publisher, "publish", lambda pages: None)
+    a.computes(prompt_of())
+    assert a.scheduler.reset_prefix_cache()
+    assert "the agent of shard 1 did not announce its newest blocks" in caplog.text
 
 
 def test_sleep_that_keeps_its_requests_succeeds_during_a_load(fleet):

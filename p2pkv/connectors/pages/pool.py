@@ -103,13 +103,16 @@ class PoolPublisher:
             self._hit_prefill_us += round(prefill_s * 1e6)
             self._changed.notify()
 
-    def flush(self) -> None:
-        """Wait until the agent has saved the published pages, for at most :data:`FLUSH_S`."""
-        if self._save and self._filled and self.connection is not None:
-            with self._changed:
-                self._flush = flushed = threading.Event()
-                self._changed.notify()
-            flushed.wait(FLUSH_S)
+    def flush(self) -> bool:
+        """Wait for at most :data:`FLUSH_S` until the agent has saved the published pages. Return whether it has."""
+        if not (self._save and self._filled and self.connection is not None):
+            return False
+        with self._changed:
+            self._flush = flushed = threading.Event()
+            self._changed.notify()
+        if not (saved := flushed.wait(FLUSH_S)):
+            log.warning("p2pkv: the agent did not finish saving within %g s; the cache reset drops the rest", FLUSH_S)
+        return saved
 
     def close(self) -> None:
         """Disconnect from the agent. Idempotent."""

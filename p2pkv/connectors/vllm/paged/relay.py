@@ -22,10 +22,16 @@ from p2pkv.connectors.vllm.paged.metadata import PoolUpdate
 from p2pkv.connectors.vllm.paged.shards import Shard
 from p2pkv.errors import P2PKVError
 from p2pkv.types import Layout
-from p2pkv.wire.engine import MatchKeys
+from p2pkv.wire.engine import Matched, MatchKeys
+from p2pkv.wire.engine_types import BlockOrigin
 
 LOOKUPS_MAX: Final = 256
 """Maximum number of lookups that one step relays. Dropping the others affects only statistics and eviction order."""
+INDEX_WAIT_S: Final = 1.0
+"""Maximum time that a cache reset waits for other nodes to announce the newest blocks. Gossip takes up to 0.3 s."""
+INDEX_POLL_S: Final = 0.02
+NEWEST_PAGES: Final = 1024
+"""The number of most recently published pages that a cache reset waits for. Older ones were announced earlier."""
 
 
 class ShardAgents:
@@ -63,7 +69,7 @@ class RelayedPool(SharedPool):
         self, socket: str | None, name: str, layouts: Sequence[Layout], workers: list[str], *, pages: int, save: bool
     ) -> None:
         self._update_numbers = itertools.count(1)
-        self._shared_pages: set[int] = set()
+        self._shared_pages: dict[int, tuple[int, int, int, bytes]] = {}  # oldest first
         self._changes: dict[int, tuple[int, int, int, bytes] | None] = {}
         self._cleared = False
         super().__init__(socket, name, layouts, workers, pages=pages, save=save)
@@ -83,7 +89,7 @@ class RelayedPool(SharedPool):
     def empty(self, page: int) -> None:
         """Invalidate a GPU page in all shards before it is overwritten."""
         if page in self._shared_pages:
-            self._shared_pages.remove(page)
+            del self._shared_pages[page]
             self._changes[page] = None
             super().empty(page)
 
@@ -94,6 +100,27 @@ class RelayedPool(SharedPool):
         self._changes.clear()
         self._cleared = True
 
+    def wait_until_indexed(self) -> None:
+        """Wait until the scheduler's agent knows the other shards' newest blocks, for at most :data:`INDEX_WAIT_S`.
+
+        That agent answers the lookups for all shards, but learns of other nodes' blocks only through gossip. Until
+        then, the engine could not load a prefix that it has just saved.
+        """
+        if (connection := self.connection) is None:
+            return
+        relayed = (each for page, each in reversed(self._shared_pages.items()) if page not in self._changes)
+        newest, deadline = list(itertools.islice(relayed, NEWEST_PAGES)), time.monotonic() + INDEX_WAIT_S
+        for layout in self.layouts:
+            keys = [key for _, _, group, key in newest if group == layout.group]
+            if layout.rank and keys and not _wait_for_keys(connection, layout, keys, deadline):
+                log.warning(
+                    "p2pkv: the agent of shard %d did not announce its newest blocks within %g s of a cache reset; "
+                    "their prompts are recomputed until it does",
+                    layout.rank,
+                    INDEX_WAIT_S,
+                )
+                return
+
     def take_update(self) -> PoolUpdate | None:
         """Return the changes since the last call, if any. The caller must deliver them to every worker."""
         if not self.has_update:
@@ -103,6 +130,19 @@ class RelayedPool(SharedPool):
         update = PoolUpdate(next(self._update_numbers), self.layouts if self._cleared else None, emptied, filled)
         self._changes, self._cleared = {}, False
         return update
+
+
+def _wait_for_keys(connection: Connection, layout: Layout, keys: list[bytes], deadline: float) -> bool:
+    """Poll the agent's index until it has all ``keys``. Return False at the deadline, or if the agent fails."""
+    query = MatchKeys(layout.namespace, keys, False, for_peer=True)
+    try:
+        while BlockOrigin.NONE in connection.request(query, Matched, deadline=deadline).present:
+            if time.monotonic() + INDEX_POLL_S >= deadline:
+                return False
+            time.sleep(INDEX_POLL_S)
+    except P2PKVError:
+        return False
+    return True
 
 
 class PoolMirror:

@@ -224,15 +224,17 @@ class SchedulerSide:
         return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None
 
     def _before_reset(self) -> None:
-        """Prepare a reset of vLLM's prefix cache, and give the agents time to save the newest pages."""
+        """Prepare a reset of vLLM's prefix cache, and give the agents time to save and announce the newest pages."""
         # vLLM preempts only running requests. Those that have loaded a prefix and are still waiting would make a pause
         # that keeps its requests fail, so their pages are freed as after a failed load.
         for request in self.requests.take_loaded():
             request.num_computed_tokens = 0
             self._manager.free(request)
         if not self._manager.usage:  # otherwise the reset will fail
-            self.pool.flush()
+            saved = self.pool.flush()
             self._workers.call(rpc.flush_saves)
+            if saved and isinstance(self.pool, RelayedPool):
+                self.pool.wait_until_indexed()
 
     def _on_reset(self) -> None:
         """Handle a reset of vLLM's prefix cache. vLLM always resets the cache before it sleeps."""
