@@ -120,7 +120,7 @@ class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
 
     ``hit_tokens`` is the number of tokens that requests have loaded since the previous notification, and
     ``hit_prefill_us`` is their estimated prefill time, or 0. Only the scheduler knows whether a load succeeded in all
-    KV cache groups and on all hosts.
+    KV cache groups and on all hosts. An engine without a pool may send these two fields alone.
 
     With ``flush_ms``, the agent delays its response for up to that long, until it has saved the queued pages.
     """

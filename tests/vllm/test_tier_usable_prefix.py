@@ -161,6 +161,21 @@ def test_the_attention_chunks_may_be_in_the_cpu_tier(cell):
     assert (loaded(engine), cell.saved_tokens) == (3, 32)
 
 
+@both_connectors
+@pytest.mark.parametrize(("earlier_hit", "saved"), [(0, 96), (32, 64)])
+def test_a_state_counts_the_tokens_that_it_makes_usable(cell, plain, earlier_hit, saved):
+    def looked_up():
+        return cell.reader.metric("p2pkv_lookup_tokens_total")
+
+    cell.hold(engine := cell.start(plain=plain), chunks(160), [32, 96, 160])
+    for tokens in filter(None, (earlier_hit, 160)):  # the CPU tier gets all attention chunks, and these states
+        assert engine.cached_tokens(PROMPT[: tokens + 1], max_offload_tokens=0) == tokens
+        assert engine.scheduler.reset_prefix_cache()
+    before = looked_up()
+    assert engine.cached_tokens(PROMPT[:100], max_offload_tokens=0) == 96
+    eventually(lambda: (cell.saved_tokens, looked_up()) == (160 + saved, before + saved))
+
+
 def test_kv_events_are_prepared_only_for_loaded_chunks(cell):
     cell.hold(engine := cell.start(), chunks(160), [64])
     tracker = engine.offloading._events_tracker

@@ -174,11 +174,11 @@ class PagesSession:
             case AskFabric():
                 return self._tier.fabric
             case PagesChanged():
-                if self._pool is None:
+                if self._pool is None and (message.emptied or message.filled):
                     raise InvalidArgument("the engine has not attached a KV page pool on this connection")
-                filled = self._tier.pools.apply(self._pool, message)
+                filled = {} if self._pool is None else self._tier.pools.apply(self._pool, message)
                 self._tier.savings.record_reported(message.hit_tokens, message.hit_prefill_us / 1e6)
-                if (queue := self._tier.save_queues.get(self._pool)) is not None:
+                if self._pool is not None and (queue := self._tier.save_queues.get(self._pool)) is not None:
                     for namespace, keys in filled.items():
                         queue.add(namespace, keys)
                     if message.flush_ms:

@@ -238,6 +238,11 @@ class LookupTable:
         request = self._requests.get(request_id)
         return request is not None and key in request.loaded
 
+    def loaded_keys(self, request_id: str) -> set[bytes]:
+        """Return the blocks that have been loaded for a request. The caller must not change the set."""
+        request = self._requests.get(request_id)
+        return set() if request is None else request.loaded
+
     def reserve_slots(self, request_id: str, now: float) -> bool:
         """Reserve slots in vLLM's primary (CPU) tier for a request's cache hits, and return whether the request may
         start loading.

@@ -23,11 +23,13 @@ tiers between steps, calls may come from a second thread, but never concurrently
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
+from vllm.logger import init_logger
 from vllm.v1.kv_offload.base import (
     LookupResult,
     OffloadingMetricMetadata,
@@ -66,10 +68,12 @@ from p2pkv.errors import AgentUnavailable, Busy, ConfigError, P2PKVError
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.pages import PagesChanged
 
 if TYPE_CHECKING:
     from p2pkv.client import AgentClient, JobResult
 
+logger = init_logger("vllm.p2pkv")
 
 DRAIN_POLL_S: Final = 0.001
 SHUTDOWN_DRAIN_S: Final = 2.0
@@ -234,6 +238,39 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
             if len(self._prefetches) < PREFETCHES_MAX:
                 with contextlib.suppress(P2PKVError):  # hints are best effort
                     self._prefetches.add(cache.submit_prefetch(hashes[at : at + KEYS_MAX], deadline_ms=PREFETCH_MS))
+
+    def loaded_keys(self, req_context: ReqContext) -> set[OffloadKey]:
+        """Return the chunks that this tier has loaded for a waiting request."""
+        return self._lookups.loaded_keys(req_context.req_id)
+
+    def record_hit(self, start: int, end: int, req_context: ReqContext) -> None:
+        """Record that this tier's chunks save a request the prefill of the tokens from ``start`` to ``end``.
+
+        The agent counts the full-attention chunks that it delivers. This reports the remaining tokens, whose attention
+        chunks the engine already had, but could not use without a checkpoint, a window or an earlier chunk.
+        """
+        request_id, group, now = req_context.req_id, self._rate_group, time.monotonic()
+        size, loaded = self._layouts[group].block_tokens, self._lookups.loaded_keys(request_id)
+        tokens = end - start - size * sum(get_offload_group_idx(key) == group for key in loaded)
+        if tokens <= 0 or (session := self._current_session()) is None:
+            return
+        not_queried = [
+            get_offload_block_hash(key)
+            for key, position in positions_in(req_context).items()
+            if start < position <= end
+            and position % size == 0
+            and get_offload_group_idx(key) == group
+            and self._lookups.check(request_id, key, now) is LookupState.UNKNOWN
+        ]
+        prefill_s = self._prefill_rate.seconds(start // size, max(1, tokens // size))
+        hit = PagesChanged([], [], tokens, round(prefill_s * 1e6) if math.isfinite(prefill_s) else 0)
+        try:
+            for at in range(0, len(not_queried), KEYS_MAX):  # the hit rate's denominator counts only lookups
+                hashes = not_queried[at : at + KEYS_MAX]
+                session.caches[group].submit_match(hashes, first=start // size + at)
+            self._client.connection_now().submit(hit, lambda response: None)
+        except P2PKVError as error:
+            logger.debug("p2pkv: cannot report %d saved tokens to the agent: %s", tokens, error)
 
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         """End a scheduler step, and drop the lookup results of requests that were scheduled or preempted."""

@@ -51,6 +51,10 @@ class PlannedTier(Protocol):
 
     def prefetch(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None: ...
 
+    def loaded_keys(self, req_context: ReqContext) -> set[OffloadKey]: ...
+
+    def record_hit(self, start: int, end: int, req_context: ReqContext) -> None: ...
+
 
 @dataclass(slots=True)
 class _Progress:
@@ -60,6 +64,7 @@ class _Progress:
     awaited: OffloadKey | None = None  # the last chunk of the hit that is being written to the CPU tier
     gpu_tokens: int = 0  # the length of the GPU cache's hit when the wait began
     requested: set[OffloadKey] = field(default_factory=set)  # chunks that vLLM's manager has found, and so counted
+    hit_recorded: bool = False  # vLLM repeats the lookup while the request waits for GPU pages
 
 
 class _DryRun:
@@ -234,10 +239,24 @@ class LoadPlanner:
             if result is RETRY:
                 return None
             if result is HIT:
+                if tokens and not progress.hit_recorded:
+                    self._record_hit(status, search, tokens, progress)
                 status.req.shared_prefix_boundary = junction
                 return tokens
         status.partial_tail_boundary = None
         return 0
+
+    def _record_hit(self, status: Any, search: Callable[[], int | None], tokens: int, progress: _Progress) -> None:
+        """Tell the tier which part of a hit of ``tokens`` tokens vLLM would have recomputed without its chunks."""
+        context, start, tail = status.req_context, status.num_locally_computed_tokens, status.partial_tail_boundary
+        for tier in self._own_tiers:
+            if loaded := tier.loaded_keys(context):
+                run = _DryRun(status, self._scheduler.manager.primary_tier.lookup, [], loaded)
+                without, _ = self._search(status, search, run)
+                status.partial_tail_boundary = tail
+                tier.record_hit(start + (without or 0), start + tokens, context)
+                progress.hit_recorded = True
+                return
 
     def _search(self, status: Any, search: Callable[[], int | None], run: _DryRun) -> tuple[int | None, int]:
         """Run vLLM's search without side effects. Return the hit in tokens, or None if a lookup is pending, and the
