@@ -237,6 +237,11 @@ class Peer(Section, frozen=True):
     """
     members_max: Annotated[int, number(1, 4_096)] = 1_024
     """Maximum number of agents in the cell. Further agents cannot join."""
+    index_budget: Annotated[str, size(64 << 10, 64 << 30)] = "4GiB"
+    """Memory budget of the prefix index, allocated as needed. If the cell's blocks do not fit, the largest nodes
+    announce [only a sample](prefix-index.md), and remote hits get slightly shorter. The smallest budget among the
+    cell's agents and routers applies to all of them.
+    """
     handshake_ms: Annotated[int, number(10, 60_000, "ms")] = 2_000
     """Timeout for the handshake of a peer connection, after which the connection is closed."""
     connections_max: Annotated[int, number(8, 1_000_000)] = 8_192
