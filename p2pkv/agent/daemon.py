@@ -50,7 +50,7 @@ from p2pkv.agent.tiers.bundle import open_tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
-from p2pkv.config import Config
+from p2pkv.config import Config, parse_size
 from p2pkv.gossip.addresses import format_address, own_name
 from p2pkv.gossip.catch_up import wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
@@ -137,7 +137,8 @@ class Agent:
 
     async def _build_data_plane(self, identity: Identity) -> DataPlane:
         config, exits, node = self.config, self._exits, int(identity.node)
-        index, ownership = PrefixIndex(), OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
+        index = PrefixIndex(budget_bytes=parse_size(config.peer.index_budget, key="peer.index_budget"))
+        ownership = OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
         network = PeerNetwork(
             settings=config.peer,
             cell=config.peer.cell,

@@ -20,7 +20,7 @@ from typing import Final, TypeVar, cast
 import msgspec
 
 from p2pkv.config import Peer as PeerSettings
-from p2pkv.config import is_loopback
+from p2pkv.config import is_loopback, parse_size
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip._gossip import Gossip
 from p2pkv.gossip.addresses import WILDCARDS, bare, format_address, incarnation_of
@@ -29,6 +29,7 @@ from p2pkv.gossip.auth.keyfile import KeyFile
 from p2pkv.gossip.auth.sealed import Incarnation, Opener, Sealer
 from p2pkv.gossip.cell import Cell
 from p2pkv.gossip.discovery import Discovery, from_settings
+from p2pkv.gossip.index_budget import OWN_SLOT, IndexBudget, sampling_of
 from p2pkv.gossip.joining import JoinFailure, SeedMonitor, UnmetSeed, probe_seed, unreachable
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.gossip.net import sockets
@@ -38,7 +39,7 @@ from p2pkv.gossip.net.link import PeerLink
 from p2pkv.gossip.net.requests import Answer, Handler, Requests
 from p2pkv.gossip.own_address import advertised, own_host
 from p2pkv.gossip.tasks import Tasks
-from p2pkv.gossip.views import PeerView
+from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import NodeId
@@ -46,7 +47,9 @@ from p2pkv.wire.codec import pack
 from p2pkv.wire.peer import Address, Hello, NodeMetadata
 
 SLOW_TICK_S: Final = 1.0
-"""Interval in seconds for closing idle connections, refreshing DNS names and checking the key file."""
+"""Interval in seconds for closing idle connections, refreshing DNS names, checking the key file and dividing the
+index budget.
+"""
 DELTAS_PER_FLUSH: Final = 64
 """Maximum number of block index deltas (batches of index changes) that this node gossips per flush interval. Remaining
 deltas are sent in later intervals. The limit allows about 100,000 index changes per second, and sending that many takes
@@ -56,7 +59,6 @@ DELTAS_RECEIVED_PER_S: Final = 20_000
 """Maximum number of block index deltas per second that a node should receive from all peers combined. Processing this
 many takes half a CPU core. Each sender limits itself to an equal share.
 """
-OWN_SLOT: Final = 0
 _EVENT_LOG_LINES: Final = {
     "met": "peer {name} joined from {address} (epoch {number})",
     "renewed": "peer {name} restarted (epoch {number})",
@@ -128,7 +130,8 @@ class PeerNetwork:
         self._log = log
         self._index = index
         self._renew = renew or (lambda beyond: beyond + 1)
-        card = msgspec.structs.replace(card, instance=card.instance or secrets.randbits(63) | 1)
+        self._budget = IndexBudget(parse_size(settings.index_budget, key="peer.index_budget"), index, log)
+        card = self._budget.updated(msgspec.structs.replace(card, instance=card.instance or secrets.randbits(63) | 1))
         self._card_number = 0
         self._core = Gossip(
             {
@@ -352,6 +355,9 @@ class PeerNetwork:
         now = monotonic()
         self._core.set_load(self.load_bytes() >> 20)
         if self._core.flush_due(now) and not self.cell.leaving:
+            if (card := self._budget.updated(self.card)) is not self.card:
+                self.cell.card = card
+                self._publish_metadata()
             share = int(DELTAS_RECEIVED_PER_S * self._core.flush_s / max(1, self._core.alive))
             for delta in self._log.poll(now, deltas_max=max(1, min(DELTAS_PER_FLUSH, share))):
                 self._core.publish(delta.seq, delta.checksum, delta.keys_by_tier)
@@ -359,6 +365,7 @@ class PeerNetwork:
         if now >= self._slow_at:
             self._slow_at = now + SLOW_TICK_S
             self._control.tick()
+            self._budget.tick(self.peers(), now)
             self._joining.tick(now, self._core.unmet(now), alone=not self._core.alive)
             self._datagrams.refresh()
             if self._keys is not None and (ring := self._keys.changed()) is not None:
@@ -414,11 +421,18 @@ class PeerNetwork:
             log.log(logging.WARNING if failure else logging.INFO, "%s", line)
         if kind == "card":
             self.cell.find_conflicts(node)
+            self._note_sampling(node)
         elif kind == "renewed":
             self._control.forget(node)
         elif kind == "purged":
             self.cell.forget(node)
         self._notify_peer_change(node)
+
+    def _note_sampling(self, node: int) -> None:
+        """Tell the index which keys a peer announces, so that queries can infer the others."""
+        if (peer := self.peer(node)) is not None and peer.state is not PeerState.LEFT:
+            sampling = sampling_of(peer.card)
+            self._index.set_sampling(peer.slot, sampling.stride, sampling.fastest_tier)
 
     def _notify_peer_change(self, node: int) -> None:
         self.changes += 1

@@ -45,6 +45,11 @@ class PeerView:
         return format_node(self.node, self.card.name)
 
     @property
+    def samples(self) -> bool:
+        """Whether the peer announces only a sample of its blocks."""
+        return self.card.index_stride > 1
+
+    @property
     def alive(self) -> bool:
         """Whether the peer is alive. Prefix lookups use only the index entries of live peers."""
         return self.state is PeerState.ALIVE

@@ -5,6 +5,8 @@ be aligned, and is borrowed for the duration of the call. Index operations relea
 
 Functions raise InvalidArgument if a slot, tier or limit is out of range or a buffer does not contain packed keys, and
 TypeError if an argument is not a buffer.
+
+Queries return only announced entries, unless ``infer`` is true (see :mod:`p2pkv.index.prefix`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from typing_extensions import Buffer
 
 class PrefixIndex:
-    def __init__(self, max_nodes: int, max_entries: int) -> None: ...
+    def __init__(self, max_nodes: int, max_entries: int, budget_bytes: int = 0) -> None: ...
     def apply(self, node: int, keys: Buffer, tier: int) -> int:
         """Record that ``node`` holds these keys in ``tier`` (GONE removes them). Return the number of changed entries.
 
@@ -32,13 +34,20 @@ class PrefixIndex:
     def hide(self, node: int, hidden: bool) -> None:
         """Exclude ``node`` from query results, or include it again. Its entries are updated either way."""
 
-    def contains_any(self, keys: Buffer) -> bytes:
+    def set_sampling(self, node: int, stride: float, fastest_tier: int) -> None:
+        """Record that ``node`` announces one key in ``stride`` of ``fastest_tier`` and of the slower tiers."""
+
+    @property
+    def sampled_nodes(self) -> int:
+        """The number of nodes that announce only a sample of their keys."""
+
+    def contains_any(self, keys: Buffer, infer: bool = False) -> bytes:
         """Return one byte per key: 1 if a visible node holds the key, otherwise 0."""
 
-    def tiers(self, node: int, keys: Buffer) -> bytes:
+    def tiers(self, node: int, keys: Buffer, infer: bool = False) -> bytes:
         """Return one byte per key: the tier in which ``node`` holds it, or GONE if it does not or is hidden."""
 
-    def reach(self, keys: Buffer) -> int:
+    def reach(self, keys: Buffer, infer: bool = False) -> int:
         """Return the length of the longest prefix that the visible nodes hold together, which bounds a fetch."""
 
     def checksum(self, node: int) -> int:
@@ -46,6 +55,9 @@ class PrefixIndex:
 
     def count(self, node: int) -> int:
         """Return the number of entries of ``node``, in constant time."""
+
+    def count_by_tier(self, node: int) -> list[int]:
+        """Return the numbers of entries of ``node`` in HBM, DRAM, SSD and SHARED, in constant time."""
 
     @property
     def top(self) -> int:
@@ -58,9 +70,9 @@ class PrefixIndex:
         The caller must keep the index alive while the capsule is in use.
         """
 
-    def packed_match(self, keys: Buffer, beyond: bool) -> tuple[bytes, int]: ...
-    def packed_holders(self, keys: Buffer, limit: int, start: int) -> tuple[bytes, int]: ...
-    def packed_presence(self, keys: Buffer) -> list[tuple[int, bytes]]: ...
+    def packed_match(self, keys: Buffer, beyond: bool, infer: bool) -> tuple[bytes, int]: ...
+    def packed_holders(self, keys: Buffer, limit: int, start: int, infer: bool) -> tuple[bytes, int]: ...
+    def packed_presence(self, keys: Buffer, infer: bool) -> list[tuple[int, bytes]]: ...
     def packed_snapshot(self, node: int) -> list[tuple[int, bytes]]: ...
     def sizes(self) -> dict[str, int]: ...
 
@@ -75,6 +87,17 @@ class Pending:
 
     def restart(self, before: Sequence[tuple[int, bytes]]) -> None:
         """Queue the previously published (tier, keys) for immediate republication, and drop pending removals."""
+
+    def additions(self) -> list[bytes]:
+        """Return the packed keys that wait to be published, indexed by tier. Removals are omitted."""
+
+    def growth(self) -> list[int]:
+        """Return how much the number of published entries will change, indexed by tier. Item 0 is meaningless."""
+
+    def __len__(self) -> int: ...
+
+def split_sample(keys: Buffer, stride: float) -> tuple[bytes, bytes]:
+    """Return the keys that a stride selects, and the other keys (see ``core/sampling.hpp``)."""
 
 def index_keys(namespace: int, hashes: Sequence[bytes]) -> bytes:
     """Return the packed index keys of a chain of block hashes (see ``core/index_key.hpp``)."""

@@ -12,6 +12,9 @@ the oldest blocks will be evicted next. A block that is evicted before publicati
 Additions may use at most half of the keys that can be published at a time, because every addition needs a removal
 later. If removals fell behind, peers would request blocks that were evicted long ago.
 
+The log never announces more entries than the node's share of the index budget. Above it, the set is a sample of the
+node's blocks (:mod:`p2pkv.index.budget`). A change of the sampling is published as ordinary removals and additions.
+
 ``now`` is monotonic time in seconds. A log is not thread-safe and must be used from one event loop.
 """
 
@@ -21,8 +24,9 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from p2pkv.errors import InvalidArgument
-from p2pkv.index._core import Pending
-from p2pkv.index.hashing import pack_keys
+from p2pkv.index._core import Pending, split_sample
+from p2pkv.index.budget import EXACT, SHARE_MAX, Sampling, choose_sampling, finer_sampling
+from p2pkv.index.hashing import KEY_BYTES, pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import Tier
 
@@ -36,7 +40,14 @@ KEYS_PER_DELTA: Final = 156
 datagram (see ``p2pkv/gossip/core/messages.hpp``).
 """
 
+STEP_KEYS: Final = 1 << 16
+"""Number of keys queued between two checks of the share. It bounds the queue when a large disk is recovered."""
+
+SETTLED_SHARE: Final = 0.02
+"""Maximum ratio of unpublished changes to published entries at which a log counts as settled."""
+
 _SELF: Final = 0
+_TIERS: Final = (Tier.HBM, Tier.DRAM, Tier.SSD, Tier.SHARED)
 
 
 class Delta(NamedTuple):
@@ -74,6 +85,9 @@ class OwnershipLog:
             )
         self.epoch = epoch
         self.seq = 0
+        self.share = SHARE_MAX
+        """The maximum number of entries to announce. Set by :meth:`fit`."""
+        self.sampling = EXACT
         self._hold_s = hold_ms / 1000
         self._keys_per_delta = keys_per_delta
         # The native index takes about 21 bytes per entry, updates its checksum incrementally, and grows without pauses.
@@ -98,8 +112,59 @@ class OwnershipLog:
         Removals (tier GONE) are published without the coalescing delay, because the blocks' memory is about to be
         reused. If a key returns to the tier that was last published for it, no change is sent.
         """
-        packed = pack_keys(keys)
-        self._pending.record(packed, self._published.tiers(_SELF, packed), tier, now + self._hold_s)
+        packed, step = pack_keys(keys), STEP_KEYS * KEY_BYTES
+        for start in range(0, len(packed), step):
+            selected = packed[start : start + step]
+            if (stride := self.sampling.stride_of(tier)) > 1:
+                selected, others = split_sample(selected, stride)
+                self._queue(others, Tier.GONE, now)  # they may have been announced in a faster tier
+            self._queue(selected, tier, now)
+            self._keep_within_share(now)
+
+    def fit(self, share: int, held: PrefixIndex, now: float) -> None:
+        """Set the number of entries that this node may announce, and adapt the sampling to it.
+
+        ``held`` lists all blocks that were recorded, in slot 0. It supplies the keys that a finer sampling adds.
+        """
+        self.share = share
+        before, finer = self.sampling, finer_sampling(self.sampling, held.count_by_tier(_SELF), share)
+        if finer != before:
+            self._resample(finer, now)
+            for tier, keys in held.snapshot(_SELF):
+                selected, _ = split_sample(keys, finer.stride_of(tier))
+                _, new = split_sample(selected, before.stride_of(tier))
+                self._queue(new, tier, now)
+        self._keep_within_share(now)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether nearly all changes have been published."""
+        return len(self._pending) <= SETTLED_SHARE * len(self)
+
+    def _queue(self, keys: bytes, tier: int, now: float) -> None:
+        self._pending.record(keys, self._published.tiers(_SELF, keys), tier, now + self._hold_s)
+
+    def _keep_within_share(self, now: float) -> None:
+        """Make the sampling coarser until the entries fit in the share, once all pending changes are published."""
+        while len(self) + len(self._pending) > self.share:
+            published, growth = self._published.count_by_tier(_SELF), self._pending.growth()
+            selected = {tier: published[tier - 1] + growth[tier] for tier in _TIERS}
+            if sum(selected.values()) <= self.share:
+                return
+            held = [count * self.sampling.stride_of(tier) for tier, count in selected.items()]
+            self._resample(choose_sampling(held, self.share).at_least(self.sampling), now)
+
+    def _resample(self, sampling: Sampling, now: float) -> None:
+        """Change the sampling, and withdraw the published and pending entries that it does not select."""
+        self.sampling = sampling
+        pending = self._pending.additions()
+        for tier, keys in self._published.snapshot(_SELF):
+            self._queue(split_sample(keys, sampling.stride_of(tier))[1], Tier.GONE, now)
+        for tier in _TIERS:  # a pending move to another tier overrides the decision about the published entry
+            selected, others = split_sample(pending[tier], sampling.stride_of(tier))
+            self._queue(others, Tier.GONE, now)
+            if sampling.stride_of(tier) == 1:
+                self._queue(selected, tier, now)
 
     def poll(self, now: float, *, deltas_max: int = 64) -> list[Delta]:
         """Return the changes to this node's set of KV blocks that are due to be sent to peers, grouped into at most

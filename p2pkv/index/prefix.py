@@ -9,6 +9,11 @@ the chain that the node holds in any tier, up to the first missing block. A **sl
 identifies a node in the index. The caller maps slots to node ids, and may reuse a slot after
 :meth:`PrefixIndex.remove_node`.
 
+A node with more blocks than its share of the budget announces only a sample (:mod:`p2pkv.index.budget`). By default,
+queries return only announced entries. With ``infer=True`` the keys must be in prompt order, and an announced key also
+implies the keys before it that its node would not have announced. An inferred entry says where to ask for a block. It
+is never evidence that a copy exists.
+
 Readers run concurrently with each other and with one writer, without the GIL. Writers are serialized. A reader may see
 a partially applied batch of updates.
 """
@@ -18,12 +23,13 @@ from __future__ import annotations
 import functools
 import itertools
 import struct
+import sys
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from p2pkv.index import _core
-from p2pkv.types import Tier
+from p2pkv.types import Layout, Tier
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -34,8 +40,8 @@ that an invalid node number can allocate to 1.5 MiB.
 """
 
 ENTRIES_MAX: Final = 1 << 28
-"""Default maximum number of (node, key) entries in the prefix index: about 10,000 nodes with 25,000 blocks each. The
-limit only guards against unbounded memory use.
+"""Default maximum number of (node, key) entries in a prefix index without a budget. The limit only guards against
+unbounded memory use.
 """
 
 HOLDERS_MAX: Final = 16
@@ -50,6 +56,13 @@ _ROW_WORDS: Final = 8
 _WORD_BYTES: Final = 4
 _OFFSETS: Final = struct.Struct("<II")
 _ROW_BYTES: Final = _WORD_BYTES * _ROW_WORDS
+
+
+def is_inferable(layout: Layout | None) -> bool:
+    """Return whether a block of a layout implies the blocks before it. That is false for recurrent state, which is
+    stored only at checkpoints.
+    """
+    return layout is None or layout.window_tokens != 1
 
 
 class NodeMatch(NamedTuple):
@@ -213,14 +226,16 @@ class PrefixIndex(_core.PrefixIndex):
 
     Args:
         max_nodes: maximum number of nodes. Each node is identified by a slot number from 0 to ``max_nodes - 1``.
-        max_entries: maximum number of (node, key) entries across all nodes.
+        max_entries: maximum number of (node, key) entries across all nodes. Ignored if there is a budget.
+        budget_bytes: the memory above which gossip may add no entries through :attr:`entries`, or 0 for no budget.
     """
 
-    def __init__(self, max_nodes: int = NODES_MAX, max_entries: int = ENTRIES_MAX) -> None:
-        super().__init__(max_nodes, max_entries)
+    def __init__(self, max_nodes: int = NODES_MAX, max_entries: int = ENTRIES_MAX, *, budget_bytes: int = 0) -> None:
+        super().__init__(max_nodes, sys.maxsize if budget_bytes else max_entries, budget_bytes)
+        self.budget_bytes = budget_bytes
         self._next_start = itertools.count()
 
-    def match(self, keys: Buffer, *, beyond: bool = False) -> IndexMatch:
+    def match(self, keys: Buffer, *, beyond: bool = False, infer: bool = False) -> IndexMatch:
         """Look up a prompt's KV block keys, and return how many of the blocks each node holds, as :class:`NodeMatch`
         rows. Nodes that are hidden from lookups, such as unreachable peers, are omitted.
 
@@ -228,9 +243,11 @@ class PrefixIndex(_core.PrefixIndex):
         matching prefix. If ``beyond`` is True, all keys are looked up, and every node that holds any of the blocks is
         listed.
         """
-        return IndexMatch(*self.packed_match(keys, beyond))
+        return IndexMatch(*self.packed_match(keys, beyond, infer))
 
-    def holders(self, keys: Buffer, *, limit: int = HOLDERS_MAX, start: int | None = None) -> Holders:
+    def holders(
+        self, keys: Buffer, *, limit: int = HOLDERS_MAX, start: int | None = None, infer: bool = False
+    ) -> Holders:
         """Return up to ``limit`` (1 to 256) nodes that hold each KV block key. Nodes are ordered by their slot number
         in the index, beginning at slot number ``start`` and wrapping around.
 
@@ -239,16 +256,16 @@ class PrefixIndex(_core.PrefixIndex):
         """
         if start is None:
             start = next(self._next_start) % max(1, self.top)
-        return Holders(*self.packed_holders(keys, limit, start))
+        return Holders(*self.packed_holders(keys, limit, start, infer))
 
-    def presence(self, keys: Buffer) -> dict[int, int]:
+    def presence(self, keys: Buffer, *, infer: bool = False) -> dict[int, int]:
         """Return a bitmap for each node that shows which of the given KV block keys the node holds. Bit i is set if the
         node holds the i-th key.
 
         The result is keyed by the node's slot number in the index. Nodes that hold none of the keys, and nodes that are
         hidden from lookups, are omitted.
         """
-        return {node: int.from_bytes(bits, "little") for node, bits in self.packed_presence(keys)}
+        return {node: int.from_bytes(bits, "little") for node, bits in self.packed_presence(keys, infer)}
 
     def snapshot(self, node: int) -> list[tuple[Tier, bytes]]:
         """Return the keys of all KV blocks that the index lists for ``node``, even if the node is currently hidden from

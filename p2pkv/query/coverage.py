@@ -12,7 +12,7 @@ from operator import or_
 from typing import Final
 
 from p2pkv.index.hashing import KEY_BYTES
-from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prefix import PrefixIndex, is_inferable
 from p2pkv.query.kv_groups import PromptKeys, leading, needed, needed_range, usable_tokens
 from p2pkv.query.shards import served_shards, shard_positions
 from p2pkv.types import Layout, Tier
@@ -43,7 +43,8 @@ class Coverage:
     def __init__(self, index: PrefixIndex, prompt: PromptKeys) -> None:
         self._index, self._groups, self._keys = index, prompt.groups, prompt.keys
         self._block_tokens = prompt.lead[0].block_tokens
-        self._present = [index.presence(keys) for keys in prompt.keys]
+        self._infers = [bool(index.sampled_nodes) and is_inferable(each) for each in prompt.groups]
+        self._present = [index.presence(keys, infer=self._infers[at]) for at, keys in enumerate(prompt.keys)]
         self.shards = shard_positions(prompt.groups)
         # Layouts of one shape need the same blocks, so their bitmaps are intersected and searched once.
         shapes = {(each.block_tokens, each.window_tokens): each for each in prompt.groups}
@@ -127,6 +128,8 @@ class Coverage:
         return present
 
     def _tiers(self, at: int, slot: int, blocks: range) -> bytes:
+        if self._infers[at]:  # the key that implies the last blocks comes after them
+            return self._index.tiers(slot, self._keys[at][blocks.start * KEY_BYTES :], infer=True)[: len(blocks)]
         return self._index.tiers(slot, self._keys[at][blocks.start * KEY_BYTES : blocks.stop * KEY_BYTES])
 
     def _by_tier(self, layout: Layout, tiers: bytes, depth: int) -> ByTier:

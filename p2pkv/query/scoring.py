@@ -65,9 +65,10 @@ def in_hbm(index: PrefixIndex, prompt: PromptKeys) -> dict[int, int]:
     The result is empty for models with several KV cache groups, because their GPU blocks are not published.
     """
     keys = prompt.keys[0]
-    if len(prompt.keys) > 1 or 1 not in index.contains_any(hbm_keys(keys[:KEY_BYTES])):  # as for most prompts
-        return {}
-    return {row.node: row.depth for row in index.match(hbm_keys(keys))}
+    if len(prompt.keys) > 1 or not (index.sampled_nodes or 1 in index.contains_any(hbm_keys(keys[:KEY_BYTES]))):
+        return {}  # as for most prompts
+    # These keys exist only in HBM, so a node that announces all its HBM blocks has none in an inferred slower tier.
+    return {row.node: row.depth for row in index.match(hbm_keys(keys), infer=True) if row.by_tier[0] == row.depth}
 
 
 def holdings(cell: IndexedCell, prompt: PromptKeys) -> Iterator[Holding]:
@@ -79,17 +80,18 @@ def holdings(cell: IndexedCell, prompt: PromptKeys) -> Iterator[Holding]:
         hbm_depths = in_hbm(cell.index, prompt)
         for slot, blocks in hbm_depths.items():
             # An engine extends its HBM prefix only with blocks that follow it without a gap.
-            tiers = cell.index.tiers(slot, lead[blocks * KEY_BYTES :])
+            tiers = cell.index.tiers(slot, lead[blocks * KEY_BYTES :], infer=True)
             below = tiers[: len(tiers) - len(tiers.lstrip(_LOCAL_TIERS))]
             if (node := node_at(slot)) is not None:
                 hbm = blocks + below.count(Tier.HBM)
                 yield node, blocks + len(below), (hbm, below.count(Tier.DRAM), below.count(Tier.SSD), 0)
-        for slot, depth, hbm, dram, ssd, shared, _, _ in ROWS.iter_unpack(cell.index.match(lead).packed):
+        for slot, depth, hbm, dram, ssd, shared, _, _ in ROWS.iter_unpack(cell.index.match(lead, infer=True).packed):
             if slot in hbm_depths:
                 continue
             by_tier = hbm, dram, ssd, 0
             if shared:
-                own = list(itertools.takewhile(_is_local, cell.index.tiers(slot, lead[: depth * KEY_BYTES])))
+                tiers = cell.index.tiers(slot, lead[: depth * KEY_BYTES], infer=True)
+                own = list(itertools.takewhile(_is_local, tiers))
                 depth, by_tier = len(own), (own.count(Tier.HBM), own.count(Tier.DRAM), own.count(Tier.SSD), 0)
             if depth and (node := node_at(slot)) is not None:
                 yield node, depth, by_tier
@@ -219,13 +221,13 @@ def lookup(cell: IndexedCell, namespace: int, keys: bytes) -> LookupResponse:
             tiers=Tiers(*row.by_tier),
             age_ms=ages.get(node),
         )
-        for row in cell.index.match(keys, beyond=True)
+        for row in cell.index.match(keys, beyond=True, infer=True)
         if (node := cell.network.slot_node(row.node)) is not None
     ]
     return LookupResponse(
         namespace=f"{namespace:016x}",
         blocks=len(keys) // KEY_BYTES,
         local=next((node.depth for node in nodes if node.me), 0),
-        anywhere=cell.index.reach(keys),
+        anywhere=cell.index.reach(keys, infer=True),
         nodes=nodes,
     )

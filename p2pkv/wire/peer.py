@@ -108,6 +108,9 @@ class NodeMetadata(msgspec.Struct, frozen=True, array_like=True):
     name: Name = ""  # for display only, and not unique; empty from agents of 1.0.0 and earlier
     # The namespaces of the layouts that no running engine uses; None from agents of 1.0.0 and earlier.
     idle_namespaces: Annotated[list[U64], Meta(max_length=LAYOUTS_MAX)] | None = None
+    index_room: U64 = 0  # peers' entries that fit in its index budget; 0 from agents of 1.0.0 and earlier
+    index_stride: Annotated[float, Meta(ge=1, le=1 << 32)] = 1.0  # it announces one key in this many
+    samples_memory: bool = False  # the stride also applies to HBM and DRAM
 
 
 PAD_BYTES_MAX: Final = 16 << 10

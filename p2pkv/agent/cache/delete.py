@@ -66,9 +66,11 @@ class Deletes:
     async def delete_everywhere(self, message: Delete) -> Deleted:
         """Delete KV blocks from all nodes of the cell on behalf of an engine.
 
-        The request is not forwarded to peers if no node is known to hold any of the blocks.
+        The request is not forwarded to peers if no node is known to hold any of the blocks, and every node
+        announces all its blocks.
         """
-        known = any(self._holders.index.holders(index_keys(message.namespace, message.keys), limit=1))
+        index = self._holders.index
+        known = index.sampled_nodes or any(index.holders(index_keys(message.namespace, message.keys), limit=1))
         deleted = await delete_local(self._blocks, message.namespace, message.keys)
         if known or deleted:
             nodes = [peer.node for peer in self._network.peers() if peer.alive and FEATURE in peer.card.features]

@@ -16,7 +16,6 @@ import msgspec
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.fetch.destination import Fetched
-from p2pkv.index.hashing import index_keys
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.fields import Extent
@@ -120,7 +119,7 @@ class BlockReader(ABC):
                 the block is faster than waiting for it.
         """
         service, namespace, left_s = self._service, self._namespace, self._deadline - time.monotonic()
-        known = service.holders.index.contains_any(index_keys(namespace, self._keys_at(positions)))
+        known = service.holders.fetchable(namespace, self._keys_at(positions))
         if 0 in known:
             available = list(itertools.compress(positions, known))
             self._on_fetched(Fetched(without(positions, available), Status.MISS, False))

@@ -18,7 +18,7 @@ from p2pkv.fetch.cost_model import CostModel
 from p2pkv.fetch.fetcher import PROBE_DEADLINE_S, Fetcher
 from p2pkv.fetch.plan import Plan, Prefill
 from p2pkv.index.hashing import index_keys
-from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prefix import PrefixIndex, is_inferable
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.transport.io_workers import IoWorkers
@@ -108,9 +108,8 @@ class CacheService:
         """
         if counted:
             self._on_match(namespace, hashes, first, before)
-        keys = index_keys(namespace, hashes)
         local = self.store.present(namespace, hashes)
-        anywhere = self._index.contains_any(keys)
+        anywhere = self.holders.locate(namespace, hashes)
         present = bytes(
             BlockOrigin.LOCAL if is_local else (BlockOrigin.PEER if is_known else BlockOrigin.NONE)
             for is_local, is_known in zip(local, anywhere, strict=True)
@@ -133,7 +132,8 @@ class CacheService:
                 present = offered
         nodes: list[NodeMatch] = []
         if detail:
-            for row in self._index.match(keys):
+            infer = is_inferable(self.store.layout(namespace))
+            for row in self._index.match(index_keys(namespace, hashes), infer=infer):
                 node = self.node if row.node == SELF_SLOT else self.holders.slot_node(row.node)
                 if node is not None:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))

@@ -18,6 +18,7 @@ from p2pkv.agent.hbm.save_queue import CAUSES
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.index_budget import sampling_of
 from p2pkv.gossip.mismatches import Mismatch, mismatches
 from p2pkv.gossip.views import PeerState
 from p2pkv.monitor.findings import ERROR, NOTE, WARNING, Finding
@@ -57,7 +58,8 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
     """Return all findings about this node, most severe first."""
     last_hour = history.last_hour().faults
     tiers = tier_findings(plane.tiers.blocks, last_hour)
-    return by_level([*_node(plane), *_engines(plane, last_hour), *_cell(plane), *_blocks(plane, history), *tiers])
+    cell = [*_cell(plane), *_index(plane.network)]
+    return by_level([*_node(plane), *_engines(plane, last_hour), *cell, *_blocks(plane, history), *tiers])
 
 
 def by_level(found: Iterable[Finding]) -> list[Finding]:
@@ -142,6 +144,20 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
         why = plane.transfers.transports.why_no_nixl or "it has no usable RDMA device"
         text = f"{rdma_peers} peers support RDMA, but all transfers to and from this node use TCP: {why}"
         yield Finding("rdma-differs", WARNING, text, "p2pkv doctor")
+
+
+def _index(network: PeerNetwork) -> Iterator[Finding]:
+    cards = [network.card, *(peer.card for peer in network.peers() if peer.alive)]
+    if not (sampling := [card for card in cards if card.index_stride > 1]):
+        return
+    coarsest = max(sampling, key=lambda card: card.index_stride)
+    smallest = min((card for card in cards if card.index_room), key=lambda card: card.index_room)
+    text = (
+        f"the prefix index is sampled for {len(sampling)} of {len(cards)} nodes, so remote hits are slightly shorter: "
+        f"{network.label(coarsest.node)} announces {sampling_of(coarsest).describe()}"
+    )
+    todo = f"Use larger blocks, or raise peer.index_budget; {network.label(smallest.node)} has the least room."
+    yield Finding("index-sampled", NOTE, text, todo)
 
 
 class LayoutFindings:

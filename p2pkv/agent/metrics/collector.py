@@ -100,6 +100,11 @@ def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:
     held = index.stats()
     yield gauge("p2pkv_index_entries", "(node, block) entries in the index.", held.entries)
     yield gauge("p2pkv_index_keys", "Blocks in the index.", held.keys)
+    yield gauge("p2pkv_index_bytes", "Memory that the index uses.", held.memory_bytes)
+    yield gauge("p2pkv_index_budget_bytes", "Memory budget of the index.", index.budget_bytes)
+    text = "This node announces one in this many of its blocks; 1 if it announces all."
+    yield gauge("p2pkv_index_stride", text, network.card.index_stride)
+    yield gauge("p2pkv_index_sampling_peers", "Peers that announce only a sample of their blocks.", index.sampled_nodes)
     stats = network.stats()
     yield gauge("p2pkv_cell_connections", "Connections between agents.", stats.get("connections", 0))
     yield gauge("p2pkv_cell_queued_bytes", "Bytes queued for other agents.", stats.get("queued_bytes", 0))

@@ -365,7 +365,7 @@ class Drain:
         full or the transfers have stalled.
         """
         while True:
-            self._update_pending(run)
+            await self._poll_pending(run)
             peers = self._peers(run, namespace)
             if not peers or (run.pending and time.monotonic() - run.progress_at > STALL_S):
                 return None
@@ -397,8 +397,13 @@ class Drain:
     async def _wait_for_pending(self, run: _DrainProgress) -> None:
         """Wait until peers have fetched all accepted blocks, or the hand-over stalls."""
         while run.pending and time.monotonic() - run.progress_at < STALL_S:
-            self._update_pending(run)
+            await self._poll_pending(run)
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _poll_pending(self, run: _DrainProgress) -> None:
+        """Update the drain's progress, after asking the peers whose new blocks the block index does not show."""
+        await asyncio.gather(*(run.copies.confirm(peer, offers) for peer, offers in run.pending.items()))
+        self._update_pending(run)
 
     def _update_pending(self, run: _DrainProgress) -> None:
         """Update the drain's progress: KV blocks that the block index now shows on other nodes are no longer

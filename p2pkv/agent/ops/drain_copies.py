@@ -7,6 +7,9 @@ Two nodes that drain at the same time must not each rely on the other's copy. To
 peers only after marking itself as draining. At least one of the two nodes then sees that the other is draining, and
 replicates the blocks that they have in common.
 
+Entries that the index only infers are never counted. A peer that announces a sample of its blocks is instead asked to
+confirm the blocks that it has accepted.
+
 The agent also probes shared storage, because the block index does not immediately reflect a storage failure or data
 loss.
 """
@@ -14,6 +17,7 @@ loss.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import Counter
 from collections.abc import Sequence
@@ -28,11 +32,11 @@ from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import P2PKVError
 from p2pkv.fetch.plan import SHARED_NODE
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.index.hashing import KEY_BYTES, index_keys
+from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.monitor.cluster_stats import FEATURE
 from p2pkv.store.shared.blocks import NOTE, object_name
 from p2pkv.types import Tier
-from p2pkv.wire.peer import NodeStats, NodeStatsRequest
+from p2pkv.wire.peer import NodeStats, NodeStatsRequest, Prepare, Prepared
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +64,7 @@ class OtherCopies:
         self._service = service
         self._network = network
         self._stays: dict[int, bool] = {}
+        self._confirmed: dict[int, int] = {}  # by index key, the peer that confirmed its unannounced copy
         self._shared_failed = False
 
     def without_copy(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
@@ -78,6 +83,22 @@ class OtherCopies:
     def accepted_by(self, node: int) -> None:
         """Record that a peer has accepted KV blocks for replication, which proves that the peer is not draining."""
         self._stays[node] = True
+
+    async def confirm(self, node: int, offers: Sequence[tuple[int, Sequence[bytes]]]) -> None:
+        """Ask a peer that does not announce all its blocks in memory whether it has fetched the accepted blocks.
+
+        ``offers`` has (namespace, block hashes) pairs, oldest first. An offer counts once all its blocks have arrived.
+        """
+        card = self._network.card_of(node)
+        if card is None or not card.samples_memory:
+            return
+        with contextlib.suppress(P2PKVError):  # the blocks stay pending, and the drain reports a stall
+            for namespace, keys in offers:
+                link = await self._network.reach(node, TIMEOUT_S)
+                answer = await link.request(Prepare(namespace, list(keys), int(TIMEOUT_S * 1000)), TIMEOUT_S)
+                if not isinstance(answer, Prepared) or answer.here < len(keys):
+                    return
+                self._confirmed.update(dict.fromkeys(unpack_keys(index_keys(namespace, keys)), node))
 
     async def recheck(self) -> bool:
         """Check whether the block copies that this node's drain relies on are still available, by probing shared
@@ -164,7 +185,7 @@ class OtherCopies:
         ``keys`` holds the blocks' 8-byte index keys, concatenated.
         """
         shared = self._shared_works()
-        return [
+        holders = [
             [
                 source.node
                 for source in sources
@@ -172,6 +193,11 @@ class OtherCopies:
             ]
             for sources in self._service.holders.of(keys)
         ]
+        if self._confirmed:
+            for nodes, key in zip(holders, unpack_keys(keys), strict=True):
+                if (node := self._confirmed.get(key)) is not None and self._stays.get(node, True):
+                    nodes.append(node)
+        return holders
 
     async def _unique(self, keys: bytes) -> list[bool]:
         while True:  # each round asks at least one new peer

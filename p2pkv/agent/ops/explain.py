@@ -40,7 +40,7 @@ def explain(service: CacheService, prompts: Iterable[PromptKeys], *, prefill_ms:
 def _explain(service: CacheService, prompt: PromptKeys, prefill_ms: float | None) -> PlanResponse:
     layout, keys = prompt.lead
     prefill = _prefill(service, layout, prefill_ms)
-    sources = _sources(service, keys[: KEYS_MAX * KEY_BYTES])  # the most that an engine requests in one message
+    sources = _sources(service, layout, keys[: KEYS_MAX * KEY_BYTES])  # the most that an engine requests at once
     planned = service.cost_model.plan(sources, block_bytes=layout.block_bytes, prefill=prefill, deadline_s=math.inf)
     return _response(service, layout, len(keys) // KEY_BYTES, sources, planned, prefill)
 
@@ -53,7 +53,10 @@ def _explain_parts(service: CacheService, prompt: PromptKeys, prefill_ms: float 
     lead, blocks = groups[lead_at], len(prompt.keys[lead_at]) // KEY_BYTES
     prefill = _prefill(service, lead, prefill_ms)
     limit = min(prompt.limit_tokens, KEYS_MAX * lead.block_tokens)
-    sources = {at: _sources(service, prompt.keys[at][: needed_range(groups[at], limit).stop * KEY_BYTES]) for at in own}
+    sources = {
+        at: _sources(service, groups[at], prompt.keys[at][: needed_range(groups[at], limit).stop * KEY_BYTES])
+        for at in own
+    }
     held = [_readable(service, sources[at]) if at in own else coverage.anywhere[at] for at in range(len(groups))]
 
     def plan_part(at: int, tokens: int, rate: Prefill | None = None) -> Plan:
@@ -112,8 +115,8 @@ def _prefill(service: CacheService, layout: Layout, prefill_ms: float | None) ->
     return service.prefill_rates.get(layout.namespace) if prefill_ms is None else Prefill(prefill_ms / 1e3)
 
 
-def _sources(service: CacheService, keys: bytes) -> list[list[Source]]:
-    own_tiers, holders = service.holders.index.tiers(SELF_SLOT, keys), service.holders.of(keys)
+def _sources(service: CacheService, layout: Layout, keys: bytes) -> list[list[Source]]:
+    own_tiers, holders = service.holders.index.tiers(SELF_SLOT, keys), service.holders.inferred(layout.namespace, keys)
     return [[IN_ARENA] if tier == Tier.DRAM else remote for tier, remote in zip(own_tiers, holders, strict=True)]
 
 

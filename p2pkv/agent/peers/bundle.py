@@ -109,6 +109,7 @@ class Transfers:
     def on_peer_change(self, peer: PeerView) -> None:
         """Drop the connections, probes and pulls of a peer that has become unreachable or has left."""
         if not peer.alive:
+            self._tiers.holders.forget_hints()  # they can also name a peer that announces all its blocks
             self.transports.peer_gone(int(peer.node))
             self.sources.on_peer_gone(int(peer.node))
             self.fetcher.on_peer_gone(int(peer.node), left=peer.state is PeerState.LEFT)

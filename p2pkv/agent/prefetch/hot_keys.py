@@ -133,6 +133,9 @@ class HotKeysClient:
         ]
         self._after = dict.fromkeys(sorted(candidates, key=lambda node: mix64(node ^ salt))[:PEERS_MAX], b"")
         self._restarted: set[int] = set()
+        self._sampling = {peer.node for peer in network.peers() if peer.card.samples_memory}
+        self.unannounced: dict[bytes, int] = {}
+        """The peer that listed each block hash, for the peers that do not announce all their blocks in memory."""
         self.selected = len(self._after)
         """The number of peers that were selected for querying."""
 
@@ -170,4 +173,6 @@ class HotKeysClient:
             del self._after[node]
             return []
         self._after[node] = response.hashes[-1]
+        if node in self._sampling:
+            self.unannounced.update(dict.fromkeys(response.hashes, node))
         return response.hashes

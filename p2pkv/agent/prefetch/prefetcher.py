@@ -24,6 +24,7 @@ from p2pkv.errors import Busy, P2PKVError
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.fetcher import wait_for_fetch
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.net.link import PeerLink
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Done
@@ -113,6 +114,7 @@ class Prefetcher:
     async def prefetch(self, namespace: int, keys: Sequence[bytes], deadline_s: float) -> Done:
         """Fetch the missing blocks into the arena. Return a status per key, which is OK if the block is now local."""
         local = self._service.store.present(namespace, keys)
+        self._service.holders.locate(namespace, keys)  # the fetch sees the prompt only in parts
         pulled = await self._pull(
             namespace, [key for key, here in zip(keys, local, strict=True) if not here], deadline_s
         )
@@ -219,7 +221,7 @@ class Prefetcher:
             return here, begun, error.message
         return here, begun, ""
 
-    def _on_replicate(self, sender: object, proposal: msgspec.Struct) -> Replicated:
+    def _on_replicate(self, sender: PeerLink, proposal: msgspec.Struct) -> Replicated:
         assert isinstance(proposal, Replicate)
         namespace, service = proposal.namespace, self._service
         if service.state.draining:
@@ -242,6 +244,7 @@ class Prefetcher:
         if proposal.leaving and not (missing := missing[: self._accept_hand_over(sender, namespace, len(missing))]):
             return Replicated(sum(present), 0)
 
+        service.holders.expect(int(sender.node_id), namespace, missing)
         block_bytes = self._slot_bytes(namespace)
         self._pending_bytes += len(missing) * block_bytes
         task = asyncio.get_running_loop().create_task(

@@ -129,7 +129,10 @@ class WarmUp:
             return "no peer has blocks that this node's engines use" if in_use else "no peer has any blocks"
         run.peers = max(peers.selected for _, peers in listings)
         pages, reason = await self._list(run, listings)
+        unannounced = {layout: peers.unannounced for layout, peers in listings}
         for layout, page in pages:
+            for key in unannounced[layout].keys() & page:
+                self._service.holders.expect(unannounced[layout][key], layout.namespace, [key])
             if not await self._warm_page(run, layout, page):
                 return NO_FREE_MEMORY
         return reason

@@ -1,14 +1,19 @@
-"""Finds where KV blocks can be fetched from, using this node's copy of the block index. Makes no network requests."""
+"""Finds where KV blocks can be fetched from, using this node's copy of the block index. Makes no network requests.
+
+Only :meth:`KnownHolders.of` shows that another node has a copy. The other methods may include inferred sources, which
+are worth a request but prove nothing.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import compress, repeat
 from typing import Final
 
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, TierBelow
 from p2pkv.fetch.plan import IN_ARENA, IN_PAGES, IN_SHARED, ON_DISK, Source
-from p2pkv.index.hashing import index_keys
-from p2pkv.index.prefix import Holder, PrefixIndex
+from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.prefix import Holder, PrefixIndex, is_inferable
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Tier
 
@@ -16,6 +21,36 @@ OWN: Final[dict[int, list[Source]]] = {each.tier: [each] for each in (IN_PAGES, 
 """Maps each local storage tier to the ``Source`` value that tells a fetch to read a KV block from that tier. Only the
 GPU (HBM) and disk tiers have entries.
 """
+
+HINTS_MAX: Final = 1 << 18
+"""Number of blocks after which the sources from a lookup may be forgotten: forty prompts of 100,000 tokens in 16-token
+blocks. At most twice as many are kept, in about 40 MiB.
+"""
+
+
+class SourceHints:
+    """The sources of recently requested blocks that their holders do not announce.
+
+    A fetch sees a prompt in batches, which may lack the announced key that implies their blocks. It uses the sources
+    that the lookup found for the whole prompt instead.
+    """
+
+    def __init__(self) -> None:
+        self._recent: dict[int, list[Source]] = {}
+        self._older: dict[int, list[Source]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._recent or self._older)
+
+    def add(self, hints: Iterable[tuple[int, list[Source]]]) -> None:
+        """Record the sources of blocks, given by index key."""
+        if len(self._recent) >= HINTS_MAX:
+            self._recent, self._older = {}, self._recent
+        self._recent.update(hints)
+
+    def get(self, key: int) -> list[Source] | None:
+        """Return the recorded sources of a block, if any."""
+        return self._recent.get(key) or self._older.get(key)
 
 
 class KnownHolders:
@@ -39,22 +74,62 @@ class KnownHolders:
         self.slot_node = slot_node
         self._below = below
         self._shared = any(each.tier is Tier.SHARED for each in below)
+        self._hints = SourceHints()
 
-    def at_peers(self, namespace: int, hashes: Sequence[bytes]) -> list[list[Source]]:
-        """Return, for each block hash, the sources from which the block can be fetched: this node's GPU pages or disk,
-        live peers, and shared storage.
+    def locate(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
+        """Return one byte per block of a prompt: 1 if any node holds it, by announcement or by inference.
+
+        Later fetches of any of these blocks can use the inferred sources.
         """
-        return self.of(index_keys(namespace, hashes))
+        keys = index_keys(namespace, hashes)
+        if not self.index.sampled_nodes:
+            return self.index.contains_any(keys)
+        holders = self.index.holders(keys, infer=is_inferable(self._store.layout(namespace)))
+        found = holders.map(self._sources)
+        self._hints.add(compress(zip(unpack_keys(keys), found, strict=True), found))
+        return bytes(holders.map(bool))
+
+    def fetchable(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
+        """Return the result of :meth:`locate`, with 1 also for the blocks that an earlier lookup has found."""
+        located = self.locate(namespace, hashes)
+        if not self._uses_hints or 0 not in located:
+            return located
+        keys = unpack_keys(index_keys(namespace, hashes))
+        return bytes(bool(known or self._hints.get(key)) for known, key in zip(located, keys, strict=True))
+
+    def expect(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Let fetches request blocks from a peer that has offered them, although it may not announce them."""
+        if self.index.sampled_nodes:
+            self._hints.add(zip(unpack_keys(index_keys(namespace, hashes)), repeat([Source(node, Tier.DRAM)])))
+
+    def forget_hints(self) -> None:
+        """Forget the sources from earlier lookups, so that no fetch waits for a peer that has become unreachable."""
+        self._hints = SourceHints()
+
+    def inferred(self, namespace: int, keys: bytes) -> list[list[Source]]:
+        """Return the result of :meth:`of` for the index keys of a prompt, with the inferred sources added."""
+        return self.index.holders(keys, infer=is_inferable(self._store.layout(namespace))).map(self._sources)
+
+    @property
+    def _uses_hints(self) -> bool:
+        return bool(self.index.sampled_nodes and self._hints)
+
+    def _candidates(self, namespace: int, keys: bytes) -> list[list[Source]]:
+        """Return the result of :meth:`inferred`, with the sources from earlier lookups for blocks that have none."""
+        sources = self.inferred(namespace, keys)
+        if not self._uses_hints:
+            return sources
+        return [known or self._hints.get(key) or known for known, key in zip(sources, unpack_keys(keys), strict=True)]
 
     def for_fetch(self, namespace: int, hashes: Sequence[bytes]) -> list[list[Source]]:
         """Return, for each block hash, all sources from which the KV block can be fetched.
 
-        The sources are this node's GPU pages or disk, live peers, and shared storage. Unlike :meth:`at_peers`, this
+        The sources are this node's GPU pages or disk, live peers, and shared storage. Unlike :meth:`of`, this
         method also returns the disk or shared storage copy of a block that the block index lists in this node's DRAM.
         The block may have been evicted from DRAM since the index was updated.
         """
         keys = index_keys(namespace, hashes)
-        return self._with_lower_copies(keys, self.of(keys))
+        return self._with_lower_copies(keys, self._candidates(namespace, keys))
 
     def own(self, namespace: int, hashes: Sequence[bytes]) -> list[list[Source]]:
         """Return, for each block hash, the local storage tiers from which the block can be copied into the arena."""
@@ -79,8 +154,7 @@ class KnownHolders:
         ]
 
     def of(self, keys: bytes) -> list[list[Source]]:
-        """Return the sources from which each KV block can be fetched: this node's GPU pages or disk, live peers, and
-        shared storage.
+        """Return the announced sources of each KV block: this node's GPU pages or disk, live peers, and shared storage.
 
         ``keys`` holds the blocks' 8-byte index keys, concatenated.
         """
@@ -104,6 +178,6 @@ class KnownHolders:
         For any other block, all known sources are returned.
         """
         local = self._store.present(namespace, hashes)
-        there = self.at_peers(namespace, hashes)
+        there = self._candidates(namespace, index_keys(namespace, hashes))
         arena_only = [IN_ARENA]
         return [arena_only if is_local else sources for is_local, sources in zip(local, there, strict=True)]

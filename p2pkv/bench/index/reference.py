@@ -37,7 +37,12 @@ def entries_checksum(keys: Buffer, tier: Tier | int) -> int:
 
 
 class ReferenceIndex:
-    """A dictionary-based implementation of :class:`p2pkv.index.prefix.PrefixIndex`. Not thread-safe."""
+    """A dictionary-based implementation of :class:`p2pkv.index.prefix.PrefixIndex`. Not thread-safe.
+
+    Every node announces all its keys, so ``infer`` has no effect.
+    """
+
+    sampled_nodes = 0
 
     def __init__(self, max_nodes: int = NODES_MAX, max_entries: int = ENTRIES_MAX) -> None:
         self._max_nodes = max_nodes
@@ -87,7 +92,7 @@ class ReferenceIndex:
 
     # --- reading
 
-    def match(self, keys: Buffer, *, beyond: bool = False) -> IndexMatch:
+    def match(self, keys: Buffer, *, beyond: bool = False, infer: bool = False) -> IndexMatch:
         chain = list(unpack_keys(keys))
         rows = [self._match_node(node, chain, beyond) for node in self._visible()]
         rows = [row for row in rows if row.held > 0]
@@ -124,10 +129,10 @@ class ReferenceIndex:
     def contains_any(self, keys: Buffer) -> bytes:
         return bytes(any(key in self._sets[node] for node in self._visible()) for key in unpack_keys(keys))
 
-    def reach(self, keys: Buffer) -> int:
+    def reach(self, keys: Buffer, infer: bool = False) -> int:
         return (self.contains_any(keys) + b"\0").index(0)
 
-    def presence(self, keys: Buffer) -> dict[int, int]:
+    def presence(self, keys: Buffer, *, infer: bool = False) -> dict[int, int]:
         chain = list(unpack_keys(keys))
         held = {node: sum(1 << i for i, key in enumerate(chain) if key in self._sets[node]) for node in self._visible()}
         return {node: bits for node, bits in held.items() if bits}

@@ -84,7 +84,7 @@ void Gossip::apply_outcome(double now, std::uint32_t slot, const Outcome& outcom
   }
   if (outcome.full) {
     ++counts.over_quota;
-    log_error("dropped a peer's index entries: they exceed the per-peer limit or the capacity of the index");
+    log_error("dropped a peer's index entries: they exceed the per-peer limit or peer.index_budget");
     entries_.replace(slot, {});
   }
   if (outcome.diverged) {

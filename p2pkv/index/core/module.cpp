@@ -1,15 +1,18 @@
 // Python bindings of the index. They take buffers, return packed little-endian bytes, and release the GIL in between.
 // Types and meaning are documented in p2pkv/index/_core.pyi.
 #include <nanobind/nanobind.h>
+#include <nanobind/stl/array.h>
 #include <nanobind/stl/pair.h>
 #include <nanobind/stl/vector.h>
 
+#include <algorithm>
 #include <array>
 #include <cstring>
 #include <memory>
 #include <string>
 
 #include "entries.hpp"
+#include "holdings.hpp"
 #include "index_key.hpp"
 #include "pending.hpp"
 #include "prefix_index.hpp"
@@ -19,6 +22,7 @@ using namespace nb::literals;
 
 namespace {
 
+using p2pkv::index::Holdings;
 using p2pkv::index::index_hash;
 using p2pkv::index::index_key;
 using p2pkv::index::IndexFull;
@@ -29,6 +33,7 @@ using p2pkv::index::kSpaceOfDigests;
 using p2pkv::index::kTierMax;
 using p2pkv::index::Pending;
 using p2pkv::index::PrefixIndex;
+using p2pkv::index::Sampler;
 
 /// Holds a Python buffer of packed u64 keys, so that its exporter cannot free or resize it while it is in use.
 /// Must be constructed and destroyed with the GIL held.
@@ -104,22 +109,50 @@ auto unlocked(F&& f) {
   return f();
 }
 
-nb::bytes contains_any(const PrefixIndex& index, nb::handle keys) {
+/// Returns whether a query has to infer entries. If every node announces all its keys, there are none to infer.
+bool infers(const PrefixIndex& index, bool infer) { return infer && index.sampled_nodes() != 0; }
+
+nb::tuple match(const PrefixIndex& index, nb::handle keys, bool beyond, bool infer) {
+  const KeysBuffer buffer(keys);
+  const auto rows = unlocked([&] {
+    return infers(index, infer) ? Holdings(index, buffer.keys()).match(beyond) : index.match(buffer.keys(), beyond);
+  });
+  return nb::make_tuple(pack(rows), buffer.keys().size());
+}
+
+nb::tuple holders(const PrefixIndex& index, nb::handle keys, std::int64_t limit, std::int64_t start, bool infer) {
+  const KeysBuffer buffer(keys);
+  const auto found = unlocked([&] {
+    return infers(index, infer) ? Holdings(index, buffer.keys()).holders(limit, start) : index.holders(buffer.keys(), limit, start);
+  });
+  return nb::make_tuple(pack(found), buffer.keys().size());
+}
+
+std::size_t reach(const PrefixIndex& index, nb::handle keys, bool infer) {
+  const KeysBuffer buffer(keys);
+  return unlocked([&] { return infers(index, infer) ? Holdings(index, buffer.keys()).reach() : index.reach(buffer.keys()); });
+}
+
+nb::bytes contains_any(const PrefixIndex& index, nb::handle keys, bool infer) {
   const KeysBuffer buffer(keys);
   // Filling it in place is safe, because no other thread can see the bytes object before it is returned.
   PyObject* out = PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(buffer.keys().size()));
   if (out == nullptr) throw nb::python_error();
   auto result = nb::steal<nb::bytes>(out);
   auto* bytes = reinterpret_cast<unsigned char*>(PyBytes_AS_STRING(out));
-  unlocked([&] { index.contains_any(buffer.keys(), bytes); });
+  unlocked([&] {
+    infers(index, infer) ? Holdings(index, buffer.keys()).contains_any(bytes) : index.contains_any(buffer.keys(), bytes);
+  });
   return result;
 }
 
-nb::bytes tiers(const PrefixIndex& index, std::int64_t node, nb::handle keys) {
+nb::bytes tiers(const PrefixIndex& index, std::int64_t node, nb::handle keys, bool infer) {
   const KeysBuffer buffer(keys);
   const std::size_t count = buffer.keys().size();
   // With the search starting at the node, the node is the first holder of every key that it holds.
-  const std::vector<std::uint32_t> found = unlocked([&] { return index.holders(buffer.keys(), 1, node); });
+  const std::vector<std::uint32_t> found = unlocked([&] {
+    return infers(index, infer) ? Holdings(index, buffer.keys(), node).holders(1, node) : index.holders(buffer.keys(), 1, node);
+  });
   std::string out(count, '\0');
   for (std::size_t i = 0; i < count; ++i) {
     if (found[i + 1] == found[i]) continue;
@@ -142,9 +175,11 @@ std::size_t replace(PrefixIndex& index, std::int64_t node, nb::iterable groups) 
   return unlocked([&] { return index.replace(node, native); });
 }
 
-nb::list presence(const PrefixIndex& index, nb::handle keys) {
+nb::list presence(const PrefixIndex& index, nb::handle keys, bool infer) {
   const KeysBuffer buffer(keys);
-  const auto rows = unlocked([&] { return index.presence(buffer.keys()); });
+  const auto rows = unlocked([&] {
+    return infers(index, infer) ? Holdings(index, buffer.keys()).presence() : index.presence(buffer.keys());
+  });
   nb::list out;
   for (const auto& [node, bits] : rows) out.append(nb::make_tuple(node, pack(bits)));
   return out;
@@ -250,15 +285,30 @@ nb::bytes salted(nb::handle hashes, std::uint64_t namespace_) {
   return pack(out);
 }
 
+nb::tuple split_sample(nb::handle keys, double stride) {
+  const KeysBuffer buffer(keys);
+  const Sampler sampler(stride);
+  std::vector<Key> selected, others;
+  for (std::size_t i = 0; i < buffer.keys().size(); ++i) {
+    const Key key = buffer.keys()[i];
+    (sampler.selects(Sampler::rank_of(key)) ? selected : others).push_back(key);
+  }
+  return nb::make_tuple(pack(selected), pack(others));
+}
+
 /// Implements entries.hpp for the gossip core. Errors become return values, so no exception crosses extensions.
 class IndexEntries final : public p2pkv::index::Entries {
  public:
   explicit IndexEntries(PrefixIndex& index) : index_(index) {}
 
   bool apply(std::uint32_t slot, const void* keys, std::size_t count, std::uint32_t tier) override {
+    if (tier != 0 && !index_.admits(count)) return false;
     return within_bounds([&] { index_.apply(slot, Keys(keys, count), tier); });
   }
   bool replace(std::uint32_t slot, const std::vector<p2pkv::index::TierKeys>& groups) override {
+    std::size_t wanted = 0;
+    for (const auto& group : groups) wanted += group.count;
+    if (!index_.admits(wanted - std::min(wanted, index_.count(slot)))) return false;
     return within_bounds([&] {
       std::vector<PrefixIndex::Group> taken;
       taken.reserve(groups.size());
@@ -303,8 +353,17 @@ nb::object entries(nb::handle self) {
 void record(Pending& pending, nb::handle keys, nb::bytes told, std::uint32_t tier, double due) {
   const KeysBuffer buffer(keys);
   if (told.size() != buffer.keys().size() || tier > kTierMax) throw Invalid("record needs a valid tier for each key");
-  for (std::size_t i = 0; i < told.size(); ++i)
-    pending.record(buffer.keys()[i], tier, static_cast<unsigned char>(told.c_str()[i]), due);
+  for (std::size_t i = 0; i < told.size(); ++i) {
+    const auto published = static_cast<unsigned char>(told.c_str()[i]);
+    if (published > kTierMax) throw Invalid("record needs a valid tier for each key");
+    pending.record(buffer.keys()[i], tier, published, due);
+  }
+}
+
+nb::list additions(const Pending& pending) {
+  nb::list by_tier;
+  for (const std::string& keys : pending.additions()) by_tier.append(nb::bytes(keys.data(), keys.size()));
+  return by_tier;
 }
 
 nb::list take(Pending& pending, double now, std::size_t room, std::size_t most) {
@@ -340,7 +399,7 @@ NB_MODULE(_core, m) {
   });
 
   nb::class_<PrefixIndex>(m, "PrefixIndex")
-      .def(nb::init<std::int64_t, std::int64_t>(), "max_nodes"_a, "max_entries"_a)
+      .def(nb::init<std::int64_t, std::int64_t, std::size_t>(), "max_nodes"_a, "max_entries"_a, "budget_bytes"_a = 0)
       .def(
           "apply",
           [](PrefixIndex& index, std::int64_t node, nb::handle keys, std::int64_t tier) {
@@ -351,33 +410,19 @@ NB_MODULE(_core, m) {
       .def("replace", replace, "node"_a, "groups"_a)
       .def("remove_node", &PrefixIndex::remove_node, "node"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("hide", &PrefixIndex::hide, "node"_a, "hidden"_a, nb::call_guard<nb::gil_scoped_release>())
-      .def(
-          "packed_match",
-          [](const PrefixIndex& index, nb::handle keys, bool beyond) {
-            const KeysBuffer buffer(keys);
-            return nb::make_tuple(pack(unlocked([&] { return index.match(buffer.keys(), beyond); })), buffer.keys().size());
-          },
-          "keys"_a, "beyond"_a = false)
-      .def(
-          "packed_holders",
-          [](const PrefixIndex& index, nb::handle keys, std::int64_t limit, std::int64_t start) {
-            const KeysBuffer buffer(keys);
-            return nb::make_tuple(pack(unlocked([&] { return index.holders(buffer.keys(), limit, start); })), buffer.keys().size());
-          },
-          "keys"_a, "limit"_a, "start"_a)
-      .def("contains_any", contains_any, "keys"_a)
-      .def("tiers", tiers, "node"_a, "keys"_a)
-      .def(
-          "reach",
-          [](const PrefixIndex& index, nb::handle keys) {
-            const KeysBuffer buffer(keys);
-            return unlocked([&] { return index.reach(buffer.keys()); });
-          },
-          "keys"_a)
-      .def("packed_presence", presence, "keys"_a)
+      .def("set_sampling", &PrefixIndex::set_sampling, "node"_a, "stride"_a, "fastest_tier"_a,
+           nb::call_guard<nb::gil_scoped_release>())
+      .def("packed_match", match, "keys"_a, "beyond"_a = false, "infer"_a = false)
+      .def("packed_holders", holders, "keys"_a, "limit"_a, "start"_a, "infer"_a = false)
+      .def("contains_any", contains_any, "keys"_a, "infer"_a = false)
+      .def("tiers", tiers, "node"_a, "keys"_a, "infer"_a = false)
+      .def("reach", reach, "keys"_a, "infer"_a = false)
+      .def("packed_presence", presence, "keys"_a, "infer"_a = false)
       .def("packed_snapshot", snapshot, "node"_a)
       .def("checksum", &PrefixIndex::checksum, "node"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("count", &PrefixIndex::count, "node"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def("count_by_tier", &PrefixIndex::count_by_tier, "node"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def_prop_ro("sampled_nodes", &PrefixIndex::sampled_nodes)
       .def_prop_ro("top", &PrefixIndex::top, nb::call_guard<nb::gil_scoped_release>())
       .def("sizes", stats)
       .def_prop_ro("entries", entries);
@@ -386,9 +431,13 @@ NB_MODULE(_core, m) {
       .def(nb::init<>())
       .def("record", record, "keys"_a, "told"_a, "tier"_a, "due"_a)
       .def("take", take, "now"_a, "room"_a, "most"_a)
-      .def("restart", restart, "before"_a);
+      .def("restart", restart, "before"_a)
+      .def("additions", additions)
+      .def("growth", &Pending::growth)
+      .def("__len__", &Pending::size);
 
   m.def("parse_hashes", parse_hashes, "hashes"_a);
+  m.def("split_sample", split_sample, "keys"_a, "stride"_a);
   m.def("salted", salted, "hashes"_a, "namespace"_a);
   m.def("index_keys", index_keys, "namespace"_a, "hashes"_a);
   m.def("mix64", &p2pkv::index::mix64, "x"_a);

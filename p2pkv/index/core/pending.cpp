@@ -8,10 +8,12 @@ namespace p2pkv::index {
 void Pending::put(Change change) {
   Changes& list = list_of(change);
   const auto [place, fresh] = places_.try_emplace(change.key);
+  count(change, 1);
   if (fresh) {
     place->second = list.insert(list.end(), change);
     return;
   }
+  count(*place->second, -1);
   Changes& before = list_of(*place->second);
   if (&before != &list) list.splice(list.end(), before, place->second);
   *place->second = change;
@@ -21,12 +23,13 @@ void Pending::record(Key key, std::uint32_t tier, std::uint32_t published, doubl
   const auto found = places_.find(key);
   if (tier == published) {
     if (found == places_.end()) return;
+    count(*found->second, -1);
     list_of(*found->second).erase(found->second);
     places_.erase(found);
     return;
   }
   const bool waits = found != places_.end() && tier != 0 && found->second->tier != 0;
-  put({key, tier, waits ? found->second->due : due});
+  put({key, tier, published, waits ? found->second->due : due});
 }
 
 std::vector<Pending::Groups> Pending::take(double now, std::size_t room, std::size_t most) {
@@ -38,6 +41,7 @@ std::vector<Pending::Groups> Pending::take(double now, std::size_t room, std::si
   const auto publish = [&](Changes& list, Changes::iterator change) {
     if (published++ % most == 0) batches.emplace_back();
     batches.back()[change->tier].append(reinterpret_cast<const char*>(&change->key), sizeof(Key));
+    count(*change, -1);
     places_.erase(change->key);
     list.erase(change);
   };
@@ -52,11 +56,17 @@ void Pending::restart(const std::vector<std::pair<std::uint32_t, Keys>>& before)
     for (std::size_t i = 0; i < keys.size(); ++i) {
       const auto found = places_.find(keys[i]);
       if (found == places_.end() || found->second->tier != 0)
-        restarted.put({keys[i], tier, -std::numeric_limits<double>::infinity()});
+        restarted.put({keys[i], tier, 0, -std::numeric_limits<double>::infinity()});
     }
   }
-  for (const Change& change : additions_) restarted.put(change);
+  for (const Change& change : additions_) restarted.put({change.key, change.tier, 0, change.due});
   std::swap(*this, restarted);
+}
+
+Pending::Groups Pending::additions() const {
+  Groups groups;
+  for (const Change& change : additions_) groups[change.tier].append(reinterpret_cast<const char*>(&change.key), sizeof(Key));
+  return groups;
 }
 
 }  // namespace p2pkv::index

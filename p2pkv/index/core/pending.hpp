@@ -32,19 +32,33 @@ class Pending {
   /// Queues the previously published entries `before` for immediate publication. Pending changes override them.
   void restart(const std::vector<std::pair<std::uint32_t, Keys>>& before);
 
+  /// Returns the keys that wait to be published in each tier. Removals are omitted.
+  Groups additions() const;
+
+  /// Returns how much the number of published entries in each tier will change. Index 0 is meaningless.
+  const std::array<std::int64_t, kTierMax + 1>& growth() const { return growth_; }
+
+  std::size_t size() const { return places_.size(); }
+
  private:
   struct Change {
     Key key;
     std::uint32_t tier;
+    std::uint32_t published;
     double due;
   };
   using Changes = std::list<Change>;
 
   Changes& list_of(const Change& change) { return change.tier == 0 ? removals_ : additions_; }
   void put(Change change);
+  void count(const Change& change, int sign) {
+    growth_[change.tier] += sign;
+    growth_[change.published] -= sign;
+  }
 
   Changes removals_, additions_;  // oldest first
   std::unordered_map<Key, Changes::iterator> places_;
+  std::array<std::int64_t, kTierMax + 1> growth_{};
 };
 
 }  // namespace p2pkv::index

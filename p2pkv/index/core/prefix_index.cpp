@@ -39,8 +39,9 @@ std::size_t checked_max_entries(std::int64_t max_entries) {
 
 }  // namespace
 
-PrefixIndex::PrefixIndex(std::int64_t max_nodes, std::int64_t max_entries)
-    : max_nodes_(checked_max_nodes(max_nodes)), max_entries_(checked_max_entries(max_entries)), table_(pages_, random_seed()) {
+PrefixIndex::PrefixIndex(std::int64_t max_nodes, std::int64_t max_entries, std::size_t budget_bytes)
+    : max_nodes_(checked_max_nodes(max_nodes)), max_entries_(checked_max_entries(max_entries)), budget_bytes_(budget_bytes),
+      table_(pages_, random_seed()) {
   nodes_.reserve(std::min<std::size_t>(max_nodes_, kNodesReserved));  // avoids reallocating while readers are locked out
 }
 
@@ -63,6 +64,13 @@ std::uint32_t PrefixIndex::check_tier(std::int64_t tier, std::uint32_t lowest) {
 
 void PrefixIndex::check_length(const Keys& keys) {
   if (keys.size() >= kKeysMax) throw Invalid("more than 2^31 keys in one call");
+}
+
+std::size_t PrefixIndex::check_limit(std::size_t keys, std::int64_t limit) {
+  if (limit < 1 || limit > kHoldersLimit)
+    throw Invalid("limit must be within 1.." + std::to_string(kHoldersLimit));
+  if (keys * static_cast<std::size_t>(limit) >= kKeysMax) throw Invalid("keys times limit must stay below 2^31 in one call");
+  return static_cast<std::size_t>(limit);
 }
 
 void PrefixIndex::throw_full() const {
@@ -195,15 +203,11 @@ void PrefixIndex::match_beyond(const Keys& keys, std::vector<Row>& rows) const {
 
 std::vector<std::uint32_t> PrefixIndex::holders(const Keys& keys, std::int64_t limit, std::int64_t start) const {
   check_length(keys);
-  if (limit < 1 || limit > kHoldersLimit)
-    throw Invalid("limit must be within 1.." + std::to_string(kHoldersLimit));
-  if (keys.size() * static_cast<std::size_t>(limit) >= kKeysMax)
-    throw Invalid("keys times limit must stay below 2^31 in one call");
+  const std::size_t most = check_limit(keys.size(), limit);
   const std::uint32_t first = check_node(start);
   std::vector<std::uint32_t> out;
   out.reserve(keys.size() * 2 + 1);
   out.resize(keys.size() + 1);
-  const auto most = static_cast<std::size_t>(limit);
   const std::size_t entries = out.size();
   const std::shared_lock lock(lock_);
   Walk walk(pages_, table_, keys);
@@ -319,6 +323,19 @@ std::size_t PrefixIndex::count(std::int64_t node) const {
   return slot < nodes_.size() ? nodes_[slot].count : 0;
 }
 
+std::array<std::size_t, kTierMax> PrefixIndex::count_by_tier(std::int64_t node) const {
+  const std::uint32_t slot = check_node(node);
+  const std::shared_lock lock(lock_);
+  return slot < nodes_.size() ? nodes_[slot].by_tier : Node{}.by_tier;
+}
+
+bool PrefixIndex::admits(std::size_t more) const {
+  if (budget_bytes_ == 0 || more == 0) return true;
+  const std::lock_guard writing(writer_);
+  const std::size_t of_peers = postings_ - (nodes_.empty() ? 0 : nodes_[0].count);
+  return bytes() + more * kEntryBytes <= budget_bytes_ || (of_peers + more) * kEntryBytes <= budget_bytes_ / 2;
+}
+
 std::uint32_t PrefixIndex::top() const {
   const std::shared_lock lock(lock_);
   return static_cast<std::uint32_t>(nodes_.size());
@@ -335,7 +352,7 @@ Stats PrefixIndex::stats() const {
   stats.entries = postings_;
   stats.pages = pages_.used();
   stats.capacity = table_.capacity();
-  stats.bytes = pages_.bytes() + table_.bytes() + heap_bytes_ + nodes_.size() * sizeof(Node);
+  stats.bytes = bytes();
   return stats;
 }
 

@@ -9,6 +9,7 @@
 #pragma once
 
 #include <array>
+#include <atomic>
 #include <cstdint>
 #include <mutex>
 #include <shared_mutex>
@@ -20,6 +21,7 @@
 #include "keys.hpp"
 #include "pages.hpp"
 #include "readers_lock.hpp"
+#include "sampling.hpp"
 #include "walk.hpp"
 
 namespace p2pkv::index {
@@ -39,6 +41,10 @@ struct Row {
 };
 static_assert(sizeof(Row) == 32);
 
+/// The memory that is planned for an entry in an index with a budget: 18 bytes in a page that is just too full to be
+/// compacted, 12 in the key table, and a margin. Must equal p2pkv.index.budget.ENTRY_BYTES.
+inline constexpr std::size_t kEntryBytes = 32;
+
 struct Stats {
   std::size_t nodes, hidden_nodes, keys, entries, pages, capacity, bytes;
 };
@@ -47,7 +53,8 @@ class PrefixIndex {
  public:
   using Group = std::pair<std::int64_t, Keys>;  // tier, keys
 
-  PrefixIndex(std::int64_t max_nodes, std::int64_t max_entries);
+  /// `budget_bytes` is the memory budget that admits() enforces, or 0 for none.
+  PrefixIndex(std::int64_t max_nodes, std::int64_t max_entries, std::size_t budget_bytes = 0);
   ~PrefixIndex();
   PrefixIndex(const PrefixIndex&) = delete;
   PrefixIndex& operator=(const PrefixIndex&) = delete;
@@ -56,6 +63,13 @@ class PrefixIndex {
   std::size_t replace(std::int64_t node, const std::vector<Group>& groups);
   std::size_t remove_node(std::int64_t node);
   void hide(std::int64_t node, bool hidden);
+  /// Records that the node announces one key in `stride` of `fastest_tier` and of the slower tiers. See Holdings.
+  void set_sampling(std::int64_t node, double stride, std::int64_t fastest_tier);
+  /// Returns the number of nodes that announce only a sample.
+  std::size_t sampled_nodes() const { return sampled_nodes_; }
+  /// Returns whether `more` entries of peers fit in the budget. The entries of the local node, in slot 0, are never
+  /// refused, and do not displace peers from their half of the budget.
+  bool admits(std::size_t more) const;
 
   std::vector<Row> match(const Keys& keys, bool beyond) const;
   std::vector<std::uint32_t> holders(const Keys& keys, std::int64_t limit, std::int64_t start) const;
@@ -67,13 +81,19 @@ class PrefixIndex {
   std::array<std::vector<Key>, kTierMax> snapshot(std::int64_t node) const;
   std::uint64_t checksum(std::int64_t node) const;
   std::size_t count(std::int64_t node) const;
+  std::array<std::size_t, kTierMax> count_by_tier(std::int64_t node) const;
   std::uint32_t top() const;
   Stats stats() const;
 
  private:
+  friend class Holdings;
+
   struct Node {
     std::uint64_t checksum = 0;
     std::size_t count = 0;
+    std::array<std::size_t, kTierMax> by_tier{};
+    Sampler sampler;
+    std::uint8_t fastest_sampled = 0;
     PageId open = kNoPage;  // the page to which the node's new keys are appended
     bool hidden = false;
   };
@@ -81,6 +101,7 @@ class PrefixIndex {
   std::uint32_t check_node(std::int64_t node) const;
   static std::uint32_t check_tier(std::int64_t tier, std::uint32_t lowest);
   static void check_length(const Keys& keys);
+  static std::size_t check_limit(std::size_t keys, std::int64_t limit);
   bool hidden(Owner owner) const { return nodes_[node_of(owner)].hidden; }
 
   // These require writer_. They take lock_ themselves, one slice at a time.
@@ -88,6 +109,7 @@ class PrefixIndex {
   template <typename Stale>
   std::size_t sweep_locked(std::uint32_t node, Stale&& stale);
   void prepare(bool adds);
+  std::size_t bytes() const { return pages_.bytes() + table_.bytes() + heap_bytes_ + nodes_.size() * sizeof(Node); }
   [[noreturn]] void throw_full() const;
 
   // These require lock_ for writing.
@@ -108,7 +130,9 @@ class PrefixIndex {
 
   const std::uint32_t max_nodes_;
   const std::size_t max_entries_;
-  mutable std::mutex writer_;  // taken before lock_; readers never take it, except snapshot() and stats()
+  const std::size_t budget_bytes_;
+  std::atomic<std::size_t> sampled_nodes_ = 0;
+  mutable std::mutex writer_;  // taken before lock_; readers never take it, except snapshot(), admits() and stats()
   mutable ReadersLock lock_;
   Pages pages_;
   KeyTable table_;

@@ -14,6 +14,9 @@ constexpr std::size_t kRemovedPerSlice = kPageKeys;
 constexpr std::size_t kPagesPerSlice = 64;
 // A closed page with at most this many keys is compacted. At 576 bytes per page, this bounds the memory per key.
 constexpr int kSparse = 12;
+// The same limit once the index has used 1/kSmallShare of its budget. It moves more keys, but keeps to kEntryBytes.
+constexpr int kSparseOnBudget = 32;
+constexpr std::size_t kSmallShare = 16;
 
 std::uint64_t checksum_of(const Page& page, Mask mask, std::uint32_t tier) {
   const std::uint64_t salt = mix64(tier);
@@ -155,6 +158,7 @@ std::size_t PrefixIndex::add_entries(std::uint32_t node, PageId id, Mask mask, s
         continue;
       }
       state.checksum ^= checksum_of(page, moved, tier_of(page.owner()[i]));
+      state.by_tier[tier_of(page.owner()[i]) - 1] -= static_cast<std::size_t>(std::popcount(moved));
       set(page, i, old & ~moved);
       if (old != moved) ++i;
     }
@@ -164,6 +168,7 @@ std::size_t PrefixIndex::add_entries(std::uint32_t node, PageId id, Mask mask, s
   if (changed != 0) {
     page.add(owner, changed);
     state.checksum ^= checksum_of(page, changed, tier);
+    state.by_tier[tier - 1] += static_cast<std::size_t>(std::popcount(changed));
     state.count += static_cast<std::size_t>(std::popcount(gained));
     postings_ += static_cast<std::size_t>(std::popcount(gained));
   }
@@ -181,6 +186,7 @@ std::size_t PrefixIndex::remove_entries(std::uint32_t node, PageId id, Mask mask
     if (hit != 0) {
       state.checksum ^= checksum_of(page, hit, tier_of(page.owner()[i]));
       taken += static_cast<std::size_t>(std::popcount(hit));
+      state.by_tier[tier_of(page.owner()[i]) - 1] -= static_cast<std::size_t>(std::popcount(hit));
       set(page, i, old & ~hit);
     }
     if (hit != old) ++i;
@@ -206,9 +212,10 @@ void PrefixIndex::reclaim(PageId id) {
     table_.erase(page.keys[place], make_position(id, place));
   }
   page.live = held;
+  const int sparse = budget_bytes_ != 0 && bytes() > budget_bytes_ / kSmallShare ? kSparseOnBudget : kSparse;
   if (held == 0) {
     free(id);
-  } else if (page.opener == 0 && id != compaction_page_ && std::popcount(held) <= kSparse) {
+  } else if (page.opener == 0 && id != compaction_page_ && std::popcount(held) <= sparse) {
     compact(id);
   }
 }
@@ -320,6 +327,7 @@ std::size_t PrefixIndex::remove_node(std::int64_t node) {
     pages_[open].opener = 0;  // other nodes still hold keys of this page
     reclaim(open);
   }
+  if (!nodes_[slot].sampler.selects_all()) --sampled_nodes_;
   nodes_[slot] = Node{};  // the slot may be given to another node now
   return removed;
 }
@@ -329,6 +337,18 @@ void PrefixIndex::hide(std::int64_t node, bool hidden) {
   const std::lock_guard writing(writer_);
   const std::lock_guard lock(lock_);
   node_locked(slot).hidden = hidden;
+}
+
+void PrefixIndex::set_sampling(std::int64_t node, double stride, std::int64_t fastest_tier) {
+  const std::uint32_t slot = check_node(node), tier = check_tier(fastest_tier, 1);
+  const Sampler sampler(stride);
+  const std::lock_guard writing(writer_);
+  const std::lock_guard lock(lock_);
+  Node& state = node_locked(slot);
+  if (state.sampler.selects_all() && !sampler.selects_all()) ++sampled_nodes_;
+  if (!state.sampler.selects_all() && sampler.selects_all()) --sampled_nodes_;
+  state.sampler = sampler;
+  state.fastest_sampled = static_cast<std::uint8_t>(tier);
 }
 
 }  // namespace p2pkv::index

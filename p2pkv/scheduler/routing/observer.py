@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final, cast
 
-from p2pkv.config import Config
+from p2pkv.config import Config, parse_size
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip.addresses import own_name
 from p2pkv.gossip.catch_up import wait_for_initial_sync
@@ -68,7 +68,7 @@ class Observer:
         self._sync_task: asyncio.Task[None] | None = None
         identity = Identity.load(":memory:")
         self.node = int(identity.node)
-        self.index = PrefixIndex()
+        self.index = PrefixIndex(budget_bytes=parse_size(config.peer.index_budget, key="peer.index_budget"))
         card = NodeMetadata(
             self.node,
             identity.epoch,
@@ -153,7 +153,7 @@ class Observer:
 
     def _match(self, prompt: PromptKeys) -> PrefixMatch:
         if prompt.is_plain:
-            return self._describe(prompt, self.index.reach(prompt.keys[0]), self._held(prompt))
+            return self._describe(prompt, self.index.reach(prompt.keys[0], infer=True), self._held(prompt))
         lead, coverage = prompt.lead[0], Coverage(self.index, prompt)
         slots: dict[int, int] = {
             node: slot for slot in coverage.slots() if (node := self.network.slot_node(slot)) is not None
@@ -193,7 +193,7 @@ class Observer:
         """Return the prefix that each node holds in a cache with a single full-attention layout, by node id. Nodes
         without a cache hit are omitted.
         """
-        rows = self.index.match(prompt.keys[0]).packed
+        rows = self.index.match(prompt.keys[0], infer=True).packed
         # Fast path for most prompts: the same result as holdings(), in half the time.
         if not any(memoryview(rows).cast("I")[_SHARED::8]) and not in_hbm(self.index, prompt):
             at = self.network.slot_node

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from p2pkv.config import Peer
+from p2pkv.config import Peer, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import unpack_keys
 from p2pkv.index.ownership import OwnershipLog
@@ -24,7 +24,7 @@ class Node:
         fast = {"port": 0, "members_max": 63, "heartbeat_ms": 50, "flush_ms": 10, "silence_ms": 1_000}
         self.settings = Peer(**{**fast, **settings})
         self.log = OwnershipLog(card.epoch, hold_ms=0)
-        self.index = PrefixIndex(max_nodes=64, max_entries=1 << 20)
+        self.index = PrefixIndex(max_nodes=64, budget_bytes=parse_size(self.settings.index_budget))
         self.net = PeerNetwork(
             settings=self.settings,
             cell=cell,

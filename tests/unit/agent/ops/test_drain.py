@@ -47,7 +47,7 @@ class Leaving:
         self.warmed: list[Warm] = []
         self.store = DramStore(10_000 * PAGE)
         self.in_use: set[Layout] = set()
-        card = SimpleNamespace(features=[FEATURE], layouts=[])
+        card = SimpleNamespace(features=[FEATURE], layouts=[], samples_memory=False)
         self.network: Any = SimpleNamespace(
             on=lambda kind, handler: None,
             card_of=lambda node: card,

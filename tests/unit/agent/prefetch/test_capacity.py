@@ -80,7 +80,8 @@ class Scene:
         self.layouts = Layouts(self.store, lambda: None, lambda: None)
         self._listed = {layout.namespace: keys for layout, keys in told.items()}
         self._handlers: dict[type[msgspec.Struct], Callable[[object, msgspec.Struct], Any]] = {}
-        card = SimpleNamespace(features=[FEATURE], layouts=list(told))
+        card = SimpleNamespace(features=[FEATURE], layouts=list(told), samples_memory=False)
+        self.node_id = PEER  # the scene also stands in for the peer's link
         self._peer = SimpleNamespace(node=PEER, alive=True, card=card)
         service: Any = SimpleNamespace(
             node=1,
@@ -88,7 +89,7 @@ class Scene:
             store=self.store,
             fetcher=self.fetches,
             blocks=SimpleNamespace(layouts=self.layouts, block_bytes=self.store.block_bytes),
-            holders=SimpleNamespace(anywhere=lambda namespace, keys: [[PEER]] * len(keys)),
+            holders=SimpleNamespace(anywhere=lambda namespace, keys: [[PEER]] * len(keys), expect=lambda *_: None),
         )
         network: Any = SimpleNamespace(on=self._handlers.__setitem__, peers=lambda: [self._peer], reach=self._reach)
         self.ahead = Prefetcher(service, network)

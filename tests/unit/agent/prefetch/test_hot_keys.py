@@ -58,7 +58,8 @@ class Owner:
         self.asked: list[HotKeysRequest] = []
         self.before_answer: Callable[[HotKeysRequest], None] = lambda hot: None
         self._handlers: dict[type[msgspec.Struct], Callable[[object, msgspec.Struct], Any]] = {}
-        peer = SimpleNamespace(node=PEER, alive=True, card=SimpleNamespace(features=[FEATURE], layouts=[LAYOUT]))
+        card = SimpleNamespace(features=[FEATURE], layouts=[LAYOUT], samples_memory=False)
+        peer = SimpleNamespace(node=PEER, alive=True, card=card)
         network: Any = SimpleNamespace(
             on=self._handlers.__setitem__, peers=lambda: [peer], reach=self._reach, label=str
         )
