@@ -24,8 +24,8 @@ config:
     # "0660" admits pods with the group engines.group. "0666" admits every pod that mounts the socket's directory.
     socket_mode: "0660"
   store:
-    # Memory for KV blocks on each node. The pod's memory request and limit are this value, plus 1/256 of it for page tables,
-    # plus memoryOverhead.
+    # Memory for KV blocks on each node. The pod's memory request is this value, plus 1/256 of it for page tables,
+    # plus memoryOverhead. Its limit adds config.peer.index_budget (default: 4GiB).
     capacity: 32GiB
     # Allocate the arena at startup. The pod reserves the memory anyway, and writes to resident pages are several times faster.
     prefault: 100%
@@ -65,7 +65,7 @@ seLinuxOptions: {}
 # to p2pkv and have p2pkv in its path, such as /data/p2pkv. If false, create them on every node yourself, owned by `user`.
 prepareDirectories: true
 
-# Memory that the agent needs in addition to the blocks: its index, connections and the Python runtime.
+# Memory that the agent needs in addition to the blocks and the index budget: block metadata, connections and the Python runtime.
 memoryOverhead: 2GiB
 # Resources of the agent container. The chart adds memory and huge pages to both requests and limits.
 resources:

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 import p2pkv
-from p2pkv.config import Config, load, parse_size
+from p2pkv.config import Config, Peer, load, parse_size
 from p2pkv.gossip.auth import keyfile
 from p2pkv.transport.nixl.supervisor import REGISTER_BYTES_PER_S
 from tests.helm.charts import (
@@ -132,15 +132,21 @@ def test_large_numbers_render_exactly(tmp_path: Path) -> None:
 @pytest.mark.parametrize("capacity", ["1GiB", "1.5GiB", "64G", "3TiB", "700MB", 1 << 30])
 def test_memory_limit_follows_capacity(capacity: str | int) -> None:
     resources = container(render({"config.store.capacity": capacity}))["resources"]
-    assert resources["limits"]["memory"] == resources["requests"]["memory"]
     page_tables = parse_size(capacity) // 256
-    assert int(resources["limits"]["memory"]) == parse_size(capacity) + page_tables + parse_size("2GiB")
+    assert int(resources["requests"]["memory"]) == parse_size(capacity) + page_tables + parse_size("2GiB")
+    assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(Peer().index_budget)
+
+
+@pytest.mark.parametrize("budget", ["64MiB", "10GB", 1 << 34])
+def test_memory_limit_follows_index_budget(budget: str | int) -> None:
+    resources = container(render({"config.peer.index_budget": budget}))["resources"]
+    assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(budget)
 
 
 def test_huge_pages_are_requested() -> None:
     values = {"config.store.capacity": "3G", "config.store.huge_pages": "huge"}
     limits = container(render(values))["resources"]["limits"]
-    assert limits == {"hugepages-2Mi": str(3 << 30), "memory": str(2 << 30)}
+    assert limits == {"hugepages-2Mi": str(3 << 30), "memory": str(6 << 30)}
 
 
 def test_disk_tier_uses_host_path_or_disk_volume() -> None:

@@ -2,6 +2,8 @@
 config:
   store:
     capacity: 1GiB
+  peer:
+    index_budget: 64MiB
 memoryOverhead: 512MiB
 resources:
   requests:

@@ -77,11 +77,15 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
 {{- /* Add the agent's memory and RDMA devices to the given resources. The arena is charged to the agent's container. With
-4 KiB pages, page tables take 1/512 of its size in each process that maps it: the agent and the NIXL process. */}}
+4 KiB pages, page tables take 1/512 of its size in each process that maps it: the agent and the NIXL process. The
+index grows only with the cell, so its budget is added to the limit but not to the request. */}}
 {{- define "p2pkv.resources" -}}
 {{- $store := .root.Values.config.store -}}
 {{- $arena := include "p2pkv.bytes" $store.capacity | int64 -}}
 {{- $other := include "p2pkv.bytes" .root.Values.memoryOverhead | int64 -}}
+{{- if .limit -}}
+{{- $other = add $other (include "p2pkv.bytes" (default "4GiB" .root.Values.config.peer.index_budget) | int64) -}}
+{{- end -}}
 {{- $resources := deepCopy (default dict .own) -}}
 {{- if eq (default "auto" $store.huge_pages) "huge" -}}
 {{- $_ := set $resources "hugepages-2Mi" (mul 2097152 (div (add $arena 2097151) 2097152) | toString) -}}

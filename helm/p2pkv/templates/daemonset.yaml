@@ -189,7 +189,7 @@ spec:
             requests:
               {{- include "p2pkv.resources" (dict "root" . "own" .Values.resources.requests) | nindent 14 }}
             limits:
-              {{- include "p2pkv.resources" (dict "root" . "own" .Values.resources.limits) | nindent 14 }}
+              {{- include "p2pkv.resources" (dict "root" . "limit" true "own" .Values.resources.limits) | nindent 14 }}
             {{- if .Values.rdma.claimTemplate }}
             claims: [{name: rdma}]
             {{- end }}
