@@ -17,6 +17,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import compress
 from typing import Any, Final, Literal
 
 from p2pkv._native import Block
@@ -300,6 +301,9 @@ class Demotion:
         for namespace, blocks in cold_blocks.items():
             keys = [block.key for block in blocks]
             present = self._tier.present(namespace, keys) if skip_present else bytes(len(keys))
+            if self._order is not None and self._capacity_bytes > self._memory_bytes and any(present):
+                # These copies may soon be the only ones. They must last as long as those that are written now.
+                self._order.on_used(namespace, list(compress(keys, present)))
             evicted = self._recently_evicted.has(index_keys(namespace, keys))
             for block, is_present, reinserted in zip(blocks, present, evicted, strict=True):
                 if is_present or not (self._write_policy != "reused" or block.uses or reinserted):
