@@ -234,6 +234,8 @@ class PageTable:
     def filled_pages(self, pool: int) -> list[int]: ...
     def filled_count(self, pool: int) -> int: ...
 
+_Usage = tuple[int, int, int, int, float, float, bool]
+
 class LeafPolicy:
     """The native implementation of the reuse-aware eviction policy, ``p2pkv.store.eviction.reuse``."""
 
@@ -242,9 +244,58 @@ class LeafPolicy:
     def evict(self, count: int, now: float) -> list[int]:
         """Remove and return ``count`` victims, or all cached blocks if there are fewer."""
 
+    def follow_lru(self, follow: bool) -> None:
+        """Evict in LRU order instead of the learned order, or stop doing so."""
+
+    def cached_prefix(self, chain: Sequence[int]) -> int:
+        """Return the number of leading blocks of a chain that the policy considers cached."""
+
+    def price(self, count: int, now: float) -> float:
+        """Return the highest value among the next ``count`` victims, in expected reuses per second."""
+
+    def next_victims(
+        self, count: int, value_min: float, most: int, now: float
+    ) -> list[tuple[list[int], list[_Usage], int, float]]:
+        """Return up to ``most`` prompts with blocks worth more than ``value_min`` among the next ``count`` victims.
+
+        Each is its chain, its usage history, the number of leading blocks that other prompts share, and its value.
+        """
+
+    def value(self, usage: _Usage) -> float:
+        """Return the value of blocks with this history."""
+
+    def observations(self) -> bytes:
+        """Return this cache's reuse counts, as records of 12 bytes."""
+
+    def learn_from(self, others: bytes) -> None:
+        """Replace the reuse counts of other caches, given as their concatenated :meth:`observations`."""
+
+    def adopt(self, chain: Sequence[int], usage: Sequence[_Usage], now: float) -> None:
+        """Cache a chain with the history that it had in another cache. Raise ValueError if the history is invalid."""
+
+    def release(self, chain: Sequence[int], first: int, now: float) -> None:
+        """Stop caching the blocks of a chain from position ``first``, because another cache keeps them."""
+
+    @property
+    def cached(self) -> int:
+        """The number of blocks that the policy considers cached."""
+
     @property
     def known(self) -> int:
         """The number of keys in the policy's history."""
+
+class ShadowCaches:
+    """Two small simulated caches that compare the learned eviction order with LRU."""
+
+    def __init__(self, capacity: int, known_max: int) -> None: ...
+    def use(self, chain: Sequence[int], now: float) -> None: ...
+    def shrink(self, cached: int, now: float) -> None:
+        """Shrink both caches to match a real cache that now holds ``cached`` blocks."""
+
+    def learn_from(self, others: bytes) -> None: ...
+    @property
+    def lead(self) -> float:
+        """The recent hits of the learned order minus those of LRU, in blocks."""
 
 class Store:
     """The C++ block metadata store of the DRAM and disk tiers. Thread-safe. See ``p2pkv/store/dram.py`` for details.
@@ -322,13 +373,24 @@ class Store:
         The blocks are not pinned, so a caller that copies one must check afterwards that it is still stored."""
 
     def room(self, namespace: int) -> tuple[int, int, int]:
-        """Return the stored blocks, free slots and victims queued by :meth:`choose` for this namespace's slot size."""
+        """Return the stored blocks, free slots and queued victims of this namespace's slot size."""
 
-    def next(self, namespace: int, most: int) -> tuple[bytes, list[bytes]]:
-        """Return the next LRU victims after those queued by :meth:`choose`, as packed index keys and as store ids.
+    def next(self, namespace: int, most: int, queued: bool = False) -> tuple[bytes, list[bytes]]:
+        """Return the next victims, as packed index keys and as store ids. Those queued by :meth:`choose` or
+        :meth:`borrow` are included only if ``queued`` is true.
 
         A store id (*place*) is the namespace as 8 little-endian bytes, followed by the block hash."""
 
+    def borrow(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Mark blocks as copies of blocks that a peer keeps. Unless spared, they are evicted first."""
+
+    def owned(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return a byte per key: 1 if the block is stored and not borrowed."""
+
+    def keep_borrowed(self) -> None:
+        """Treat all borrowed blocks as recently used blocks of this store."""
+
+    def borrowed_bytes(self) -> int: ...
     def choose(self, places: Sequence[bytes]) -> bytes:
         """Queue blocks to be evicted first, in order, unless spared later. Return a byte per block: 1 if queued."""
 

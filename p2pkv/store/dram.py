@@ -404,7 +404,7 @@ class DramStore:
         Namespaces with the same arena slot size share one eviction order, so the result may include blocks of other
         namespaces. Each block is identified by its 8-byte namespace ID followed by its hash (see :meth:`place_of`).
         """
-        return self.core.next(namespace, most)[1]
+        return self.core.next(namespace, most, queued=True)[1]
 
     def hot(self, namespace: int, limit: int, after: bytes = b"") -> list[bytes]:
         """Return at most ``limit`` block hashes of a namespace, most recently used first, starting after the hash

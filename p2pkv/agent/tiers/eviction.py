@@ -14,10 +14,11 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv.errors import ConfigError, InvalidArgument
-from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy, policy_class
+from p2pkv.store.eviction.pooled import PooledAdvisor
+from p2pkv.store.eviction.reuse import ReuseAware
 
 log = logging.getLogger(__name__)
 
@@ -39,12 +40,21 @@ class Eviction:
     Args:
         name: the name of the eviction policy.
         on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
+        clock: function that returns monotonic time in seconds.
 
     Raises:
         ConfigError: no eviction policy has the given name.
     """
 
-    def __init__(self, store: DramStore, name: str, *, on_chosen: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        store: DramStore,
+        name: str,
+        *,
+        on_chosen: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.clock = clock
         self._store = store
         self._policy: type[Policy] | None = None
         if name not in (LRU, NONE):
@@ -53,27 +63,46 @@ class Eviction:
             except InvalidArgument as error:
                 raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
         self._on_chosen = on_chosen
-        self._advisors: dict[int, EvictionAdvisor] = {}  # by slot size
+        self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
         self._waiting: deque[tuple[int, Sequence[bytes], float]] = deque()
         self._waiting_blocks = 0
         self._arrived: list[int] = []
         self._next_step: asyncio.Handle | None = None
 
+    @property
+    def can_pool(self) -> bool:
+        """Whether the policy can value prompts for moves between nodes."""
+        return self._policy is ReuseAware
+
+    @property
+    def busy(self) -> bool:
+        """Whether a step is pending."""
+        return self._next_step is not None
+
+    def pooled(self, namespace: int) -> PooledAdvisor | None:
+        """Return the advisor for moves between nodes, or None if the policy has none or the namespace is unknown.
+
+        Call :meth:`schedule_step` after making it track blocks.
+        """
+        advisor = self._advisor_for(namespace)
+        return advisor if isinstance(advisor, PooledAdvisor) else None
+
     def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
         """Queue an engine's prefix lookup for the eviction policy."""
         if self._policy is None or not chain or self._waiting_blocks > WAITING_BLOCKS_MAX:
             return
-        self._waiting.append((namespace, chain, time.monotonic()))
+        self._waiting.append((namespace, chain, self.clock()))
         self._waiting_blocks += len(chain)
-        self._schedule_step()
+        self.schedule_step()
 
     def on_blocks_stored(self, keys: Sequence[int]) -> None:
         """Notify the eviction policy of KV blocks that were just stored in the arena, given their index keys."""
-        if self._advisors:
+        if self._advisor is not None:
             self._arrived += keys
-            self._schedule_step()
+            self.schedule_step()
 
-    def _schedule_step(self) -> None:
+    def schedule_step(self) -> None:
+        """Let the policy select victims on the next iteration of the event loop."""
         if self._next_step is None:
             self._next_step = asyncio.get_running_loop().call_soon(self._step)
 
@@ -82,18 +111,17 @@ class Eviction:
         arrived, self._arrived = self._arrived, []
         try:
             self._feed_lookups()
-            now = self._waiting[0][2] if self._waiting else time.monotonic()  # the policy's clock is monotonic
-            for advisor in self._advisors.values():
-                advisor.on_blocks_stored(arrived)
-                more |= advisor.select_victims(now)
+            now = self._waiting[0][2] if self._waiting else self.clock()
+            if self._advisor is not None:
+                self._advisor.on_blocks_stored(arrived)
+                more = self._advisor.select_victims(now)
         except Exception:  # a policy may be a third-party plugin
             log.exception("the eviction policy failed; falling back to LRU until the agent restarts")
-            self._policy = None
-            self._advisors.clear()
+            self._policy = self._advisor = None
             self._waiting.clear()
         self._on_chosen()
         if self._waiting or more:
-            self._schedule_step()
+            self.schedule_step()
 
     def _feed_lookups(self) -> None:
         fed = 0
@@ -101,21 +129,17 @@ class Eviction:
             namespace, chain, now = self._waiting.popleft()
             fed += len(chain)
             self._waiting_blocks -= len(chain)
-            if (advisor := self._advisor(namespace)) is not None:
+            if (advisor := self._advisor_for(namespace)) is not None:
                 advisor.use(namespace, chain, now)
 
-    def _advisor(self, namespace: int) -> EvictionAdvisor | None:
-        """Return the object that runs the eviction policy for a namespace's KV blocks, or None if the namespace has
-        been dropped.
-
-        Namespaces whose blocks occupy arena slots of equal size share one such object.
-        """
-        block_bytes = self._store.block_bytes(namespace)
-        if not block_bytes or self._policy is None:
+    def _advisor_for(self, namespace: int) -> EvictionAdvisor | None:
+        """Return the object that runs the eviction policy, or None if there is no policy or no such namespace."""
+        if self._policy is None or not self._store.block_bytes(namespace):
             return None
-        slot_bytes = slot_bytes_for(block_bytes)
-        if slot_bytes not in self._advisors:
-            used = {slot_bytes_for(layout.block_bytes) for layout in self._store.layouts()}
-            self._advisors = {size: advisor for size, advisor in self._advisors.items() if size in used}
-            self._advisors[slot_bytes] = EvictionAdvisor(self._store.core, namespace, self._policy)
-        return self._advisors[slot_bytes]
+        if self._advisor is None:
+            self._advisor = (
+                PooledAdvisor(self._store, namespace)
+                if self.can_pool
+                else EvictionAdvisor(self._store, namespace, self._policy)
+            )
+        return self._advisor

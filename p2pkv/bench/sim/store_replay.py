@@ -8,12 +8,10 @@ from typing import Final
 from p2pkv.bench.harness.trace import Request
 from p2pkv.store.base import PAGE_BYTES, Reservation
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.advisor import EvictionAdvisor
+from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS, EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy
 from p2pkv.types import CHECKSUM_BYTES, Layout
 
-STORE_BATCH_BLOCKS: Final = 256
-"""Blocks stored per batch, matching the agent's batch size."""
 LAYOUT: Final = Layout(model="trace", revision="1", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE_BYTES)
 
 
@@ -25,7 +23,7 @@ class StoreReplay:
     def __init__(self, policy: Callable[[int], Policy] | None, blocks: int) -> None:
         self.store = DramStore(blocks * PAGE_BYTES, extent_bytes=blocks * PAGE_BYTES)
         self._namespace = self.store.register(LAYOUT)
-        self._advisor = None if policy is None else EvictionAdvisor(self.store.core, self._namespace, policy)
+        self._advisor = None if policy is None else EvictionAdvisor(self.store, self._namespace, policy)
 
     def serve(self, request: Request) -> int:
         """Replay one request: load the cached prefix and store the rest. Return the number of block hits."""

@@ -322,11 +322,19 @@ void bind_store(nb::module_& m) {
             "namespace"_a)
         .def(
             "next",
-            [](const Store& store, uint64_t space, size_t most) {
-                const Store::Next next = store.next(space, most);
+            [](const Store& store, uint64_t space, size_t most, bool queued) {
+                const Store::Next next = store.next(space, most, queued);
                 return nb::make_tuple(pack(next.keys), to_list_of_bytes(next.places));
             },
-            "namespace"_a, "most"_a)
+            "namespace"_a, "most"_a, "queued"_a = false)
+        .def(
+            "borrow", [](Store& store, uint64_t space, nb::handle keys) { store.borrow(space, Keys(keys).views()); },
+            "namespace"_a, "keys"_a)
+        .def(
+            "owned", [](const Store& store, uint64_t space, nb::handle keys) { return pack(store.owned(space, Keys(keys).views())); },
+            "namespace"_a, "keys"_a)
+        .def("keep_borrowed", &Store::keep_borrowed)
+        .def("borrowed_bytes", &Store::borrowed_bytes)
         .def("choose", [](Store& store, nb::handle places) { return pack(store.choose(Keys(places).views())); }, "places"_a)
         .def("spare", [](Store& store, nb::handle places) { return pack(store.spare(Keys(places).views())); }, "places"_a)
         .def("record", [](const Store& store, const Block& block) { return to_bytes(store.record(block)); }, "block"_a)

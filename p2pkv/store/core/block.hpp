@@ -46,8 +46,9 @@ struct Block {
     std::atomic<bool> has_checksum{false};  // `checksum` is set and final
     const uint8_t key_bytes;
     uint8_t uses = 0;  // since commit, capped at 255. Guarded by the store's mutex
-    bool cold = false;  // close to eviction; see Lru::cool. Guarded by the store's mutex
-    bool chosen = false;  // queued to be evicted first; see Lru::choose. Guarded by the store's mutex
+    bool cold : 1 = false;  // close to eviction; see Lru::cool. Guarded by the store's mutex
+    bool chosen : 1 = false;  // queued to be evicted first; see Lru::choose. Guarded by the store's mutex
+    bool borrowed : 1 = false;  // a peer keeps this block; see Lru::borrow. Guarded by the store's mutex
     uint32_t entry = ~uint32_t{0};  // its directory entry, or Directory::kNoEntry. Guarded by the store's mutex
     char key_data[kKeyBytesMax];
     Digest checksum{};

@@ -19,6 +19,11 @@ constexpr size_t kReclaimVictimsTried = 32;
 // the requester's slot size and once to all others.
 constexpr size_t kSecondChances = 64;
 
+// Eviction policies keep a sixteenth of the arena queued for eviction. A slot size with this share queued has a surplus.
+constexpr double kSurplusShare = 3.0 / 32;
+
+bool queued(const Block& block) { return block.chosen || block.borrowed; }
+
 double used_at(const Block& block) { return block.used_at.load(std::memory_order_relaxed); }
 
 }  // namespace
@@ -33,6 +38,7 @@ bool Store::make_room(SizeClass& size, double now) {
     if (own == nullptr && chances != kSecondChances) own = size.lru.victim([this](Block& block) { return held(block); });
     if (sizes_.size() > 1 && reclaim_extent(size, own, now)) return true;
     if (own == nullptr) return false;
+    size.horizon_s = std::max(now - used_at(*own), size.horizon_s * (1 - 1 / static_cast<double>(size.lru.size())));
     evict(*own);
     return true;
 }
@@ -42,10 +48,26 @@ void Store::evict(Block& block) {
     unlist(block);
 }
 
-// Evict a whole extent from the other slot size with the coldest block, if that block is cold enough.
+// Return the other slot size with the most bytes queued for eviction, if it has a surplus of at least one extent.
+SizeClass* Store::surplus_donor(const SizeClass& size) const {
+    SizeClass* donor = nullptr;
+    uint64_t most_bytes = slots_.extent_bytes() - 1;
+    for (const auto& other : sizes_) {
+        const size_t blocks = other->lru.chosen() + other->lru.borrowed();
+        if (other.get() == &size || static_cast<double>(blocks) < kSurplusShare * static_cast<double>(other->lru.size())) continue;
+        if (blocks * other->slots.slot_bytes <= most_bytes) continue;
+        most_bytes = blocks * other->slots.slot_bytes;
+        donor = other.get();
+    }
+    return donor;
+}
+
+// Evict a whole extent from the other slot size with the coldest block, if that block is cold enough. A policy may queue
+// a young block, so such a victim's age says nothing. With a policy, a size that has run out of victims takes from a surplus.
 bool Store::reclaim_extent(SizeClass& size, const Block* own, double now) {
     SizeClass* donor = nullptr;
     double coldest = 0;
+    bool donor_queued = false;
     size_t chances = kSecondChances;
     const auto marked = [&](Block& block) { return chances != 0 && take_direct_read(block, now) && chances-- != 0; };
     for (const auto& other : sizes_) {
@@ -59,9 +81,14 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now) {
         if (victim == nullptr || (donor != nullptr && used_at(*victim) >= coldest)) continue;
         coldest = used_at(*victim);
         donor = other.get();
+        donor_queued = queued(*victim);
     }
     if (donor == nullptr) return false;
-    if (own != nullptr && now - coldest <= kReclaimAgeRatio * (now - used_at(*own))) return false;
+    if (own != nullptr) {
+        const double own_idle_s = std::max(now - used_at(*own), queued(*own) || donor_queued ? size.horizon_s : 0);
+        const bool colder = !(queued(*own) && donor_queued) && now - coldest > kReclaimAgeRatio * own_idle_s;
+        if (!colder && (queued(*own) || (donor = surplus_donor(size)) == nullptr)) return false;
+    }
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
     const auto window = empty_window(*donor, size);
     for (Block* block : window) evict(*block);

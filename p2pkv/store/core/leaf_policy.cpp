@@ -4,6 +4,7 @@
 #include <bit>
 #include <cmath>
 #include <queue>
+#include <unordered_set>
 
 namespace p2pkv::store {
 
@@ -25,32 +26,57 @@ size_t LeafPolicy::HashOfPlace::operator()(const Place& place) const {
     return hash ^ hash >> 32;
 }
 
+// These features separate prompt ends, shared prefixes, documents, long conversations and rapid tool calls.
+Kind LeafPolicy::kind_of(const Usage& usage) {
+    const auto gap = static_cast<uint64_t>(std::clamp(usage.gap_s, 0.0, 1e9));
+    Kind kind = child_kind(kEverything, usage.ends_prompt);
+    kind = child_kind(kind, std::min(kUsesMax, usage.uses));
+    kind = child_kind(kind, std::min<uint32_t>(kPutMax, std::bit_width(usage.put)));
+    kind = child_kind(kind, std::min(kGenerationMax, usage.generation));
+    return child_kind(kind, std::min<uint32_t>(kGapMax, std::bit_width(gap)));
+}
+
+LeafPolicy::Usage LeafPolicy::usage_of(const Run& run, double now) {
+    return {static_cast<uint32_t>(run.keys.size()), run.uses, static_cast<uint32_t>(run.put), run.generation, run.gap_s,
+            now - run.used_s, run.ends_prompt};
+}
+
 void LeafPolicy::use(const std::vector<Key>& chain, double now) {
     if (chain.empty()) return;
     std::vector<Run*> runs = find(chain);
     const double gap_s = runs.empty() ? 0 : now - runs.back()->used_s;
     append(runs, chain);
-    Run* end = runs.back();
     for (auto each = runs.rbegin(); each != runs.rend(); ++each) {
         Run& run = **each;
-        if (run.step != kNoLeaf) remove_leaf(run);
-        if (run.uses != 0) reuse_.used(run.kind, now - run.used_s, static_cast<double>(run.keys.size()));
-        run.gap_s = run.uses != 0 ? now - run.used_s : gap_s;
-        if (run.cached == 0) not_cached_.erase(run.use_seq);
-        ++run.uses;
-        run.used_s = now;
-        run.use_seq = ++use_seq_;
-        // These features separate prompt ends, shared prefixes, documents, long conversations and rapid tool calls.
-        run.kind = child_kind(kEverything, &run == end);
-        run.kind = child_kind(run.kind, std::min(kUsesMax, run.uses));
-        run.kind = child_kind(run.kind, std::min<uint32_t>(kPutMax, std::bit_width(run.put)));
-        run.kind = child_kind(run.kind, std::min(kGenerationMax, run.generation));
-        const auto gap = static_cast<uint64_t>(std::clamp(run.gap_s, 0.0, 1e9));
-        run.kind = child_kind(run.kind, std::min<uint32_t>(kGapMax, std::bit_width(gap)));
-        if (run.cached == 0) ++run.before->cached_children;
-        run.cached = run.keys.size();
+        Usage usage = usage_of(run, now);
+        if (run.observed) reuse_.used(run.kind, usage.idle_s, usage.blocks);
+        usage.gap_s = run.uses != 0 ? usage.idle_s : gap_s;
+        usage.uses += usage.uses != UINT32_MAX;
+        usage.idle_s = 0;
+        usage.ends_prompt = each == runs.rbegin();
+        run.adopted = false;
+        record_use(run, usage, now);
     }
-    if (end->cached_children == 0) add_leaf(*end, 0);
+    end_request(now);
+}
+
+// Give a run a new history, and cache all of it. Within a chain, go from the tail to the head.
+void LeafPolicy::record_use(Run& run, const Usage& usage, double now) {
+    if (run.step != kNoLeaf) remove_leaf(run);
+    if (run.cached == 0) not_cached_.erase(run.use_seq);
+    run.uses = usage.uses;
+    run.put = usage.put;
+    run.generation = usage.generation;
+    run.gap_s = usage.gap_s;
+    run.used_s = now - usage.idle_s;
+    run.ends_prompt = usage.ends_prompt;
+    run.observed = true;
+    run.use_seq = ++use_seq_;
+    run.kind = kind_of(usage);
+    set_cached(run, run.keys.size(), now);
+}
+
+void LeafPolicy::end_request(double now) {
     trim_history(now);
     if (++requests_ < learn_at_) return;
     learn_at_ += std::min(kLearnIntervalMax, requests_ / 4);
@@ -62,51 +88,155 @@ void LeafPolicy::learn(double now) {
     for (size_t bucket = requests_ % each; bucket < runs_.bucket_count(); bucket += each)
         for (auto found = runs_.begin(bucket); found != runs_.end(bucket); ++found) {
             const Run& run = *found->second;
-            reuse_.censored(run.kind, now - run.used_s, static_cast<double>(run.keys.size() * each));
+            if (run.observed) reuse_.censored(run.kind, now - run.used_s, static_cast<double>(run.keys.size() * each));
         }
     reuse_.learn();
 }
 
+// ---- eviction
+
 std::vector<LeafPolicy::Key> LeafPolicy::evict(size_t count, double now) {
-    advance_ages(now);
-    using GroupValue = std::pair<double, Group>;
-    std::priority_queue<GroupValue, std::vector<GroupValue>, std::greater<>> groups;
-    const auto worth = [this](const Group& group) {
-        return GroupValue(reuse_.worth(group.first)[static_cast<size_t>(group.second)], group);
-    };
-    for (const auto& [group, leaves] : leaves_) groups.push(worth(group));
     std::vector<Key> victims;
-    while (victims.size() < count && !groups.empty()) {
-        const Group group = groups.top().second;
+    for (const auto& [run, cached, value] : evict_runs(count, now))
+        for (size_t i = cached; i-- != run->cached;) victims.push_back(run->keys[i]);
+    return victims;
+}
+
+// Evict `count` blocks. A run can go only after its successors, so each value is the highest so far.
+std::vector<LeafPolicy::Eviction> LeafPolicy::evict_runs(size_t count, double now) {
+    advance_ages(now);
+    using GroupValue = std::tuple<double, double, Group>;  // of equal values, the least recently used goes first
+    std::priority_queue<GroupValue, std::vector<GroupValue>, std::greater<>> groups;
+    const auto enqueue = [&](const Group& group) {
         const auto leaves = leaves_.find(group);
-        if (leaves == leaves_.end()) {
-            groups.pop();
+        if (leaves == leaves_.end()) return;
+        groups.emplace(values_of(group.first)[static_cast<size_t>(group.second)], std::get<double>(*leaves->second.begin()), group);
+    };
+    for (const auto& [group, leaves] : leaves_) enqueue(group);
+    std::vector<Eviction> evictions;
+    double highest = 0;
+    while (count != 0 && !groups.empty()) {
+        const auto [value, oldest_s, group] = groups.top();
+        groups.pop();
+        const auto leaves = leaves_.find(group);
+        if (leaves == leaves_.end()) continue;
+        if (std::get<double>(*leaves->second.begin()) > oldest_s) {
+            enqueue(group);
             continue;
         }
         // If the value rises with age, evict the newest leaf: the oldest is closest to being reused.
-        const BySteps& of_kind = reuse_.worth(group.first);
         const auto step = static_cast<size_t>(group.second);
-        const bool grows = step + 1 < kSteps && of_kind[step + 1] > of_kind[step];
+        const bool grows = step + 1 < kSteps && values_of(group.first)[step + 1] > value;
         Run& run = *std::get<Run*>(grows ? *leaves->second.rbegin() : *leaves->second.begin());
-        const size_t missing = count - victims.size();
-        const size_t left = run.cached > missing ? run.cached - missing : 0;
-        for (size_t i = run.cached; i-- != left;) victims.push_back(run.keys[i]);
-        run.cached = left;
-        if (left != 0) break;
-        not_cached_[run.use_seq] = &run;
-        remove_leaf(run);
-        Run& before = *run.before;
-        if (--before.cached_children == 0 && &before != &root_) {
-            add_leaf(before, step_of(now - before.used_s));
-            groups.push(worth({before.kind, before.step}));
-        }
+        highest = std::max(highest, value);
+        evictions.push_back({&run, run.cached, highest});
+        const size_t taken = std::min(count, run.cached);
+        count -= taken;
+        set_cached(run, run.cached - taken, now);
+        enqueue(group);
+        if (run.before->step != kNoLeaf) enqueue({run.before->kind, run.before->step});
     }
-    return victims;
+    return evictions;
+}
+
+void LeafPolicy::undo(const std::vector<Eviction>& evictions, double now) {
+    for (auto each = evictions.rbegin(); each != evictions.rend(); ++each) set_cached(*each->run, each->cached, now);
+}
+
+void LeafPolicy::set_cached(Run& run, size_t cached, double now) {
+    if (run.cached == 0 && cached != 0) {
+        not_cached_.erase(run.use_seq);
+        ++run.before->cached_children;
+    } else if (run.cached != 0 && cached == 0) {
+        not_cached_[run.use_seq] = &run;
+        --run.before->cached_children;
+    }
+    cached_ += cached - run.cached;
+    run.cached = cached;
+    update_leaf(run, now);
+    update_leaf(*run.before, now);
+}
+
+// ---- moving prompts between caches
+
+double LeafPolicy::price(size_t count, double now) {
+    const std::vector<Eviction> evictions = evict_runs(count, now);
+    undo(evictions, now);
+    return evictions.empty() ? 0 : evictions.back().value;
+}
+
+std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, double value_min, size_t most, double now) {
+    const std::vector<Eviction> evictions = evict_runs(count, now);
+    undo(evictions, now);
+    std::vector<Branch> branches;
+    std::unordered_set<const Run*> included;
+    for (const auto& [victim, cached, value] : evictions) {
+        if (branches.size() == most) break;
+        if (value <= value_min || victim->adopted || included.contains(victim)) continue;
+        Branch branch{{}, {}, 0, value};
+        bool exclusive = true;
+        for (const Run* run = victim; run != &root_; run = run->before) {
+            // One other successor is common: the last block of the conversation's previous turn.
+            exclusive = exclusive && run->cached != 0 && run->used_s == victim->used_s && run->cached_children <= 2;
+            Usage usage = usage_of(*run, now);
+            if (run == victim) usage.blocks = static_cast<uint32_t>(cached);
+            if (exclusive) included.insert(run);
+            if (!exclusive) branch.shared += usage.blocks;
+            branch.usage.push_back(usage);
+            branch.chain.insert(branch.chain.end(), run->keys.rend() - usage.blocks, run->keys.rend());
+        }
+        if (2 * branch.shared > branch.chain.size()) continue;  // moving it would copy more blocks than it frees
+        std::reverse(branch.chain.begin(), branch.chain.end());
+        std::reverse(branch.usage.begin(), branch.usage.end());
+        branches.push_back(std::move(branch));
+    }
+    return branches;
+}
+
+double LeafPolicy::value(const Usage& usage) const { return values_of(kind_of(usage))[step_of(usage.idle_s)]; }
+
+void LeafPolicy::adopt(const std::vector<Key>& chain, const std::vector<Usage>& usage, double now) {
+    std::vector<std::pair<Run*, const Usage*>> runs;
+    Run* run = &root_;
+    auto begin = chain.begin();
+    for (const Usage& part : usage)
+        for (const auto end = begin + part.blocks; begin != end; begin += static_cast<ptrdiff_t>(run->keys.size())) {
+            Run* next = descend(run, begin, end);
+            run = next != nullptr ? next : add({begin, end}, run, part.generation, part.put);
+            if (next == nullptr) known_ += run->keys.size();
+            runs.emplace_back(run, &part);
+        }
+    for (auto each = runs.rbegin(); each != runs.rend(); ++each) {
+        Run& adopted = *each->first;
+        Usage history = usage_of(adopted, now);
+        if (!adopted.observed || each->second->idle_s < history.idle_s) {
+            if (adopted.observed) reuse_.forgotten(adopted.kind, history.idle_s, history.blocks);
+            // The other cache has observed these blocks up to their current age, so the model must not count that again.
+            reuse_.forgotten(kind_of(*each->second), each->second->idle_s, -static_cast<double>(history.blocks));
+            history = *each->second;
+            adopted.adopted = true;
+        }
+        record_use(adopted, history, now);
+    }
+    end_request(now);
+}
+
+void LeafPolicy::release(const std::vector<Key>& chain, size_t first, double now) {
+    find({chain.begin(), chain.begin() + static_cast<ptrdiff_t>(std::min(first, chain.size()))});  // splits a run there
+    size_t position = 0;
+    for (Run* run : find(chain)) {
+        if (position >= first) {
+            if (run->observed) reuse_.forgotten(run->kind, now - run->used_s, static_cast<double>(run->keys.size()));
+            run->observed = false;
+            set_cached(*run, 0, now);
+        }
+        position += run->keys.size();
+    }
 }
 
 // ---- the tree of runs
 
-LeafPolicy::Run* LeafPolicy::child(Run* run, Key first) const {
+LeafPolicy::Run* LeafPolicy::child(const Run* run, Key first) const {
     const auto found = runs_.find({run->id, first});
     return found == runs_.end() ? nullptr : found->second.get();
 }
@@ -118,21 +248,35 @@ LeafPolicy::Run* LeafPolicy::add(std::vector<Key> keys, Run* before, uint32_t ge
     return (runs_[place] = std::move(run)).get();
 }
 
-// Return the runs that make up the known prefix of a chain, splitting a run if the chain diverges inside it.
+// Return the successor of a run with which the keys begin, split if they diverge or end inside it; null if there is none.
+LeafPolicy::Run* LeafPolicy::descend(Run* run, KeyAt begin, KeyAt end) {
+    Run* next = child(run, *begin);
+    if (next == nullptr) return nullptr;
+    const auto same = static_cast<size_t>(std::mismatch(begin, end, next->keys.begin(), next->keys.end()).first - begin);
+    return same < next->keys.size() ? split(next, same) : next;
+}
+
+// Return the runs that make up the known prefix of a chain.
 std::vector<LeafPolicy::Run*> LeafPolicy::find(const std::vector<Key>& chain) {
     std::vector<Run*> found;
     Run* run = &root_;
-    for (size_t at = 0; at < chain.size();) {
-        run = child(run, chain[at]);
+    for (auto at = chain.begin(); at != chain.end(); at += static_cast<ptrdiff_t>(run->keys.size())) {
+        run = descend(run, at, chain.end());
         if (run == nullptr) break;
-        const auto begin = chain.begin() + static_cast<ptrdiff_t>(at);
-        const auto differs = std::mismatch(begin, chain.end(), run->keys.begin(), run->keys.end()).first;
-        const auto same = static_cast<size_t>(differs - begin);
-        if (same < run->keys.size()) run = split(run, same);
         found.push_back(run);
-        at += same;
     }
     return found;
+}
+
+size_t LeafPolicy::cached_prefix(const std::vector<Key>& chain) const {
+    auto at = chain.begin();
+    for (const Run* run = &root_; at != chain.end() && (run = child(run, *at)) != nullptr;) {
+        const auto last = run->keys.begin() + static_cast<ptrdiff_t>(run->cached);
+        const auto [in_chain, in_run] = std::mismatch(at, chain.end(), run->keys.begin(), last);
+        at = in_chain;
+        if (in_run != run->keys.end()) break;
+    }
+    return static_cast<size_t>(at - chain.begin());
 }
 
 // Split off the first `size` blocks of a run into a new run, and return that.
@@ -146,18 +290,23 @@ LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     first->uses = rest->uses;
     first->used_s = rest->used_s;
     first->gap_s = rest->gap_s;
+    first->ends_prompt = rest->ends_prompt;
+    first->observed = rest->observed;
+    first->adopted = rest->adopted;
+    first->use_seq = ++use_seq_;
     first->kind = rest->kind;
     first->cached = std::min(rest->cached, size);
     rest->keys.erase(rest->keys.begin(), border);
     rest->keys.shrink_to_fit();
     if (rest->cached != 0 && rest->cached == first->cached) not_cached_[rest->use_seq] = rest;
+    if (first->cached == 0) not_cached_[first->use_seq] = first;
     rest->cached -= first->cached;
     rest->before = first;
     held.key() = {first->id, rest->keys.front()};
     runs_.insert(std::move(held));
     first->children = 1;
     first->cached_children = rest->cached != 0;
-    if (step != kNoLeaf && rest->cached != 0) add_leaf(*rest, static_cast<size_t>(step));
+    if (step != kNoLeaf) add_leaf(rest->cached != 0 ? *rest : *first, static_cast<size_t>(step));
     return first;
 }
 
@@ -180,7 +329,7 @@ void LeafPolicy::trim_history(double now) {
         Run* run = not_cached_.begin()->second;
         if (run->children != 0) return;
         not_cached_.erase(not_cached_.begin());
-        reuse_.forgotten(run->kind, now - run->used_s, static_cast<double>(run->keys.size()));
+        if (run->observed) reuse_.forgotten(run->kind, now - run->used_s, static_cast<double>(run->keys.size()));
         known_ -= run->keys.size();
         --run->before->children;
         runs_.erase({run->before->id, run->keys.front()});
@@ -188,6 +337,12 @@ void LeafPolicy::trim_history(double now) {
 }
 
 // ---- leaves by kind and age
+
+void LeafPolicy::update_leaf(Run& run, double now) {
+    const bool is_leaf = run.cached != 0 && run.cached_children == 0;
+    if (is_leaf && run.step == kNoLeaf) add_leaf(run, step_of(now - run.used_s));
+    if (!is_leaf && run.step != kNoLeaf) remove_leaf(run);
+}
 
 void LeafPolicy::add_leaf(Run& run, size_t step) {
     run.step = static_cast<int>(step);

@@ -37,7 +37,40 @@ class LeafPolicy {
     void use(const std::vector<Key>& chain, double now);
     // Remove and return `count` victims, or all cached blocks if there are fewer.
     std::vector<Key> evict(size_t count, double now);
+    // If set, a leaf's value depends on its age alone, so the policy evicts in LRU order. It keeps learning.
+    void follow_lru(bool follow) { follow_lru_ = follow; }
     size_t known() const { return known_; }
+    size_t cached() const { return cached_; }
+    // Return how many leading blocks of a chain are cached.
+    size_t cached_prefix(const std::vector<Key>& chain) const;
+
+    // ---- moving prompts between the caches of a pool. Values are in expected reuses per second.
+
+    // What the policy knows about consecutive blocks of a chain. It determines their value.
+    struct Usage {
+        uint32_t blocks, uses, put, generation;
+        double gap_s, idle_s;
+        bool ends_prompt;
+    };
+    // A prompt that is close to eviction. Its first `shared` blocks also serve other prompts.
+    struct Branch {
+        std::vector<Key> chain;
+        std::vector<Usage> usage;
+        size_t shared;
+        double value;
+    };
+    // Return the highest value among the next `count` victims.
+    double price(size_t count, double now);
+    // Return up to `most` prompts that have blocks worth more than `value_min` among the next `count` victims. Adopted
+    // prompts are left out until they are used again, so a prompt moves at most once per use.
+    std::vector<Branch> next_victims(size_t count, double value_min, size_t most, double now);
+    // Return the value of blocks with this history.
+    double value(const Usage& usage) const;
+    ReuseModel& model() { return reuse_; }
+    // Cache a chain with the history that it had in another cache. `usage` must cover the chain exactly.
+    void adopt(const std::vector<Key>& chain, const std::vector<Usage>& usage, double now);
+    // Stop caching the blocks of a chain from position `first`, because another cache now observes their reuse.
+    void release(const std::vector<Key>& chain, size_t first, double now);
 
   private:
     // Consecutive blocks of a chain that have always been used together. The first `cached` of them are cached.
@@ -54,6 +87,9 @@ class LeafPolicy {
         double used_s = 0;
         double gap_s = 0;   // time between the last two uses; after the first use, the prefix's idle time before it
         uint64_t use_seq = 0;  // sequence number of the last use; within a chain, the tail has the lowest
+        bool ends_prompt = false;  // at its last use
+        bool observed = false;  // its next use would be seen here, so its idle time counts towards the model
+        bool adopted = false;  // another cache gave it up, and it has not been used since
         Kind kind = kEverything;
         int step = kNoLeaf;  // the age step of the run's leaf group
     };
@@ -69,19 +105,38 @@ class LeafPolicy {
         size_t operator()(const Place& place) const;
     };
 
-    Run* child(Run* run, Key first) const;
+    struct Eviction {  // a run's state before it lost blocks
+        Run* run;
+        size_t cached;
+        double value;
+    };
+
+    static Kind kind_of(const Usage& usage);
+    static Usage usage_of(const Run& run, double now);
+    const BySteps& values_of(Kind kind) const { return follow_lru_ ? reuse_.prior_worth() : reuse_.worth(kind); }
+    std::vector<Eviction> evict_runs(size_t count, double now);
+    void undo(const std::vector<Eviction>& evictions, double now);
+    void set_cached(Run& run, size_t cached, double now);
+    void record_use(Run& run, const Usage& usage, double now);
+    void end_request(double now);
+    Run* child(const Run* run, Key first) const;
     Run* add(std::vector<Key> keys, Run* before, uint32_t generation, size_t put);
+    using KeyAt = std::vector<Key>::const_iterator;
+    Run* descend(Run* run, KeyAt begin, KeyAt end);
     std::vector<Run*> find(const std::vector<Key>& chain);
     Run* split(Run* rest, size_t size);
     void append(std::vector<Run*>& runs, const std::vector<Key>& chain);
     void learn(double now);
     void trim_history(double now);
+    void update_leaf(Run& run, double now);
     void add_leaf(Run& run, size_t step);
     void remove_leaf(Run& run);
     void advance_ages(double now);
 
     const size_t known_max_;
     size_t known_ = 0;
+    size_t cached_ = 0;
+    bool follow_lru_ = false;
     Run root_{0, {}, nullptr, 0, 0};
     uint64_t last_id_ = 0;
     std::unordered_map<Place, std::unique_ptr<Run>, HashOfPlace> runs_;

@@ -8,7 +8,13 @@
 //
 // An eviction policy can `choose` blocks. They are evicted first, in the order chosen and regardless of later uses, unless
 // they are spared or found to be leased.
+//
+// Borrowed blocks are spare copies of blocks that a peer keeps. They wait in a queue of their own, never turn cold, and are
+// evicted before all others, except for the newest few: the other workers of a replica may be about to read those.
 #pragma once
+#include <algorithm>
+#include <vector>
+
 #include "list.hpp"
 
 namespace p2pkv::store {
@@ -22,16 +28,28 @@ class Lru {
     // Insert a block as the next victim, without marking it cold. Only allowed while no block is cold or chosen.
     void insert_coldest(Block& block) { order_.push_front(block); }
     void access(Block& block) {
-        if (!block.chosen) move_to_hot_end(block);
+        if (!block.chosen && !block.borrowed) move_to_hot_end(block);
     }
     void spare(Block& block) { move_to_hot_end(block); }
     void remove(Block& block) {
         clear_marks(block);
-        order_.erase(block);
+        (block.borrowed ? borrowed_ : order_).erase(block);
+        block.borrowed = false;
     }
+    void borrow(Block& block) {
+        remove(block);
+        block.borrowed = true;
+        borrowed_.push_back(block);
+    }
+    void keep_borrowed() {
+        while (borrowed_.size() != 0) move_to_hot_end(*borrowed_.front());
+    }
+    size_t borrowed() const { return borrowed_.size(); }
+    // The number of borrowed blocks that are evicted before the chosen ones.
+    size_t borrowed_surplus() const { return borrowed_.size() - std::min(borrowed_.size(), size() / kBorrowedKeptOneIn); }
     // Queue a block to be evicted first. Returns true if that made it cold, which `cool` will not report.
     bool choose(Block& block) {
-        if (block.chosen) return false;
+        if (block.chosen || block.borrowed) return false;
         const bool was_cold = block.cold;
         clear_marks(block);
         order_.erase(block);
@@ -48,7 +66,6 @@ class Lru {
     size_t chosen() const { return chosen_; }
     // The next victim after all chosen blocks, or null.
     Block* first_not_chosen() const { return last_chosen_ == nullptr ? order_.front() : order_.after(*last_chosen_); }
-    static Block* hotter(const Block& block) { return List<&Block::order>::after(block); }
     // Mark blocks cold, in eviction order, until `wanted` are, and call `show` on each. Does nothing if eviction is off.
     template <class Show>
     void cool(size_t wanted, Show&& show) {
@@ -64,20 +81,22 @@ class Lru {
     // Return the first block in eviction order that is not held, or null.
     template <class Held>
     Block* victim(Held&& held) {
+        if (evict_ && (borrowed_surplus() != 0 || chosen_ == 0))
+            if (Block* block = borrowed_victim(held, kBorrowedTried)) return block;
         for (size_t n = evict_ ? order_.size() : 0; n != 0; --n) {
             Block* block = order_.front();
             if (!held(*block)) return block;
             move_to_hot_end(*block);
         }
-        return nullptr;
+        return evict_ ? borrowed_victim(held, borrowed_.size()) : nullptr;
     }
     // Call `wanted` on up to `most` victims in eviction order, until it returns true.
     template <class Held, class Wanted>
     void search(size_t most, Held&& held, Wanted&& wanted) {
         std::vector<Block*> in_use;
-        for (Block* block = order_.front(); block != nullptr && most != 0; block = order_.after(*block)) {
+        for (Block* block = coldest(); block != nullptr && most != 0; block = hotter(*block)) {
             if (held(*block)) {
-                in_use.push_back(block);
+                if (!block->borrowed) in_use.push_back(block);
             } else {
                 --most;
                 if (wanted(*block)) break;
@@ -85,24 +104,38 @@ class Lru {
         }
         for (Block* block : in_use) move_to_hot_end(*block);
     }
-    // Iterate in reverse eviction order. Both return null at the end.
-    Block* hottest() const { return order_.back(); }
-    static Block* colder(const Block& block) { return List<&Block::order>::before(block); }
-    size_t size() const { return order_.size(); }
+    // Iterate in eviction order, or in reverse. All return null at the end.
+    Block* coldest() const { return borrowed_.size() != 0 ? borrowed_.front() : order_.front(); }
+    Block* hotter(const Block& block) const { return &block == borrowed_.back() ? order_.front() : order_.after(block); }
+    Block* hottest() const { return order_.size() != 0 ? order_.back() : borrowed_.back(); }
+    Block* colder(const Block& block) const { return &block == order_.front() ? borrowed_.back() : order_.before(block); }
+    size_t size() const { return order_.size() + borrowed_.size(); }
     // Whether the chosen blocks and the cold blocks each form a prefix of the list. O(size). For tests.
     bool in_order() const {
         size_t chosen = 0, cold = 0, at = 0;
         for (const Block* block = order_.front(); block != nullptr; block = order_.after(*block), ++at) {
-            if (block->chosen && chosen++ != at) return false;
+            if (block->borrowed || (block->chosen && chosen++ != at)) return false;
             if (block->cold && cold++ != at) return false;
         }
         return chosen == chosen_ && cold == cold_;
     }
 
   private:
+    static constexpr size_t kBorrowedKeptOneIn = 64;
+    static constexpr size_t kBorrowedTried = 64;  // keeps eviction O(1) while a long prompt is leased
+
+    template <class Held>
+    Block* borrowed_victim(Held& held, size_t most) {
+        for (size_t n = std::min(most, borrowed_.size()); n != 0; --n) {
+            Block* block = borrowed_.front();
+            if (!held(*block)) return block;
+            borrowed_.move_to_back(*block);
+        }
+        return nullptr;
+    }
     void move_to_hot_end(Block& block) {
-        clear_marks(block);
-        order_.move_to_back(block);
+        remove(block);
+        order_.push_back(block);
     }
     void clear_marks(Block& block) {
         if (block.chosen) {
@@ -118,6 +151,7 @@ class Lru {
 
     const bool evict_;
     List<&Block::order> order_;
+    List<&Block::order> borrowed_;  // oldest first; a block is in one of the two lists
     Block* last_cold_ = nullptr;  // the last block of the cold prefix
     size_t cold_ = 0;
     Block* last_chosen_ = nullptr;  // the last block of the chosen prefix

@@ -32,13 +32,13 @@ std::vector<std::string> Store::hot(uint64_t id, size_t limit, std::string_view 
     if (!from.empty()) {
         const Block* seen = at_place(from);
         if (space == nullptr || seen == nullptr || &seen->home->size != &space->size) return out;
-        block = Lru::colder(*seen);
+        block = space->size.lru.colder(*seen);
     }
     const Block* last = nullptr;
     for (size_t left = kLookedAtPerKey * limit; block != nullptr && left != 0 && out.size() < limit; --left) {
         if (block->home == space) out.emplace_back(block->key());
         last = block;
-        block = Lru::colder(*block);
+        block = space->size.lru.colder(*block);
     }
     if (block == nullptr) {
         out.emplace_back();
@@ -66,15 +66,17 @@ Store::Room Store::room(uint64_t id) const {
     const Space* space = find(id);
     if (space == nullptr) return {0, 0, 0};
     const SizeClass& size = space->size;
-    return {size.lru.size(), slots_.free_slots(size.slots), size.lru.chosen()};
+    return {size.lru.size(), slots_.free_slots(size.slots), size.lru.chosen() + size.lru.borrowed_surplus()};
 }
 
-Store::Next Store::next(uint64_t id, size_t most) const {
+Store::Next Store::next(uint64_t id, size_t most, bool queued) const {
     Next out;
     const std::lock_guard lock(mutex_);
     const Space* space = find(id);
-    const Block* block = space == nullptr ? nullptr : space->size.lru.first_not_chosen();
-    for (; block != nullptr && out.keys.size() < most; block = Lru::hotter(*block)) {
+    if (space == nullptr) return out;
+    const Lru& lru = space->size.lru;
+    for (const Block* block = queued ? lru.coldest() : lru.first_not_chosen(); block != nullptr && out.keys.size() < most;
+         block = lru.hotter(*block)) {
         out.keys.push_back(index::index_key(block->space_id, block->key()));
         out.places.push_back(place_of(*block));
     }
@@ -86,7 +88,7 @@ std::vector<uint8_t> Store::choose(const std::vector<std::string_view>& places) 
     const std::lock_guard lock(mutex_);
     for (size_t i = 0; i < places.size(); ++i) {
         Block* block = at_place(places[i]);
-        if (block == nullptr) continue;
+        if (block == nullptr || block->borrowed) continue;
         Lru& lru = block->home->size.lru;
         if (held(*block)) {
             lru.spare(*block);
@@ -108,6 +110,37 @@ std::vector<uint8_t> Store::spare(const std::vector<std::string_view>& places) {
         out[i] = 1;
     }
     return out;
+}
+
+void Store::borrow(uint64_t id, const std::vector<std::string_view>& keys) {
+    const std::lock_guard lock(mutex_);
+    Space* space = find(id);
+    if (space == nullptr) return;
+    for (auto key = keys.rbegin(); key != keys.rend(); ++key)
+        if (Block* block = find_live(*space, *key)) space->size.lru.borrow(*block);
+}
+
+std::vector<uint8_t> Store::owned(uint64_t id, const std::vector<std::string_view>& keys) const {
+    std::vector<uint8_t> out(keys.size());
+    const std::lock_guard lock(mutex_);
+    if (const Space* space = find(id))
+        for (size_t i = 0; i < keys.size(); ++i) {
+            const Block* block = find_live(*space, keys[i]);
+            out[i] = block != nullptr && !block->borrowed;
+        }
+    return out;
+}
+
+void Store::keep_borrowed() {
+    const std::lock_guard lock(mutex_);
+    for (const auto& size : sizes_) size->lru.keep_borrowed();
+}
+
+uint64_t Store::borrowed_bytes() const {
+    uint64_t bytes = 0;
+    const std::lock_guard lock(mutex_);
+    for (const auto& size : sizes_) bytes += size->lru.borrowed() * size->slots.slot_bytes;
+    return bytes;
 }
 
 }  // namespace p2pkv::store

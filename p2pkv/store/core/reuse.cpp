@@ -1,6 +1,7 @@
 #include "reuse.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <numeric>
 #include <vector>
@@ -21,6 +22,9 @@ constexpr double kPriorReuses = 20;
 constexpr double kChanceMax = 0.9;
 // The decay of all counts at each model update. It gives a half-life of about 90,000 requests.
 constexpr double kDecay = 1.0 / 64;
+// Limits on the observations of other caches.
+constexpr float kBlocksMax = 1e15f;
+constexpr size_t kKindsMax = 4096;
 
 BySteps lengths() {
     BySteps out{kFirstS};
@@ -79,7 +83,7 @@ BySteps worth_by_age(const BySteps& chances) {
 ReuseModel::ReuseModel() {
     BySteps guess;
     guess.fill(kPriorChance);
-    worth_[kEverything] = worth_by_age(guess);
+    worth_[kEverything] = prior_worth_ = worth_by_age(guess);
 }
 
 const BySteps& ReuseModel::worth(Kind kind) const {
@@ -90,9 +94,58 @@ const BySteps& ReuseModel::worth(Kind kind) const {
 }
 
 void ReuseModel::learn() {
-    std::map<Kind, Counts> counts = counts_;
-    for (auto& [kind, counted] : counts)
+    learned_ = counts_;
+    for (auto& [kind, counted] : learned_)
         for (size_t step = 0; step < kSteps; ++step) counted.lasted[step] += counted.waiting[step];
+    estimate();
+    for (auto& [kind, counted] : counts_)
+        for (size_t step = 0; step < kSteps; ++step) {
+            counted.used[step] *= 1 - kDecay;
+            counted.lasted[step] *= 1 - kDecay;
+            counted.waiting[step] = 0;
+        }
+}
+
+std::vector<Observation> ReuseModel::observations() const {
+    std::vector<Observation> out;
+    for (const auto& [kind, counted] : learned_)
+        for (uint32_t step = 0; step < kSteps; ++step)
+            if (counted.used[step] != 0 || counted.lasted[step] != 0)
+                out.push_back({kind << 8 | step, static_cast<float>(counted.used[step]), static_cast<float>(counted.lasted[step])});
+    if (out.size() > kObservationsMax) {
+        const auto weight = [](const Observation& each) { return each.used + std::abs(each.lasted); };
+        std::nth_element(out.begin(), out.begin() + kObservationsMax, out.end(),
+                         [&](const Observation& a, const Observation& b) { return weight(a) > weight(b); });
+        out.resize(kObservationsMax);
+    }
+    return out;
+}
+
+// `lasted` may be negative: a cache that adopts a prompt takes back the time that the previous cache has counted.
+void ReuseModel::learn_from(const std::vector<Observation>& others) {
+    others_.clear();
+    for (const auto& [kind_and_step, used, lasted] : others) {
+        const Kind kind = kind_and_step >> 8;
+        const size_t step = kind_and_step & 0xff;
+        const bool valid = kind != 0 && (std::bit_width(kind) - 1) % kDigitBits == 0 && step < kSteps;
+        if (!valid || !(used >= 0 && used < kBlocksMax && std::abs(lasted) < kBlocksMax)) continue;
+        if (others_.size() == kKindsMax && !others_.contains(kind)) continue;
+        others_[kind].used[step] += used;
+        others_[kind].lasted[step] += lasted;
+    }
+    estimate();
+}
+
+void ReuseModel::estimate() {
+    std::map<Kind, Counts> counts = learned_;
+    for (const auto& [kind, counted] : others_) {
+        Counts& sum = counts[kind];
+        for (size_t step = 0; step < kSteps; ++step) {
+            sum.used[step] += counted.used[step];
+            sum.lasted[step] += counted.lasted[step];
+        }
+    }
+    worth_.clear();
     counts[kEverything];
     // A kind's number is larger than its parent's, so iterating in reverse visits children before their parents.
     for (auto each = counts.rbegin(); each != counts.rend(); ++each) {
@@ -108,18 +161,12 @@ void ReuseModel::learn() {
         BySteps reached;
         double older = 0;
         for (size_t step = kSteps; step-- != 0;) {
-            reached[step] = older + counted.used[step];
+            reached[step] = std::max(0.0, older) + counted.used[step];
             older += counted.used[step] + counted.lasted[step];
         }
         const BySteps* parent = kind == kEverything ? nullptr : &chances.at(parent_kind(kind));
         worth_[kind] = worth_by_age(chances[kind] = chances_of(counted.used, reached, parent));
     }
-    for (auto& [kind, counted] : counts_)
-        for (size_t step = 0; step < kSteps; ++step) {
-            counted.used[step] *= 1 - kDecay;
-            counted.lasted[step] *= 1 - kDecay;
-            counted.waiting[step] = 0;
-        }
 }
 
 }  // namespace p2pkv::store

@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <map>
 #include <unordered_map>
+#include <vector>
 
 namespace p2pkv::store {
 
@@ -31,6 +32,15 @@ double step_end(size_t step);
 // `chances` holds, for each step, the probability that a block that reaches the step is reused within it.
 BySteps worth_by_age(const BySteps& chances);
 
+// What one cache has seen of a kind in one age step. The caches of a pool exchange these, so that they all learn from the
+// whole traffic and agree on values. This is a wire format (docs/protocol.md).
+struct Observation {
+    uint32_t kind_and_step;  // the step is in the low byte
+    float used, lasted;
+};
+static_assert(sizeof(Observation) == 12);
+constexpr size_t kObservationsMax = 1 << 14;
+
 class ReuseModel {
   public:
     ReuseModel();
@@ -40,11 +50,17 @@ class ReuseModel {
     void forgotten(Kind kind, double age_s, double blocks) { counts_[kind].lasted[step_of(age_s)] += blocks; }
     // Return the value of a block of this kind for each age step, as of the last `learn`.
     const BySteps& worth(Kind kind) const;
+    // Return the value of a block about which nothing has been learned. It falls with every age step.
+    const BySteps& prior_worth() const { return prior_worth_; }
 
     // Record blocks that have reached this age without reuse so far. Report all such blocks before each `learn`.
     void censored(Kind kind, double age_s, double blocks) { counts_[kind].waiting[step_of(age_s)] += blocks; }
     // Recompute the values from the recorded counts.
     void learn();
+    // Return the counts as of the last `learn`. Beyond kObservationsMax, the smallest are left out.
+    std::vector<Observation> observations() const;
+    // Replace the observations of other caches, and recompute the values. Invalid observations are ignored.
+    void learn_from(const std::vector<Observation>& others);
 
   private:
     struct Counts {
@@ -53,7 +69,12 @@ class ReuseModel {
         BySteps waiting{};  // blocks not reused so far, by current age
     };
 
+    void estimate();
+
+    BySteps prior_worth_;
     std::map<Kind, Counts> counts_;
+    std::map<Kind, Counts> learned_;  // `counts_` at the last `learn`, with the waiting blocks counted as lasted
+    std::map<Kind, Counts> others_;
     std::unordered_map<Kind, BySteps> worth_;
 };
 

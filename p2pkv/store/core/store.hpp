@@ -30,6 +30,7 @@ struct SizeClass {
     SlotSize& slots;
     Lru lru;
     uint32_t namespaces = 0;
+    double horizon_s = 0;  // the longest idle time among the blocks evicted recently
 };
 
 // A namespace, with its committed blocks and its reservations.
@@ -151,21 +152,28 @@ class Store {
 
     // ---- hints from eviction policies, which only change the eviction order. A place is a namespace id plus a key.
 
-    // Block counts of one slot size: stored blocks, free slots, and victims queued by `choose`.
+    // Block counts of one slot size: stored blocks, free slots, and victims queued by `choose` or `borrow`.
     struct Room {
         uint64_t live, free, chosen;
     };
     Room room(uint64_t space) const;
-    // The index keys and places of the next LRU victims after those queued by `choose`.
+    // The index keys and places of the next victims. Those queued by `choose` or `borrow` are included only if `queued`.
     struct Next {
         std::vector<uint64_t> keys;
         std::vector<std::string> places;
     };
-    Next next(uint64_t space, size_t most) const;
+    Next next(uint64_t space, size_t most, bool queued) const;
     // Queue blocks to be evicted first, in order, unless spared later. Returns one byte per place: 1 if queued.
     std::vector<uint8_t> choose(const std::vector<std::string_view>& places);
     // Move blocks to the most recently used end, in reverse order. Returns one byte per place: 1 if stored.
     std::vector<uint8_t> spare(const std::vector<std::string_view>& places);
+    // Mark blocks as copies of blocks that a peer keeps. Unless spared, they are evicted first, in reverse key order.
+    void borrow(uint64_t space, const std::vector<std::string_view>& keys);
+    // Return one byte per key: 1 if the block is stored and not borrowed.
+    std::vector<uint8_t> owned(uint64_t space, const std::vector<std::string_view>& keys) const;
+    uint64_t borrowed_bytes() const;
+    // Treat all borrowed blocks as recently used blocks of this store.
+    void keep_borrowed();
 
     // Return a block's journal record (records.hpp), or an empty string if the block is not stored.
     std::string record(const Block& block) const;
@@ -222,6 +230,7 @@ class Store {
 
     // ---- eviction (eviction.cpp)
     bool make_room(SizeClass& size, double now);
+    SizeClass* surplus_donor(const SizeClass& size) const;
     bool reclaim_extent(SizeClass& size, const Block* own, double now);
     std::vector<Block*> empty_window(SizeClass& donor, const SizeClass& size);
 

@@ -12,20 +12,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import compress
-from typing import Final
+from typing import Final, NamedTuple
 
-from p2pkv._native import Store
 from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.store.base import slot_bytes_for
+from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.policy import Key, Policy
 
 HEADROOM_FRACTION: Final = 1 / 16
 """Eviction headroom: the fraction of the store's capacity that is kept either free or queued for eviction."""
-HEADROOM_BLOCKS_MIN: Final = 256
-"""Minimum number of arena slots kept free or queued for eviction. Capped at a quarter of the store's capacity.
-
-The value matches the batch size of ``agent/cache/writer.py``. The writer needs space for a whole batch, because it
-stores the batch before the eviction policy can reject any of its blocks.
+SURPLUS_FACTOR: Final = 2
+"""Multiple of the headroom at which selection stops even though one slot size has no victims queued. The store then
+moves memory to that size from the sizes that have a surplus.
 """
+EXPECTED_FRACTION: Final = 3 / 4
+"""Maximum fraction of the store that is queued for eviction to make room for expected blocks, which may never come."""
+STORE_BATCH_BLOCKS: Final = 256
+"""Number of blocks that the agent stores at once."""
 ARRIVAL_TIMEOUT_S: Final = 60.0
 """Timeout in seconds for an engine to compute and store a block after a cache miss on that block."""
 VICTIMS_PER_STEP: Final = 1024
@@ -39,23 +42,52 @@ Several calls may be needed because the policy can return blocks that are no lon
 _INVERT_FLAGS: Final = bytes([1, 0]) + bytes(254)
 
 
+class Room(NamedTuple):
+    """Block counts of one slot size. ``namespace`` is any namespace with that size."""
+
+    namespace: int
+    slot_bytes: int
+    live: int
+    free: int
+    queued: int
+
+    @property
+    def capacity(self) -> int:
+        """The number of blocks that fit without taking memory from another slot size."""
+        return self.live + self.free
+
+    @property
+    def headroom(self) -> int:
+        """The number of slots to keep free or queued for eviction."""
+        return max(int(HEADROOM_FRACTION * self.capacity), 1)
+
+    @property
+    def batch(self) -> int:
+        """The number of slots to keep for one batch of stores, which arrives before the policy can reject any of it."""
+        return min(STORE_BATCH_BLOCKS, self.capacity // 4)
+
+
 class EvictionAdvisor:
-    """Applies one eviction policy to all KV blocks that have the same arena slot size. Not thread-safe.
+    """Applies one eviction policy to all KV blocks of a store, whatever their size. Not thread-safe.
+
+    The KV groups of a model are used together, so one policy gives them the same lifetime.
 
     Memory use is bounded by the policy's own limits and the store's capacity. The policy identifies a block by its
     64-bit index key. The store identifies a block by an ID (called ``place`` in the code) that consists of the 8-byte
     namespace followed by the block hash.
 
     Args:
-        namespace: ID of any namespace whose blocks have the slot size to manage.
+        namespace: the namespace whose block size determines the capacity that the policy is told.
         policy: factory that creates the policy, given the capacity in blocks.
     """
 
-    def __init__(self, store: Store, namespace: int, policy: Callable[[int], Policy]) -> None:
-        live, free, _ = store.room(namespace)
-        self._store = store
-        self._namespace = namespace
-        self._policy = policy(live + free)
+    def __init__(self, store: DramStore, namespace: int, policy: Callable[[int], Policy]) -> None:
+        self._dram = store
+        self._store = store.core
+        self._policy = policy(store.stats().capacity_bytes // slot_bytes_for(store.block_bytes(namespace)))
+        self._now = 0.0
+        self._sizes: dict[int, tuple[int, float]] = {}
+        """Maps each slot size to the namespace that used it last, and to the time of that use."""
         self._kept: dict[Key, bytes] = {}
         """Maps the index key of each block that the eviction policy considers cached to the block's ID in the store."""
         self._expected: dict[Key, float] = {}
@@ -72,7 +104,21 @@ class EvictionAdvisor:
 
         Blocks that are not in the store are recorded as expected, because the engine will compute and store them soon.
         """
-        self._namespace = namespace  # the namespace most recently known to be open
+        self._policy.use(self._track(namespace, chain, now), self._now)
+
+    def room(self, namespace: int) -> Room:
+        """Return the block counts of a namespace's slot size."""
+        return Room(namespace, slot_bytes_for(self._dram.block_bytes(namespace) or 1), *self._store.room(namespace))
+
+    def _advance(self, now: float) -> float:
+        """Return the policy's time, which never runs backwards, although queued lookups carry their arrival time."""
+        self._now = max(self._now, now)
+        return self._now
+
+    def _track(self, namespace: int, chain: Sequence[bytes], now: float) -> list[Key]:
+        """Take a prompt's blocks out of the eviction queues, expect those that are missing, and return their keys."""
+        now = self._advance(now)
+        self._sizes[slot_bytes_for(self._dram.block_bytes(namespace))] = namespace, now
         name = namespace.to_bytes(8, "little")
         keys, places = unpack_keys(index_keys(namespace, chain)).tolist(), [name + key for key in chain]
         missing = self._store.spare(places).translate(_INVERT_FLAGS)
@@ -81,7 +127,7 @@ class EvictionAdvisor:
             self._expected[key] = now + ARRIVAL_TIMEOUT_S
             self._rejected.pop(key, None)
         self._kept.update(zip(keys, places, strict=True))
-        self._policy.use(keys, now)
+        return keys
 
     def on_blocks_stored(self, keys: Sequence[Key]) -> None:
         """Handle newly stored KV blocks. If the eviction policy selected a block for eviction before the block was
@@ -99,31 +145,48 @@ class EvictionAdvisor:
 
         The work per call is limited. Return True if the caller should call again to select more blocks.
         """
+        now = self._advance(now)
         while self._expected and next(iter(self._expected.values())) < now:
             del self._expected[next(iter(self._expected))]
         while self._rejected and next(iter(self._rejected.values()))[0] < now:
             del self._rejected[next(iter(self._rejected))]
-        live, free, chosen = self._store.room(self._namespace)
-        capacity = live + free
-        headroom = max(int(HEADROOM_FRACTION * capacity), min(HEADROOM_BLOCKS_MIN, capacity // 4), 1)
-        shortfall = headroom + min(len(self._expected), capacity // 4) - free - chosen
-        if not live or shortfall <= headroom // 2:
-            return False
-        more, shortfall = shortfall > VICTIMS_PER_STEP, min(shortfall, VICTIMS_PER_STEP)
-        shortfall -= self._queue_untracked(shortfall)
+        shortfalls = self._shortfalls(now)
+        total = sum(shortfalls.values())
+        shortfall = min(total, VICTIMS_PER_STEP)
+        for namespace, count in shortfalls.items():
+            shortfall -= self._queue_untracked(namespace, min(count, shortfall))
         for _ in range(ATTEMPTS_PER_STEP):
             count = min(shortfall, len(self._kept))
             if count <= 0:
                 break
             shortfall -= self._queue_victims(self._policy.evict(count, now))
-        return more
+        # The victims may have had other sizes than the one that is short.
+        return total > VICTIMS_PER_STEP or (total > 0 >= shortfall and len(self._sizes) > 1)
 
-    def _queue_untracked(self, count: int) -> int:
+    def _shortfalls(self, now: float) -> dict[int, int]:
+        """Return the number of victims that each slot size in use lacks, keyed by a namespace of that size."""
+        self._sizes = {size: last for size, last in self._sizes.items() if self._dram.block_bytes(last[0])}
+        rooms = [self.room(namespace) for namespace, _ in self._sizes.values()]
+        live, latest = sum(room.live for room in rooms), max((at for _, at in self._sizes.values()), default=now)
+        shortfalls, wanted_bytes = {}, 0
+        for room in rooms:
+            if not room.live:
+                continue
+            headroom = max(room.headroom, room.batch)
+            wanted = headroom + min(len(self._expected) * room.live // live, int(EXPECTED_FRACTION * room.capacity))
+            wanted_bytes += wanted * room.slot_bytes
+            in_use = self._sizes[room.slot_bytes][1] > latest - ARRIVAL_TIMEOUT_S
+            if in_use and wanted - room.free - room.queued > headroom // 2:
+                shortfalls[room.namespace] = wanted - room.free - room.queued
+        queued_bytes = sum(room.queued * room.slot_bytes for room in rooms)
+        return shortfalls if queued_bytes < SURPLUS_FACTOR * wanted_bytes else {}
+
+    def _queue_untracked(self, namespace: int, count: int) -> int:
         """Scan the least recently used blocks, and queue for eviction those that the eviction policy does not track.
 
         Blocks that the policy wants to keep are marked as recently used. Return the number of blocks queued.
         """
-        packed, places = self._store.next(self._namespace, count)
+        packed, places = self._store.next(namespace, count)
         kept = [key in self._kept for key in unpack_keys(packed)]
         self._store.spare(list(compress(places, kept))[::-1])
         return sum(self._store.choose([place for place, known in zip(places, kept, strict=True) if not known]))

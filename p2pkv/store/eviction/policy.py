@@ -31,7 +31,7 @@ ALIASES: Final = {"reuse": "ours"}
 class Policy(ABC):
     """Base class of eviction policies, which select the blocks to evict. Not thread-safe.
 
-    A store has one policy instance per slot size, so all blocks of an instance have the same size. A policy must be
+    A store has one policy instance, which sees the blocks of all models and KV groups. A policy must be
     deterministic: the same sequence of calls must evict the same blocks. A randomized policy must therefore seed its
     own random number generator.
     """

@@ -2,8 +2,9 @@
 
 A block is useful only while its whole prefix is cached. The policy therefore evicts only leaves (blocks without a
 cached successor), so cached prompts shrink from the end. To estimate hit rates, it groups blocks into classes and
-records the age at which blocks of each class are reused, including blocks that were already evicted. The implementation
-is in ``p2pkv/store/core/leaf_policy.hpp``.
+records the age at which blocks of each class are reused, including blocks that were already evicted. While LRU would
+have had more hits recently, it evicts in LRU order. The implementation is in ``p2pkv/store/core/leaf_policy.hpp`` and
+``shadow.hpp``.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from p2pkv._native import LeafPolicy
+from p2pkv._native import LeafPolicy, ShadowCaches
 from p2pkv.store.eviction.policy import Key, Policy
 
 KNOWN: Final = 16
@@ -23,15 +24,32 @@ KNOWN_MIN: Final = 1 << 16
 
 
 class ReuseAware(Policy):
-    """The default eviction policy, ``reuse`` (also named ``ours``): evicts the leaf block least likely to be reused."""
+    """The default eviction policy, ``reuse`` (also named ``ours``): evicts the leaf block least likely to be reused.
+
+    Attributes:
+        leaves: the native policy, which also values prompts for moves between nodes.
+        shadows: the simulated caches that compare the learned order with LRU.
+    """
 
     def __init__(self, capacity: int) -> None:
-        self._policy = LeafPolicy(max(KNOWN_MIN, KNOWN * capacity))
+        known_max = max(KNOWN_MIN, KNOWN * capacity)
+        self.leaves = LeafPolicy(known_max)
+        self.shadows = ShadowCaches(capacity, known_max)
+        self._peers_lead = 0.0
+
+    def choose_order(self, peers_lead: float) -> None:
+        """Choose between the learned order and LRU, given the sum of the learned order's lead on other nodes."""
+        self._peers_lead = peers_lead
+        self.leaves.follow_lru(self.shadows.lead + peers_lead < 0)
 
     def use(self, chain: Sequence[Key], now: float) -> None:
         """Record that a request used the KV blocks of a prompt, and update the eviction policy's reuse statistics."""
-        self._policy.use(chain, now)
+        self.leaves.use(chain, now)
+        self.shadows.use(chain, now)
+        self.choose_order(self._peers_lead)
 
     def evict(self, count: int, now: float) -> list[Key]:
         """Remove and return the ``count`` leaf blocks with the lowest expected hit rate."""
-        return self._policy.evict(count, now)
+        victims = self.leaves.evict(count, now)
+        self.shadows.shrink(self.leaves.cached, now)
+        return victims

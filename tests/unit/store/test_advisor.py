@@ -146,7 +146,7 @@ def test_advised_store_stays_full_and_consistent(name: str) -> None:
 
 def test_untracked_blocks_are_evicted_in_lru_order(layout: Callable[..., Layout]) -> None:
     small = SmallStore(layout, 1_000)
-    advisor = EvictionAdvisor(small.core, small.namespace, ReuseAware)
+    advisor = EvictionAdvisor(small.store, small.namespace, ReuseAware)
     small.put(keys := keys_of("of a peer", 500))
     known = keys_of("asked for", 500)
     for now in (1.0, 2.0):
@@ -168,7 +168,7 @@ def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> N
             return [self._order.popitem(last=True)[0] for _ in range(count)]
 
     small = SmallStore(layout, 100)
-    advisor = EvictionAdvisor(small.core, small.namespace, Newest)
+    advisor = EvictionAdvisor(small.store, small.namespace, Newest)
     advisor.use(small.namespace, old := keys_of("old", 100), 0.0)
     small.put(old)
     changes = small.store.take_changes()
@@ -184,3 +184,40 @@ def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> N
     assert before >= 10
     small.put(keys_of("more", before), 1.0)
     assert not small.here(new)
+
+
+def test_kv_groups_of_different_sizes_keep_a_prompt_equally_long(layout: Callable[..., Layout]) -> None:
+    """Half of the prompts come again long before the store has been refilled, and need all three groups."""
+    sizes, rng = [16 * PAGE, 8 * PAGE, PAGE], random.Random(1)
+    store = DramStore(128 * 256 * PAGE // 2, extent_bytes=128 * PAGE)
+    namespaces = [store.register(layout(size).replace(group=group)) for group, size in enumerate(sizes)]
+    advisor, fit = EvictionAdvisor(store, namespaces[0], ReuseAware), store.stats().capacity_bytes // (4 * sum(sizes))
+    again = [(n + rng.uniform(0.05, 0.5) * fit, n) for n in range(4 * fit) if rng.random() < 0.5]
+    hits = []
+    for at, n in sorted([(n, n) for n in range(4 * fit)] + again):
+        keys, now = keys_of(f"prompt {n}", 4), 10 * at / fit
+        if at != n and at > 2 * fit:
+            hits.append(all(all(store.present(namespace, keys)) for namespace in namespaces))
+        for namespace in namespaces:
+            advisor.use(namespace, keys, now)
+        while advisor.select_victims(now):
+            pass
+        for namespace in namespaces:
+            for key in keys:
+                if isinstance(place := store.reserve(namespace, key, now), Reservation):
+                    store.commit(place, bytes(16), now)
+        if (changes := store.take_changes()) is not None:
+            advisor.on_blocks_stored(changes.dram)
+    store.check_integrity()
+    assert sum(hits) >= 0.9 * len(hits)
+
+
+def test_borrowed_blocks_are_evicted_first_and_never_demoted(layout: Callable[..., Layout]) -> None:
+    small = SmallStore(layout)
+    small.put(keys := keys_of("old", 10))
+    small.core.borrow(small.namespace, keys[7:])
+    assert small.core.owned(small.namespace, keys) == b"\1" * 7 + bytes(3)
+    assert {block.key for block in small.core.cool(1.0)} == set(keys[:7])
+    small.put(keys_of("new", 2))
+    assert small.here(keys) == keys[:8]
+    small.store.check_integrity()

@@ -50,7 +50,7 @@ def test_reuse_policy_evicts_only_leaves_while_learning(monkeypatch: pytest.Monk
         cached.difference_update(victims)
         assert len(cached) <= 60 and len(set(victims)) == len(victims)
         assert all(key // 10 in cached for key in cached if key >= 100)
-        assert policy._policy.known <= 200
+        assert policy.leaves.known <= 200
 
 
 def test_lru_equals_a_plain_list() -> None:
@@ -85,6 +85,26 @@ def test_scan_does_not_evict_reused_blocks() -> None:
 
     assert hits_through_a_scan(Lru(200)) == 0
     assert hits_through_a_scan(ReuseAware(200)) >= 475  # of 500
+
+
+def test_policy_follows_lru_while_lru_hits_more() -> None:
+    """The model learns that young blocks are worthless. Then the traffic changes, and only young blocks are reused."""
+    policy, cached, hits = ReuseAware(50), set[Key](), []
+
+    def ask(key: Key, now: float) -> bool:
+        found = key in cached
+        cached.add(key)
+        policy.use([key], now)
+        cached.difference_update(policy.evict(max(0, len(cached) - 50), now))
+        return found
+
+    for now in range(20_000):
+        ask(now, now)
+        ask(max(0, now - 200), now)
+    for now in range(20_000, 20_500):
+        ask(now, now)
+        hits.append(ask(now - 10, now))
+    assert policy.shadows.lead < 0 and sum(hits[100:]) >= 0.95 * 400
 
 
 def test_untrained_policy_evicts_oldest_first() -> None:

@@ -1,0 +1,108 @@
+"""The part of the default eviction policy that lets nodes share their memory as one pool.
+
+A node *owns* a block that it stores and has not marked as *borrowed*. A *value* is a block's expected number of reuses
+per second, and a node's *price* is the value of the blocks that it would evict next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, cast
+
+from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.advisor import EvictionAdvisor
+from p2pkv.store.eviction.policy import Key
+from p2pkv.store.eviction.reuse import ReuseAware
+from p2pkv.wire.pool import Usage
+
+
+class Victim(NamedTuple):
+    """A prompt that is close to eviction. Its first ``shared`` blocks also serve other prompts."""
+
+    namespace: int
+    chain: list[bytes]
+    usage: list[Usage]
+    shared: int
+    value: float
+
+
+class PooledAdvisor(EvictionAdvisor):
+    """An advisor for the ``reuse`` policy that can also value prompts, take them over and give them up."""
+
+    def __init__(self, store: DramStore, namespace: int) -> None:
+        super().__init__(store, namespace, ReuseAware)
+        self._reuse = cast(ReuseAware, self._policy)
+        self._leaves = self._reuse.leaves
+
+    @property
+    def lead(self) -> float:
+        """This node's recent hits with the learned order minus those with LRU, in blocks."""
+        return self._reuse.shadows.lead
+
+    def set_peers_lead(self, lead: float) -> None:
+        """Choose between the learned order and LRU together with peers, given the sum of their :attr:`lead`."""
+        self._reuse.choose_order(lead)
+
+    def observations(self) -> bytes:
+        """Return the reuse counts that this node has observed."""
+        return self._leaves.observations()
+
+    def learn_from(self, others: bytes) -> None:
+        """Learn also from the concatenated :meth:`observations` of peers, which replace those given earlier."""
+        self._leaves.learn_from(others)
+        self._reuse.shadows.learn_from(others)
+
+    def has_free_memory(self, namespace: int, blocks: int) -> bool:
+        """Return whether ``blocks`` more blocks fit without using the eviction headroom."""
+        room = self.room(namespace)
+        return room.free - len(self._expected) - blocks >= room.headroom
+
+    def spare_blocks(self, namespace: int) -> int:
+        """Return how many more blocks fit, after the expected ones, if only borrowed blocks are evicted."""
+        room = self.room(namespace)
+        return room.free + min(room.queued, self._store.borrowed_bytes() // room.slot_bytes) - len(self._expected)
+
+    def tracked_depth(self, keys: Sequence[Key]) -> int:
+        """Return the number of leading blocks of a prompt that the policy keeps."""
+        return self._leaves.cached_prefix(keys)
+
+    def tracks(self, namespace: int, hashes: Sequence[bytes]) -> list[bool]:
+        """Return for each block whether the policy keeps it, or will keep it when it arrives."""
+        return [key in self._kept for key in unpack_keys(index_keys(namespace, hashes))]
+
+    def price(self, namespace: int, blocks: int, now: float) -> float:
+        """Return the highest value among the blocks that would be evicted to store ``blocks`` more."""
+        short = blocks - max(0, self.spare_blocks(namespace))
+        return self._leaves.price(short, self._advance(now)) if short > 0 else 0.0
+
+    def value(self, usage: Usage) -> float:
+        """Return the value of blocks with this history."""
+        return self._leaves.value(usage)
+
+    def next_victims(self, blocks: int, value_min: float, most: int, now: float) -> list[Victim]:
+        """Return up to ``most`` prompts that have blocks worth more than ``value_min`` among the next victims."""
+        victims = []
+        for keys, usage, shared, value in self._leaves.next_victims(blocks, value_min, most, self._advance(now)):
+            places = [self._kept.get(key, b"") for key in keys]
+            if all(places):
+                namespace = int.from_bytes(places[0][:8], "little")
+                victims.append(Victim(namespace, [place[8:] for place in places], usage, shared, value))
+        return victims
+
+    def adopt(self, namespace: int, chain: Sequence[bytes], usage: Sequence[Usage], now: float) -> None:
+        """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""
+        self._leaves.adopt(self._track(namespace, chain, now), usage, self._now)
+
+    def release(self, namespace: int, chain: Sequence[bytes], first: int, now: float) -> None:
+        """Give up the blocks of a prompt from position ``first``, because another node now owns them."""
+        keys = unpack_keys(index_keys(namespace, chain)).tolist()
+        self._leaves.release(keys, first, self._advance(now))
+        for key in keys[first:]:
+            self._kept.pop(key, None)
+        self._store.borrow(namespace, chain[first:])
+
+    def borrow(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Mark blocks as copies of a peer's blocks, except those that the policy keeps."""
+        spare = [key for key, kept in zip(hashes, self.tracks(namespace, hashes), strict=True) if not kept]
+        self._store.borrow(namespace, spare)
