@@ -28,6 +28,7 @@ nav:
       - systemd: install.md
       - Kubernetes: kubernetes.md
       - Storage tiers: tiers.md
+      - Sharing memory: pool.md
       - Security: security.md
       - Keys and TLS: keys.md
   - Routing:

@@ -41,6 +41,7 @@ from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.peers.corruption import FEATURE as SUSPECT
 from p2pkv.agent.peers.link_speed import BITS, why_no_rdma
 from p2pkv.agent.peers.transports import Transports, known_link_bytes_per_s
+from p2pkv.agent.pool.bundle import join_pool, takes_part
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
@@ -55,12 +56,14 @@ from p2pkv.gossip.addresses import format_address, own_name
 from p2pkv.gossip.catch_up import wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
+from p2pkv.gossip.views import PeerView
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.monitor.examiner import FEATURE as EXAMINE
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.wire.peer import Address, NodeMetadata
+from p2pkv.wire.pool import FEATURE as POOL
 
 log = logging.getLogger("p2pkv.agent")
 
@@ -155,6 +158,7 @@ class Agent:
             ownership=ownership,
             network=network,
             on_layouts_changed=self._publish_metadata,
+            on_blocks_stored=lambda keys: self.plane.pool.on_blocks_stored(keys),
             on_blocks_changed=self._publish_kv_events if config.events.publish else None,
         )
         blocks = tiers.blocks
@@ -169,6 +173,7 @@ class Agent:
             pages=pages,
             on_transports_changed=self._publish_metadata,
         )
+        pool = join_pool(config, state=self.state, network=network, index=index, tiers=tiers, transfers=transfers)
         service = CacheService(
             node=node,
             state=self.state,
@@ -180,6 +185,7 @@ class Agent:
             io=tiers.io,
             lease_ttl_s=config.store.lease_ttl_ms / 1000,
             on_match=self._record_lookup,
+            loans=pool.borrower,
         )
         hbm = HbmTier(service, network, transfers, pages)
         exits.callback(hbm.stop)
@@ -217,6 +223,7 @@ class Agent:
             store=tiers.store,
             tiers=tiers,
             transfers=transfers,
+            pool=pool,
             service=service,
             hbm=hbm,
             hot=HotKeysServer(tiers.store, network),
@@ -286,11 +293,12 @@ class Agent:
             log.warning("peer.tls_* does not cover NIXL: blocks travel unencrypted. For TLS set transport.kind: tcp.")
 
         network.on_data_connection = transfers.transports.accept
-        network.on_peer_change = transfers.on_peer_change
+        network.on_peer_change = self._on_peer_change
         network.load_bytes = transfers.bytes_leased_to_peers
         await network.start()
         exits.push_async_callback(network.stop)
 
+        exits.push_async_callback(plane.pool.stop)
         exits.push_async_callback(plane.prefetcher.stop)
         exits.push_async_callback(plane.warmup.stop)
         await plane.engines.start()
@@ -303,6 +311,7 @@ class Agent:
 
         ticks = (
             plane.tiers.blocks.tick,
+            plane.pool.borrower.expire,
             transfers.corruption.tick,
             transfers.estimates_file.tick,
             self.diagnostics.history.tick,
@@ -372,16 +381,21 @@ class Agent:
         )
         plane.network.set_card(card)
 
+    def _on_peer_change(self, peer: PeerView) -> None:
+        self.plane.transfers.on_peer_change(peer)
+        if not peer.alive and POOL in peer.card.features and peer.card.rack == self.config.peer.rack:
+            self.plane.pool.on_peer_gone(int(peer.node))
+
     def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
         assert self.plane.events is not None
         self.plane.events.on_blocks_changed(keys, named)
 
     def _record_lookup(self, namespace: int, keys: Sequence[bytes], first: int, before: Sequence[bytes]) -> None:
-        """Pass an engine's prefix lookup to the dashboard, the eviction policy and the trace recordings."""
+        """Pass an engine's prefix lookup to the dashboard, the pool and the trace recordings."""
         self._prefixes.on_lookup(namespace, keys, first)
         if len(before) == first:  # otherwise the start of the chain is unknown
             chain = [*before, *keys]
-            self.plane.tiers.eviction.on_lookup(namespace, chain)
+            self.plane.pool.on_lookup(namespace, chain)
             self._recordings.on_lookup(namespace, chain)
             for tier in self.plane.tiers.blocks.below:
                 tier.demotion.on_prompt(namespace, chain)
@@ -412,7 +426,8 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         ["tcp"],
         features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE]
         + SHARED * bool(config.shared.url)
-        + [DISK] * bool(config.disk.path),
+        + [DISK] * bool(config.disk.path)
+        + [POOL] * takes_part(config),
         name=own_name(config.peer.name),
         rack=config.peer.rack,
         link_mbps=int(known_link_bytes_per_s(config.peer.host, not why_no_rdma()) * BITS / 1e6),

@@ -11,6 +11,7 @@ from p2pkv.agent.engine.server import EngineServer
 from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
@@ -42,6 +43,7 @@ class DataPlane:
     store: DramStore
     tiers: Tiers
     transfers: Transfers
+    pool: PoolMember
     service: CacheService
     hbm: HbmTier
     hot: HotKeysServer

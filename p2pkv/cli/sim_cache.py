@@ -12,6 +12,7 @@ import typer
 from p2pkv.bench.harness import trace as traces
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.sim import cache as bench
+from p2pkv.bench.sim import pool
 from p2pkv.bench.sim.cache_plot import svg
 from p2pkv.cli.bench import Check, Json, finish
 from p2pkv.errors import InvalidArgument
@@ -29,6 +30,12 @@ def sim_cache(
     store: Annotated[
         bool, typer.Option("--store", help="Run the policies on the agent's real store, which falls back to LRU.")
     ] = False,
+    nodes: Annotated[
+        str,
+        typer.Option(
+            help="Compare cells of these numbers of nodes, such as 1,4,8. Each size is then that of one node."
+        ),
+    ] = "",
     plot: Annotated[Path | None, typer.Option(help="Write an SVG plot of hit rate by cache size.")] = None,
     json: Json = False,
     check: Check = False,
@@ -36,14 +43,19 @@ def sim_cache(
     """Replay a request trace with several eviction policies, and compare their hit rates with those of the optimal
     policy and of an unbounded cache.
     """
-    policies = parse_policies(policy)
+    policies, node_counts = parse_policies(policy), parse_node_counts(nodes)
+    if node_counts and policy not in ("all", "reuse", "ours"):
+        raise InvalidArgument("--nodes simulates only the default eviction policy", hint="Leave out --policy.")
     if plot is not None and not plot.parent.is_dir():
         raise InvalidArgument("the directory for --plot does not exist", path=plot.parent)
     progress = Progress()
     requests = traces.read(trace)
     distinct = bench.distinct_blocks(requests)
     progress.say(f"{len(requests)} requests, {distinct} distinct blocks")
-    report = bench.run(requests, policies, parse_sizes(sizes, distinct), progress, in_store=store)
+    if node_counts:
+        report = pool.run(requests, node_counts, parse_sizes(sizes, distinct), progress)
+    else:
+        report = bench.run(requests, policies, parse_sizes(sizes, distinct), progress, in_store=store)
     if plot is not None:
         rows = [row for row in report.rows if isinstance(row, bench.CacheRow)]
         plot.write_text(svg(f"Hit ratio of {trace.name}", rows))
@@ -63,6 +75,20 @@ def parse_policies(text: str) -> dict[str, type[Policy]]:
     if any(":" in name for name in names) and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     return {name: policy_class(name) for name in names}
+
+
+def parse_node_counts(text: str) -> list[int]:
+    """Convert a ``--nodes`` value such as ``1,4,8`` to a sorted list of unique numbers.
+
+    Raises:
+        InvalidArgument: a number is malformed or out of range.
+    """
+    counts = [count.strip() for count in text.split(",") if count.strip()]
+    if not all(count.isdecimal() and 1 <= int(count) <= pool.NODES_MAX for count in counts):
+        raise InvalidArgument(
+            f"--nodes takes numbers from 1 to {pool.NODES_MAX}", value=text, hint="For example 1,4,8."
+        )
+    return sorted(set(map(int, counts)))
 
 
 def parse_sizes(text: str, distinct: int) -> list[int]:

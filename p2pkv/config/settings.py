@@ -104,6 +104,17 @@ class Store(Section, frozen=True):
     more CPU. 0: a quarter of the host's CPUs, at least 2 and at most 16."""
 
 
+class Pool(Section, frozen=True):
+    """Settings for [sharing memory between nodes](pool.md), so that the arenas of a rack work as one cache."""
+
+    enabled: bool = True
+    """Once the arena is full, borrow peers' prompts instead of keeping copies, and forward prompts to peers before they
+    are evicted. Requires the default `store.eviction`. If false, the node still reads from peers and serves them."""
+    bandwidth: Annotated[str, size(1 << 20, percent_of="the link's speed")] = "10%"
+    """Maximum bytes per second that this node hands to peers in the background. Engines' reads do not count. A link of
+    unknown speed is taken to have 10 Gb/s."""
+
+
 class Disk(Section, frozen=True):
     """The [disk tier](tiers.md), which keeps blocks evicted from memory and survives restarts."""
 
@@ -452,6 +463,7 @@ class Config(Section, frozen=True):
     """
     engine: Engine = Engine()
     store: Store = Store()
+    pool: Pool = Pool()
     disk: Disk = Disk()
     shared: Shared = Shared()
     peer: Peer = Peer()

@@ -176,6 +176,7 @@ class Fetcher(Generic[P]):
         places: Sequence[int] = (),
         background: bool = False,
         until: Callable[[int], float] | None = None,
+        source: Source | None = None,
     ) -> asyncio.Future[None]:
         """Start fetching KV blocks that are not in the local block store.
 
@@ -191,6 +192,7 @@ class Fetcher(Generic[P]):
             until: maps a position to the ``time.monotonic()`` time after which recomputing the block is preferable. If
                 the first missing block has not arrived by that time, all missing blocks are reported as RECOMPUTE. The
                 function is called repeatedly, so the deadline may change.
+            source: the only source to read from, whatever the block index says.
         """
         fetch = FetchRequest(
             self,
@@ -202,6 +204,7 @@ class Fetcher(Generic[P]):
             places=places,
             background=background,
             until=until,
+            holders=self.holders if source is None else lambda _, keys: [[source]] * len(keys),
         )
         fetch.start()
         self._fetches[fetch.done] = fetch

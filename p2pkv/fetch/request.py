@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Generic
 
-from p2pkv.fetch.destination import OnFetched, P
+from p2pkv.fetch.destination import HoldersOf, OnFetched, P
 from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.schedule import Batch, Schedule
 from p2pkv.fetch.single_flight import SingleFlight
@@ -89,6 +89,7 @@ class FetchRequest(Generic[P]):
         places: Sequence[int],
         background: bool,
         until: Callable[[int], float] | None,
+        holders: HoldersOf,
     ) -> None:
         self._fetcher = fetcher
         self._namespace = namespace
@@ -121,6 +122,7 @@ class FetchRequest(Generic[P]):
             hashes,
             positions,
             self.schedule,
+            holders=holders,
             on_fetched=on_fetched,
             background=background,
             schedule_step=self._schedule_step,

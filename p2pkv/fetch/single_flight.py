@@ -11,7 +11,7 @@ from functools import partial
 from itertools import groupby, repeat
 from typing import TYPE_CHECKING, Any, Final, Generic
 
-from p2pkv.fetch.destination import Fetched, OnFetched, P
+from p2pkv.fetch.destination import Fetched, HoldersOf, OnFetched, P
 from p2pkv.fetch.schedule import Schedule
 from p2pkv.types import Status
 
@@ -49,6 +49,7 @@ class SingleFlight(Generic[P]):
         positions: Sequence[int],
         schedule: Schedule,
         *,
+        holders: HoldersOf,
         on_fetched: OnFetched,
         background: bool,
         schedule_step: Callable[[], None],
@@ -57,6 +58,7 @@ class SingleFlight(Generic[P]):
         self._namespace = namespace
         self._hashes = hashes
         self._schedule = schedule
+        self._holders = holders
         self._on_fetched = on_fetched
         self.background = background
         self.schedule_step = schedule_step
@@ -154,7 +156,7 @@ class SingleFlight(Generic[P]):
         flights.update(zip(names.values(), repeat(self)))
         keys = [key for _, key in names.values()]
         usable, exclusions, first = fetcher.peers.usable, fetcher.exclusions, 0
-        for sources, same in groupby(fetcher.holders(namespace, keys)):  # adjacent blocks usually share holders
+        for sources, same in groupby(self._holders(namespace, keys)):  # adjacent blocks usually share holders
             positions = mine[first : first + len(list(same))]
             first += len(positions)
             candidates = [source for source in sources if usable(source.node)]

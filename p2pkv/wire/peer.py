@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import pages
+from p2pkv.wire import pages, pool
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX
@@ -72,6 +72,16 @@ class PeerType(enum.IntEnum):
     PAGES_RELEASED = 37
     RECHECK = 38
     RECHECKED = 39
+    KEEP = 40
+    KEPT = 41
+    ASK_PRICE = 42
+    PRICE = 43
+    OFFER = 44
+    OFFERED = 45
+    COLLECT = 46
+    COLLECTED = 47
+    WITHDRAW = 48
+    WITHDRAWN = 49
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -468,6 +478,16 @@ CODEC: Final = Codec(
         PeerType.PAGES_RELEASED: pages.PagesReleased,
         PeerType.RECHECK: Recheck,
         PeerType.RECHECKED: Rechecked,
+        PeerType.KEEP: pool.Keep,
+        PeerType.KEPT: pool.Kept,
+        PeerType.ASK_PRICE: pool.AskPrice,
+        PeerType.PRICE: pool.Price,
+        PeerType.OFFER: pool.Offer,
+        PeerType.OFFERED: pool.Offered,
+        PeerType.COLLECT: pool.Collect,
+        PeerType.COLLECTED: pool.Collected,
+        PeerType.WITHDRAW: pool.Withdraw,
+        PeerType.WITHDRAWN: pool.Withdrawn,
     }
 )
 

@@ -104,6 +104,7 @@ class RegionLoad(BlockReader):
         if fetched.placed:
             self._mark_loaded(positions, BlockOrigin.LOCAL if fetched.own else BlockOrigin.PEER)
             self._from_disk += fetched.own * len(positions)
+            self._on_delivered(positions)
         elif status is Status.OK:
             self._start_copy(positions, BlockOrigin.PEER)
         else:

@@ -105,35 +105,69 @@ class BlockReader(ABC):
                 if block is not None:
                     indices.append(position)
                     extents.append(Extent(block.offset, block.length))
+            self._on_delivered(indices)
         return SettledBlocks(indices, Status.OK, source, pinned.lease_id, extents)
+
+    def _on_delivered(self, positions: Sequence[int]) -> None:
+        """Report blocks that the engine no longer needs the arena to keep, so that borrowed ones are evicted first."""
+        if (loans := self._service.loans) is not None and loans.active:
+            loans.on_delivered(self._namespace, self._keys_at(positions))
 
     def _fetch(
         self, positions: Sequence[int], *, places: Sequence[int] = (), until: Callable[[int], float] | None = None
     ) -> None:
         """Start fetching KV blocks into the arena. Blocks that no node holds are immediately reported as misses, in a
-        single callback.
+        single callback. A borrowed prompt is fetched in parts, so that it displaces few of this node's own blocks.
 
         Args:
             places: memory addresses to which the blocks may also be written, indexed by position in the request.
             until: callback that takes a block's position in the request, and returns the time after which recomputing
                 the block is faster than waiting for it.
         """
-        service, namespace, left_s = self._service, self._namespace, self._deadline - time.monotonic()
+        service, namespace = self._service, self._namespace
         known = service.holders.fetchable(namespace, self._keys_at(positions))
         if 0 in known:
             available = list(itertools.compress(positions, known))
             self._on_fetched(Fetched(without(positions, available), Status.MISS, False))
             positions = available
         if positions:
-            fetching = service.fetcher.fetch(
-                namespace, self._keys, left_s, self._on_fetched, positions=positions, places=places, until=until
-            )
-            self._fetches.add(fetching)
-            fetching.add_done_callback(self._on_fetch_done)
+            window = service.loans and service.loans.window(namespace, self._keys[positions[-1]])
+            self._fetch_part(positions, window or len(positions), places, until)
 
-    def _on_fetch_done(self, fetching: asyncio.Future[None]) -> None:
-        self._fetches.remove(fetching)  # the fetcher logs its own errors
-        self._end_if_idle()
+    def _fetch_part(
+        self, positions: Sequence[int], count: int, places: Sequence[int], until: Callable[[int], float] | None
+    ) -> None:
+        """Fetch the first ``count`` of the positions, and then the others in the same way."""
+
+        rest = positions[count:]
+
+        def on_fetched(fetched: Fetched) -> None:
+            nonlocal rest
+            self._on_fetched(fetched)
+            if rest and fetched.status is Status.RECOMPUTE:  # the engine also recomputes everything after these blocks
+                skipped, rest = rest, ()
+                self._on_fetched(Fetched(skipped, Status.RECOMPUTE, False))
+
+        def on_done(fetching: asyncio.Future[None]) -> None:
+            self._fetches.remove(fetching)  # the fetcher logs its own errors
+            try:
+                if rest and not self._cancelled:
+                    self._fetch_part(rest, count, places, until)
+            finally:
+                self._end_if_idle()
+
+        left_s = self._deadline - time.monotonic()
+        fetching = self._service.fetcher.fetch(
+            self._namespace,
+            self._keys,
+            left_s,
+            on_fetched,
+            positions=positions[:count],
+            places=places,
+            until=until,
+        )
+        self._fetches.add(fetching)
+        fetching.add_done_callback(on_done)
 
     def _keys_at(self, positions: Sequence[int]) -> Sequence[bytes]:
         keys = self._keys

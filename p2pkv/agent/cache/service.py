@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 
 from p2pkv.agent.cache.capacity_wait import CapacityWait
 from p2pkv.agent.cache.stats import CacheStats
+from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
@@ -44,6 +45,7 @@ class CacheService:
         fetcher: the component that fetches KV blocks from peers, disks and shared storage.
         cost_model: the model that decides how much of a prefix is faster to fetch than to recompute.
         on_match: callback invoked for each prefix lookup by an engine.
+        loans: the component that knows which prompts are borrowed from peers.
     """
 
     def __init__(
@@ -59,6 +61,7 @@ class CacheService:
         io: IoWorkers,
         lease_ttl_s: float,
         on_match: OnMatch = lambda namespace, hashes, first, before: None,
+        loans: Borrower | None = None,
     ) -> None:
         self.node = node
         self.state = state
@@ -68,6 +71,7 @@ class CacheService:
         self.fetcher = fetcher
         self.cost_model = cost_model
         self.io = io
+        self.loans = loans
         self.lease_ttl_s = lease_ttl_s
         self.prefill_rates: dict[int, Prefill] = {}  # by namespace, the latest prefill rate that an engine reported
         self.stats = CacheStats(self.store, self.prefill_rates)

@@ -45,6 +45,7 @@ class AgentCollector(Collector):
         yield from blocks.pulls(
             plane.service, plane.transfers.pull_stats, plane.transfers.sources, plane.transfers.corruption
         )
+        yield from _pool(plane)
         yield from blocks.prefetch(plane.prefetcher)
         yield from blocks.served(plane.transfers.transports)
         yield from _fallback(plane.transfers.transports)
@@ -111,6 +112,22 @@ def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:
     # Untyped, because it mixes counters with gauges such as the two above.
     name, text = "p2pkv_cell_events_total", "Gossip and connection statistics, by event."
     yield unknown(name, text, dict(sorted(stats.items())), by="event")
+
+
+def _pool(plane: DataPlane) -> Iterator[Metric]:
+    stats = plane.pool.stats
+    text = "Arena memory with spare copies of blocks that peers own. It is reused first."
+    yield gauge("p2pkv_pool_borrowed_bytes", text, plane.store.core.borrowed_bytes())
+    yield counter(
+        "p2pkv_pool_borrowed_prompts", "Lookups of prompts that a peer agreed to keep.", stats.borrowed_prompts
+    )
+    text = "Bytes handed to peers: new blocks of borrowed prompts, and prompts forwarded before their eviction."
+    moved = {"returned": stats.returned_bytes, "forwarded": stats.forwarded_bytes}
+    yield counter("p2pkv_pool_moved_bytes", text, moved, by="reason")
+    text = "Bytes that stayed on this node because `pool.bandwidth` was used up."
+    yield counter("p2pkv_pool_throttled_bytes", text, stats.throttled_bytes)
+    text = "Requests to keep or take over blocks that a peer refused or did not answer."
+    yield counter("p2pkv_pool_failed_requests", text, stats.failed_requests)
 
 
 def _fallback(transports: Transports) -> Iterator[Metric]:

@@ -21,6 +21,7 @@ class Operations:
             hot=plane.hot,
             prefetcher=plane.prefetcher,
             warmup=plane.warmup,
+            withdraw=plane.pool.withdraw,
         )
         self.recordings = recordings
         self.recent_log = recent_log

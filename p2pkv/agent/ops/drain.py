@@ -110,7 +110,11 @@ class _DrainProgress:
 
 
 class Drain:
-    """Runs this node's drain and reports its progress. Runs on the event loop's thread."""
+    """Runs this node's drain and reports its progress. Runs on the event loop's thread.
+
+    Args:
+        withdraw: callback that tells peers to keep the copies that they have borrowed from this node.
+    """
 
     def __init__(
         self,
@@ -121,7 +125,9 @@ class Drain:
         hot: HotKeysServer,
         prefetcher: Prefetcher,
         warmup: WarmUp,
+        withdraw: Callable[[], Awaitable[None]],
     ) -> None:
+        self._withdraw = withdraw
         self._state = state
         self._service = service
         self._network = network
@@ -237,6 +243,7 @@ class Drain:
         """Hand this draining node's hot KV blocks over to peers, and return a message that explains why the hand-over
         ended.
         """
+        await self._withdraw()
         if not run.top_bytes:
             return "no blocks were to be handed over"
         await run.copies.check_shared()

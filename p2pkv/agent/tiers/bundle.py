@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,6 +38,7 @@ class Tiers:
     blocks: LocalBlocks
     holders: KnownHolders
     eviction: Eviction
+    quotas: Quotas
     directory: DirectoryFiles | None
 
 
@@ -50,6 +51,7 @@ async def open_tiers(
     ownership: OwnershipLog,
     network: PeerNetwork,
     on_layouts_changed: Callable[[], None],
+    on_blocks_stored: Callable[[Sequence[int]], None],
     on_blocks_changed: OnPublished | None,
 ) -> Tiers:
     """Allocate the DRAM arena, and open the disk and shared storage tiers.
@@ -58,6 +60,8 @@ async def open_tiers(
         exits: the exit stack on which the tiers' cleanup is registered.
         on_layouts_changed: callback invoked when the set of KV-cache layouts in the block store changes. It is not
             invoked before this function returns.
+        on_blocks_stored: callback invoked with the index keys of blocks that were added to the arena. It must pass them
+            to ``eviction``, and is not invoked before this function returns.
         on_blocks_changed: callback invoked with the KV blocks that entered or left a tier, or None if KV events are not
             published. It is not invoked before this function returns.
 
@@ -123,12 +127,19 @@ async def open_tiers(
         shared=shared,
         recently_evicted=recently_evicted,
         on_layouts=on_layouts_changed,
-        on_stored=eviction.on_blocks_stored,
+        on_stored=on_blocks_stored,
         on_published=on_blocks_changed,
     )
     holders = KnownHolders(index, store, network.slot_node, blocks.below)
     return Tiers(
-        arena=arena, store=store, io=io, blocks=blocks, holders=holders, eviction=eviction, directory=directory
+        arena=arena,
+        store=store,
+        io=io,
+        blocks=blocks,
+        holders=holders,
+        eviction=eviction,
+        quotas=quotas,
+        directory=directory,
     )
 
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from p2pkv import cli
 from p2pkv.bench.harness.trace import Request, read
 from p2pkv.bench.sim import cache as bench
-from p2pkv.cli.sim_cache import parse_policies, parse_sizes
+from p2pkv.cli.sim_cache import parse_node_counts, parse_policies, parse_sizes
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import POLICIES, Key, policy_class
@@ -141,6 +141,23 @@ def test_cli_prints_and_plots_every_size(tmp_path: Path, capsys: pytest.CaptureF
     assert all(list(row["hit_percent"]) == [*POLICIES, "optimum", "endless"] for row in report["rows"])
     assert {target["id"] for target in report["claims"]} == {"sim_cache.way", "sim_cache.behind_lru"}
     assert plot.read_text().count("<polyline") == len(POLICIES) + 2
+
+
+def test_more_nodes_hit_more(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    lines = [json.dumps({"timestamp": 1e3 * at_s, "hash_ids": chain}) for at_s, chain in talks(requests=300)]
+    trace = write(tmp_path / "trace.jsonl", lines)
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["sim-cache", "--trace", str(trace), "--sizes", "5%", "--nodes", "4, 1", "--json"])
+    assert not ended.value.code
+    [row] = json.loads(capsys.readouterr().out)["rows"]
+    assert list(row["hit_percent"]) == ["1 node", "4 nodes"]
+    assert row["hit_percent"]["1 node"] < row["hit_percent"]["4 nodes"]
+
+
+@pytest.mark.parametrize("wrong", ["0", "257", "four", "-1", "1.5"])
+def test_bad_node_counts_are_rejected(wrong: str) -> None:
+    with pytest.raises(InvalidArgument, match="--nodes"):
+        parse_node_counts(wrong)
 
 
 class Lazy(Lru):

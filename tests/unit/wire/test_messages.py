@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import engine, pages, peer
+from p2pkv.wire import engine, pages, peer, pool
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -36,6 +36,8 @@ layouts = st.builds(
     tenant=names,
     hash_seed=names,
 )
+amounts = st.floats(0, 1e9)
+usage = st.tuples(u32, u32, u32, u32, amounts, amounts, st.booleans())
 addresses = st.builds(peer.Address, names, u16)
 cards = st.builds(
     peer.NodeMetadata,
@@ -100,6 +102,16 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(peer.Prepared, u32),
         st.builds(peer.Recheck, u64, st.lists(st.binary(min_size=8, max_size=64), min_size=1, max_size=4)),
         st.builds(peer.Rechecked, u32),
+        st.builds(pool.Keep, u64, hashes, u32),
+        st.builds(pool.Kept, st.binary(max_size=8)),
+        st.builds(pool.AskPrice, u64, st.booleans()),
+        st.builds(pool.Price, amounts, st.floats(-1e9, 1e9), st.binary(max_size=24)),
+        st.builds(pool.Offer, u64, hashes, st.lists(usage, min_size=1, max_size=3)),
+        st.builds(pool.Offered, st.booleans(), amounts),
+        st.builds(pool.Collect, u64, hashes),
+        st.builds(pool.Collected, st.binary(max_size=8)),
+        st.builds(pool.Withdraw),
+        st.builds(pool.Withdrawn),
         st.builds(peer.Examine, st.integers(0, peer.PAD_BYTES_MAX), st.binary(max_size=64)),
         st.builds(
             peer.Examined,

@@ -71,6 +71,7 @@ class Leaving:
             hot=self.hot,
             prefetcher=self.ahead,
             warmup=self.warmup,
+            withdraw=lambda: asyncio.sleep(0),
         )
 
     def put(self, keys: Sequence[bytes], layout: Layout = LAYOUT) -> None:

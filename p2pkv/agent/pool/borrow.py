@@ -1,0 +1,190 @@
+"""Borrowing: a node that reads a prompt from its home keeps only a spare copy, and hands the prompt's new blocks over.
+
+A block is marked as borrowed only after the home has confirmed that it owns the block, and never while the local policy
+keeps it. Two nodes therefore cannot both treat their copy as the spare one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, field
+from itertools import compress
+from typing import Final
+
+from p2pkv.agent.pool.hot import HotPrefixes
+from p2pkv.agent.pool.moves import Mover, PoolStats
+from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.errors import P2PKVError
+from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
+from p2pkv.store.eviction.policy import Key
+from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.pool import Keep, Kept
+
+HOMES_TRIED: Final = 3
+"""Number of holders that are asked to keep a prompt. The index does not show which of them only borrowed it."""
+CACHED_FRACTION_MIN: Final = 1 / 16
+"""Fraction of a prompt, after its local prefix, that a peer must own for the prompt to be borrowed from that peer."""
+LOANS_MAX: Final = 1_024
+LOAN_BLOCKS_MAX: Final = 1 << 19
+"""Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
+WINDOW_FRACTION: Final = 1 / 32
+"""Fraction of the arena that a read of a borrowed prompt fills at a time. Each part evicts earlier ones."""
+WINDOW_BLOCKS_MIN: Final = 16
+
+Spawn = Callable[[Coroutine[None, None, None]], None]
+
+
+@dataclass(eq=False)
+class _Loan:
+    """A prompt that an engine has looked up and that another node is asked to keep."""
+
+    namespace: int
+    hashes: dict[Key, bytes]
+    expires_at: float
+    home: int | None = None
+    at_home: set[Key] = field(default_factory=set)
+    delivered: list[Key] = field(default_factory=list)  # before the home responded
+    to_return: dict[Key, bytes] = field(default_factory=dict)  # blocks that the home lacks
+    returning: bool = False
+
+
+class Borrower:
+    """Decides for each lookup whether this node keeps the prompt or borrows it. Runs on the event loop thread."""
+
+    def __init__(
+        self, store: DramStore, eviction: Eviction, peers: Peers, mover: Mover, stats: PoolStats, spawn: Spawn
+    ) -> None:
+        self._store = store
+        self._eviction = eviction
+        self._peers = peers
+        self._mover = mover
+        self._stats = stats
+        self._spawn = spawn
+        self._hot = HotPrefixes()
+        self._open: dict[_Loan, None] = {}  # oldest first
+        self._open_blocks = 0
+        self._loan_of: dict[Key, _Loan] = {}
+
+    @property
+    def active(self) -> bool:
+        """Whether any recently looked-up prompt is borrowed."""
+        return bool(self._loan_of)
+
+    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+        """Pass a lookup to the local eviction policy, or to the home of its prompt."""
+        advisor = self._eviction.pooled(namespace)
+        if advisor is None or len(chain) > KEYS_MAX or advisor.has_free_memory(namespace, len(chain)):
+            self._eviction.on_lookup(namespace, chain)
+            return
+        packed = index_keys(namespace, chain)
+        keys, holders = unpack_keys(packed).tolist(), self._peers.holders(packed)
+        own = advisor.tracked_depth(keys)
+        cached = max(own, holders[0][1] if holders else 0)
+        hot = self._hot.on_lookup(namespace, keys, cached, advisor.room(namespace).capacity)
+        local = max(own, hot)
+        depth_min = local + int(CACHED_FRACTION_MIN * (len(chain) - local)) + 1
+        homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
+        if not homes:
+            self._eviction.on_lookup(namespace, chain)
+            return
+        self._eviction.on_lookup(namespace, chain[:hot])
+        loan = _Loan(namespace, dict(zip(keys, chain, strict=True)), self._eviction.clock() + ARRIVAL_TIMEOUT_S)
+        self._open[loan] = None
+        self._open_blocks += len(loan.hashes)
+        self._loan_of.update(dict.fromkeys(keys, loan))
+        self.expire()
+        self._spawn(self._find_home(loan, keys, Keep(namespace, list(chain), depth_min), homes))
+
+    def window(self, namespace: int, last: bytes) -> int | None:
+        """Return how many blocks a read that ends with the block ``last`` should fetch at a time, or None for all."""
+        if not self._loan_of or unpack_keys(index_keys(namespace, [last]))[0] not in self._loan_of:
+            return None
+        live, free, _ = self._store.core.room(namespace)
+        return max(WINDOW_BLOCKS_MIN, int(WINDOW_FRACTION * (live + free)))
+
+    def on_delivered(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Mark blocks that an engine has read as borrowed, if their home has confirmed them."""
+        spare = []
+        for key, block in zip(unpack_keys(index_keys(namespace, hashes)), hashes, strict=True):
+            if (loan := self._loan_of.get(key)) is None:
+                continue
+            if loan.home is None:
+                loan.delivered.append(key)
+            elif key in loan.at_home:
+                spare.append(block)
+        self._mark(namespace, spare)
+
+    def on_blocks_stored(self, keys: Sequence[Key]) -> None:
+        """Hand newly stored blocks of borrowed prompts to their homes."""
+        if self._loan_of:
+            for loan in {loan for key in keys if (loan := self._loan_of.get(key)) and key in loan.to_return}:
+                self._start_returning(loan)
+
+    def expire(self) -> None:
+        """Close the loans whose blocks are no longer expected, and the oldest loans beyond the limits."""
+        now = self._eviction.clock()
+        while self._open:
+            loan = next(iter(self._open))
+            if loan.expires_at > now and len(self._open) <= LOANS_MAX and self._open_blocks <= LOAN_BLOCKS_MAX:
+                return
+            self._close(loan)
+
+    def on_home_lost(self, node: int) -> None:
+        """Stop relying on a node. The store does not record who owns a borrowed block, so all of them are kept."""
+        for loan in [loan for loan in self._open if loan.home == node]:
+            loan.to_return.clear()
+            self._close(loan)
+        self._store.core.keep_borrowed()
+
+    def _close(self, loan: _Loan) -> None:
+        if loan in self._open:
+            del self._open[loan]
+            self._open_blocks -= len(loan.hashes)
+            for key in loan.hashes:
+                if self._loan_of.get(key) is loan:
+                    del self._loan_of[key]
+
+    async def _find_home(self, loan: _Loan, keys: Sequence[Key], keep: Keep, homes: Sequence[int]) -> None:
+        for node in homes:
+            try:
+                response = await self._peers.request(node, keep)
+            except P2PKVError:
+                self._stats.failed_requests += 1
+                continue
+            assert isinstance(response, Kept)  # the link pairs requests with the type of their answers
+            if len(response.owned) == len(keys):
+                self._stats.borrowed_prompts += 1
+                loan.home, loan.at_home = node, set(compress(keys, response.owned))
+                loan.to_return = {key: block for key, block in loan.hashes.items() if key not in loan.at_home}
+                self._mark(loan.namespace, [loan.hashes[key] for key in loan.delivered if key in loan.at_home])
+                self._start_returning(loan)
+                return
+        self._close(loan)
+        self._eviction.on_lookup(keep.namespace, keep.hashes)
+
+    def _start_returning(self, loan: _Loan) -> None:
+        if loan.to_return and not loan.returning:
+            loan.returning = True
+            self._spawn(self._return_blocks(loan))
+
+    async def _return_blocks(self, loan: _Loan) -> None:
+        """Hand the home the blocks that it lacks. Those that it does not take stay here, in LRU order."""
+        assert loan.home is not None
+        while True:
+            present = self._store.present(loan.namespace, list(loan.to_return.values()))
+            ready = [loan.to_return.pop(key) for key in list(compress(loan.to_return, present))]
+            if not ready:
+                loan.returning = False
+                return
+            moved = await self._mover.move(loan.home, loan.namespace, ready)
+            self._stats.returned_bytes += len(moved) * self._store.block_bytes(loan.namespace)
+            self._mark(loan.namespace, moved)
+            if len(moved) < len(ready):
+                loan.to_return.clear()
+
+    def _mark(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        if hashes and (advisor := self._eviction.pooled(namespace)) is not None:
+            advisor.borrow(namespace, hashes)

@@ -1,0 +1,46 @@
+"""Connects this node's pool member to the peer network."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from p2pkv.agent.peers.bundle import Transfers
+from p2pkv.agent.pool.member import Handler, PoolMember
+from p2pkv.agent.pool.peers import NetworkPeers
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.config import Config, parse_size
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.net.link import PeerLink
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.eviction.policy import ALIASES
+
+
+def takes_part(config: Config) -> bool:
+    """Return whether a node with these settings shares its memory with peers."""
+    return config.pool.enabled and ALIASES.get(config.store.eviction, config.store.eviction) == "ours"
+
+
+def join_pool(
+    config: Config, *, state: NodeState, network: PeerNetwork, index: PrefixIndex, tiers: Tiers, transfers: Transfers
+) -> PoolMember:
+    """Build this node's pool member, and register its request handlers if the node takes part."""
+    link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
+    member = PoolMember(
+        store=tiers.store,
+        eviction=tiers.eviction,
+        peers=NetworkPeers(network, index, transfers.fetcher, tiers.blocks.layouts),
+        state=state,
+        quotas=tiers.quotas,
+        enabled=takes_part(config),
+        bytes_per_s=max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s)),
+    )
+    if takes_part(config):
+        for request, handler in member.handlers.items():
+            network.on(request, partial(_handle, handler))
+    return member
+
+
+def _handle(handler: Handler, link: PeerLink, request: Any) -> Any:
+    return handler(int(link.node_id), request)

@@ -1,0 +1,104 @@
+"""Answers the requests of peers that borrow prompts from this node, or that forward prompts to it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import compress
+
+from p2pkv.agent.pool.forward import GAIN_MIN
+from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.pooled import PooledAdvisor
+from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Kept, Offer, Offered, Price
+
+
+class Home:
+    """The handlers of the pool's requests. Each takes the sending node, and raises Busy while this node is draining.
+
+    Args:
+        on_promised: callback invoked with the blocks that a peer may now rely on this node to keep.
+
+    Attributes:
+        borrowers: the live peers that may have marked copies of this node's blocks as borrowed.
+    """
+
+    def __init__(
+        self,
+        store: DramStore,
+        eviction: Eviction,
+        peers: Peers,
+        state: NodeState,
+        quotas: Quotas,
+        on_promised: Callable[[int, Sequence[bytes]], None],
+    ) -> None:
+        self.borrowers: set[int] = set()
+        self._store = store
+        self._eviction = eviction
+        self._peers = peers
+        self._state = state
+        self._quotas = quotas
+        self._on_promised = on_promised
+
+    def on_keep(self, node: int, keep: Keep) -> Kept:
+        """Count a peer's use of a prompt as a use on this node, if this node owns enough of the prompt."""
+        advisor, namespace = self._advisor(node, keep.namespace), keep.namespace
+        owned = self._store.core.owned(namespace, keep.hashes)
+        if not keep.hashes or (owned + b"\0").index(0) < keep.depth_min:
+            return Kept(b"")
+        self.borrowers.add(node)
+        self._on_promised(namespace, keep.hashes)
+        advisor.use(namespace, keep.hashes, self._eviction.clock())
+        self._eviction.schedule_step()
+        return Kept(self._store.core.owned(namespace, keep.hashes))
+
+    def on_ask_price(self, node: int, ask: AskPrice) -> Price:
+        """Return the value of the blocks that this node would evict next."""
+        advisor = self._advisor(node, ask.namespace)
+        observations = advisor.observations() if ask.with_observations else b""
+        return Price(self._price(advisor, ask.namespace, 0), advisor.lead, observations)
+
+    def on_offer(self, node: int, offer: Offer) -> Offered:
+        """Take over a prompt if, by this node's own model, it is worth clearly more than what it displaces."""
+        advisor, namespace = self._advisor(node, offer.namespace), offer.namespace
+        if not offer.hashes or sum(part[0] for part in offer.usage) != len(offer.hashes):
+            raise InvalidArgument("the usage history does not cover the offered blocks")
+        missing = self._store.present(namespace, offer.hashes).count(0)
+        price = self._price(advisor, namespace, missing)
+        accepted = (
+            (not price or advisor.value(offer.usage[-1]) > GAIN_MIN * price)
+            and missing < advisor.room(namespace).capacity
+            and self._quotas.has_room(self._store, namespace, missing)
+        )
+        if accepted:
+            self._on_promised(namespace, offer.hashes)
+            advisor.adopt(namespace, offer.hashes, offer.usage, self._eviction.clock())
+            self._eviction.schedule_step()
+        return Offered(accepted, self._price(advisor, namespace, 0))
+
+    async def on_collect(self, node: int, collect: Collect) -> Collected:
+        """Pull the blocks that the policy wants, and report which of the requested blocks this node owns."""
+        advisor, namespace, hashes = self._advisor(node, collect.namespace), collect.namespace, collect.hashes
+        wanted = list(compress(hashes, advisor.tracks(namespace, hashes)))
+        present = self._store.present(namespace, wanted)
+        if missing := [key for key, here in zip(wanted, present, strict=True) if not here]:
+            await self._peers.pull(node, namespace, missing)
+        self.borrowers.add(node)
+        self._on_promised(namespace, hashes)
+        return Collected(self._store.core.owned(namespace, hashes))
+
+    def _price(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> float:
+        return advisor.price(namespace, blocks + advisor.room(namespace).headroom, self._eviction.clock())
+
+    def _advisor(self, node: int, namespace: int) -> PooledAdvisor:
+        if self._state.draining:
+            raise Busy("this node is being drained")
+        if not self._store.block_bytes(namespace):
+            self._peers.adopt_layout(node, namespace)
+        advisor = self._eviction.pooled(namespace)
+        if advisor is None:
+            raise Busy("this node's eviction policy cannot take part in the pool")
+        return advisor

@@ -1,0 +1,59 @@
+"""Finds the prefixes that many of this node's prompts share, such as system prompts. This module performs no I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.store.eviction.policy import Key
+
+HOT_COUNT: Final = 4
+"""Number of prompts that must branch off at a block before the prefix up to that block is hot."""
+WINDOW_LOOKUPS_MIN: Final = 16
+"""Minimum number of lookups for which a branch point is remembered, however small the arena is."""
+BRANCHES_MAX: Final = 4_096
+NAMESPACES_MAX: Final = 256
+
+
+class HotPrefixes:
+    """Counts the blocks at which prompts branch off from earlier prompts.
+
+    A conversation branches off at a new block in every turn, so its history never becomes hot. A branch point is
+    forgotten when a whole arena of blocks has been looked up without it.
+    """
+
+    def __init__(self) -> None:
+        self._branches: dict[Key, tuple[int, int, int]] = {}  # count, and both clocks at the last use; oldest first
+        self._hot: dict[Key, int] = {}  # the depth of each hot branch point
+        self._previous: dict[int, Sequence[Key]] = {}  # the last prompt of each namespace
+        self._blocks = self._lookups = 0
+
+    def on_lookup(self, namespace: int, keys: Sequence[Key], cached: int, capacity: int) -> int:
+        """Record a prompt of which ``cached`` blocks exist in the cell, and return the length of its hot prefix."""
+        self._blocks, self._lookups = self._blocks + len(keys), self._lookups + 1
+        previous = self._previous.pop(namespace, ())
+        self._previous[namespace] = keys
+        if len(self._previous) > NAMESPACES_MAX:
+            del self._previous[next(iter(self._previous))]
+        # A key identifies its whole prefix, so two prompts never agree again after they differ.
+        common = bisect_left(range(min(len(keys), len(previous))), True, key=lambda i: keys[i] != previous[i])
+        hot = {self._hot[key] for key in self._hot.keys() & keys}
+        for depth in {common, cached, *hot} - {0}:
+            if depth <= len(keys):
+                count = self._branches.pop(keys[depth - 1], (0,))[0] + 1
+                self._branches[keys[depth - 1]] = count, self._blocks, self._lookups
+                if count >= HOT_COUNT:
+                    self._hot[keys[depth - 1]] = depth
+                    hot.add(depth)
+        self._forget(capacity)
+        return min(len(keys), max(hot, default=0))
+
+    def _forget(self, capacity: int) -> None:
+        while self._branches:
+            key, (_, blocks, lookups) = next(iter(self._branches.items()))
+            idle = self._blocks - blocks > capacity and self._lookups - lookups > WINDOW_LOOKUPS_MIN
+            if not idle and len(self._branches) <= BRANCHES_MAX:
+                return
+            del self._branches[key]
+            self._hot.pop(key, None)

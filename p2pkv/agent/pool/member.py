@@ -1,0 +1,118 @@
+"""This node's part in the pool: builds the borrower, the forwarder and the request handlers, and runs their tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any
+
+import msgspec
+
+from p2pkv.agent.pool.borrow import Borrower
+from p2pkv.agent.pool.forward import Forwarder
+from p2pkv.agent.pool.home import Home
+from p2pkv.agent.pool.moves import Mover, PoolStats
+from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.store.dram import DramStore
+from p2pkv.wire.pool import AskPrice, Collect, Keep, Offer, Withdraw, Withdrawn
+
+log = logging.getLogger(__name__)
+
+Handler = Callable[[int, Any], msgspec.Struct | Awaitable[msgspec.Struct]]
+
+
+class PoolMember:
+    """Routes this node's lookups to the local eviction policy or to the prompts' homes. Runs on the event loop thread.
+
+    Args:
+        enabled: if false, every lookup goes to the local policy, and no block is borrowed or forwarded.
+        bytes_per_s: the limit on the rate at which this node hands blocks to peers.
+
+    Attributes:
+        handlers: the handler of each request type. It takes the sending node and the request.
+    """
+
+    def __init__(
+        self,
+        *,
+        store: DramStore,
+        eviction: Eviction,
+        peers: Peers,
+        state: NodeState,
+        quotas: Quotas,
+        enabled: bool,
+        bytes_per_s: float,
+    ) -> None:
+        self.stats = PoolStats()
+        self._eviction = eviction
+        self._enabled = enabled
+        self._tasks: set[asyncio.Task[None]] = set()
+        mover = Mover(store, peers, self.stats, bytes_per_s, eviction.clock)
+        self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn)
+        self._forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
+        self._peers = peers
+        self._home = home = Home(store, eviction, peers, state, quotas, self._forwarder.on_use)
+        self.handlers: dict[type[msgspec.Struct], Handler] = {
+            Keep: home.on_keep,
+            AskPrice: home.on_ask_price,
+            Offer: home.on_offer,
+            Collect: home.on_collect,
+            Withdraw: self._on_withdraw,
+        }
+
+    @property
+    def busy(self) -> bool:
+        """Whether a request to a peer is in flight."""
+        return bool(self._tasks)
+
+    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+        """Handle an engine's lookup of a prompt, after its response has been sent."""
+        if not self._enabled or not chain:
+            self._eviction.on_lookup(namespace, chain)
+            return
+        self._forwarder.on_use(namespace, chain)
+        asyncio.get_running_loop().call_soon(self.borrower.on_lookup, namespace, chain)
+
+    def on_blocks_stored(self, keys: Sequence[int]) -> None:
+        """Handle blocks that were added to the arena, given their index keys."""
+        self._eviction.on_blocks_stored(keys)
+        if self._enabled and keys:
+            self.borrower.on_blocks_stored(keys)
+            self._forwarder.on_blocks_stored(len(keys))
+
+    def on_peer_gone(self, node: int) -> None:
+        """Handle a peer that has left or become unreachable."""
+        self._home.borrowers.discard(node)
+        self.borrower.on_home_lost(node)
+
+    async def withdraw(self) -> None:
+        """Tell the peers that have borrowed blocks from this draining node to keep their copies."""
+        requests = (self._peers.request(node, Withdraw()) for node in list(self._home.borrowers))
+        responses = await asyncio.gather(*requests, return_exceptions=True)
+        self.stats.failed_requests += sum(not isinstance(response, Withdrawn) for response in responses)
+
+    def _on_withdraw(self, node: int, withdraw: Withdraw) -> Withdrawn:
+        self.borrower.on_home_lost(node)
+        return Withdrawn()
+
+    async def stop(self) -> None:
+        """Cancel the requests in flight, and start no more."""
+        self._enabled = False
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_done)
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("a move between nodes failed with an unexpected error", exc_info=error)

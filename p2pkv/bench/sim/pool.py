@@ -1,0 +1,176 @@
+"""Replays a trace on a cell of simulated nodes, which run the agent's real store, eviction policy and pool code.
+
+Messages arrive instantly, no block data is copied, and every node knows at once which blocks the others hold.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from p2pkv.agent.pool.member import PoolMember
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, make_report, rounded
+from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.sim.cache import CacheRow, distinct_blocks
+from p2pkv.bench.sim.store_replay import LAYOUT
+from p2pkv.index.hashing import index_keys, pack_keys
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.base import PAGE_BYTES, Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
+from p2pkv.types import CHECKSUM_BYTES, Tier
+
+NODES_MAX: Final = 256
+
+
+class Totals(NamedTuple):
+    """Block counts of the measured requests. ``sent`` includes engines' reads from peers and the pool's own moves."""
+
+    requested: int
+    hits: int
+    sent: int
+
+
+class Node:
+    """One simulated agent. It also implements :class:`p2pkv.agent.pool.peers.Peers` for its own pool member."""
+
+    def __init__(self, cell: Cell, number: int, blocks: int, *, pooled: bool) -> None:
+        self._cell = cell
+        self.number = number
+        self.store = DramStore(blocks * PAGE_BYTES, extent_bytes=blocks * PAGE_BYTES)
+        self.namespace = self.store.register(LAYOUT)
+        self.state = NodeState()
+        self.eviction = Eviction(self.store, "reuse", clock=lambda: cell.now)
+        self.pool = PoolMember(
+            store=self.store,
+            eviction=self.eviction,
+            peers=self,
+            state=self.state,
+            quotas=Quotas((), 0, key=""),
+            enabled=pooled,
+            bytes_per_s=math.inf,
+        )
+
+    def put(self, hashes: Sequence[bytes]) -> None:
+        """Store blocks, and announce the changes."""
+        store, now = self.store, self._cell.now
+        for key in hashes:
+            if isinstance(place := store.reserve(self.namespace, key, now), Reservation):
+                store.commit(place, bytes(CHECKSUM_BYTES), now)
+        if (changes := store.take_changes()) is not None:
+            self._cell.index.apply(self.number, pack_keys(changes.gone), Tier.GONE)
+            self._cell.index.apply(self.number, pack_keys(changes.dram), Tier.DRAM)
+            self.pool.on_blocks_stored(changes.dram)
+
+    def holders(self, keys: bytes) -> list[tuple[int, int]]:
+        """Return (node, depth) for the peers that have a prompt's first blocks, deepest first."""
+        rows = [(row.node, row.depth) for row in self._cell.index.match(keys) if row.node != self.number]
+        return sorted(rows, key=lambda row: -row[1])
+
+    def sample(self, count: int) -> list[int]:
+        """Return up to ``count`` random peers."""
+        others = [node.number for node in self._cell.nodes if node is not self]
+        return self._cell.rng.sample(others, min(count, len(others)))
+
+    async def request(self, node: int, message: msgspec.Struct) -> msgspec.Struct:
+        """Run a peer's handler for a request."""
+        response = self._cell.nodes[node].pool.handlers[type(message)](self.number, message)
+        return await response if inspect.isawaitable(response) else response
+
+    async def pull(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Store those of the blocks that a peer has."""
+        await asyncio.sleep(0)  # lets the policy make room, as it does while a real request travels
+        there = self._cell.nodes[node].store.present(namespace, hashes)
+        self._cell.sent += sum(there)
+        self.put([key for key, present in zip(hashes, there, strict=True) if present])
+
+    def adopt_layout(self, node: int, namespace: int) -> None:
+        """Do nothing, because all simulated nodes have the same layout."""
+
+
+class Cell:
+    """``nodes`` simulated agents with ``blocks`` blocks each. Unless ``pooled``, they only read from each other."""
+
+    def __init__(self, nodes: int, blocks: int, *, pooled: bool = True) -> None:
+        self.now = 0.0
+        self.sent = 0
+        self.rng = random.Random(0)
+        self.index = PrefixIndex()
+        self.nodes = [Node(self, number, blocks, pooled=pooled) for number in range(nodes)]
+
+    async def serve(self, request: Request, at: int) -> int:
+        """Replay a request on one node: look it up, read the cached prefix and store the rest. Return the hits."""
+        node, self.now = self.nodes[at], request.at_s
+        namespace, chain = node.namespace, [key.to_bytes(8, "little") for key in request.chain]
+        found = (self.index.contains_any(index_keys(namespace, chain)) + b"\0").index(0)
+        node.pool.on_lookup(namespace, chain)
+        await self.settle()
+        window = (found and node.pool.borrower.window(namespace, chain[found - 1])) or len(chain)
+        for first in range(0, found, window):
+            part = chain[first : min(found, first + window)]
+            lease = node.store.pin(namespace, part, 1.0, self.now, 1).lease_id
+            self.sent += node.store.present(namespace, part).count(0)
+            node.put(part)
+            node.store.release(lease, self.now)
+            node.pool.borrower.on_delivered(namespace, part)
+        for first in range(found, len(chain), STORE_BATCH_BLOCKS):
+            node.put(chain[first : first + STORE_BATCH_BLOCKS])
+            await self.settle()
+        node.store.touch(namespace, chain[found:], self.now)
+        await self.settle()
+        return found
+
+    async def settle(self) -> None:
+        """Run the nodes' background work until none is left."""
+        await asyncio.sleep(0)
+        while any(node.pool.busy or node.eviction.busy for node in self.nodes):
+            await asyncio.sleep(0)
+
+
+def replay(cell: Cell, trace: Sequence[Request], route: Callable[[int], int], tick: Callable[[int], None]) -> Totals:
+    """Replay a trace, and count its second half. ``route`` maps a request's number to the node that serves it."""
+
+    async def serve_all() -> Totals:
+        first, requested, hits = len(trace) // 2, 0, 0
+        for number, request in enumerate(trace):
+            if number == first:
+                requested = hits = cell.sent = 0
+            if request.chain:
+                hits += await cell.serve(request, route(number))
+            requested += len(request.chain)
+            if not number % 256:
+                tick(number)
+        return Totals(requested, hits, cell.sent)
+
+    return asyncio.run(serve_all())
+
+
+def run(trace: Sequence[Request], node_counts: Sequence[int], sizes: Sequence[int], progress: Progress) -> Report:
+    """Simulate cells of each number of nodes, with each size in blocks per node. Requests go to random nodes."""
+    distinct, rows = distinct_blocks(trace), []
+    for size in sizes:
+        percent = {}
+        for nodes in node_counts:
+            name, rng = f"{nodes} node{'s' * (nodes > 1)}", random.Random(1)
+            route = [rng.randrange(nodes) for _ in trace]
+            tick = partial(_report_progress, progress, f"{name} of {size} blocks", len(trace))
+            totals = replay(Cell(nodes, size), trace, route.__getitem__, tick)
+            percent[name] = rounded(100 * totals.hits / max(1, totals.requested))
+        rows.append(CacheRow(blocks=size, share_percent=rounded(100 * size / distinct), hit_percent=percent))
+    progress.step("all", 1, 1)
+    return make_report("sim-cache", rows, [])
+
+
+def _report_progress(progress: Progress, name: str, total: int, done: int) -> None:
+    progress.step(name, done, total)

@@ -1,0 +1,107 @@
+"""Real agents that share their memory as one pool."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from p2pkv.client.cache import Cache
+from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
+from tests.cluster.blocks import block_of, blocks_of, new_keys
+
+pytestmark = [pytest.mark.cluster]
+
+SIZE = 262_144
+LAYOUT = make_layout(SIZE)
+"""An arena holds 256 of these blocks."""
+FORWARDED = 'p2pkv_pool_moved_bytes_total{reason="forwarded"}'
+
+
+def serve(cache: Cache, keys: list[bytes]) -> int:
+    """Read a prompt's cached prefix and store the rest, as an engine does. Return the number of hits."""
+    depth = cache.match(keys).anywhere
+    buffers = [bytearray(SIZE) for _ in range(depth)]
+    hits = [*cache.get_into(keys[:depth], buffers, deadline_ms=30_000), False].index(False)
+    assert all(buffer == block_of(key, SIZE) for key, buffer in zip(keys[:hits], buffers, strict=False)), "wrong bytes"
+    cache.put(keys[hits:], blocks_of(keys[hits:], SIZE), deadline_ms=30_000)
+    return hits
+
+
+def fill(*caches: Cache) -> None:
+    for _ in range(15):
+        for cache in caches:
+            serve(cache, new_keys(20))
+
+
+def forward_some(agent: AgentProcess, cache: Cache) -> None:
+    eventually(
+        lambda: serve(cache, new_keys(10)) == 0 and agent.metric(FORWARDED) > 0, 60.0, why="a prompt is forwarded"
+    )
+
+
+def test_node_without_an_engine_adds_its_memory(cluster: Cluster) -> None:
+    busy, idle = cluster.start(2)
+    cluster.connected()
+    cache, prompts = busy.open(LAYOUT), []
+
+    def forwarded() -> bool:
+        prompts.append(new_keys(10))
+        serve(cache, prompts[-1])
+        return busy.metric(FORWARDED) >= 50 * SIZE
+
+    eventually(forwarded, 60.0, why="five prompts are forwarded")
+    there = idle.open(LAYOUT)
+    moved = [keys for keys in prompts if there.match(keys).local == len(keys)]
+    assert moved
+    visible(cache, moved[-1])
+    assert serve(cache, moved[-1]) == 10
+
+
+def test_reader_borrows_a_prompt_and_hands_over_its_new_blocks(cluster: Cluster) -> None:
+    home, reader = cluster.start(2)
+    cluster.connected()
+    at_home, at_reader = home.open(LAYOUT), reader.open(LAYOUT)
+    fill(at_home, at_reader)
+
+    def handed_over() -> bool:
+        """A full home may reject a new prompt, so several conversations may be needed."""
+        keys = new_keys(30)
+        serve(at_home, keys[:20])
+        eventually(lambda: at_reader.match(keys[:1]).anywhere or not at_home.match(keys[:1]).local, why="gossip")
+        serve(at_reader, keys)
+        return reader.metric('p2pkv_pool_moved_bytes_total{reason="returned"}') > 0
+
+    eventually(handed_over, 60.0, why="the home takes a prompt's new blocks")
+    assert reader.metric("p2pkv_pool_borrowed_prompts_total") > 0
+
+
+@pytest.mark.parametrize("setting", [{"pool.enabled": "false"}, {"peer.rack": "other"}, {"store.eviction": "lru"}])
+def test_only_members_in_the_same_rack_receive_blocks(cluster: Cluster, setting: dict[str, str]) -> None:
+    busy, _ = cluster.start(2)
+    [outsider] = cluster.start(1, seeds=(busy.address,), settings=setting)
+    cluster.connected()
+    cache = busy.open(LAYOUT)
+    forward_some(busy, cache)
+    fill(cache, cache)
+    assert outsider.metric('p2pkv_arena_used_bytes{use="live"}') == 0
+
+
+@pytest.mark.parametrize("fault", ["kill", "stop_tree"])
+def test_losing_a_node_during_moves_costs_only_hits(cluster: Cluster, fault: str) -> None:
+    first, second, lost = cluster.start(3)
+    cluster.connected()
+    caches, rng = [first.open(LAYOUT), second.open(LAYOUT)], random.Random(4)
+    prompts = [new_keys(40) for _ in range(30)]
+    forward_some(first, caches[0])
+    for turn in range(120):
+        if turn == 60:
+            getattr(lost, fault)()
+        serve(rng.choice(caches), rng.choice(prompts)[: 10 + turn // 4])
+    if fault == "stop_tree":
+        lost.continue_tree()
+    keys = new_keys(10)
+    serve(caches[0], keys)
+    visible(caches[1], keys)
+    assert serve(caches[1], keys) == 10
+    assert not any("Traceback" in agent.log() for agent in (first, second))

@@ -1,0 +1,220 @@
+"""Borrowing and forwarding between simulated nodes, which run the agent's store, policy and pool code."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+
+import msgspec
+import pytest
+
+from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.sim.pool import Cell, Node, replay
+from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
+from p2pkv.store.base import PAGE_BYTES
+from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Offer
+
+BLOCKS = 512
+
+
+def prompt(name: int, length: int) -> list[int]:
+    return [1_000 * name + place for place in range(length)]
+
+
+def hashes(chain: Sequence[int]) -> list[bytes]:
+    return [key.to_bytes(8, "little") for key in chain]
+
+
+def owned(node: Node, chain: Sequence[int]) -> int:
+    return sum(node.store.core.owned(node.namespace, hashes(chain)))
+
+
+async def full_cell(nodes: int) -> Cell:
+    """Return a cell whose nodes are full of prompts that never come again."""
+    cell = Cell(nodes, BLOCKS)
+    for name in range(40 * nodes):
+        await cell.serve(Request(name / 100, prompt(1_000 + name, 20)), name % nodes)
+    return cell
+
+
+def conversations(requests: int, at_once: int) -> list[Request]:
+    """Return conversations that share a system prompt and grow by three blocks a turn."""
+    rng, turns, trace = random.Random(5), dict.fromkeys(range(1, at_once + 1), 0), []
+    for number in range(requests):
+        name = rng.choice(list(turns))
+        turns[name] += 1
+        trace.append(Request(number / 10, prompt(0, 8) + prompt(name, 3 * turns[name])))
+        if turns[name] == 12:
+            turns[max(turns) + 1] = 0
+            del turns[name]
+    return trace
+
+
+def hit_rate(cell: Cell, trace: Sequence[Request], busy_nodes: int) -> float:
+    rng = random.Random(1)
+    totals = replay(cell, trace, lambda _: rng.randrange(busy_nodes), lambda _: None)
+    assert totals.sent <= totals.requested
+    for node in cell.nodes:
+        node.store.check_integrity()
+    return totals.hits / totals.requested
+
+
+@pytest.mark.parametrize("busy_nodes", [4, 1])
+def test_four_nodes_hit_almost_as_often_as_one_with_their_memory(busy_nodes: int) -> None:
+    trace = conversations(2_000, 80)
+    single = hit_rate(Cell(1, 4 * BLOCKS), trace, 1)
+    assert hit_rate(Cell(4, BLOCKS), trace, busy_nodes) >= 0.9 * single
+    assert hit_rate(Cell(4, BLOCKS, pooled=False), trace, busy_nodes) < 0.9 * single
+
+
+def test_system_prompt_is_owned_by_every_node() -> None:
+    cell = Cell(4, BLOCKS)
+    hit_rate(cell, conversations(1_000, 80), 4)
+    assert [owned(node, prompt(0, 8)) for node in cell.nodes] == [8] * 4
+    assert all(node.pool.stats.borrowed_prompts for node in cell.nodes)
+
+
+async def test_equally_busy_nodes_forward_a_prompt_at_most_once() -> None:
+    cell = await full_cell(4)
+    for name in range(1_000):
+        await cell.serve(Request(2 + name / 10, prompt(2_000 + name, 20)), name % 4)
+    forwarded = sum(node.pool.stats.forwarded_bytes for node in cell.nodes) // PAGE_BYTES
+    assert forwarded < 0.5 * 1_000 * 20
+
+
+async def test_node_with_free_memory_keeps_what_it_reads() -> None:
+    cell = Cell(2, BLOCKS)
+    for at in (0, 1):
+        await cell.serve(Request(1.0, prompt(1, 30)), at)
+    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [30, 30]
+
+
+async def test_reader_borrows_and_hands_new_blocks_to_the_home() -> None:
+    cell = await full_cell(2)
+    home, reader = cell.nodes
+    await cell.serve(Request(2.0, prompt(1, 30)), 0)
+    assert await cell.serve(Request(2.1, prompt(1, 40)), 1) == 30
+    assert (owned(home, prompt(1, 40)), owned(reader, prompt(1, 40))) == (40, 0)
+    assert reader.pool.stats.returned_bytes == 10 * PAGE_BYTES
+
+
+async def test_borrowed_copy_is_never_promised() -> None:
+    cell = await full_cell(2)
+    home, reader = cell.nodes
+    for at in (0, 1):
+        await cell.serve(Request(2.0, prompt(1, 6)), at)
+    assert all(reader.store.present(reader.namespace, hashes(prompt(1, 6))))
+    assert (await home.request(1, Keep(home.namespace, hashes(prompt(1, 6)), 1))).owned == b""
+
+
+@pytest.mark.parametrize("lost", [Keep, Collect])
+async def test_reader_keeps_the_blocks_that_the_home_did_not_confirm(
+    lost: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cell = await full_cell(2)
+    reader = cell.nodes[1]
+    await cell.serve(Request(2.0, prompt(1, 30)), 0)
+    deliver = reader.request
+
+    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
+        if isinstance(message, lost):
+            raise PeerUnavailable("the connection to the peer is closed")
+        return await deliver(node, message)
+
+    monkeypatch.setattr(reader, "request", request)
+    await cell.serve(Request(2.1, prompt(1, 40)), 1)
+    assert owned(reader, prompt(1, 40)) == (40 if lost is Keep else 10)
+    assert reader.pool.stats.failed_requests
+
+
+async def test_prompt_that_is_promised_while_it_moves_stays_owned(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise two nodes that forward a prompt to each other would both give it up."""
+    cell = Cell(2, BLOCKS)
+    sender, receiver = cell.nodes
+    deliver, promised = sender.request, []
+
+    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
+        response = await deliver(node, message)
+        if isinstance(message, Collect) and not promised:
+            promised.extend(message.hashes)
+            assert all((await receiver.request(0, message)).owned)
+        return response
+
+    monkeypatch.setattr(sender, "request", request)
+    name = 0
+    while not promised:
+        name += 1
+        await cell.serve(Request(name / 100, prompt(name, 20)), 0)
+    assert all(sender.store.core.owned(sender.namespace, promised))
+
+
+@pytest.mark.parametrize("how", ["drains", "dies"])
+async def test_borrowed_copies_are_kept_when_their_home_goes(how: str) -> None:
+    cell = await full_cell(2)
+    home, reader = cell.nodes
+    for at in (0, 1):
+        await cell.serve(Request(2.0, prompt(1, 6)), at)
+    assert owned(reader, prompt(1, 6)) == 0
+    if how == "drains":
+        await home.pool.withdraw()
+    else:
+        reader.pool.on_peer_gone(0)
+    assert owned(reader, prompt(1, 6)) == 6
+
+
+async def test_draining_node_takes_nothing() -> None:
+    cell = Cell(2, BLOCKS)
+    sender, draining = cell.nodes
+    draining.state.begin_drain()
+    for name in range(60):
+        await cell.serve(Request(name / 100, prompt(name, 20)), 0)
+    assert not draining.store.count(draining.namespace)
+    with pytest.raises(Busy):
+        await sender.request(1, AskPrice(sender.namespace, False))
+
+
+async def test_unsolicited_and_malformed_requests_store_nothing() -> None:
+    cell = Cell(2, BLOCKS)
+    sender, receiver = cell.nodes
+    await cell.serve(Request(0.0, prompt(1, 4)), 0)
+    blocks = hashes(prompt(1, 4))
+    with pytest.raises(InvalidArgument):
+        await sender.request(1, Offer(sender.namespace, blocks, [(3, 1, 4, 1, 0.0, 0.0, True)]))
+    assert await sender.request(1, Collect(sender.namespace, blocks)) == Collected(bytes(4))
+    assert not receiver.store.count(receiver.namespace)
+
+
+async def test_offer_beyond_the_tenants_quota_is_declined(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell = Cell(2, BLOCKS)
+    sender, receiver = cell.nodes
+    monkeypatch.setattr(receiver.pool._home, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
+    for length, accepted in ((6, False), (5, True)):
+        offer = Offer(sender.namespace, hashes(prompt(1, length)), [(length, 1, length, 1, 0.0, 0.0, True)])
+        assert (await sender.request(1, offer)).accepted is accepted
+
+
+async def test_garbled_observations_leave_values_finite() -> None:
+    cell, rng = await full_cell(1), random.Random(3)
+    advisor = cell.nodes[0].eviction.pooled(cell.nodes[0].namespace)
+    for _ in range(20):
+        cells = [(rng.choice([0, 1, 0x11, 0x110, 0x3F]) << 8 | rng.randrange(64)) for _ in range(200)]
+        advisor.learn_from(b"".join(each.to_bytes(4, "little") + rng.randbytes(8) for each in cells))
+        assert 0 <= advisor.price(cell.nodes[0].namespace, 100, 2.0) < 10
+
+
+async def test_moves_keep_to_the_bandwidth_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clock stands still, so every move has to wait for all earlier ones."""
+    node, stats, waits = Cell(2, BLOCKS).nodes[0], PoolStats(), []
+
+    async def sleep(seconds: float) -> None:
+        waits.append(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    mover = Mover(node.store, node, stats, 10 * PAGE_BYTES, lambda: 100.0)
+    for _ in range(10):
+        await mover.move(1, node.namespace, hashes(prompt(1, 10)))
+    assert waits == pytest.approx([0.9, 1.9, 2.9, 3.9, 4.9]) and waits[-1] <= BACKLOG_S
+    assert stats.throttled_bytes == 4 * 10 * PAGE_BYTES and mover.congested
