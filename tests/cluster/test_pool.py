@@ -87,6 +87,16 @@ def test_only_members_in_the_same_rack_receive_blocks(cluster: Cluster, setting:
     assert outsider.metric('p2pkv_arena_used_bytes{use="live"}') == 0
 
 
+def test_node_of_another_tenant_receives_no_blocks(cluster: Cluster) -> None:
+    busy, _, other = cluster.start(3)
+    cluster.connected()
+    other.open(LAYOUT.replace(tenant="blue"))
+    cache = busy.open(LAYOUT)
+    forward_some(busy, cache)
+    fill(cache, cache)
+    assert other.metric('p2pkv_arena_used_bytes{use="live"}') == 0
+
+
 @pytest.mark.parametrize("fault", ["kill", "stop_tree"])
 def test_losing_a_node_during_moves_costs_only_hits(cluster: Cluster, fault: str) -> None:
     first, second, lost = cluster.start(3)

@@ -105,10 +105,15 @@ class NetworkPeers:
         )
 
     def adopt_layout(self, node: int, namespace: int) -> None:
-        """Register a peer's namespace in the local store. Raise P2PKVError if this node cannot store its blocks."""
+        """Register a peer's namespace in the local store. Raise P2PKVError if this node cannot store its blocks.
+
+        Engines can read their node's whole arena, so a node takes no blocks of a tenant that it does not have yet. A
+        node without any layout takes those of the default tenant.
+        """
         peer = self._network.peer(node)
-        for layout in peer.card.layouts if peer is not None else ():
-            if layout.namespace == namespace:
-                self._layouts.adopt(layout)
-                return
-        raise Busy("the sender does not advertise the layout of these blocks")
+        layout = next((each for each in peer.card.layouts if each.namespace == namespace), None) if peer else None
+        if layout is None:
+            raise Busy("the sender does not advertise the layout of these blocks")
+        if layout.tenant not in ({each.tenant for each in self._layouts.advertised} or {""}):
+            raise Busy("this node does not serve the tenant of these blocks")
+        self._layouts.adopt(layout)
