@@ -14,6 +14,7 @@ from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.hashing import index_keys
 from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.policy import Key
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import OBSERVATION_BYTES, AskPrice, Offer, Offered, Price
@@ -34,6 +35,7 @@ ROUNDS_PER_HEADROOM: Final = 4
 LEARN_ROUNDS: Final = 32
 """Number of rounds between two requests for peers' reuse counts."""
 PROMPTS_PER_ROUND: Final = 64
+SKIPS_MAX: Final = 16
 
 
 class Forwarder:
@@ -78,21 +80,17 @@ class Forwarder:
     async def _round(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> None:
         try:
             prices = await self._poll(advisor, namespace)
-            seen: set[tuple[int, bytes]] = set()
-            while (
-                prices
-                and not self._mover.congested
-                and len(seen) < PROMPTS_PER_ROUND
-                and self._needs_room(advisor, namespace)
-            ):
-                node = min(prices, key=prices.__getitem__)
-                victims = advisor.next_victims(blocks, GAIN_MIN * prices[node], len(seen) + 1, self._eviction.clock())
-                victim = next((each for each in victims if (each.namespace, each.chain[-1]) not in seen), None)
-                if victim is None:
+            skipped: set[Key] = set()
+            for _ in range(PROMPTS_PER_ROUND):
+                if not prices or self._mover.congested or not self._needs_room(advisor, namespace):
                     return
-                seen.add((victim.namespace, victim.chain[-1]))
-                if self._is_last_copy(victim):
-                    await self._forward(advisor, victim, node, prices)
+                node = min(prices, key=prices.__getitem__)
+                victim = advisor.next_victim(blocks, GAIN_MIN * prices[node], skipped, self._eviction.clock())
+                if victim is None or len(skipped) == SKIPS_MAX:
+                    return
+                if not (self._is_last_copy(victim) and await self._forward(advisor, victim, node, prices)):
+                    skipped.add(victim.key)
+                    await asyncio.sleep(0)  # listing a long prompt takes milliseconds
         finally:
             self._running = False
 
@@ -120,15 +118,17 @@ class Forwarder:
         return response
 
     def _is_last_copy(self, victim: Victim) -> bool:
-        if len(victim.chain) > KEYS_MAX or 1 not in self._store.present(
-            victim.namespace, victim.chain[victim.shared :]
-        ):
+        exclusive = victim.chain[victim.shared :]
+        if len(victim.chain) > KEYS_MAX or not any(self._store.present(victim.namespace, exclusive)):
             return False
         holders = self._peers.holders(index_keys(victim.namespace, victim.chain))
         return not holders or holders[0][1] < len(victim.chain)
 
-    async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> None:
-        """Offer a prompt to a peer, and update that peer's price. A peer that fails is removed from ``prices``."""
+    async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
+        """Offer a prompt to a peer, and return whether this node gave it up.
+
+        The peer's entry in ``prices`` is updated, or removed if the peer fails.
+        """
         namespace, chain = victim.namespace, victim.chain
         self._outgoing = outgoing = namespace, frozenset(chain[victim.shared :])
         try:
@@ -136,7 +136,7 @@ class Forwarder:
             assert isinstance(response, Offered)
             prices[node] = response.price
             if not response.accepted:
-                return
+                return False
             stored = list(compress(chain, self._store.present(namespace, chain)))
             moved = await self._mover.move(node, namespace, stored)
             self._stats.forwarded_bytes += len(moved) * self._store.block_bytes(namespace)
@@ -144,8 +144,10 @@ class Forwarder:
                 del prices[node]
             elif self._outgoing is outgoing:
                 advisor.release(namespace, chain, victim.shared, self._eviction.clock())
+                return True
         except P2PKVError:
             self._stats.failed_requests += 1
             del prices[node]
         finally:
             self._outgoing = None
+        return False

@@ -25,8 +25,10 @@ SURPLUS_FACTOR: Final = 2
 """Multiple of the headroom at which selection stops even though one slot size has no victims queued. The store then
 moves memory to that size from the sizes that have a surplus.
 """
-EXPECTED_FRACTION: Final = 3 / 4
-"""Maximum fraction of the store that is queued for eviction to make room for expected blocks, which may never come."""
+EXPECTED_FRACTION: Final = 1 / 4
+"""Maximum fraction of the store that is set aside for expected blocks. Many never come, such as recurrent states."""
+ONE_PROMPT_FRACTION: Final = 3 / 4
+"""The same limit if the latest prompt alone needs more. Without room, its last blocks would evict its first ones."""
 STORE_BATCH_BLOCKS: Final = 256
 """Number of blocks that the agent stores at once."""
 ARRIVAL_TIMEOUT_S: Final = 60.0
@@ -86,6 +88,7 @@ class EvictionAdvisor:
         self._store = store.core
         self._policy = policy(store.stats().capacity_bytes // slot_bytes_for(store.block_bytes(namespace)))
         self._now = 0.0
+        self._latest_missing = 0  # blocks of the latest prompt that were not stored
         self._sizes: dict[int, tuple[int, float]] = {}
         """Maps each slot size to the namespace that used it last, and to the time of that use."""
         self._kept: dict[Key, bytes] = {}
@@ -110,6 +113,11 @@ class EvictionAdvisor:
         """Return the block counts of a namespace's slot size."""
         return Room(namespace, slot_bytes_for(self._dram.block_bytes(namespace) or 1), *self._store.room(namespace))
 
+    def _arriving(self, room: Room, share: float = 1.0) -> int:
+        """Return the number of slots to set aside for a slot size's ``share`` of the expected blocks."""
+        one_prompt = min(self._latest_missing, ONE_PROMPT_FRACTION * room.capacity)
+        return int(min(share * len(self._expected), max(EXPECTED_FRACTION * room.capacity, one_prompt)))
+
     def _advance(self, now: float) -> float:
         """Return the policy's time, which never runs backwards, although queued lookups carry their arrival time."""
         self._now = max(self._now, now)
@@ -122,6 +130,7 @@ class EvictionAdvisor:
         name = namespace.to_bytes(8, "little")
         keys, places = unpack_keys(index_keys(namespace, chain)).tolist(), [name + key for key in chain]
         missing = self._store.spare(places).translate(_INVERT_FLAGS)
+        self._latest_missing = missing.count(1)
         for key in compress(keys, missing):
             self._expected.pop(key, None)
             self._expected[key] = now + ARRIVAL_TIMEOUT_S
@@ -173,7 +182,7 @@ class EvictionAdvisor:
             if not room.live:
                 continue
             headroom = max(room.headroom, room.batch)
-            wanted = headroom + min(len(self._expected) * room.live // live, int(EXPECTED_FRACTION * room.capacity))
+            wanted = headroom + self._arriving(room, room.live / live)
             wanted_bytes += wanted * room.slot_bytes
             in_use = self._sizes[room.slot_bytes][1] > latest - ARRIVAL_TIMEOUT_S
             if in_use and wanted - room.free - room.queued > headroom // 2:

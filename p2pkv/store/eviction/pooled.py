@@ -6,7 +6,7 @@ per second, and a node's *price* is the value of the blocks that it would evict 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple, cast
 
 from p2pkv.index.hashing import index_keys, unpack_keys
@@ -20,11 +20,12 @@ from p2pkv.wire.pool import Usage
 class Victim(NamedTuple):
     """A prompt that is close to eviction. Its first ``shared`` blocks also serve other prompts."""
 
+    key: Key
+    """The index key of its last block."""
     namespace: int
     chain: list[bytes]
     usage: list[Usage]
     shared: int
-    value: float
 
 
 class PooledAdvisor(EvictionAdvisor):
@@ -56,12 +57,12 @@ class PooledAdvisor(EvictionAdvisor):
     def has_free_memory(self, namespace: int, blocks: int) -> bool:
         """Return whether ``blocks`` more blocks fit without using the eviction headroom."""
         room = self.room(namespace)
-        return room.free - len(self._expected) - blocks >= room.headroom
+        return room.free - self._arriving(room) - blocks >= room.headroom
 
     def spare_blocks(self, namespace: int) -> int:
         """Return how many more blocks fit, after the expected ones, if only borrowed blocks are evicted."""
         room = self.room(namespace)
-        return room.free + min(room.queued, self._store.borrowed_bytes() // room.slot_bytes) - len(self._expected)
+        return room.free + min(room.queued, self._store.borrowed_bytes() // room.slot_bytes) - self._arriving(room)
 
     def tracked_depth(self, keys: Sequence[Key]) -> int:
         """Return the number of leading blocks of a prompt that the policy keeps."""
@@ -80,15 +81,18 @@ class PooledAdvisor(EvictionAdvisor):
         """Return the value of blocks with this history."""
         return self._leaves.value(usage)
 
-    def next_victims(self, blocks: int, value_min: float, most: int, now: float) -> list[Victim]:
-        """Return up to ``most`` prompts that have blocks worth more than ``value_min`` among the next victims."""
-        victims = []
-        for keys, usage, shared, value in self._leaves.next_victims(blocks, value_min, most, self._advance(now)):
-            places = [self._kept.get(key, b"") for key in keys]
-            if all(places):
+    def next_victim(self, blocks: int, value_min: float, skipped: Collection[Key], now: float) -> Victim | None:
+        """Return the first prompt with blocks worth more than ``value_min`` among the next ``blocks`` victims.
+
+        ``skipped`` has the :attr:`Victim.key` of the prompts to leave out.
+        """
+        for keys, usage, shared, _ in self._leaves.next_victims(
+            blocks, value_min, len(skipped) + 1, self._advance(now)
+        ):
+            if keys[-1] not in skipped and all(places := [self._kept.get(key, b"") for key in keys]):
                 namespace = int.from_bytes(places[0][:8], "little")
-                victims.append(Victim(namespace, [place[8:] for place in places], usage, shared, value))
-        return victims
+                return Victim(keys[-1], namespace, [place[8:] for place in places], usage, shared)
+        return None
 
     def adopt(self, namespace: int, chain: Sequence[bytes], usage: Sequence[Usage], now: float) -> None:
         """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""

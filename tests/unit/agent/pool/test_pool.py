@@ -92,6 +92,16 @@ async def test_node_with_free_memory_keeps_what_it_reads() -> None:
     assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [30, 30]
 
 
+async def test_blocks_that_never_arrive_do_not_start_forwarding() -> None:
+    """An engine looks up a recurrent state for every block, but stores few."""
+    cell = Cell(2, BLOCKS)
+    node = cell.nodes[0]
+    for name in range(1, 13):
+        node.pool.on_lookup(node.namespace, hashes(prompt(100 + name, 60)))
+        await cell.serve(Request(name / 10, prompt(name, 20)), 0)
+    assert not node.pool.stats.forwarded_bytes
+
+
 async def test_reader_borrows_and_hands_new_blocks_to_the_home() -> None:
     cell = await full_cell(2)
     home, reader = cell.nodes
