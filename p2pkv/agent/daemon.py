@@ -61,6 +61,7 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.monitor.examiner import FEATURE as EXAMINE
+from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
@@ -320,7 +321,8 @@ class Agent:
             plane.hbm.leases.tick,
             plane.engines.tick,
         )
-        for work in (_run_ticks(ticks), self._become_ready(), self.diagnostics.layouts.watch()):
+        watches = self.diagnostics.layouts.watch(), self.diagnostics.pool.watch()
+        for work in (_run_ticks(ticks), self._become_ready(), *watches):
             exits.callback(asyncio.get_running_loop().create_task(work).cancel)
 
     async def _start_http(self) -> None:
@@ -424,7 +426,7 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         _host_id(),
         [],
         ["tcp"],
-        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE]
+        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT]
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + [POOL] * takes_part(config),

@@ -38,6 +38,8 @@ STATS_MAX_AGE_S: Final = 60.0
 previous report is older, no throughput is computed.
 """
 TIMEOUT_S: Final = 1.0
+FIRST_BATCH_WAIT_S: Final = 0.5
+"""Maximum time in seconds that :meth:`ClusterStats.refreshed` waits for peers."""
 
 
 class StatsSample(NamedTuple):
@@ -84,6 +86,7 @@ class ClusterStats:
         self._polled_at: dict[int, float] = {}
         self._read_at = 0.0
         self._poller: asyncio.Task[None] | None = None
+        self._first_batch = asyncio.Event()
         if own is not None:
             network.on(NodeStatsRequest, lambda link, message: own())
 
@@ -94,11 +97,20 @@ class ClusterStats:
         now = time.monotonic()
         self._read_at = now
         if self._poller is None or self._poller.done():
+            self._first_batch.clear()
             self._poller = asyncio.get_running_loop().create_task(self._poll_while_read())
         if self._own is not None and (
             self._me not in self._samples or now - self._samples[self._me].at >= PEER_INTERVAL_S
         ):
             self._record(self._me, self._own())
+        return self._samples
+
+    async def refreshed(self) -> dict[int, StatsSample]:
+        """Return :meth:`latest`. If polling had stopped, first wait briefly for one batch of peers to respond."""
+        self.latest()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_BATCH_WAIT_S):
+                await self._first_batch.wait()
         return self._samples
 
     async def stop(self) -> None:
@@ -117,6 +129,7 @@ class ClusterStats:
             batch = [node for at, node in longest_ago if now - at >= PEER_INTERVAL_S]
             self._polled_at.update(dict.fromkeys(batch, now))
             await asyncio.gather(*map(self._poll, batch))
+            self._first_batch.set()
             await asyncio.sleep(max(0.0, now + BATCH_INTERVAL_S - time.monotonic()))
 
     async def _poll(self, node: int) -> None:

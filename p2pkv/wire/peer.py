@@ -357,6 +357,16 @@ class ReadRate(msgspec.Struct, frozen=True, array_like=True):
     bytes_per_s: U64
 
 
+class PoolUsage(msgspec.Struct, frozen=True, array_like=True):
+    """A node's part of the cell's memory and of the pool's traffic. The parts of all nodes add up to the cell's."""
+
+    stored_bytes: U64
+    distinct_bytes: U64  # each block counts for its size divided by its number of holders
+    forwarded_bytes: U64
+    returned_bytes: U64
+    moved_bytes_per_s: U64
+
+
 class NodeStats(msgspec.Struct, frozen=True, array_like=True):
     """A node's statistics, sent in response to a statistics request (HOW). Counters are cumulative since the agent
     started.
@@ -385,6 +395,7 @@ class NodeStats(msgspec.Struct, frozen=True, array_like=True):
     failing_tiers: Annotated[list[Name], Meta(max_length=8)] = []
     lookup_tokens: U64 = 0  # prompt tokens that vLLM engines looked up
     hit_tokens: U64 = 0  # those that they loaded
+    pool: PoolUsage | None = None  # from nodes with the feature ``distinct``
 
 
 class Examine(msgspec.Struct, frozen=True, array_like=True):

@@ -172,6 +172,24 @@ def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released
 
 
 @since_1_0
+def test_agents_of_both_versions_exchange_statistics(released):
+    def cell(agent):
+        return json.loads(agent.http("/v1/cell")[1])
+
+    with Cluster() as cluster:
+        [old] = cluster.start(program=agent_of(released))
+        new = cluster.start(2, seeds=(old.address,))
+        cluster.connected()
+        keys, size = new_keys(4), 65_536
+        for agent in (old, *new):
+            assert all(agent.open().put(keys, [bytes(size)] * 4))
+        for agent in (old, new[0]):
+            eventually(lambda agent=agent: all(node["vitals"] for node in cell(agent)["nodes"]), 30)
+        expected = {"nodes": 2, "excluded_nodes": 1, "stored_bytes": 8 * size, "distinct_bytes": 4 * size}
+        eventually(lambda: expected.items() <= cell(new[0])["pool"].items(), 30)
+
+
+@since_1_0
 def test_a_released_engine_shares_its_pages_through_this_agent(source, released, cluster):
     """The release's own test engine fills pages. The agent saves them, and an engine of this version loads them."""
     [agent], keys = cluster.start(), new_keys(8)

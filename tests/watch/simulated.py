@@ -25,9 +25,10 @@ from p2pkv.agent.dashboard.view import CellSnapshot, answer
 from p2pkv.agent.diagnostics.history import CounterSample
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.monitor.cluster_stats import StatsSample
+from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import Layout, NodeId
-from p2pkv.wire.peer import Address, NodeMetadata, NodeStats
+from p2pkv.wire.peer import Address, NodeMetadata, NodeStats, PoolUsage
 
 GIB = 1 << 30
 MODELS = ["meta-llama/Llama-3.1-70B-Instruct", "Qwen/Qwen3-235B-A22B"]
@@ -49,6 +50,7 @@ def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
             "",
             LAYOUTS,
             ["tcp"],
+            features=[DISTINCT],
             rack=f"r{i * racks // count + 1:02}",
             name=f"gpu-node-{i + 1:02}",
         )
@@ -61,8 +63,9 @@ def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
     def known(i: int) -> StatsSample:
         live = int(512 * GIB * rng.betavariate(5, 2))
         got = rng.randrange(40_000, 60_000), rng.randrange(20_000, 40_000), rng.randrange(20_000), 900
+        pool = PoolUsage(live, int(live / 1.12), 9 * live, 3 * live, 40_000_000)
         vitals = NodeStats(
-            p2pkv.__version__, 86_400_000 * (1 + i % 5), 512 * GIB, live, live // (32 << 20), 8, *got, []
+            p2pkv.__version__, 86_400_000 * (1 + i % 5), 512 * GIB, live, live // (32 << 20), 8, *got, [], pool=pool
         )
         sources = rng.sample(names[:i] + names[i + 1 :], min(count - 1, rng.randrange(4)))
         return StatsSample(

@@ -51,6 +51,8 @@ def test_dashboard_shows_nodes_and_looks_up_a_prompt(browser: Browser, cluster: 
     keys = pulled(first, second, 4)
     browser.until(f"{NODES} === 2 && document.querySelectorAll('#ring .fill').length === 2")
     browser.until("document.getElementById('prefixes').textContent.includes('64')")
+    browser.until("document.getElementById('duplication').textContent === '2.00\\u00d7'")
+    assert browser.ask("document.getElementById('distinct').textContent") == "256 KiB"
     hashes = json.dumps(" ".join(key.hex() for key in [*keys, *new_keys(1)]))
     browser.until("document.getElementById('model').value")
     browser.ask(f"document.getElementById('tenant').value = '{TENANT}'")

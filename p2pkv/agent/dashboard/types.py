@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, field
 
+from p2pkv.monitor.pool_summary import PoolSummary
 from p2pkv.query.types import BlockOutcomes, MemberRow, Node
 
 
@@ -104,3 +105,4 @@ class CellResponse(msgspec.Struct):
     history: list[HistoryRow]
     prefixes: list[PrefixRow]
     models: list[str]
+    pool: PoolSummary

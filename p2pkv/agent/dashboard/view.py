@@ -34,6 +34,7 @@ from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
+from p2pkv.monitor.pool_summary import summarize_pool
 from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import NodeId, Tier
 from p2pkv.wire.peer import OBSERVER, NodeMetadata
@@ -150,6 +151,7 @@ async def answer(snapshot: CellSnapshot) -> CellResponse:
                 vitals=_stats_row(snapshot.known.get(node), snapshot.now),
             )
         )
+    live = (peer.card for peer in [snapshot.me, *snapshot.peers] if peer.alive)
     return CellResponse(
         cell=snapshot.cell,
         version=p2pkv.__version__,
@@ -163,6 +165,7 @@ async def answer(snapshot: CellSnapshot) -> CellResponse:
         history=[HistoryRow(max(0.0, snapshot.now - step.at), step.got) for step in snapshot.history],
         prefixes=snapshot.prefixes,
         models=sorted(models)[:MODELS_MAX],
+        pool=summarize_pool(live, snapshot.known, snapshot.now),
     )
 
 

@@ -2,5 +2,5 @@
 
 :mod:`.node`, :mod:`.tiers`, :mod:`.routers` and :mod:`.cell` check this node, its storage tiers, the routers and the
 whole cell. :mod:`.history` keeps the last hour of counters, :mod:`.node_stats` reports this node's statistics to peers,
-and :mod:`.bundle` builds the components.
+:mod:`.pool_usage` measures its part of the cell's distinct bytes, and :mod:`.bundle` builds the components.
 """

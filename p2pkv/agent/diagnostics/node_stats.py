@@ -8,6 +8,7 @@ from collections.abc import Callable
 import p2pkv
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.diagnostics.history import block_outcomes
+from p2pkv.agent.diagnostics.pool_usage import PoolMeter
 from p2pkv.agent.diagnostics.tiers import failing_tiers
 from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
@@ -25,11 +26,17 @@ class LocalNodeStats:
     """
 
     def __init__(
-        self, service: CacheService, record: PullStats, sources: SourceMonitor, engines: Callable[[], int]
+        self,
+        service: CacheService,
+        record: PullStats,
+        sources: SourceMonitor,
+        pool: PoolMeter,
+        engines: Callable[[], int],
     ) -> None:
         self._service = service
         self._record = record
         self._sources = sources
+        self._pool = pool
         self._engines = engines
         self._started_at = time.monotonic()
 
@@ -59,6 +66,7 @@ class LocalNodeStats:
             failing_tiers=failing_tiers(self._service.blocks),
             lookup_tokens=self._service.stats.savings.lookup_tokens,
             hit_tokens=self._service.stats.savings.hit_tokens,
+            pool=self._pool.now(),
         )
 
     def _rates(self, nodes: list[int]) -> list[ReadRate]:

@@ -129,7 +129,7 @@ def build_app(
 
     @app.get("/metrics", summary="Prometheus metrics.", response_class=PlainTextResponse)
     async def scrape() -> Response:
-        return Response(collector.render(plane, diagnostics.layouts), media_type=CONTENT_TYPE_LATEST)
+        return Response(collector.render(plane, diagnostics), media_type=CONTENT_TYPE_LATEST)
 
     @app.get("/v1/nodes", summary="List this node and its peers.", **route_schema(Nodes))
     async def nodes() -> Response:

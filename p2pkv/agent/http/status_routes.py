@@ -24,6 +24,7 @@ from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.views import PeerState
 from p2pkv.monitor.examiner import PeerExamination
 from p2pkv.monitor.findings import Finding
+from p2pkv.monitor.pool_summary import PoolSummary
 
 NOTE: Final = "p2pkv-note"
 NOTE_CHARS_MAX: Final = 2_000
@@ -38,7 +39,7 @@ def add_status(app: FastAPI, plane: DataPlane, diagnostics: Diagnostics) -> None
         found = by_level(
             [*await diagnostics.layouts.now(), *diagnostics.node_findings(), *await diagnostics.routers.now()]
         )
-        return as_json(status_of(plane, found))
+        return as_json(status_of(plane, found, await diagnostics.pool_summary()))
 
     @app.get("/v1/doctor", summary="Query every node, and report the cell's problems.", **route_schema(DoctorResponse))
     async def doctor() -> Response:
@@ -48,7 +49,7 @@ def add_status(app: FastAPI, plane: DataPlane, diagnostics: Diagnostics) -> None
         return as_json(DoctorResponse(str(plane.identity.node), rows, found, plane.network.card.name))
 
 
-def status_of(plane: DataPlane, findings: list[Finding]) -> StatusResponse:
+def status_of(plane: DataPlane, findings: list[Finding], pool: PoolSummary) -> StatusResponse:
     """Build the response of ``/v1/status`` from this node's current state."""
     states = Counter(peer.state for peer in plane.network.peers())
     return StatusResponse(
@@ -70,6 +71,7 @@ def status_of(plane: DataPlane, findings: list[Finding]) -> StatusResponse:
         peers={state.value: states[state] for state in PeerState},
         findings=findings,
         shared_storage=plane.tiers.blocks.shared is not None,
+        pool=pool,
     )
 
 

@@ -13,6 +13,7 @@ from prometheus_client.registry import Collector
 import p2pkv
 from p2pkv import _native
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.diagnostics.node import LayoutFindings
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.metrics import blocks
@@ -23,19 +24,20 @@ from p2pkv.gossip.views import PeerState
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.memory import available_memory
 from p2pkv.web.prometheus import counter, gauge, unknown
+from p2pkv.wire.peer import PoolUsage
 
 
 class AgentCollector(Collector):
     """A Prometheus collector for all metrics of one agent."""
 
-    def __init__(self, plane: DataPlane, layouts: LayoutFindings) -> None:
+    def __init__(self, plane: DataPlane, diagnostics: Diagnostics) -> None:
         self._plane = plane
-        self._layouts = layouts
+        self._diagnostics = diagnostics
 
     def collect(self) -> Iterator[Metric]:
         """Yield every Prometheus metric family with its current values."""
         plane = self._plane
-        yield from _node(plane, self._layouts)
+        yield from _node(plane, self._diagnostics.layouts)
         yield from blocks.cache(plane.service)
         yield from blocks.arena(plane.store)
         yield from blocks.tenants(plane.store, plane.tiers.blocks.disk)
@@ -45,7 +47,7 @@ class AgentCollector(Collector):
         yield from blocks.pulls(
             plane.service, plane.transfers.pull_stats, plane.transfers.sources, plane.transfers.corruption
         )
-        yield from _pool(plane)
+        yield from _pool(plane, self._diagnostics.pool.now())
         yield from blocks.prefetch(plane.prefetcher)
         yield from blocks.served(plane.transfers.transports)
         yield from _fallback(plane.transfers.transports)
@@ -54,9 +56,9 @@ class AgentCollector(Collector):
         yield from _deprecated()
 
 
-def render(plane: DataPlane, layouts: LayoutFindings) -> bytes:
+def render(plane: DataPlane, diagnostics: Diagnostics) -> bytes:
     """Return the agent's metrics in the Prometheus text format."""
-    return generate_latest(AgentCollector(plane, layouts))
+    return generate_latest(AgentCollector(plane, diagnostics))
 
 
 def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
@@ -114,8 +116,12 @@ def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:
     yield unknown(name, text, dict(sorted(stats.items())), by="event")
 
 
-def _pool(plane: DataPlane) -> Iterator[Metric]:
+def _pool(plane: DataPlane, usage: PoolUsage) -> Iterator[Metric]:
     stats = plane.pool.stats
+    text = "Bytes of blocks in the arena. Divide its sum by that of the distinct bytes to get the duplication."
+    yield gauge("p2pkv_pool_stored_bytes", text, usage.stored_bytes)
+    text = "This node's part of the cell's distinct bytes: a block in N arenas counts 1/N. Estimated from a sample."
+    yield gauge("p2pkv_pool_distinct_bytes", text, usage.distinct_bytes)
     text = "Arena memory with spare copies of blocks that peers own. It is reused first."
     yield gauge("p2pkv_pool_borrowed_bytes", text, plane.store.core.borrowed_bytes())
     yield counter(

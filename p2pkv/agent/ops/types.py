@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta, field
 
 from p2pkv.monitor.findings import Finding
+from p2pkv.monitor.pool_summary import PoolSummary
 from p2pkv.query.types import BlockOutcomes, Hashes, Node, NodeName, PromptQuery, Tokens
 
 WITHIN_S_MAX = 3_600
@@ -144,6 +145,7 @@ class StatusResponse(msgspec.Struct, kw_only=True):
     shared_storage: Annotated[bool, Meta(description="True if configured. Only its leader lists it in tiers.")] = False
     lookup_tokens: Annotated[int, Meta(description="Prompt tokens that vLLM engines looked up.")] = 0
     hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
+    pool: PoolSummary | None = None
 
 
 class ExaminedRow(msgspec.Struct, kw_only=True):

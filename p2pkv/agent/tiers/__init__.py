@@ -7,4 +7,5 @@
 * ``eviction``, ``quotas`` and ``layouts`` decide which blocks stay in memory.
 * ``holders`` finds the nodes and tiers that hold a block.
 * ``prefault`` allocates the arena's memory pages ahead of use.
+* ``arena_sample`` keeps a sample of the arena's blocks for statistics.
 """

@@ -15,6 +15,7 @@ from itertools import compress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv._native import PageTable
+from p2pkv.agent.tiers.arena_sample import ArenaSample
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.quotas import Quotas
@@ -99,6 +100,7 @@ class LocalBlocks:
         self._quotas = quotas
         self.arena = arena
         self.layouts = Layouts(store, on_layouts, self.publish)
+        self.sample = ArenaSample(store)
         self.disk = disk
         self.shared = shared
         self._recently_evicted = RecentlyEvicted() if recently_evicted is None else recently_evicted
@@ -203,6 +205,7 @@ class LocalBlocks:
         )
         below = self.below
         if changes is not None:
+            self.sample.on_changes(changes)
             self._advertise_next_tier(changes.gone, below)
             self._advertise(changes.dram, Tier.DRAM)
             self._on_stored(changes.dram)

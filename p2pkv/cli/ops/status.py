@@ -13,6 +13,7 @@ import typer
 
 from p2pkv.cli.checks.base import size
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, node_text, plain
+from p2pkv.cli.ops.top import pool_lines
 
 COLOURS: Final = {"error": "red", "warning": "yellow", "note": "blue"}
 MARGIN: Final = 11
@@ -64,6 +65,7 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
     if report.get("shared_storage") and all(tier["tier"] != "shared" for tier in report["tiers"]):
         rows.append(("shared", "configured; the node with the lowest ID reports its size"))
     rows += _hit_rows(report)
+    rows += [("" if i else "pool", line) for i, line in enumerate(pool_lines(report.get("pool")))]
     engines = report["engines"]
     rows.append(("engines", f"{len(engines)}" + (f": {', '.join(engines[:8])}" if engines else "")))
     rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from p2pkv.cli.checks.base import size
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, plain
 from p2pkv.errors import Unavailable
 
@@ -67,6 +68,7 @@ def render(cell: dict[str, Any], height: int) -> list[str]:
     lines = [
         f"{time.strftime('%H:%M:%S')}  cell {plain(cell['cell'])}: {alive} of {len(cell['nodes'])} nodes, "
         f"throughput {rate(cell['flowing_bytes_per_s'])}",
+        *(f"{'' if i else 'pool':<10}{line}" for i, line in enumerate(pool_lines(cell.get("pool")))),
         "",
         f"{'node':<28}{'state':<15}{'memory':>8}{'disk':>7}{'engines':>9}{'hit rate':>10}{'fetched':>11}{'served':>11}",
     ]
@@ -101,6 +103,21 @@ def render(cell: dict[str, Any], height: int) -> list[str]:
             for flow in flows
         ]
     return lines[:height]
+
+
+def pool_lines(pool: dict[str, Any] | None) -> list[str]:
+    """Describe the cell's distinct bytes and forwarding traffic. Agents of 1.0.0 do not report them."""
+    if pool is None:
+        return []
+    stored = f"{size(pool['stored_bytes'])} stored on {pool['nodes']} node{'s' * (pool['nodes'] != 1)}"
+    lines = [f"{size(pool['distinct_bytes'])} distinct of {stored}, duplication {pool['duplication']:.2f}"]
+    moving = f"moving {rate(pool['moved_bytes_per_s'])}" if pool["moved_bytes_per_s"] else "no recent moves"
+    lines.append(f"{moving}; {size(pool['forwarded_bytes'])} forwarded, {size(pool['returned_bytes'])} returned")
+    if pool["reporting_nodes"] < pool["nodes"]:
+        lines.append(f"extrapolated from the {pool['reporting_nodes']} of {pool['nodes']} nodes that have reported")
+    if older := pool["excluded_nodes"]:
+        lines.append(f"without {older} agent{'s' * (older != 1)} of 1.0.0 or earlier")
+    return lines
 
 
 def _problem(row: dict[str, Any]) -> str:

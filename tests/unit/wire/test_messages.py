@@ -143,6 +143,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
             st.booleans(),
             u64,
             st.lists(st.builds(peer.ReadRate, u64, u32, u64, u64), max_size=3),
+            pool=st.none() | st.builds(peer.PoolUsage, u64, u64, u64, u64, u64),
         ),
         st.builds(peer.NixlEndpointReply, st.none() | endpoints),
         st.builds(peer.PeerError, names, names, st.lists(names, max_size=3)),

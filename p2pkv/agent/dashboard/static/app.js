@@ -40,6 +40,19 @@ function showSummary() {
   byId("nodes-of").replaceChildren(alive === 1 ? "Node" : "Nodes", ...(unreachable ? [", ", html("b", { class: "bad" }, `${unreachable} unreachable`)] : []));
 }
 
+function showPool() {
+  const { pool } = cell;
+  const caveats = [
+    pool.reporting_nodes < pool.nodes && `extrapolated from ${count(pool.reporting_nodes)} of ${count(pool.nodes)} nodes`,
+    pool.excluded_nodes && `without ${count(pool.excluded_nodes)} older agent${pool.excluded_nodes === 1 ? "" : "s"}`,
+  ];
+  setText("distinct", bytes(pool.distinct_bytes));
+  setText("distinct-of", ["Distinct blocks in memory", ...caveats.filter(Boolean)].join(", "));
+  setText("duplication", pool.distinct_bytes ? `${pool.duplication.toFixed(2)}×` : "–");
+  setText("moving", rate(pool.moved_bytes_per_s));
+  setText("forwarded", bytes(pool.forwarded_bytes));
+}
+
 function showNode() {
   const node = cell.nodes.find((each) => each.node === chosen) ?? cell.nodes.find((each) => each.self);
   const { vitals } = node;
@@ -121,6 +134,7 @@ function show() {
   setText("status", `${cell.ready ? "Live" : "Not ready yet"}, as seen from ${nodeLabel(me.node)} · p2pkv ${cell.version}`);
   byId("status").className = "";
   showSummary();
+  showPool();
   showRing();
   drawHistory(byId("history"), cell.history);
   showTables();

@@ -62,7 +62,7 @@ async def until_on_rdma(agent: Agent) -> None:
         while "rdma" not in agent.network.card.transports:
             await asyncio.sleep(0.005)
     assert not fallback(agent)
-    assert b"p2pkv_rdma_unused 0" in render(agent.plane, agent.diagnostics.layouts)
+    assert b"p2pkv_rdma_unused 0" in render(agent.plane, agent.diagnostics)
 
 
 async def test_the_agent_serves_while_the_arena_is_registered(
@@ -84,8 +84,8 @@ async def test_a_failed_start_is_reported_and_retried(
     async with running(script, tmp_path) as agent:
         [(level, why)] = fallback(agent)
         assert level == WARNING and "cannot register memory" in why
-        assert b"p2pkv_rdma_unused 1" in render(agent.plane, agent.diagnostics.layouts)
-        assert b"p2pkv_nixl_start_failures_total 0" not in render(agent.plane, agent.diagnostics.layouts)
+        assert b"p2pkv_rdma_unused 1" in render(agent.plane, agent.diagnostics)
+        assert b"p2pkv_nixl_start_failures_total 0" not in render(agent.plane, agent.diagnostics)
         for _ in range(2):
             script.spawned.clear()
             await script.spawned.wait()
