@@ -48,8 +48,8 @@ async def distinct_fraction(index: PrefixIndex, weights: Mapping[int, float], sl
                 counts.update(compress(weights, map(tier.value.__eq__, tiers)))
         await asyncio.sleep(0)
     distinct = 0.0
-    for (key, weight), tier in zip(weights.items(), own, strict=True):
-        if tier != Tier.HBM:
+    for (key, weight), own_tier in zip(weights.items(), own, strict=True):
+        if own_tier != Tier.HBM:
             distinct += weight / (1 + holders[Tier.DRAM][key])
         elif not holders[Tier.DRAM][key]:
             distinct += weight / (1 + holders[Tier.HBM][key])
