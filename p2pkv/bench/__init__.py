@@ -7,6 +7,6 @@ measurements see the same machine load.
 * ``harness``: child processes, agents, network namespaces, traces and reports. The demo and the tests also use this
   package.
 * ``baselines``: other KV cache systems, for comparison.
-* ``gossip``, ``index``, ``route``, ``sim``: benchmarks and simulations that span several modules.
+* ``gossip``, ``index``, ``pool``, ``route``, ``sim``: benchmarks and simulations that span several modules.
 * Each remaining module belongs to the benchmark that it is named after.
 """

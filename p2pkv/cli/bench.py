@@ -111,6 +111,23 @@ def stress(
 
 
 @app.command()
+def pool(
+    soak_s: Annotated[
+        int | None, typer.Option(min=0, help="Seconds of the soak; 0 skips it. Default: 600, or 20 with --quick.")
+    ] = None,
+    quick: Quick = False,
+    json: Json = False,
+    check: Check = False,
+) -> None:
+    """Measure the network traffic and load latency of nodes that share their memory, and soak them with faults."""
+    from p2pkv.bench.pool import run as bench
+
+    with interruptible():
+        measured = bench.run(quick=quick, soak_s=soak_s)
+    finish(measured, json=json, check=check)
+
+
+@app.command()
 def idle(quick: Quick = False, json: Json = False, check: Check = False) -> None:
     """Measure the CPU usage of idle agents."""
     from p2pkv.bench import idle as bench

@@ -83,8 +83,12 @@ class AgentProcess:
             data += part
         return msgspec.json.decode(data, type=ReadyMessage)
 
+    def log(self) -> str:
+        """Return the agent's log. Starting another agent with the same name replaces it."""
+        return self._log.read_text(errors="replace")
+
     def _log_tail(self) -> str:
-        return " | ".join(self._log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:])
+        return " | ".join(self.log().splitlines()[-LOG_TAIL_LINES:])
 
     def kill(self) -> None:
         """Send SIGKILL to the agent without waiting for it to exit."""

@@ -1,0 +1,27 @@
+"""Runs both parts of the pool benchmark."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, make_report
+from p2pkv.bench.pool import cost, soak
+
+WARM_UP_ROUNDS: Final = 40
+WARM_UP_ROUNDS_QUICK: Final = 16
+ROUNDS: Final = 160
+ROUNDS_QUICK: Final = 10
+SOAK_S: Final = 600
+SOAK_QUICK_S: Final = 20
+
+
+def run(*, quick: bool = False, soak_s: int | None = None, progress: Progress | None = None) -> Report:
+    """Measure the cost of the pool, and then run the soak unless ``soak_s`` is 0."""
+    progress = progress or Progress()
+    warm_up, rounds = (WARM_UP_ROUNDS_QUICK, ROUNDS_QUICK) if quick else (WARM_UP_ROUNDS, ROUNDS)
+    rows, targets = cost.measure(warm_up, rounds, progress)
+    if soak_s is None:
+        soak_s = SOAK_QUICK_S if quick else SOAK_S
+    soak_rows, soak_targets = soak.measure(soak_s, progress) if soak_s else ([], [])
+    return make_report("pool", rows + soak_rows, targets + soak_targets, quick=quick)
