@@ -19,7 +19,7 @@ from __future__ import annotations
 import enum
 import heapq
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -283,11 +283,23 @@ def _steps_to_pull(steps: Sequence[_Step], prefill: Prefill) -> int:
     """Return the number of leading block ranges in ``steps`` to fetch in order to minimize TTFT. The remaining blocks
     are recomputed.
     """
-    best = next((n for n, (source, *_) in enumerate(steps) if source != _ARENA), len(steps))
-    local = steps[best - 1][2] if best else 0
+    in_arena = next((n for n, (source, *_) in enumerate(steps) if source != _ARENA), len(steps))
+    local = steps[in_arena - 1][2] if in_arena else 0
+    return in_arena + ranges_to_fetch(((last, end_s) for _, _, last, _, end_s in steps[in_arena:]), local, prefill)
+
+
+def ranges_to_fetch(arrivals: Iterable[tuple[int, float]], local: int, prefill: Prefill) -> int:
+    """Return how many consecutive block ranges of a prompt to fetch in order to minimize TTFT. The rest is recomputed.
+
+    This is the only fetch-or-recompute rule: the agent, the router's prediction and the routing simulator all call it.
+
+    Args:
+        arrivals: for each range, its end position and the seconds until it and all earlier ranges have arrived.
+        local: the number of leading blocks that need no fetch. The first range starts there.
+    """
     overhead_s = 0.0 if local else prefill.overhead_s  # a local prefix is loaded in any case
-    best_saving_s = 0.0
-    for count, (_, _, last, _, end_s) in enumerate(steps[best:], best + 1):
+    best, best_saving_s = 0, 0.0
+    for count, (last, end_s) in enumerate(arrivals, 1):
         saving_s = (1.0 - SAVING_MIN) * prefill.of(local, last) - end_s - overhead_s
         if saving_s >= best_saving_s:
             best, best_saving_s = count, saving_s

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from p2pkv.fetch.plan import Prefill, ranges_to_fetch
 from p2pkv.query.coverage import NOT_HELD, Held
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.prefill_rate import REST_TOKENS, START_S
@@ -98,18 +99,20 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
         blocks, by_tier = match.in_flight[1], (match.in_flight[1], 0, 0, 0)
     if (recent := match.history.get(endpoint, 0)) > blocks:
         blocks, by_tier = recent, (recent, 0, 0, 0)
-    block_s = match.block_tokens * token_s
+    prefill = Prefill(match.block_tokens * token_s)
     local, pulled, read_s = blocks, 0, 0.0
-    # Agents read blocks only if that is faster than recomputing them.
     if on_disk := by_tier[2]:
         read_s = endpoint.reads.disk.seconds(match.read_bytes(endpoint, on_disk))
-        if read_s >= on_disk * block_s:
+        if not ranges_to_fetch([(blocks, read_s)], blocks - on_disk, prefill):
             # A shorter prefix would need another window or state checkpoint, which may not exist.
             local, read_s = 0 if match.windows else blocks - on_disk, 0.0
     if match.reach > local and match.loadable_by(endpoint):
-        pull_s = _pull_s(endpoint, match, local)
-        if pull_s < (match.reach - local) * block_s:
-            pulled, read_s = match.reach - local, read_s + pull_s
+        arrivals = _arrivals(endpoint, match, local)
+        if match.windows:
+            del arrivals[:-1]
+        if count := ranges_to_fetch(arrivals, local, prefill):
+            last, pull_s = arrivals[count - 1]
+            pulled, read_s = last - local, read_s + pull_s
     local, pulled = local * match.block_tokens, pulled * match.block_tokens
     queue_s = endpoint.pace.queue_s(request.now)
     if (
@@ -120,22 +123,24 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
     return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s)
 
 
-def _pull_s(endpoint: Endpoint, match: PrefixMatch, first: int) -> float:
-    """Estimate the time to fetch a prompt's cached prefix, starting at block ``first``.
+def _arrivals(endpoint: Endpoint, match: PrefixMatch, first: int) -> list[tuple[int, float]]:
+    """Split a prompt's cached prefix from block ``first`` into ranges, and return each one's end and arrival time.
 
-    The estimate adds up reads from the source node's memory, reads from its disk, and reads of any remaining blocks
-    from shared storage or other peers.
+    The ranges are read one after the other: from the source node's memory, from its disk, and then from shared storage
+    or other peers.
     """
     held, by_tier = match.nodes.get(match.holder, NOT_HELD)
     reads, size = endpoint.reads, match.read_bytes(endpoint, match.reach - first) / (match.reach - first)
     at_holder = max(0, min(held, match.reach) - first)
     on_disk = min(at_holder, by_tier[2])
-    seconds = 0.0
-    if at_holder > on_disk:
+    arrivals, seconds = [], 0.0
+    if in_memory := at_holder - on_disk:
         tier = Tier.HBM if by_tier[0] > by_tier[1] else Tier.DRAM
-        seconds = reads.of(match.holder, tier).seconds((at_holder - on_disk) * size + match.holder_sending_bytes)
+        seconds = reads.of(match.holder, tier).seconds(in_memory * size + match.holder_sending_bytes)
+        arrivals.append((first + in_memory, seconds))
     if on_disk:
         seconds += reads.of(match.holder, Tier.SSD).seconds(on_disk * size)
+        arrivals.append((first + at_holder, seconds))
     if rest := match.reach - first - at_holder:
-        seconds += (reads.shared or reads.peers).seconds(rest * size)
-    return seconds
+        arrivals.append((match.reach, seconds + (reads.shared or reads.peers).seconds(rest * size)))
+    return arrivals

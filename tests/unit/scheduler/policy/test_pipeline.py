@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import ConfigError
+from p2pkv.fetch.plan import Estimate, Prefill, Source, plan
 from p2pkv.scheduler.engines.endpoint import STALL_S, TRIAL_S, Endpoint, ServedModel
 from p2pkv.scheduler.engines.load import EngineLoad, Prefills
 from p2pkv.scheduler.engines.prefill_rate import SAMPLES_MIN, SLOW_SAMPLE_TTL_S, PrefillEstimator
@@ -81,6 +82,29 @@ def test_blocks_are_not_pulled_when_recomputing_is_faster() -> None:
     assert (found.pulled, found.local) == (0, 0) and found.ttft_s == pytest.approx(0.4096)
     [cheap] = predict([engine(2)], Request("m", TOKENS, BLOCKS), match._replace(token_bytes=1e3))
     assert cheap.pulled == 4096 and cheap.ttft_s < 0.01
+
+
+@pytest.mark.parametrize(
+    ("memory_gain", "disk_gain", "blocks"),
+    [(1.03, 1.03, 0), (1.1, 1.1, BLOCKS), (10, 0.95, BLOCKS // 2), (10, 2, BLOCKS)],
+)
+def test_router_predicts_what_the_agent_fetches(memory_gain: float, disk_gain: float, blocks: int) -> None:
+    """Half of the prompt is in a peer's memory, and half on its disk. A gain is the prefill time over the fetch time."""
+    half, here = BLOCKS // 2, engine(2)
+    rates = {Source(3, Tier.DRAM): memory_gain * 1e8, Source(3, Tier.SSD): disk_gain * 1e8}
+    here.reads = ReadRates(measured={source: SourceSpeed(rate, 0) for source, rate in rates.items()})
+    match = PrefixMatch(BLOCKS, KEYS, 16, 1e4, {3: (BLOCKS, (0, half, half, 0))}, 3)
+    assert predict([here], Request("m", TOKENS, BLOCKS), match)[0].pulled == 16 * blocks
+    windowed = predict([here], Request("m", TOKENS, BLOCKS), match._replace(windows=[(16, 1.0)]))
+    assert windowed[0].pulled in (0, TOKENS), "a shorter prefix lacks its window"
+    in_memory = plan(
+        [[Source(3, Tier.DRAM)]] * half,
+        lambda source: Estimate(0, rates[source]),
+        block_bytes=160_000,
+        deadline_s=60,
+        prefill=Prefill(16e-4),
+    )
+    assert in_memory.stop == min(half, blocks)
 
 
 def test_llm_d_policy_loads_unchanged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
