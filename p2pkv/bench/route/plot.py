@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from typing import Final
 from xml.sax.saxutils import escape
 
-from p2pkv.bench.route.run import OURS, RouteRow
+from p2pkv.bench.route.policies import OURS
+from p2pkv.bench.route.run import RouteRow
 
 LEFT: Final = 150
 INNER: Final = 520

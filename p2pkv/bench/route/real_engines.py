@@ -21,7 +21,8 @@ from p2pkv.bench.harness import report
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
 from p2pkv.bench.harness.trace import Request
-from p2pkv.bench.route.run import OURS, WEIGHTS, SimulatedEngines, simulate, weights
+from p2pkv.bench.route.policies import OURS, WEIGHTS, weights
+from p2pkv.bench.route.simulation import SimulatedEngines, simulate
 from p2pkv.config import Config, Router
 from p2pkv.errors import Unavailable
 from p2pkv.index.vllm_hashes import pack_tokens
@@ -136,7 +137,7 @@ async def _run(urls: Sequence[str], settings: Config, progress: Progress) -> tup
             await observer.stop()
     rows: list[Row] = [calibrated]
     for name in POLICIES:
-        simulated = simulate(trace, speed, name, engines).ttfts
+        simulated = (await asyncio.to_thread(simulate, trace, speed, name, engines)).ttfts  # it runs its own event loop
         rows.append(
             ComparisonRow(
                 policy=name,

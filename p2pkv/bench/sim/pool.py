@@ -1,6 +1,7 @@
 """Replays a trace on a cell of simulated nodes, which run the agent's real store, eviction policy and pool code.
 
 Messages arrive instantly, no block data is copied, and every node knows at once which blocks the others hold.
+:class:`Cell` serves one request at a time. :class:`TimedCell` lets requests and the pool's moves overlap.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv.agent.pool.member import PoolMember
+from p2pkv.agent.pool.moves import BATCH_BYTES
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.quotas import Quotas
@@ -26,12 +28,18 @@ from p2pkv.bench.sim.cache import CacheRow, distinct_blocks
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.store.base import PAGE_BYTES, Reservation
+from p2pkv.store.base import PAGE_BYTES, Reservation, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
 from p2pkv.types import CHECKSUM_BYTES, Tier
 
 NODES_MAX: Final = 256
+SETTLE_S: Final = 1e-4
+"""Virtual seconds that a :class:`TimedCell` allows for the background work that needs no bandwidth."""
+MOVE_BLOCKS_MAX: Final = 8
+"""Number of large blocks that a :class:`TimedCell` moves in one batch. An agent moves the largest ones singly, which
+would take several times as long to simulate.
+"""
 
 
 class Totals(NamedTuple):
@@ -45,13 +53,15 @@ class Totals(NamedTuple):
 class Node:
     """One simulated agent. It also implements :class:`p2pkv.agent.pool.peers.Peers` for its own pool member."""
 
-    def __init__(self, cell: Cell, number: int, blocks: int, *, pooled: bool) -> None:
+    def __init__(
+        self, cell: Cell, number: int, blocks: int, *, pooled: bool, block_bytes: int, bytes_per_s: float
+    ) -> None:
         self._cell = cell
         self.number = number
-        self.store = DramStore(blocks * PAGE_BYTES, extent_bytes=blocks * PAGE_BYTES)
-        self.namespace = self.store.register(LAYOUT)
+        self.store = DramStore(blocks * block_bytes, extent_bytes=blocks * block_bytes)
+        self.namespace = self.store.register(msgspec.structs.replace(LAYOUT, block_bytes=block_bytes))
         self.state = NodeState()
-        self.eviction = Eviction(self.store, "reuse", clock=lambda: cell.now)
+        self.eviction = Eviction(self.store, "reuse", clock=cell.clock)
         self.pool = PoolMember(
             store=self.store,
             eviction=self.eviction,
@@ -59,12 +69,12 @@ class Node:
             state=self.state,
             quotas=Quotas((), 0, key=""),
             enabled=pooled,
-            bytes_per_s=math.inf,
+            bytes_per_s=bytes_per_s,
         )
 
     def put(self, hashes: Sequence[bytes]) -> None:
         """Store blocks, and announce the changes."""
-        store, now = self.store, self._cell.now
+        store, now = self.store, self._cell.clock()
         for key in hashes:
             if isinstance(place := store.reserve(self.namespace, key, now), Reservation):
                 store.commit(place, bytes(CHECKSUM_BYTES), now)
@@ -72,6 +82,35 @@ class Node:
             self._cell.index.apply(self.number, pack_keys(changes.gone), Tier.GONE)
             self._cell.index.apply(self.number, pack_keys(changes.dram), Tier.DRAM)
             self.pool.on_blocks_stored(changes.dram)
+
+    async def look_up(self, chain: Sequence[bytes]) -> int:
+        """Handle an engine's lookup, and return how many of the prompt's leading blocks exist in the cell."""
+        found = leading(self._cell.index.contains_any(index_keys(self.namespace, chain)))
+        self.pool.on_lookup(self.namespace, chain)
+        await self._cell.settle()
+        return found
+
+    def read(self, prefix: Sequence[bytes]) -> None:
+        """Deliver a cached prefix to the engine, through this node's arena."""
+        if not prefix:
+            return
+        store, namespace, now = self.store, self.namespace, self._cell.clock()
+        window = self.pool.borrower.window(namespace, prefix[-1]) or len(prefix)
+        for first in range(0, len(prefix), window):
+            part = prefix[first : first + window]
+            lease = store.pin(namespace, part, 1.0, now, 1).lease_id
+            self._cell.sent += store.present(namespace, part).count(0)
+            self.put(part)
+            store.release(lease, now)
+            self.pool.borrower.on_delivered(namespace, part)
+
+    async def save(self, computed: Sequence[bytes]) -> None:
+        """Store the blocks that the engine has computed."""
+        for first in range(0, len(computed), STORE_BATCH_BLOCKS):
+            self.put(computed[first : first + STORE_BATCH_BLOCKS])
+            await self._cell.settle()
+        self.store.touch(self.namespace, computed, self._cell.clock())
+        await self._cell.settle()
 
     def holders(self, keys: bytes) -> list[tuple[int, int]]:
         """Return (node, depth) for the peers that have a prompt's first blocks, deepest first."""
@@ -102,33 +141,35 @@ class Node:
 class Cell:
     """``nodes`` simulated agents with ``blocks`` blocks each. Unless ``pooled``, they only read from each other."""
 
-    def __init__(self, nodes: int, blocks: int, *, pooled: bool = True) -> None:
+    def __init__(
+        self,
+        nodes: int,
+        blocks: int,
+        *,
+        pooled: bool = True,
+        seed: int = 0,
+        block_bytes: int = PAGE_BYTES,
+        bytes_per_s: float = math.inf,
+    ) -> None:
         self.now = 0.0
         self.sent = 0
-        self.rng = random.Random(0)
+        self.rng = random.Random(seed)
         self.index = PrefixIndex()
-        self.nodes = [Node(self, number, blocks, pooled=pooled) for number in range(nodes)]
+        self.nodes = [
+            Node(self, number, blocks, pooled=pooled, block_bytes=block_bytes, bytes_per_s=bytes_per_s)
+            for number in range(nodes)
+        ]
+
+    def clock(self) -> float:
+        """Return the simulated time in seconds."""
+        return self.now
 
     async def serve(self, request: Request, at: int) -> int:
         """Replay a request on one node: look it up, read the cached prefix and store the rest. Return the hits."""
-        node, self.now = self.nodes[at], request.at_s
-        namespace, chain = node.namespace, [key.to_bytes(8, "little") for key in request.chain]
-        found = (self.index.contains_any(index_keys(namespace, chain)) + b"\0").index(0)
-        node.pool.on_lookup(namespace, chain)
-        await self.settle()
-        window = (found and node.pool.borrower.window(namespace, chain[found - 1])) or len(chain)
-        for first in range(0, found, window):
-            part = chain[first : min(found, first + window)]
-            lease = node.store.pin(namespace, part, 1.0, self.now, 1).lease_id
-            self.sent += node.store.present(namespace, part).count(0)
-            node.put(part)
-            node.store.release(lease, self.now)
-            node.pool.borrower.on_delivered(namespace, part)
-        for first in range(found, len(chain), STORE_BATCH_BLOCKS):
-            node.put(chain[first : first + STORE_BATCH_BLOCKS])
-            await self.settle()
-        node.store.touch(namespace, chain[found:], self.now)
-        await self.settle()
+        node, chain, self.now = self.nodes[at], block_hashes(request), request.at_s
+        found = await node.look_up(chain)
+        node.read(chain[:found])
+        await node.save(chain[found:])
         return found
 
     async def settle(self) -> None:
@@ -136,6 +177,42 @@ class Cell:
         await asyncio.sleep(0)
         while any(node.pool.busy or node.eviction.busy for node in self.nodes):
             await asyncio.sleep(0)
+
+
+class TimedCell(Cell):
+    """A cell that follows the clock of the running event loop, which should be virtual (:mod:`.virtual_time`).
+
+    Args:
+        block_bytes: the size of a KV block.
+        bytes_per_s: each node's ``pool.bandwidth``.
+    """
+
+    def __init__(
+        self, nodes: int, blocks: int, *, pooled: bool, seed: int, block_bytes: int, bytes_per_s: float
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        scaled = slot_bytes_for(min(block_bytes, BATCH_BYTES // MOVE_BLOCKS_MAX))
+        super().__init__(
+            nodes, blocks, pooled=pooled, seed=seed, block_bytes=scaled, bytes_per_s=bytes_per_s * scaled / block_bytes
+        )
+
+    def clock(self) -> float:
+        """Return the event loop's time."""
+        return self._loop.time()
+
+    async def settle(self) -> None:
+        """Run the nodes' background work, except for moves that wait for bandwidth."""
+        await asyncio.sleep(SETTLE_S)
+
+
+def block_hashes(request: Request) -> list[bytes]:
+    """Return the block hashes of a traced request."""
+    return [key.to_bytes(8, "little") for key in request.chain]
+
+
+def leading(flags: bytes) -> int:
+    """Return the number of bytes before the first zero."""
+    return (flags + b"\0").index(0)
 
 
 def replay(cell: Cell, trace: Sequence[Request], route: Callable[[int], int], tick: Callable[[int], None]) -> Totals:

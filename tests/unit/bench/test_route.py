@@ -10,8 +10,11 @@ from xml.etree import ElementTree
 import pytest
 from typer.testing import CliRunner
 
+from p2pkv.bench.harness.trace import Request, read
 from p2pkv.bench.route import run as route
-from p2pkv.bench.route.run import CHOOSERS, OURS, OURS_NO_PULLS, RouteRow, SimulatedEngines
+from p2pkv.bench.route.policies import CHOOSERS, OURS, OURS_NO_PULLS
+from p2pkv.bench.route.run import RouteRow
+from p2pkv.bench.route.simulation import SimulatedEngines, simulate
 from p2pkv.cli.bench import app
 from p2pkv.errors import InvalidArgument
 
@@ -46,6 +49,43 @@ def test_router_is_fast_with_shared_prefixes(trace: Path) -> None:
 def test_one_engine_leaves_no_choice(trace: Path) -> None:
     made = route.run(traces=[trace], speeds=[1.0], engines=SimulatedEngines(replicas=1))
     assert len({(row.mean_s, row.p99_s) for row in made.rows if isinstance(row, RouteRow)}) == 1
+
+
+def test_a_seed_determines_the_run_and_runs_are_averaged(trace: Path) -> None:
+    engines, state = SimulatedEngines(replicas=4, cache_blocks=150), random.getstate()
+    first, again, second = (simulate(read(trace), 2.0, OURS, engines, seed=seed).ttfts for seed in (1, 1, 2))
+    assert first == again != second and random.getstate() == state
+    [row] = route.run(traces=[trace], speeds=[2.0], policies=[OURS], engines=engines, runs=2).rows
+    assert isinstance(row, RouteRow) and (row.runs, row.requests) == (2, 400) and row.mean_stdev_s
+    assert row.mean_s == pytest.approx(sum(first + second) / 800, rel=1e-3)
+
+
+def test_idle_engines_lend_their_memory() -> None:
+    """All prompts hash to one engine, whose arena holds half of them."""
+    prompts = [[0, 1, *range(100 * name, 100 * name + 20)] for name in range(1, 41)]
+    requests = [Request(3.0 * number, chain) for number, chain in enumerate(5 * prompts)]
+    alone, pooled = (simulate(requests, 1.0, "affinity", SimulatedEngines(n, cache_blocks=400)) for n in (1, 4))
+    assert pooled.computed < 0.3 * pooled.requested and alone.computed > 0.5 * alone.requested
+
+
+@pytest.mark.parametrize(("prefill_over_fetch", "computed_blocks"), [(1.03, 20), (1.1, 11)])
+def test_engines_fetch_by_the_rule_of_the_agent(prefill_over_fetch: float, computed_blocks: int) -> None:
+    engines = SimulatedEngines(2, link_gb_s=prefill_over_fetch * 10_000 * (128 << 10) / 1e9)
+    result = simulate([Request(at_s, list(range(10))) for at_s in (0, 9)], 1.0, "round robin", engines)
+    assert result.computed == computed_blocks * engines.block_tokens
+
+
+def test_a_fetch_does_not_delay_the_next_prefill() -> None:
+    long, short = list(range(200)), [1_000]
+    requests = [Request(0, long), Request(60, long), Request(60, [2_000]), Request(60, short)]
+    _, fetched, _, behind = simulate(requests, 1.0, "round robin", SimulatedEngines(2)).ttfts
+    assert (fetched, behind) == pytest.approx((200 * (64 << 20) / 12.5e9 + 0.0512, 0.0512), abs=0.002)
+
+
+@pytest.mark.parametrize("speed", [0.0, -1.0, float("nan"), float("inf")])
+def test_speed_must_be_positive(trace: Path, speed: float) -> None:
+    with pytest.raises(InvalidArgument, match="--speed"):
+        route.run(traces=[trace], speeds=[speed])
 
 
 def test_missing_trace_has_a_hint() -> None:
