@@ -166,6 +166,7 @@ def route(
     speed: Annotated[list[float] | None, typer.Option(help="Speedup of the trace's request rate; repeatable.")] = None,
     replicas: Annotated[int, typer.Option(min=1, help="Number of simulated engines.")] = 8,
     policy: Annotated[str, typer.Option(metavar="NAME,...", help="Policies to run, such as round-robin,ours.")] = "all",
+    runs: Annotated[int, typer.Option(min=1, help="Number of runs to average, with the random seeds 1, 2, ...")] = 1,
     plot: Annotated[typer.FileTextWrite | None, typer.Option(lazy=False, help="Write an SVG plot of TTFT.")] = None,
     engines: Annotated[
         str, typer.Option(metavar="URL,...", help="Run a small trace on these idle engines and in the simulator.")
@@ -190,12 +191,14 @@ def route(
         )
     from p2pkv.bench.route import run as bench
     from p2pkv.bench.route.plot import svg
+    from p2pkv.bench.route.simulation import SimulatedEngines
 
     report = bench.run(
         traces=trace or (),
         speeds=speed or (1.0, 2.0, 4.0),
         policies=() if policy == "all" else policy.split(","),
-        engines=bench.SimulatedEngines(replicas=replicas),
+        engines=SimulatedEngines(replicas=replicas),
+        runs=runs,
         quick=quick,
     )
     if plot is not None:
