@@ -89,7 +89,7 @@ def test_blocks_are_not_pulled_when_recomputing_is_faster() -> None:
     [(1.03, 1.03, 0), (1.1, 1.1, BLOCKS), (10, 0.95, BLOCKS // 2), (10, 2, BLOCKS)],
 )
 def test_router_predicts_what_the_agent_fetches(memory_gain: float, disk_gain: float, blocks: int) -> None:
-    """Half of the prompt is in a peer's memory, and half on its disk. A gain is the prefill time over the fetch time."""
+    """Half of the prompt is in a peer's memory, and half on its disk. A gain is prefill time over fetch time."""
     half, here = BLOCKS // 2, engine(2)
     rates = {Source(3, Tier.DRAM): memory_gain * 1e8, Source(3, Tier.SSD): disk_gain * 1e8}
     here.reads = ReadRates(measured={source: SourceSpeed(rate, 0) for source, rate in rates.items()})
