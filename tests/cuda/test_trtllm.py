@@ -44,7 +44,8 @@ def test_saving_a_gigabyte_never_holds_the_drivers_lock_for_long(start, monkeypa
     (worker,) = start(GpuTensorRT, "a").workers
     worker._pages = torch.empty((512, 2 << 20), dtype=torch.uint8, device="cuda")
     worker._metadata = trtllm.Step([], {page: bytes(32) for page in range(512)})
-    monkeypatch.setattr(worker, "_save", lambda *_: None)  # the stream never runs
+    unsaved = []  # the stream never runs; without a reference, all chunks could reuse one cached buffer
+    monkeypatch.setattr(worker, "_save", lambda *arguments: unsaved.append(arguments))
     monkeypatch.setattr(torch.Tensor, "copy_", lambda *_, **__: None)
     worker.wait_for_save(torch.cuda.Stream())
     assert 0 < standin.counters().longest_lock_hold_us <= CHUNK_BYTES / 10_000
