@@ -29,6 +29,7 @@ nav:
       - Kubernetes: kubernetes.md
       - Storage tiers: tiers.md
       - Sharing memory: pool.md
+      - Retention: retention.md
       - Security: security.md
       - Keys and TLS: keys.md
   - Routing:

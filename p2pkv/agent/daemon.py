@@ -46,6 +46,7 @@ from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
+from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import open_tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
@@ -65,6 +66,7 @@ from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
+from p2pkv.wire.retention import FEATURE as RETENTION
 
 log = logging.getLogger("p2pkv.agent")
 
@@ -159,7 +161,7 @@ class Agent:
             ownership=ownership,
             network=network,
             on_layouts_changed=self._publish_metadata,
-            on_blocks_stored=lambda keys: self.plane.pool.on_blocks_stored(keys),
+            on_blocks_stored=self._on_blocks_stored,
             on_blocks_changed=self._publish_kv_events if config.events.publish else None,
         )
         blocks = tiers.blocks
@@ -175,6 +177,7 @@ class Agent:
             on_transports_changed=self._publish_metadata,
         )
         pool = join_pool(config, state=self.state, network=network, index=index, tiers=tiers, transfers=transfers)
+        retention = Retention(config, state=self.state, network=network, tiers=tiers, fetcher=transfers.fetcher)
         service = CacheService(
             node=node,
             state=self.state,
@@ -199,6 +202,7 @@ class Agent:
             deletes=Deletes(blocks, tiers.holders, network),
             prefetcher=prefetcher,
             warmup=warmup,
+            retention=retention,
             tenants=Tenants(config.engine.tenants),
             directory=tiers.directory,
             epoch=identity.epoch,
@@ -225,6 +229,7 @@ class Agent:
             tiers=tiers,
             transfers=transfers,
             pool=pool,
+            retention=retention,
             service=service,
             hbm=hbm,
             hot=HotKeysServer(tiers.store, network),
@@ -300,6 +305,8 @@ class Agent:
         exits.push_async_callback(network.stop)
 
         exits.push_async_callback(plane.pool.stop)
+        plane.retention.restore(plane.identity.directory)
+        exits.push_async_callback(plane.retention.stop, plane.identity.directory)
         exits.push_async_callback(plane.prefetcher.stop)
         exits.push_async_callback(plane.warmup.stop)
         await plane.engines.start()
@@ -313,6 +320,7 @@ class Agent:
         ticks = (
             plane.tiers.blocks.tick,
             plane.pool.borrower.expire,
+            plane.retention.tick,
             transfers.corruption.tick,
             transfers.estimates_file.tick,
             self.diagnostics.history.tick,
@@ -383,6 +391,10 @@ class Agent:
         )
         plane.network.set_card(card)
 
+    def _on_blocks_stored(self, keys: Sequence[int]) -> None:
+        self.plane.retention.guard.on_blocks_stored(keys)
+        self.plane.pool.on_blocks_stored(keys)
+
     def _on_peer_change(self, peer: PeerView) -> None:
         self.plane.transfers.on_peer_change(peer)
         if not peer.alive and POOL in peer.card.features and peer.card.rack == self.config.peer.rack:
@@ -426,7 +438,7 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         _host_id(),
         [],
         ["tcp"],
-        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT]
+        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT, RETENTION]
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + [POOL] * takes_part(config),

@@ -15,6 +15,7 @@ from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
+from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.config import Config
@@ -44,6 +45,7 @@ class DataPlane:
     tiers: Tiers
     transfers: Transfers
     pool: PoolMember
+    retention: Retention
     service: CacheService
     hbm: HbmTier
     hot: HotKeysServer

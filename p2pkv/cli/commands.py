@@ -9,6 +9,8 @@ COMMANDS: Final[dict[str, str]] = {
     "top": "Show live usage and throughput for all nodes.",
     "drain": "Hand hot blocks to peers before this node is stopped.",
     "evict": "Evict or count a node's blocks.",
+    "retain": "Keep a prompt in the cache for a time.",
+    "release": "End a lease that keeps a prompt in the cache.",
     "lookup": "Show which nodes hold a prompt's prefix.",
     "explain": "Show an agent's fetch plan for a prompt.",
     "warm": "Prefetch the blocks that peers used most recently.",
@@ -26,5 +28,18 @@ COMMANDS: Final[dict[str, str]] = {
 the module ``p2pkv.cli.<name>`` or ``p2pkv.cli.ops.<name>``.
 """
 
-IN_OPS: Final = {"status", "top", "drain", "evict", "lookup", "explain", "warm", "doctor", "support-bundle", "record"}
+IN_OPS: Final = {
+    "status",
+    "top",
+    "drain",
+    "evict",
+    "retain",
+    "release",
+    "lookup",
+    "explain",
+    "warm",
+    "doctor",
+    "support-bundle",
+    "record",
+}
 """The subcommands that are implemented in ``p2pkv.cli.ops.<name>``."""

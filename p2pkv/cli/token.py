@@ -20,7 +20,7 @@ TOKEN_BYTES: Final = 32
 def token(
     file: Annotated[Path, typer.Option(metavar="PATH", help="The token file (http.tokens); created if missing.")],
     name: Annotated[str, typer.Option(help="The token's owner, as shown in the agent's log.")] = "operator",
-    role: Annotated[str, typer.Option(help=f"The token's role: {' or '.join(ROLES)}.")] = "operator",
+    role: Annotated[str, typer.Option(help=f"The token's role: {', '.join(ROLES)}.")] = "operator",
 ) -> None:
     """Generate an API token and add it to a token file. The token is not printed, because commands on the node read it
     from the file.
@@ -29,7 +29,7 @@ def token(
     agent's group.
     """
     if role not in ROLES:
-        raise InvalidArgument("unknown role for an API token", role=role, hint=f"Roles are {' and '.join(ROLES)}.")
+        raise InvalidArgument("unknown role for an API token", role=role, hint=f"Roles are {', '.join(ROLES)}.")
     if not NAME.fullmatch(name):
         raise InvalidArgument(
             "invalid name for an API token", name=name, hint="Use up to 64 letters, digits and _ . @ - only."

@@ -10,11 +10,23 @@ input. Importing the package takes under 100 ms and does not load torch, numpy, 
 ``docs/client.md``.
 """
 
-from p2pkv.client.cache import Cache, Match
+from p2pkv.client.cache import Cache, Lease, Match, Released
 from p2pkv.client.client import AgentClient
 from p2pkv.client.holds import Hold
 from p2pkv.client.jobs import JobResult
 from p2pkv.client.region import Region
 from p2pkv.types import Layout, Status, Tier
 
-__all__ = ["AgentClient", "Cache", "Hold", "JobResult", "Layout", "Match", "Region", "Status", "Tier"]
+__all__ = [
+    "AgentClient",
+    "Cache",
+    "Hold",
+    "JobResult",
+    "Layout",
+    "Lease",
+    "Match",
+    "Region",
+    "Released",
+    "Status",
+    "Tier",
+]

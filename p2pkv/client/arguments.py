@@ -12,7 +12,7 @@ from typing import Any, Final
 from p2pkv.errors import InvalidArgument
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, BLOCK_HASH_BYTES_MIN, MASK64, Layout
 from p2pkv.wire.engine_types import PrefillRate
-from p2pkv.wire.limits import KEYS_MAX, REPLICAS_MAX
+from p2pkv.wire.limits import KEYS_MAX, NAME_CHARS_MAX, REPLICAS_MAX
 
 U32_MAX: Final = 0xFFFFFFFF
 UNKNOWN_PACE: Final = PrefillRate()
@@ -98,6 +98,24 @@ def milliseconds(value: Any, name: str = "deadline_ms") -> int:
         limit=U32_MAX,
         hint="Pass a non-negative number of milliseconds.",
     )
+
+
+def lease_id_of(lease_id: Any) -> str:
+    """Validate the ID of a retention lease."""
+    if not isinstance(lease_id, str) or not 0 < len(lease_id) <= NAME_CHARS_MAX:
+        raise InvalidArgument(f"lease_id is not text of 1 to {NAME_CHARS_MAX} characters", value=repr(lease_id)[:80])
+    try:
+        lease_id.encode()
+    except UnicodeEncodeError:
+        raise InvalidArgument("lease_id is not valid Unicode") from None
+    return lease_id
+
+
+def ttl_ms_of(ttl_s: Any) -> int:
+    """Convert a positive number of seconds to milliseconds, at least 1 and at most 2**32 - 1."""
+    if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not ttl_s > 0:
+        raise InvalidArgument("ttl_s is not a positive number of seconds", value=repr(ttl_s)[:80])
+    return max(1, round(min(ttl_s * 1000, U32_MAX)))
 
 
 def clamped_ms(value: Any) -> int:

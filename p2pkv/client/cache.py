@@ -21,10 +21,12 @@ from p2pkv.client.arguments import (
     block_keys,
     buffer_of,
     clamped_ms,
+    lease_id_of,
     milliseconds,
     node_numbers,
     pace_of,
     slots_of,
+    ttl_ms_of,
     whole,
 )
 from p2pkv.client.connection import Connection
@@ -39,9 +41,12 @@ from p2pkv.wire.engine import Done, Load, Matched, MatchKeys, Open, Opened, Pref
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.limits import REGION_FILES_MAX
+from p2pkv.wire.retention import DEFAULT_TTL_S, EndRetention, Retain, Retained, RetentionEnded
+from p2pkv.wire.retention import FEATURE as RETENTION
 
 PAGE: Final = 4096
 PREFETCH_MS: Final = 60_000
+RETAIN_MS: Final = 10_000
 RESPONSE_GRACE_S: Final = 1.0
 """Extra seconds that the client waits for a prefetch response after the request's deadline. The extra time is needed
 because the agent may send its response only when the deadline is reached.
@@ -81,6 +86,34 @@ class Replica(NamedTuple):
     here: int
     begun: int
     reason: str
+
+
+class Lease(NamedTuple):
+    """The result of :meth:`Cache.retain`.
+
+    Attributes:
+        lease_id: the ID with which the lease is renewed or released, on any node.
+        blocks: number of the blocks that are protected already. The others follow when they are stored or fetched.
+        ttl_s: the duration that was granted. It is at most the agents' ``retention.ttl_max_s``.
+        node: the ID of the node that keeps the blocks.
+    """
+
+    lease_id: str
+    blocks: int
+    ttl_s: float
+    node: str
+
+
+class Released(NamedTuple):
+    """The result of :meth:`Cache.release`.
+
+    Attributes:
+        blocks: number of blocks that the lease named. It is 0 if the lease is unknown or has expired.
+        unreachable: number of nodes that did not respond. They keep their part of the lease until it expires.
+    """
+
+    blocks: int
+    unreachable: int
 
 
 class Cache:
@@ -163,6 +196,46 @@ class Cache:
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         deleted = set(self._client.connection(deadline).request(request, Deleted, deadline=deadline).keys)
         return [key in deleted for key in request.keys]
+
+    def retain(
+        self,
+        keys: Sequence[bytes],
+        *,
+        ttl_s: float = DEFAULT_TTL_S,
+        lease_id: str | None = None,
+        deadline_ms: int = RETAIN_MS,
+    ) -> Lease:
+        """Keep blocks in the cell for ``ttl_s`` seconds, even if this client disconnects. See ``docs/retention.md``.
+
+        A call with the ID of an existing lease adds blocks to it or extends their time, and never shortens it. The
+        default ID is random.
+
+        Raises:
+            InvalidArgument: the keys, the duration or the ID are invalid.
+            Busy: no node has room for the lease.
+            AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
+            Unavailable: the agent is too old to support retention.
+        """
+        lease_id = os.urandom(16).hex() if lease_id is None else lease_id_of(lease_id)
+        request = Retain(self.namespace, block_keys(keys), lease_id, ttl_ms_of(ttl_s))
+        deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
+        answer = self._retaining(deadline).request(request, Retained, deadline=deadline)
+        return Lease(lease_id, answer.blocks, answer.ttl_ms / 1000, f"{answer.node:016x}")
+
+    def release(self, lease_id: str, *, deadline_ms: int = RETAIN_MS) -> Released:
+        """End a retention lease of this cache's tenant, for all models and on all nodes. Its blocks stay cached until
+        they are evicted. Raises the same errors as :meth:`retain`.
+        """
+        request = EndRetention(self.namespace, lease_id_of(lease_id))
+        deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
+        answer = self._retaining(deadline).request(request, RetentionEnded, deadline=deadline)
+        return Released(answer.blocks, answer.unreachable)
+
+    def _retaining(self, deadline: float) -> Connection:
+        connection = self._client.connection(deadline)
+        if RETENTION not in connection.ready.features:
+            raise Unavailable("the agent does not support retention", hint="Upgrade the agent.")
+        return connection
 
     def _views(self, buffers: Sequence[Any], *, writable: bool) -> list[memoryview]:
         return [

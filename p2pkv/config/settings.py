@@ -20,6 +20,7 @@ from p2pkv.config.values import (
     number,
     own_host,
     pair,
+    percent,
     policy,
     size,
     text,
@@ -113,6 +114,20 @@ class Pool(Section, frozen=True):
     bandwidth: Annotated[str, size(1 << 20, percent_of="the link's speed")] = "10%"
     """Maximum bytes per second that this node hands to peers in the background. Engines' reads do not count. A link of
     unknown speed is taken to have 10 Gb/s."""
+
+
+class Retention(Section, frozen=True):
+    """Limits on [retention](retention.md), with which clients keep a prefix in the cache for a time."""
+
+    share: Annotated[str, percent(50)] = "25%"
+    """Share of the arena, and of the disk tier, that retained blocks may take. A larger share accepts more leases, and
+    leaves less space for other prompts. If 0, this node holds no leases."""
+    quotas: Annotated[tuple[str, ...], pair("tenant", "size")] = ()
+    """Per-tenant limits on retained blocks, as `tenant=50GiB` or as `tenant=20%` of what `retention.share` allows. The
+    name `default` stands for blocks without a tenant. The limit of any other tenant is an equal share among the tenants
+    that use this node."""
+    ttl_max_s: Annotated[float, number(1, 604_800, "s", whole=False)] = 3_600.0
+    """Maximum duration of a lease. Longer requests are shortened to this value."""
 
 
 class Disk(Section, frozen=True):
@@ -464,6 +479,7 @@ class Config(Section, frozen=True):
     engine: Engine = Engine()
     store: Store = Store()
     pool: Pool = Pool()
+    retention: Retention = Retention()
     disk: Disk = Disk()
     shared: Shared = Shared()
     peer: Peer = Peer()

@@ -267,6 +267,17 @@ def size(low: int = 0, high: int = 1 << 60, *, percent_of: str = "", word: str |
     return Kind(allowed if word is None else f"{word or 'empty'}, or {allowed}", read, schema)
 
 
+def percent(high: int) -> Kind:
+    """Return a setting type that accepts a percentage of at most ``high``, such as ``25%``."""
+
+    def read(text: str) -> str:
+        if not (text.endswith("%") or text == "0") or not 0 <= (value := float(text.removesuffix("%"))) <= high:
+            raise ValueError
+        return f"{value:g}%" if value else "0"
+
+    return Kind(f"0% to {high}%", read, {"type": ["string", "integer"], "pattern": r"^(0|[0-9.]+ ?%)$"})
+
+
 def _short(size: int) -> str:
     for unit in ("", "KiB", "MiB", "GiB"):
         if size % 1024 or not size:

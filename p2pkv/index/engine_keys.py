@@ -2,8 +2,7 @@
 module performs no I/O.
 
 Each hash function takes token ids as concatenated 4-byte values (:func:`~p2pkv.index.vllm_hashes.pack_tokens`). It
-returns one 8-byte hash per full block of the prompt, concatenated into one buffer. :func:`in_namespace` converts these
-hashes to keys of the block index.
+returns the :class:`EngineKeys` of the prompt's full blocks.
 
 Native code computes the chained hashes without holding the GIL. ``tests/conformance/engines/test_routing.py`` compares
 the results with the keys that the real engines store.
@@ -13,8 +12,8 @@ from __future__ import annotations
 
 import hashlib
 import uuid
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, NamedTuple
 
 from p2pkv.errors import InvalidArgument
 from p2pkv.index import _core
@@ -26,6 +25,18 @@ _DIGEST_BYTES: Final = 32
 _INT_BYTES: Final = 8
 
 
+class EngineKeys(NamedTuple):
+    """The keys of a prompt's blocks.
+
+    Attributes:
+        packed: one 8-byte hash per block, concatenated. :func:`in_namespace` converts them to keys of the block index.
+        full: callback that returns the keys under which the connector stores the blocks.
+    """
+
+    packed: bytes
+    full: Callable[[], list[bytes]]
+
+
 def in_namespace(hashes: bytes, namespace: int) -> bytes:
     """Combine concatenated 8-byte block hashes with a namespace ID, and return the resulting 8-byte block index keys,
     also concatenated.
@@ -35,7 +46,7 @@ def in_namespace(hashes: bytes, namespace: int) -> bytes:
 
 def sglang_hashes(
     recipe: KeyRecipe, tokens: bytes, *, extra_key: str = "", cache_salt: str = "", lora: LoraAdapter | None = None
-) -> bytes:
+) -> EngineKeys:
     """Compute a prompt's block hashes as SGLang's storage interface does. All of SGLang's memory pools and ranks use
     the same hashes.
 
@@ -50,10 +61,13 @@ def sglang_hashes(
         parts = [_utf8(extra_key), _utf8(cache_salt)]
         framed = [b"\1" + len(part).to_bytes(8, "little") + part if part else b"\0" for part in parts]
         root = hashlib.sha256(b"".join([b"sglang-cache-namespace-v1", *framed])).digest()
-    return _core.hex_key_hashes(_core.token_chain(tokens, recipe.block_tokens, recipe.algorithm, root))
+    digests = _core.token_chain(tokens, recipe.block_tokens, recipe.algorithm, root)
+    return EngineKeys(
+        _core.hex_key_hashes(digests), lambda: [_key_of(each.hex().encode()) for each in _split(digests, _DIGEST_BYTES)]
+    )
 
 
-def lmcache_hashes(recipe: KeyRecipe, tokens: bytes, *, tags: Mapping[str, str], rank: int = 0) -> bytes:
+def lmcache_hashes(recipe: KeyRecipe, tokens: bytes, *, tags: Mapping[str, str], rank: int = 0) -> EngineKeys:
     """Compute a prompt's block hashes as LMCache does when it runs inside the engine's process.
 
     ``tags`` holds the request's ``lmcache.tag.*`` values, in request order.
@@ -69,7 +83,7 @@ def lmcache_hashes(recipe: KeyRecipe, tokens: bytes, *, tags: Mapping[str, str],
     return _hashes_of_names(before, (b"%x" % number for number in numbers), after)
 
 
-def lmcache_server_hashes(recipe: KeyRecipe, tokens: bytes, *, cache_salt: str = "", rank: int = 0) -> bytes:
+def lmcache_server_hashes(recipe: KeyRecipe, tokens: bytes, *, cache_salt: str = "", rank: int = 0) -> EngineKeys:
     """Compute a prompt's block hashes as the standalone LMCache server does. The ``object group`` field of LMCache's
     cache key is always set to 0.
     """
@@ -82,10 +96,10 @@ def lmcache_server_hashes(recipe: KeyRecipe, tokens: bytes, *, cache_salt: str =
     return _hashes_of_names(before.encode(), (repr(digest).encode() for digest in chain), after.encode())
 
 
-def trtllm_hashes(block_tokens: int, tokens: bytes) -> bytes:
+def trtllm_hashes(block_tokens: int, tokens: bytes) -> EngineKeys:
     """Compute a prompt's block hashes as the TensorRT-LLM connector does for a request without a cache salt."""
     digests = _core.token_chain(tokens, block_tokens, "sha256_u64", repr((None, None)).encode())
-    return _index_hashes(_split(digests, _DIGEST_BYTES))
+    return _engine_keys(_split(digests, _DIGEST_BYTES))
 
 
 def _vllm_chain(recipe: KeyRecipe, tokens: bytes, *, int_parent: bool) -> list[bytes]:
@@ -113,15 +127,17 @@ def _seed(recipe: KeyRecipe) -> bytes:
         raise InvalidArgument("the hash seed is not hexadecimal", hash_seed=recipe.seed) from None
 
 
-def _hashes_of_names(before: bytes, names: Iterable[bytes], after: bytes) -> bytes:
-    """Convert LMCache's string keys to 8-byte hashes for the block index, concatenated into one buffer. The hashes are
-    derived from the BLAKE2b digest of each string key, because the connectors store each KV block under that digest.
-    """
-    return _index_hashes([hashlib.blake2b(before + name + after, digest_size=32).digest() for name in names])
+def _hashes_of_names(before: bytes, names: Iterable[bytes], after: bytes) -> EngineKeys:
+    return _engine_keys([_key_of(before + name + after) for name in names])
 
 
-def _index_hashes(keys: list[bytes]) -> bytes:
-    return _core.salted(_core.index_keys(0, keys), 0)  # salting twice undoes it
+def _key_of(name: bytes) -> bytes:
+    """Return the key under which the connectors store a block that the engine names with a string."""
+    return hashlib.blake2b(name, digest_size=32).digest()
+
+
+def _engine_keys(keys: list[bytes]) -> EngineKeys:
+    return EngineKeys(_core.salted(_core.index_keys(0, keys), 0), lambda: keys)  # salting twice undoes it
 
 
 def _split(packed: bytes, size: int) -> list[bytes]:

@@ -71,6 +71,11 @@ class PackedHashes(NamedTuple):
         """Return a copy of these block hashes that is grouped into chunks of ``blocks_per_chunk`` blocks."""
         return self._replace(blocks_per_chunk=blocks_per_chunk)
 
+    def unpacked(self) -> list[bytes]:
+        """Return the hash of each full chunk."""
+        stride = self.hash_bytes * self.blocks_per_chunk
+        return [self.packed[end - self.hash_bytes : end] for end in range(stride, len(self.packed) + 1, stride)]
+
 
 class VllmHasher:
     """Computes KV block hashes with the same settings as a vLLM deployment. Instances are immutable and therefore

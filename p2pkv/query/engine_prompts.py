@@ -10,7 +10,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.errors import InvalidArgument
-from p2pkv.index.engine_keys import in_namespace, lmcache_hashes, lmcache_server_hashes, sglang_hashes, trtllm_hashes
+from p2pkv.index.engine_keys import (
+    EngineKeys,
+    in_namespace,
+    lmcache_hashes,
+    lmcache_server_hashes,
+    sglang_hashes,
+    trtllm_hashes,
+)
 from p2pkv.index.key_recipe import LMCACHE, LMCACHE_SERVER, SGLANG, SGLANG_BIGRAMS, SGLANG_TOKENS, KeyRecipe
 from p2pkv.index.vllm_hashes import TOKEN_BYTES, LoraAdapter
 from p2pkv.query.kv_groups import Groups, LayoutView, PromptKeys, namespace_of
@@ -117,7 +124,7 @@ class EnginePrompts:
         self, tokens: bytes, query: PromptQuery, adapters: Callable[[Layout], Sequence[LoraAdapter | None]]
     ) -> None:
         self._tokens, self._query, self._adapters = tokens, query, adapters
-        self._chains: dict[_Chain, bytes] = {}
+        self._chains: dict[_Chain, EngineKeys] = {}
 
     def of(self, groups: Groups, recipes: Sequence[KeyRecipe]) -> list[PromptKeys]:
         """Return the prompt's prefix index keys for one KV cache. The result has an entry for each hashing
@@ -166,18 +173,28 @@ class EnginePrompts:
             for algorithm in algorithms
         ]
         return [
-            PromptKeys(matched, _keys(matched, chain), functools.partial(_in_pools, groups, chain)) for chain in chains
+            PromptKeys(
+                matched,
+                _keys(matched, chain),
+                functools.partial(_in_pools, groups, chain),
+                hashes=functools.partial(_full_keys, groups, chain),
+            )
+            for chain in chains
         ]
 
     def _lmcache(self, layout: Layout, recipe: KeyRecipe) -> PromptKeys:
-        def keys_of_all_ranks() -> Iterator[tuple[Layout, bytes]]:
-            for rank in range(min(recipe.world, RANKS_MAX)):  # they share a namespace and differ in their keys
-                yield layout, in_namespace(self._hashes(_Chain(recipe, rank=rank)), namespace_of(layout))
+        def ranks() -> Iterator[EngineKeys]:  # they share a namespace and differ in their keys
+            return (self._hashes(_Chain(recipe, rank=rank)) for rank in range(min(recipe.world, RANKS_MAX)))
 
         # LMCache's server may negotiate another chunk size than the one in the adapter's options.
         same = recipe.block_tokens == layout.block_tokens
         groups = (layout if same else LayoutView.of(layout, recipe.block_tokens),)
-        return PromptKeys(groups, _keys(groups, self._hashes(_Chain(recipe))), keys_of_all_ranks)
+        return PromptKeys(
+            groups,
+            _keys(groups, self._hashes(_Chain(recipe))),
+            lambda: ((layout, in_namespace(each.packed, namespace_of(layout))) for each in ranks()),
+            hashes=lambda: ((layout, each.full()) for each in ranks()),
+        )
 
     def _trtllm(self, ranks: Groups) -> PromptKeys:
         if self._query.cache_salt or self._query.lora_name:
@@ -185,9 +202,9 @@ class EnginePrompts:
                 "TensorRT-LLM's keys cannot be computed for a request with a cache salt or adapter", hint=_USE_HASHES
             )
         hashes = trtllm_hashes(ranks[0].block_tokens, self._bounded(ranks[0].block_tokens))
-        return PromptKeys(ranks, _keys(ranks, hashes))
+        return PromptKeys(ranks, _keys(ranks, hashes), hashes=functools.partial(_full_keys, ranks, hashes))
 
-    def _hashes(self, chain: _Chain) -> bytes:
+    def _hashes(self, chain: _Chain) -> EngineKeys:
         if chain not in self._chains:
             recipe, query = chain.recipe, self._query
             if recipe.block_tokens < 1:
@@ -209,9 +226,14 @@ class EnginePrompts:
         return self._tokens[: BLOCKS_MAX * block_tokens * TOKEN_BYTES]
 
 
-def _keys(groups: Groups, hashes: bytes) -> tuple[bytes, ...]:
-    return tuple(in_namespace(hashes, namespace_of(layout)) for layout in groups)
+def _keys(groups: Groups, hashes: EngineKeys) -> tuple[bytes, ...]:
+    return tuple(in_namespace(hashes.packed, namespace_of(layout)) for layout in groups)
 
 
-def _in_pools(pools: Groups, hashes: bytes) -> Iterable[tuple[Layout, bytes]]:
+def _full_keys(groups: Groups, hashes: EngineKeys) -> Iterable[tuple[Layout, list[bytes]]]:
+    keys = hashes.full()
+    return [(layout, keys) for layout in groups]
+
+
+def _in_pools(pools: Groups, hashes: EngineKeys) -> Iterable[tuple[Layout, bytes]]:
     return zip(pools, _keys(pools, hashes), strict=True)

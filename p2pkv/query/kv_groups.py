@@ -76,6 +76,8 @@ class PromptKeys(NamedTuple):
     """
     tokens: int | None = None
     """The length of the prompt, or None if only its block hashes are known."""
+    hashes: Callable[[], Iterable[tuple[Layout, list[bytes]]]] | None = None
+    """A callback that returns the blocks of :meth:`stored` by their full hashes, which lookups do not need."""
 
     @property
     def is_plain(self) -> bool:
@@ -126,6 +128,15 @@ def needed_range(layout: Layout, tokens: int) -> range:
     """Return the positions of the blocks that a KV cache group needs for a prefix of ``tokens`` tokens."""
     first = max(0, tokens - layout.window_tokens) // layout.block_tokens if layout.window_tokens else 0
     return range(first, -(-tokens // layout.block_tokens))
+
+
+def first_retained(groups: Sequence[Layout], layout: Layout, prompt_tokens: int) -> int:
+    """Return the position of the first block of one KV cache group that is needed to continue or to repeat a prompt.
+
+    A windowed group needs only the prompt's end. The margin of one block covers a hit that has to step back.
+    """
+    step = math.lcm(*(each.block_tokens for each in groups))
+    return needed_range(layout, max(0, (prompt_tokens - 1) // step - 1) * step).start
 
 
 def needed(layout: Layout, tokens: int) -> int:

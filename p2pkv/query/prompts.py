@@ -271,7 +271,7 @@ def resolve_tokens(
                 keys = tuple(
                     packed_index_keys(namespace_of(each), chain) for each, chain in zip(groups, chains, strict=True)
                 )
-                prompts.append(PromptKeys(groups, keys))
+                prompts.append(PromptKeys(groups, keys, hashes=functools.partial(_unpacked, groups, chains)))
         except InvalidArgument as error:
             hint = hint or error.hint
             note = f"{_describe_cache(groups[0])} is skipped: {error.problem}"
@@ -280,6 +280,10 @@ def resolve_tokens(
     if notes and not prompts:
         raise InvalidArgument("cannot look up this prompt in any cache: " + "; ".join(notes), hint=hint)
     return ResolvedQuery([prompt._replace(tokens=len(tokens) // TOKEN_BYTES) for prompt in prompts], notes)
+
+
+def _unpacked(groups: Groups, chains: Sequence[PackedHashes]) -> Iterable[tuple[Layout, list[bytes]]]:
+    return zip(groups, map(PackedHashes.unpacked, chains), strict=True)
 
 
 def _describe_cache(layout: Layout) -> str:
@@ -343,6 +347,10 @@ def resolve_hashes(
     def in_pools(pools: Groups, step: int) -> list[tuple[Layout, bytes]]:
         return [(pool, _every(salted(parsed, namespace_of(pool)), step)) for pool in pools]
 
+    def as_given(layouts: Groups, steps: Sequence[int]) -> list[tuple[Layout, list[bytes]]]:
+        given = [each.to_bytes(8, "little") if isinstance(each, int) else bytes.fromhex(each) for each in hashes]
+        return [(layout, given[step - 1 :: step]) for layout, step in zip(layouts, steps, strict=True)]
+
     for cache in caches:
         groups = matched_groups(cache)
         at = leading(groups)
@@ -359,7 +367,8 @@ def resolve_hashes(
         steps = [layout.block_tokens // unit for layout in groups]
         keys = tuple(_every(each, step) for each, step in zip(all_keys, steps, strict=True))
         all_stored = functools.partial(in_pools, cache, steps[at]) if is_sglang(lead) else None
-        prompts.append(PromptKeys(groups, keys, all_stored))
+        stored = (cache, [steps[at]] * len(cache)) if is_sglang(lead) else (groups, steps)
+        prompts.append(PromptKeys(groups, keys, all_stored, hashes=functools.partial(as_given, *stored)))
     if notes and not prompts:
         raise InvalidArgument("; ".join(notes), hint="Omit block_size, or query with hashes of smaller blocks.")
     return ResolvedQuery(prompts, notes)

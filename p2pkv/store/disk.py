@@ -387,6 +387,14 @@ class DiskStore:
         """Mark blocks as recently used, the last one first."""
         self._core.touch(namespace, keys, time.monotonic())
 
+    def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
+        """Exempt blocks from eviction, or end the exemption. Return a byte per key: 1 if the block is on this disk."""
+        return self._core.retain(namespace, keys, retained)
+
+    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Mark the retained blocks among ``keys`` as most recently used. Return a byte per key: 1 if it is retained."""
+        return self._core.spare_retained(namespace, keys)
+
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return one byte per key: 1 if the block is on this disk, else 0."""
         return self._core.present(namespace, keys)

@@ -82,7 +82,13 @@ class Disks:
         return sum(disk.register(layout) for disk in self._writable()) > 0
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        return bytes(map(any, zip(*(disk.present(namespace, keys) for disk in self.all), strict=True)))
+        return _on_any([disk.present(namespace, keys) for disk in self.all])
+
+    def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
+        return _on_any([disk.retain(namespace, keys, retained) for disk in self.all])
+
+    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        return _on_any([disk.spare_retained(namespace, keys) for disk in self.all])
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[OnDisk]:
         pins = {disk: disk.pin(namespace, keys, ttl_s) for disk in self.all if not disk.paused}
@@ -160,6 +166,10 @@ class Disks:
     def errors(self) -> int:
         """The number of failed reads and writes across all disks."""
         return sum(disk.backoff.errors for disk in self.all)
+
+
+def _on_any(flags: Sequence[bytes]) -> bytes:
+    return bytes(map(any, zip(*flags, strict=True)))
 
 
 def _total(stats: Sequence[_Stats]) -> _Stats:

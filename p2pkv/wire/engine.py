@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import Layout
-from p2pkv.wire import pages
+from p2pkv.wire import pages, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
 from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
@@ -44,6 +44,7 @@ class Ready(msgspec.Struct, frozen=True, array_like=True):
     arena_bytes: U64
     lease_ttl_ms: U32
     deadline_ms: U32 = 2_000  # default for gets and loads
+    features: FieldNames = []  # the optional requests that the agent supports
 
 
 class Open(msgspec.Struct, frozen=True, array_like=True):
@@ -344,6 +345,10 @@ CODEC: Final = Codec(
         EngineType.DELETE: Delete,
         EngineType.DELETED: Deleted,
         EngineType.KEEP: Keep,
+        EngineType.RETAIN: retention.Retain,
+        EngineType.RETAINED: retention.Retained,
+        EngineType.END_RETENTION: retention.EndRetention,
+        EngineType.RETENTION_ENDED: retention.RetentionEnded,
         EngineType.ERROR: EngineError,
         EngineType.ASK_FABRIC: pages.AskFabric,
         EngineType.FABRIC: pages.Fabric,

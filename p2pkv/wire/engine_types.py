@@ -32,6 +32,10 @@ class EngineType(enum.IntEnum):
     DELETE = 85
     DELETED = 86
     KEEP = 87
+    RETAIN = 88
+    RETAINED = 89
+    END_RETENTION = 90
+    RETENTION_ENDED = 91
     ERROR = 95
     ASK_FABRIC = 96
     FABRIC = 97

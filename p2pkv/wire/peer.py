@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import pages, pool
+from p2pkv.wire import pages, pool, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX
@@ -82,6 +82,10 @@ class PeerType(enum.IntEnum):
     COLLECTED = 47
     WITHDRAW = 48
     WITHDRAWN = 49
+    GRANT = 50
+    GRANTED = 51
+    REVOKE = 52
+    REVOKED = 53
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -499,6 +503,10 @@ CODEC: Final = Codec(
         PeerType.COLLECTED: pool.Collected,
         PeerType.WITHDRAW: pool.Withdraw,
         PeerType.WITHDRAWN: pool.Withdrawn,
+        PeerType.GRANT: retention.Grant,
+        PeerType.GRANTED: retention.Granted,
+        PeerType.REVOKE: retention.Revoke,
+        PeerType.REVOKED: retention.Revoked,
     }
 )
 

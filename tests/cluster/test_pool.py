@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import random
+from contextlib import closing
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from p2pkv.client.cache import Cache
+from p2pkv.store.disk import DiskStore
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 
@@ -115,3 +120,37 @@ def test_losing_a_node_during_moves_costs_only_hits(cluster: Cluster, fault: str
     visible(caches[1], keys)
     assert serve(caches[1], keys) == 10
     assert not any("Traceback" in agent.log() for agent in (first, second))
+
+
+@pytest.mark.parametrize("pooled", [True, False])
+def test_block_on_a_peers_disk_is_not_written_again(cluster: Cluster, tmp_path: Path, pooled: bool) -> None:
+    def start(name: str, **options: Any) -> AgentProcess:
+        disk = {"disk.path": tmp_path / name, "disk.capacity": "256MiB", "disk.write": "through"}
+        return cluster.start(1, capacity="16MiB", settings=disk | {"pool.enabled": pooled}, **options)[0]
+
+    def flood(cache: Cache) -> None:
+        for _ in range(20):
+            cache.put(new := new_keys(4), blocks_of(new, SIZE))
+
+    def on_disk() -> bool:
+        """Ask over HTTP, because a client's lookup would count as a use."""
+        query = {"model": LAYOUT.model, "seq_hashes": [key.hex() for key in keys]}
+        [nodes] = json.loads(reader.http("/query_by_hash", body=json.dumps(query).encode())[1]).values()
+        found = nodes[holder.nodes()["self"]["node"]]
+        return bool(found["DISK"] == 4 * LAYOUT.block_tokens and not found["CPU"])
+
+    holder = start("holder")
+    reader = start("reader", seeds=(holder.address,))
+    cluster.connected()
+    at_holder, at_reader, keys = holder.open(LAYOUT), reader.open(LAYOUT), new_keys(4)
+    at_holder.put(keys, blocks_of(keys, SIZE))
+    holder.wait_for_counter("p2pkv_disk_written_blocks_total", 4)
+    at_reader.put(new := new_keys(16), blocks_of(new, SIZE))  # keeps the copies from turning cold at once
+    eventually(lambda: at_reader.prefetch(keys) == [True] * 4)
+    eventually(lambda: flood(at_holder) or on_disk(), 60)
+    for _ in range(10):  # slowly enough for every cold block to be written
+        at_reader.put(new := new_keys(8), blocks_of(new, SIZE))
+        eventually(lambda: not reader.metric("p2pkv_disk_waiting_blocks"))
+    assert reader.terminate() == 0
+    with closing(DiskStore.open(tmp_path / "reader", 256 << 20)) as disk:
+        assert any(disk.present(LAYOUT.namespace, keys)) is not pooled

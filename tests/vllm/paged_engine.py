@@ -168,9 +168,11 @@ class PagedEngine:
         kv_cache_utils.init_none_hash(algorithm := get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo))
         self._hasher = kv_cache_utils.get_request_block_hasher(hash_tokens, algorithm)
 
-    def add(self, prompt, max_tokens=1, **sampling):
+    def add(self, prompt, max_tokens=1, kv_hints=None, **sampling):
         params = SamplingParams(max_tokens=max_tokens, ignore_eos=True, **sampling)
-        self.scheduler.add_request(request := Request(next(_names), prompt, params, None, block_hasher=self._hasher))
+        request = Request(next(_names), prompt, params, None, block_hasher=self._hasher)
+        request.kv_hints = kv_hints
+        self.scheduler.add_request(request)
         return request
 
     def step(self, planned=None, *, wait=False):

@@ -59,7 +59,16 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
     last_hour = history.last_hour().faults
     tiers = tier_findings(plane.tiers.blocks, last_hour)
     cell = [*_cell(plane), *_index(plane.network)]
-    return by_level([*_node(plane), *_engines(plane, last_hour), *cell, *_blocks(plane, history), *tiers])
+    return by_level(
+        [
+            *_node(plane),
+            *_engines(plane, last_hour),
+            *cell,
+            *_blocks(plane, history),
+            *_retention(plane, last_hour),
+            *tiers,
+        ]
+    )
 
 
 def by_level(found: Iterable[Finding]) -> list[Finding]:
@@ -102,6 +111,15 @@ def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
     if connections := last_hour["refused connections"]:
         text = f"{connections} engine connections were rejected in the last hour"
         yield Finding("engine-refused", WARNING, text, "Raise engine.connections_max.")
+
+
+def _retention(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
+    if refused := last_hour["refused leases"]:
+        text = f"{refused} retention leases were refused in the last hour; the latest: {plane.retention.last_refusal}"
+        yield Finding("retention-not-kept", WARNING, text, "To see what is retained: p2pkv retain --list")
+    if lost := last_hour["lost retained"]:
+        text = f"{lost} retained blocks were deleted or lost in the last hour"
+        yield Finding("retention-not-kept", WARNING, text, "Unless they were evicted by hand, see docs/retention.md.")
 
 
 def is_short(memory: AvailableMemory, arena_bytes: int) -> bool:
@@ -263,6 +281,7 @@ def faults(plane: DataPlane) -> Counter[str]:
         plane.engines.context.open_errors.count,
         plane.engines.refused,
     )
+    found["refused leases"], found["lost retained"] = plane.retention.refused, plane.retention.guard.lost_blocks
     found.update(tier_faults(plane.tiers.blocks))
     found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})
     return found

@@ -54,6 +54,7 @@ from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
 from p2pkv.wire.fields import Extent
 from p2pkv.wire.frame import Frame
 from p2pkv.wire.limits import HOLD_S
+from p2pkv.wire.retention import FEATURE as RETENTION
 
 log = logging.getLogger(__name__)
 
@@ -224,6 +225,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
+            [RETENTION],
         )
         descriptors: list[int] = []
         try:

@@ -21,6 +21,7 @@ from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.tier import HbmTier, PagesRequest, PagesSession
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
+from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.fetch.cost_model import EngineDeadlines
@@ -44,10 +45,13 @@ from p2pkv.wire.engine import (
 )
 from p2pkv.wire.fields import Delete
 from p2pkv.wire.pages import AttachPool, AttachWorker
+from p2pkv.wire.retention import EndRetention, Retain
 
 DEADLINE_MS_MAX: Final = 600_000
 
-Request = MatchKeys | Store | Open | UnmapRegion | Prefetch | Replicate | Warm | Delete | PagesRequest
+Request = (
+    MatchKeys | Store | Open | UnmapRegion | Prefetch | Replicate | Warm | Delete | Retain | EndRetention | PagesRequest
+)
 RequestWithFds = MapRegion | AttachPool | AttachWorker
 PendingResponse = Coroutine[Any, Any, msgspec.Struct]
 
@@ -62,6 +66,7 @@ class EngineContext:
     deletes: Deletes
     prefetcher: Prefetcher
     warmup: WarmUp
+    retention: Retention
     tenants: Tenants
     directory: DirectoryFiles | None
     epoch: int
@@ -133,6 +138,10 @@ class EngineSession:
             case Delete():
                 self.check_namespace(message.namespace)
                 return self._context.deletes.delete_everywhere(message)
+            case Retain(namespace=namespace, keys=keys, lease_id=lease_id, ttl_ms=ttl_ms):
+                return self._context.retention.retain(self.check_namespace(namespace), keys, lease_id, ttl_ms)
+            case EndRetention():
+                return self._context.retention.release(self.check_namespace(message.namespace).tenant, message.lease_id)
             case Warm():
                 return self._context.warmup.warm(message)
             case _:

@@ -1,8 +1,10 @@
-"""Operator routes: drain, evict, record and support. All but ``GET /v1/drain`` require a token."""
+"""Operator routes: drain, evict, retain, record and support. All but ``GET /v1/drain`` require a token."""
 
 from __future__ import annotations
 
 import logging
+import math
+import secrets
 from collections.abc import Iterable, Sequence
 from logging import WARNING
 from typing import Any, Final
@@ -13,20 +15,26 @@ from fastapi.responses import Response
 
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.node import abbreviate
-from p2pkv.agent.http.auth import DRAIN, EVICT, RECORD, SUPPORT, NotAllowed, Tokens
+from p2pkv.agent.http.auth import DRAIN, EVICT, RECORD, RETAIN, SUPPORT, NotAllowed, Tokens
 from p2pkv.agent.http.errors import HttpError
 from p2pkv.agent.http.openapi import route_schema
 from p2pkv.agent.http.query_routes import QueryReader
 from p2pkv.agent.http.status_routes import as_json
 from p2pkv.agent.ops.bundle import Operations
 from p2pkv.agent.ops.evict import OperatorEviction
+from p2pkv.agent.ops.retain import held_leases, retain_prompt
 from p2pkv.agent.ops.types import (
     DrainRequest,
     DrainState,
     Evicted,
     EvictRequest,
+    HeldLeases,
     Recorded,
     RecordRequest,
+    ReleaseRequest,
+    ReleaseResponse,
+    RetainRequest,
+    RetainResponse,
     SupportResponse,
 )
 from p2pkv.errors import InvalidArgument
@@ -111,6 +119,31 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
         if not body.dry_run:
             log.info("%s evicted %d blocks, %d bytes", user, evicted.blocks, evicted.size)
         return as_json(evicted, notes=notes + eviction.notes)
+
+    @app.post("/v1/retain", summary="Keep a prompt in the cell for a time.",
+              **protected_route(RetainResponse, RetainRequest))  # fmt: skip
+    async def retain(request: Request) -> Response:
+        admit(request, RETAIN)
+        await _read_strict(queries, request, RetainRequest)
+        body, _, prompts, notes = await queries.resolve(request, RetainRequest)
+        if not prompts:
+            raise HttpError(400, "; ".join(notes), hint="Nothing was retained. /v1/blocks lists all caches.")
+        lease_id, ttl_ms = body.lease_id or secrets.token_hex(16), math.ceil(body.ttl_s * 1000)
+        return as_json(await retain_prompt(plane, prompts, lease_id, ttl_ms), notes=notes)
+
+    @app.post("/v1/release", summary="End a retention lease on all nodes.",
+              **protected_route(ReleaseResponse, ReleaseRequest))  # fmt: skip
+    async def release(request: Request) -> Response:
+        admit(request, RETAIN)
+        body = await _read_strict(queries, request, ReleaseRequest)
+        tenant = "" if body.tenant_id in (None, DEFAULT_TENANT) else body.tenant_id
+        ended = await plane.retention.release(tenant, body.lease_id)
+        return as_json(ReleaseResponse(ended.blocks, ended.unreachable))
+
+    @app.get("/v1/retention", summary="List the retention leases of this node.", **protected_route(HeldLeases))
+    async def retention(request: Request) -> Response:
+        admit(request, RETAIN)
+        return as_json(held_leases(plane))
 
     @app.post(
         "/v1/record", summary="Record engines' lookups as block hashes.", **protected_route(Recorded, RecordRequest)

@@ -24,7 +24,12 @@ DRAIN: Final = "drain"
 EVICT: Final = "evict"
 SUPPORT: Final = "support"
 RECORD: Final = "record"
-ROLES: Final = {"operator": frozenset({DRAIN, EVICT, SUPPORT, RECORD}), "drainer": frozenset({DRAIN})}
+RETAIN: Final = "retain"
+ROLES: Final = {
+    "operator": frozenset({DRAIN, EVICT, SUPPORT, RECORD, RETAIN}),
+    "drainer": frozenset({DRAIN}),
+    "retainer": frozenset({RETAIN}),
+}
 """The actions that each role is allowed to perform."""
 TOKENS_MAX: Final = 256
 FILE_BYTES_MAX: Final = 256 << 10

@@ -18,6 +18,8 @@ from p2pkv.agent.diagnostics.node import LayoutFindings
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.metrics import blocks
 from p2pkv.agent.peers.transports import Transports
+from p2pkv.agent.retention.guard import Place
+from p2pkv.agent.retention.service import Retention
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.joining import JoinFailure
 from p2pkv.gossip.views import PeerState
@@ -48,6 +50,7 @@ class AgentCollector(Collector):
             plane.service, plane.transfers.pull_stats, plane.transfers.sources, plane.transfers.corruption
         )
         yield from _pool(plane, self._diagnostics.pool.now())
+        yield from _retention(plane.retention)
         yield from blocks.prefetch(plane.prefetcher)
         yield from blocks.served(plane.transfers.transports)
         yield from _fallback(plane.transfers.transports)
@@ -134,6 +137,24 @@ def _pool(plane: DataPlane, usage: PoolUsage) -> Iterator[Metric]:
     yield counter("p2pkv_pool_throttled_bytes", text, stats.throttled_bytes)
     text = "Requests to keep or take over blocks that a peer refused or did not answer."
     yield counter("p2pkv_pool_failed_requests", text, stats.failed_requests)
+
+
+def _retention(retention: Retention) -> Iterator[Metric]:
+    guard = retention.guard
+    text = "Size of the blocks in this node's leases: protected in `memory` or on `disk`, `awaited` or `unprotected`."
+    yield gauge(
+        "p2pkv_retention_bytes", text, {each.name.lower(): guard.used_bytes(each) for each in Place}, by="place"
+    )
+    yield gauge(
+        "p2pkv_retention_capacity_bytes",
+        "The limit on the size of the blocks in this node's leases.",
+        guard.capacity_bytes,
+    )
+    yield gauge("p2pkv_retention_leases", "Retention leases that this node holds.", len(retention.table))
+    yield counter(
+        "p2pkv_retention_refused", "This node's requests for a lease that no node accepted.", retention.refused
+    )
+    yield counter("p2pkv_retention_lost_blocks", "Retained blocks that were deleted or lost.", guard.lost_blocks)
 
 
 def _fallback(transports: Transports) -> Iterator[Metric]:

@@ -22,6 +22,7 @@ class Operations:
             prefetcher=plane.prefetcher,
             warmup=plane.warmup,
             withdraw=plane.pool.withdraw,
+            hand_over_leases=plane.retention.hand_over,
         )
         self.recordings = recordings
         self.recent_log = recent_log

@@ -114,6 +114,7 @@ class Drain:
 
     Args:
         withdraw: callback that tells peers to keep the copies that they have borrowed from this node.
+        hand_over_leases: callback that moves this node's retention leases to peers.
     """
 
     def __init__(
@@ -126,7 +127,9 @@ class Drain:
         prefetcher: Prefetcher,
         warmup: WarmUp,
         withdraw: Callable[[], Awaitable[None]],
+        hand_over_leases: Callable[[], Awaitable[None]],
     ) -> None:
+        self._hand_over_leases = hand_over_leases
         self._withdraw = withdraw
         self._state = state
         self._service = service
@@ -246,6 +249,7 @@ class Drain:
         await self._withdraw()
         if not run.top_bytes:
             return "no blocks were to be handed over"
+        await self._hand_over_leases()
         await run.copies.check_shared()
         for _ in range(PASSES_MAX):
             why = await self._hand_over_tiers(run)

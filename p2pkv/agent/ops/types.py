@@ -10,6 +10,8 @@ from msgspec import Meta, field
 from p2pkv.monitor.findings import Finding
 from p2pkv.monitor.pool_summary import PoolSummary
 from p2pkv.query.types import BlockOutcomes, Hashes, Node, NodeName, PromptQuery, Tokens
+from p2pkv.wire.limits import NAME_CHARS_MAX
+from p2pkv.wire.retention import DEFAULT_TTL_S, LeaseId
 
 WITHIN_S_MAX = 3_600
 
@@ -75,6 +77,67 @@ class Evicted(msgspec.Struct, kw_only=True):
     size: int = field(name="bytes")
     dry_run: bool
     namespaces: list[EvictedNamespace]
+
+
+class RetainRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):
+    """Request body of ``POST /v1/retain``. Exactly one of ``token_ids`` and ``hashes`` must be set."""
+
+    token_ids: Tokens | None = None
+    hashes: Hashes | None = None
+    lease_id: Annotated[LeaseId | None, Meta(description="The lease to create or renew. Default: a random ID.")] = None
+    ttl_s: Annotated[float, Meta(gt=0, le=1e12, description="Capped at retention.ttl_max_s.")] = DEFAULT_TTL_S
+
+
+class RetainedBlocks(msgspec.Struct):
+    """The part of a prompt that one node keeps. The blocks that are not ``protected`` yet are awaited for a minute."""
+
+    namespace: Node
+    node: Node
+    blocks: int
+    protected: int
+    bytes: int
+
+
+class RetainResponse(msgspec.Struct):
+    """Response of ``POST /v1/retain``, with the duration that was granted."""
+
+    lease_id: str
+    ttl_s: float
+    parts: list[RetainedBlocks]
+
+
+class ReleaseRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Request body of ``POST /v1/release``."""
+
+    lease_id: LeaseId
+    tenant_id: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] | None = None
+
+
+class ReleaseResponse(msgspec.Struct):
+    """The number of blocks that were released, and of the nodes that did not respond and keep their part."""
+
+    blocks: int
+    unreachable: int
+
+
+class HeldLease(msgspec.Struct, kw_only=True):
+    """The blocks that one request has added to a lease on this node, and their remaining time."""
+
+    lease_id: str
+    tenant: str
+    model: str
+    blocks: int
+    bytes: int
+    ttl_s: float
+
+
+class HeldLeases(msgspec.Struct):
+    """Response of ``GET /v1/retention``: this node's leases, largest first. ``left_out`` counts those not listed."""
+
+    used_bytes: int
+    capacity_bytes: int
+    leases: list[HeldLease]
+    left_out: int
 
 
 class RecordRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

@@ -105,15 +105,9 @@ class NetworkPeers:
         )
 
     def adopt_layout(self, node: int, namespace: int) -> None:
-        """Register a peer's namespace in the local store. Raise P2PKVError if this node cannot store its blocks.
-
-        Engines can read their node's whole arena, so a node takes no blocks of a tenant that it does not have yet. A
-        node without any layout takes those of the default tenant.
-        """
+        """Register a peer's namespace in the local store. Raise P2PKVError if this node cannot store its blocks."""
         peer = self._network.peer(node)
         layout = next((each for each in peer.card.layouts if each.namespace == namespace), None) if peer else None
         if layout is None:
             raise Busy("the sender does not advertise the layout of these blocks")
-        if layout.tenant not in ({each.tenant for each in self._layouts.advertised} or {""}):
-            raise Busy("this node does not serve the tenant of these blocks")
-        self._layouts.adopt(layout)
+        self._layouts.adopt_for_peer(layout)

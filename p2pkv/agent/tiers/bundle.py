@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from p2pkv.agent.tiers.demotion import RecentlyEvicted
@@ -12,6 +13,7 @@ from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.eviction import NONE, Eviction
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks, OnPublished
+from p2pkv.agent.tiers.peer_disks import on_peer_disks
 from p2pkv.agent.tiers.prefault import Prefaulter
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.shared import SharedTier
@@ -99,6 +101,7 @@ async def open_tiers(
             io=io,
             recently_evicted=recently_evicted,
             on_clear=clear_quarantine,
+            on_peer_disks=partial(on_peer_disks, index, network),
         )
         exits.push_async_callback(disk.stop)
     if config.shared.url:

@@ -17,7 +17,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import compress
+from itertools import compress, islice
 from typing import Any, Final, Literal
 
 from p2pkv._native import Block
@@ -198,6 +198,7 @@ class Demotion:
         capacity_bytes: the tier's capacity, or 0 for no limit.
         quotas: the per-tenant capacity quotas of the tier.
         order: the tier's prompt order, or None if the tier's eviction order cannot be changed.
+        elsewhere: callback that flags, given index keys, the cold blocks that need no write because a peer has them.
     """
 
     def __init__(
@@ -215,6 +216,7 @@ class Demotion:
         capacity_bytes: int = 0,
         quotas: Quotas | None = None,
         order: PromptOrder | None = None,
+        elsewhere: Callable[[bytes], Sequence[int]] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._store = store
@@ -226,6 +228,7 @@ class Demotion:
         self._memory_bytes = store.stats().capacity_bytes
         self._quotas = quotas
         self._order = order
+        self._elsewhere = elsewhere
         self._write_max = write_max
         self._stop_s = stop_s
         self._clock = clock
@@ -266,6 +269,11 @@ class Demotion:
         """Whether the tier's daily write limit (``write_max`` bytes) has been reached."""
         return not self._may_write()
 
+    @property
+    def writable(self) -> bool:
+        """Whether the tier accepts writes now."""
+        return self._accepts_writes() and self._may_write()
+
     def is_writing(self, namespace: int, keys: Sequence[bytes]) -> bool:
         """Return whether any of the given KV blocks is currently being written to the lower tier."""
         return bool(self._writing) and any((namespace, key) in self._writing for key in keys)
@@ -290,11 +298,19 @@ class Demotion:
         self.on_prompt(namespace, keys)
         if self._write_policy == "through":
             blocks = [block for key in keys if (block := self._store.lookup(namespace, key))]
-            self.offer({namespace: blocks}, skip_present=self._exact)
+            self.offer({namespace: blocks}, skip_present=self._exact, every=True)
 
-    def offer(self, cold_blocks: Mapping[int, Sequence[Block]], *, skip_present: bool = True) -> None:
+    def write_now(self, namespace: int, keys: Sequence[bytes]) -> None:
+        """Queue blocks for writing, whether or not they were reused. Those that do not fit in the queue are skipped."""
+        new = (key for key in keys if (namespace, key) not in self._waiting and (namespace, key) not in self._writing)
+        fitting = islice(new, max(0, WAITING_MAX - len(self._waiting)))
+        self.offer({namespace: [block for key in fitting if (block := self._store.lookup(namespace, key))]}, every=True)
+
+    def offer(
+        self, cold_blocks: Mapping[int, Sequence[Block]], *, skip_present: bool = True, every: bool = False
+    ) -> None:
         """Queue the KV blocks that the write policy selects for writing to the lower storage tier, and start as many
-        writes as possible.
+        writes as possible. With ``every``, blocks are also queued if they were not reused, or if a peer has them.
         """
         if self._stopping or self._write_policy == "none":
             return
@@ -304,9 +320,11 @@ class Demotion:
             if self._order is not None and self._capacity_bytes > self._memory_bytes and any(present):
                 # These copies may soon be the only ones. They must last as long as those that are written now.
                 self._order.on_used(namespace, list(compress(keys, present)))
-            evicted = self._recently_evicted.has(index_keys(namespace, keys))
+            evicted = self._recently_evicted.has(packed := index_keys(namespace, keys))
+            if self._elsewhere is not None and not every:
+                present = bytes(map(max, present, self._elsewhere(packed)))
             for block, is_present, reinserted in zip(blocks, present, evicted, strict=True):
-                if is_present or not (self._write_policy != "reused" or block.uses or reinserted):
+                if is_present or not (every or self._write_policy != "reused" or block.uses or reinserted):
                     continue
                 if self._outcomes.get(block, _Outcome.DROPPED) is not _Outcome.DROPPED:
                     continue
@@ -378,7 +396,7 @@ class Demotion:
         if not self._waiting and not self._writing:
             self._backlog_paused = False
         while self._waiting and len(self._writing) < self._writing_max:
-            if not self._accepts_writes() or not self._may_write():
+            if not self.writable:
                 self._backlog_paused = True
                 return
             name, block = self._waiting.popitem(last=False)

@@ -40,7 +40,7 @@ class DiskTier:
         self.store = disk
         self.transport = transport
         self.demotion = demotion
-        self._quotas = quotas
+        self.quotas = quotas
         self._deleting: asyncio.Task[None] | None = None
         self._checkers = ThreadPoolExecutor(len(disk.all), thread_name_prefix="p2pkv-disk-check")
         self._checks: dict[DiskStore, Future[None]] = {}
@@ -57,6 +57,7 @@ class DiskTier:
         io: IoWorkers,
         recently_evicted: RecentlyEvicted,
         on_clear: Callable[[tuple[str, int]], None],
+        on_peer_disks: Callable[[bytes], Sequence[int]],
     ) -> DiskTier:
         """Open the disk tier's directories, and recover the blocks in them.
 
@@ -80,6 +81,7 @@ class DiskTier:
             capacity_bytes=disk.capacity_bytes,
             quotas=quotas,
             order=order,
+            elsewhere=on_peer_disks,
         )
         return cls(disk, transport, demotion, quotas)
 
@@ -109,7 +111,7 @@ class DiskTier:
                 self._checks[disk] = self._checkers.submit(disk.check_files)
                 if last is not None:
                     last.result()
-        if self._deleting is None and (excess := self._quotas.excess(self.store)):
+        if self._deleting is None and (excess := self.quotas.excess(self.store)):
             self._deleting = asyncio.get_running_loop().create_task(self._delete(excess))
 
     async def _delete(self, excess: dict[int, list[bytes]]) -> None:

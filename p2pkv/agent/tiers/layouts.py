@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
 
-from p2pkv.errors import InvalidArgument, LayoutMismatch
+from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch
 from p2pkv.store.dram import NAMESPACES_MAX, DramStore
 from p2pkv.types import Layout
 
@@ -102,6 +102,19 @@ class Layouts:
             LayoutMismatch, InvalidArgument, OutOfSpace: this node cannot store blocks with the layout.
         """
         return self._register(layout, for_engine=False)
+
+    def adopt_for_peer(self, layout: Layout) -> int:
+        """Register a layout in order to keep a peer's blocks, and return its namespace ID.
+
+        Engines can read their node's whole arena, so a node takes no blocks of a tenant that it does not have yet. A
+        node without any layout takes those of the default tenant.
+
+        Raises:
+            Busy: this node does not serve the layout's tenant. See :meth:`adopt` for other errors.
+        """
+        if layout.tenant not in ({each.tenant for each in self._registered.values()} or {""}):
+            raise Busy("this node does not serve the tenant of these blocks")
+        return self.adopt(layout)
 
     def _register(self, layout: Layout, *, for_engine: bool) -> int:
         """Register a KV-cache layout in the block store, and return its namespace.

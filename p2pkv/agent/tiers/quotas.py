@@ -30,6 +30,7 @@ class QuotaStore(Protocol):
     def count(self, namespace: int) -> int: ...
     def keys(self, namespace: int, limit: int) -> list[bytes]: ...
     def stats(self) -> StoreStats: ...
+    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
 
     def coldest(self, namespace: int, limit: int) -> Sequence[bytes]:
         """Return the identifiers of the next KV blocks to be evicted, in eviction order. Each identifier is a namespace
@@ -76,7 +77,7 @@ class Quotas:
         layout = next((each for each in store.layouts() if each.namespace == namespace), None) if self._limits else None
         if layout is None or (limit := self.limit(layout.tenant)) is None:
             return True
-        return used_by_tenant(store)[layout.tenant] + blocks * _slot_bytes(store, layout) <= limit
+        return used_by_tenant(store)[layout.tenant] + blocks * slot_bytes_in(store, layout) <= limit
 
     def excess(self, store: QuotaStore) -> dict[int, list[bytes]]:
         """Return the hashes of the blocks to evict to bring all tenants within their quotas, grouped by namespace. The
@@ -95,7 +96,7 @@ class Quotas:
             for layout in sorted(layouts, key=lambda each: -store.count(each.namespace) * each.block_bytes):
                 if excess <= 0:
                     break
-                slot_bytes = _slot_bytes(store, layout)
+                slot_bytes = slot_bytes_in(store, layout)
                 keys = _coldest(store, layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
                 victims[layout.namespace] = keys
                 excess -= len(keys) * slot_bytes
@@ -110,12 +111,13 @@ def used_by_tenant(store: QuotaStore) -> Mapping[str, int]:
     """
     used: dict[str, int] = {}
     for layout in store.layouts():
-        size = store.count(layout.namespace) * _slot_bytes(store, layout)
+        size = store.count(layout.namespace) * slot_bytes_in(store, layout)
         used[layout.tenant] = used.get(layout.tenant, 0) + size
     return used
 
 
-def _slot_bytes(store: QuotaStore, layout: Layout) -> int:
+def slot_bytes_in(store: QuotaStore, layout: Layout) -> int:
+    """Return the space that one block of a layout takes in the arena or on disk."""
     return max(slot_bytes_for(layout.block_bytes), SLOT_BYTES_MIN if isinstance(store, Disks) else 0)
 
 
@@ -123,10 +125,24 @@ def _coldest(store: QuotaStore, namespace: int, wanted: int) -> list[bytes]:
     name, limit = namespace.to_bytes(NAMESPACE_BYTES, "little"), 4 * wanted
     while True:
         block_ids = store.coldest(namespace, min(limit, SCAN_BLOCKS_MAX))
-        found = [block_id[NAMESPACE_BYTES:] for block_id in block_ids if block_id.startswith(name)][:wanted]
+        own = [block_id[NAMESPACE_BYTES:] for block_id in block_ids if block_id.startswith(name)]
+        found = _evictable(store, namespace, own)[:wanted]
         if len(found) == wanted:
             return found
         if len(block_ids) < limit:  # the scan reached the end of the store, or its limit
-            others = set(store.keys(namespace, wanted + len(found))).difference(found)
-            return found + list(others)[: wanted - len(found)]
+            return found + _any_others(store, namespace, wanted - len(found), set(found))
         limit *= 4
+
+
+def _any_others(store: QuotaStore, namespace: int, wanted: int, chosen: set[bytes]) -> list[bytes]:
+    limit = wanted + len(chosen)
+    while True:
+        keys = store.keys(namespace, limit)
+        found = _evictable(store, namespace, [key for key in keys if key not in chosen])
+        if len(found) >= wanted or len(keys) < limit:
+            return found[:wanted]
+        limit *= 4
+
+
+def _evictable(store: QuotaStore, namespace: int, keys: list[bytes]) -> list[bytes]:
+    return [key for key, retained in zip(keys, store.spare_retained(namespace, keys), strict=True) if not retained]

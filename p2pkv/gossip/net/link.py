@@ -29,7 +29,7 @@ from p2pkv.errors import (
 )
 from p2pkv.gossip.auth.sealed import Incarnation
 from p2pkv.types import NodeId
-from p2pkv.wire import pages, pool
+from p2pkv.wire import pages, pool, retention
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.frame import Frame, FrameDecoder
 from p2pkv.wire.peer import (
@@ -80,6 +80,8 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     pool.Offer: pool.Offered,
     pool.Collect: pool.Collected,
     pool.Withdraw: pool.Withdrawn,
+    retention.Grant: retention.Granted,
+    retention.Revoke: retention.Revoked,
     Delete: Deleted,
     NodeStatsRequest: NodeStats,
     pages.LeasePages: pages.PagesLeased,

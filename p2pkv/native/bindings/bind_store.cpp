@@ -333,6 +333,16 @@ void bind_store(nb::module_& m) {
         .def(
             "owned", [](const Store& store, uint64_t space, nb::handle keys) { return pack(store.owned(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)
+        .def(
+            "retain",
+            [](Store& store, uint64_t space, nb::handle keys, bool retained) {
+                return pack(store.retain(space, Keys(keys).views(), retained));
+            },
+            "namespace"_a, "keys"_a, "retained"_a)
+        .def(
+            "spare_retained",
+            [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare_retained(space, Keys(keys).views())); },
+            "namespace"_a, "keys"_a)
         .def("keep_borrowed", &Store::keep_borrowed)
         .def("borrowed_bytes", &Store::borrowed_bytes)
         .def("choose", [](Store& store, nb::handle places) { return pack(store.choose(Keys(places).views())); }, "places"_a)

@@ -49,6 +49,7 @@ struct Block {
     bool cold : 1 = false;  // close to eviction; see Lru::cool. Guarded by the store's mutex
     bool chosen : 1 = false;  // queued to be evicted first; see Lru::choose. Guarded by the store's mutex
     bool borrowed : 1 = false;  // a peer keeps this block; see Lru::borrow. Guarded by the store's mutex
+    bool retained : 1 = false;  // exempt from eviction; see Store::retain. Guarded by the store's mutex
     uint32_t entry = ~uint32_t{0};  // its directory entry, or Directory::kNoEntry. Guarded by the store's mutex
     char key_data[kKeyBytesMax];
     Digest checksum{};

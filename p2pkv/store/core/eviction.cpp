@@ -34,8 +34,8 @@ bool Store::make_room(SizeClass& size, double now) {
     // The limit keeps an engine that constantly marks every block from making this scan unbounded.
     size_t chances = kSecondChances;
     Block* own = size.lru.victim(
-        [&](Block& block) { return held(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
-    if (own == nullptr && chances != kSecondChances) own = size.lru.victim([this](Block& block) { return held(block); });
+        [&](Block& block) { return !evictable(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
+    if (own == nullptr && chances != kSecondChances) own = size.lru.victim([this](Block& block) { return !evictable(block); });
     if (sizes_.size() > 1 && reclaim_extent(size, own, now)) return true;
     if (own == nullptr) return false;
     size.horizon_s = std::max(now - used_at(*own), size.horizon_s * (1 - 1 / static_cast<double>(size.lru.size())));
@@ -73,9 +73,9 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now) {
     for (const auto& other : sizes_) {
         if (other.get() == &size) continue;
         const size_t before = chances;
-        Block* victim = other->lru.victim([&](Block& block) { return held(block) || marked(block); });
+        Block* victim = other->lru.victim([&](Block& block) { return !evictable(block) || marked(block); });
         if (victim == nullptr && chances != before)
-            victim = other->lru.victim([this](const Block& block) { return held(block); });
+            victim = other->lru.victim([this](const Block& block) { return !evictable(block); });
         // The second chances are used up, but a victim that is still marked must count as just used.
         if (victim != nullptr && chances == 0 && take_direct_read(*victim, now)) other->lru.access(*victim);
         if (victim == nullptr || (donor != nullptr && used_at(*victim) >= coldest)) continue;
@@ -84,25 +84,34 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now) {
         donor_queued = queued(*victim);
     }
     if (donor == nullptr) return false;
+    bool colder = true;
     if (own != nullptr) {
         const double own_idle_s = std::max(now - used_at(*own), queued(*own) || donor_queued ? size.horizon_s : 0);
-        const bool colder = !(queued(*own) && donor_queued) && now - coldest > kReclaimAgeRatio * own_idle_s;
+        colder = !(queued(*own) && donor_queued) && now - coldest > kReclaimAgeRatio * own_idle_s;
         if (!colder && (queued(*own) || (donor = surplus_donor(size)) == nullptr)) return false;
     }
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
-    const auto window = empty_window(*donor, size);
+    auto window = empty_window(*donor, size, false);
+    // A few retained blocks in every extent must not lock another model out of the store.
+    if (window.empty() && colder && starved(size)) window = empty_window(*donor, size, true);
     for (Block* block : window) evict(*block);
     counters_.extents_reclaimed += !window.empty();
     return !window.empty();
 }
 
+// Return whether a slot size has less than half of an equal share of the store.
+bool Store::starved(const SizeClass& size) const {
+    return size.lru.size() * size.slots.slot_bytes < options_.capacity_bytes / (2 * sizes_.size());
+}
+
 // Return the blocks to evict to free enough adjacent units around one of the donor's coldest blocks; empty if impossible.
-std::vector<Block*> Store::empty_window(SizeClass& donor, const SizeClass& size) {
+std::vector<Block*> Store::empty_window(SizeClass& donor, const SizeClass& size, bool with_retained) {
     std::vector<Block*> window;
     std::unordered_set<uint64_t> tried;
     const uint64_t units = size.slots.units_min;
     const auto collect_if_evictable = [&](Block& block) {
         if (block.state.load(std::memory_order_relaxed) != State::live || held(block)) return false;
+        if (block.retained && !with_retained) return false;
         window.push_back(&block);
         return true;
     };
@@ -117,7 +126,7 @@ std::vector<Block*> Store::empty_window(SizeClass& donor, const SizeClass& size)
         window.clear();
         return false;
     };
-    donor.lru.search(kReclaimVictimsTried, [this](const Block& block) { return held(block); }, try_window_at);
+    donor.lru.search(kReclaimVictimsTried, [this](const Block& block) { return !evictable(block); }, try_window_at);
     return window;
 }
 

@@ -90,7 +90,7 @@ std::vector<uint8_t> Store::choose(const std::vector<std::string_view>& places) 
         Block* block = at_place(places[i]);
         if (block == nullptr || block->borrowed) continue;
         Lru& lru = block->home->size.lru;
-        if (held(*block)) {
+        if (!evictable(*block)) {
             lru.spare(*block);
             continue;
         }
@@ -117,7 +117,33 @@ void Store::borrow(uint64_t id, const std::vector<std::string_view>& keys) {
     Space* space = find(id);
     if (space == nullptr) return;
     for (auto key = keys.rbegin(); key != keys.rend(); ++key)
-        if (Block* block = find_live(*space, *key)) space->size.lru.borrow(*block);
+        if (Block* block = find_live(*space, *key); block != nullptr && !block->retained) space->size.lru.borrow(*block);
+}
+
+std::vector<uint8_t> Store::retain(uint64_t id, const std::vector<std::string_view>& keys, bool retained) {
+    std::vector<uint8_t> out(keys.size());
+    const std::lock_guard lock(mutex_);
+    Space* space = find(id);
+    for (size_t i = space == nullptr ? 0 : keys.size(); i-- != 0;) {
+        Block* block = find_live(*space, keys[i]);
+        if (block == nullptr) continue;
+        if (retained && !block->retained) space->size.lru.spare(*block);
+        block->retained = retained;
+        out[i] = 1;
+    }
+    return out;
+}
+
+std::vector<uint8_t> Store::spare_retained(uint64_t id, const std::vector<std::string_view>& keys) {
+    std::vector<uint8_t> out(keys.size());
+    const std::lock_guard lock(mutex_);
+    if (const Space* space = find(id))
+        for (size_t i = 0; i < keys.size(); ++i) {
+            Block* block = find_live(*space, keys[i]);
+            out[i] = block != nullptr && block->retained;
+            if (out[i] != 0) space->size.lru.spare(*block);
+        }
+    return out;
 }
 
 std::vector<uint8_t> Store::owned(uint64_t id, const std::vector<std::string_view>& keys) const {

@@ -175,6 +175,14 @@ class Store {
     // Treat all borrowed blocks as recently used blocks of this store.
     void keep_borrowed();
 
+    // ---- retention
+
+    // Exempt blocks from eviction, or end the exemption. Returns one byte per key: 1 if the block is stored. Unlike a
+    // lease, this does not protect a slot: the block can be deleted, and a starved slot size can reclaim its extent.
+    std::vector<uint8_t> retain(uint64_t space, const std::vector<std::string_view>& keys, bool retained);
+    // Move the retained blocks among `keys` to the most recently used end. Returns one byte per key: 1 if retained.
+    std::vector<uint8_t> spare_retained(uint64_t space, const std::vector<std::string_view>& keys);
+
     // Return a block's journal record (records.hpp), or an empty string if the block is not stored.
     std::string record(const Block& block) const;
     // Return the journal record for a block's deletion.
@@ -217,6 +225,7 @@ class Store {
     bool held(const Block& block) const {
         return block.pins.load(std::memory_order_relaxed) != 0 && !ignore_leases_;
     }
+    bool evictable(const Block& block) const { return !held(block) && !block.retained; }
     void end_lease(const Lease& lease);
     bool release_locked(const Lease* lease, double now);
     size_t expire_locked(double now);
@@ -232,7 +241,8 @@ class Store {
     bool make_room(SizeClass& size, double now);
     SizeClass* surplus_donor(const SizeClass& size) const;
     bool reclaim_extent(SizeClass& size, const Block* own, double now);
-    std::vector<Block*> empty_window(SizeClass& donor, const SizeClass& size);
+    std::vector<Block*> empty_window(SizeClass& donor, const SizeClass& size, bool with_retained);
+    bool starved(const SizeClass& size) const;
 
     std::string problem_of_blocks() const;
     std::string problem_of_sums() const;

@@ -27,9 +27,9 @@ with warnings.catch_warnings():
 
     from p2pkv.connectors.vllm import P2PKVTier
     from p2pkv.connectors.vllm.common import metrics, versions
+    from p2pkv.connectors.vllm.common.hints import wants_prefetch
     from p2pkv.connectors.vllm.tier import manager as module
     from p2pkv.connectors.vllm.tier import session, transfers
-    from p2pkv.connectors.vllm.tier.hints import wants_prefetch
 
 HIT, MISS, RETRY = LookupResult.HIT, LookupResult.MISS, LookupResult.RETRY
 SLOTS, ROW = 16, 4096

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import engine, pages, peer, pool
+from p2pkv.wire import engine, pages, peer, pool, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -36,6 +36,7 @@ layouts = st.builds(
     tenant=names,
     hash_seed=names,
 )
+lease_ids = st.text(min_size=1, max_size=8)
 amounts = st.floats(0, 1e9)
 usage = st.tuples(u32, u32, u32, u32, amounts, amounts, st.booleans())
 addresses = st.builds(peer.Address, names, u16)
@@ -112,6 +113,10 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pool.Collected, st.binary(max_size=8)),
         st.builds(pool.Withdraw),
         st.builds(pool.Withdrawn),
+        st.builds(retention.Grant, layouts, hashes, lease_ids, u32, u64),
+        st.builds(retention.Granted, st.binary(max_size=8), u32),
+        st.builds(retention.Revoke, names, lease_ids, u64, hashes, u64),
+        st.builds(retention.Revoked, u64),
         st.builds(peer.Examine, st.integers(0, peer.PAD_BYTES_MAX), st.binary(max_size=64)),
         st.builds(
             peer.Examined,
@@ -181,6 +186,10 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(engine.Replicated, slots, slots, st.lists(names, max_size=3)),
         st.builds(engine.Warm, u64, u32, st.booleans()),
         st.builds(engine.Warming, st.booleans(), st.booleans(), u32, u64, u64, u64, u64, u64, u64, u64, names),
+        st.builds(retention.Retain, u64, hashes, lease_ids, u32),
+        st.builds(retention.Retained, u64, u32, u32),
+        st.builds(retention.EndRetention, u64, lease_ids),
+        st.builds(retention.RetentionEnded, u64, u32),
         st.builds(engine.Ok),
         st.builds(engine.EngineError, names, names, st.lists(names, max_size=3)),
     ],

@@ -107,6 +107,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         super().bind_kv_cache_manager(kv_cache_manager)
         self._scheduler = SchedulerSide(self._vllm_config, self._kv_cache_config, self._options, kv_cache_manager)
 
+    def on_new_request(self, request: Any) -> None:
+        """Apply the retention hints of a request that the scheduler has just received."""
+        self._scheduler.on_new_request(request)
+
     def may_load_async(self, request: Any) -> bool:
         """Return whether the request may load its prefix asynchronously.
 
@@ -154,6 +158,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, None]:
         """Discard the state of a finished request, and let vLLM free its KV pages immediately."""
+        self._scheduler.retention.on_finished(request.request_id)
         self._scheduler.requests.finished(request.request_id)
         self._scheduler.checkpoints.finished(request.request_id)
         return False, None

@@ -15,11 +15,12 @@ from p2pkv.connectors.vllm.common.introspection import find_executor
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.block_pool import GroupRules, PoolWatch
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
-from p2pkv.connectors.vllm.paged.lookup import Requests
+from p2pkv.connectors.vllm.paged.lookup import Requests, keys_of
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, ShardAgents
@@ -134,6 +135,7 @@ class SchedulerSide:
         self.requests = Requests(
             self.pool, options, self._pace, unneeded, self._agents, manager.coordinator.scheduler_block_size
         )
+        self.retention = RetentionHints(self._agent_session)
         self._reported_nodes: list[int] = []
         self._step = 0
         self._done_by_rank = dict.fromkeys(range(config.parallel_config.world_size), 0)
@@ -156,11 +158,25 @@ class SchedulerSide:
             self.pool.rename([with_weights(layout, name) if name else layout for layout in self._layouts])
         return name is not None
 
+    def on_new_request(self, request: Any) -> None:
+        """Apply a request's retention hints."""
+        self.retention.on_new_request(request.request_id, request.kv_hints, lambda: self._chains(request))
+
+    def _chains(self, request: Any) -> Chains:
+        tokens = len(request.block_hashes) * self._layouts[0].hash_block_tokens
+        return [(each, keys_of(request, each, range(tokens // each.block_tokens))) for each in self.pool.layouts]
+
+    def _agent_session(self) -> AgentSession | None:
+        connection = self.pool.connection
+        return None if connection is None else AgentSession(connection, self.pool.layouts)
+
     def step(self, planned: Any) -> Step:
         """Build the connector metadata that is sent to the workers for one scheduler step, from vLLM's
         ``SchedulerOutput``.
         """
         self._step += 1
+        for new in planned.scheduled_new_reqs:
+            self.retention.on_scheduled(new.req_id)
         self.checkpoints.scheduled(planned.num_scheduled_tokens)
         if prompts := {name: n for name, n in planned.num_scheduled_tokens.items() if n >= PREFILL_TOKENS_MIN}:
             running, tokens = planned.scheduled_cached_reqs, sum(prompts.values())

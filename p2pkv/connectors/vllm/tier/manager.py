@@ -58,6 +58,7 @@ from p2pkv.connectors.vllm.common.introspection import (
 from p2pkv.connectors.vllm.common.layout import build_layouts, with_weights
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.workers import PRIVATE_PREFIX, EngineWorkers, WeightsWatch
 from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
 from p2pkv.connectors.vllm.tier.planner import install_planner
@@ -171,6 +172,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         self._polled_at = time.monotonic()
         self._postponed: set[tuple[str, int]] = set()  # (request, group) that send no more queries in this step
         self._prefetches: set[int] = set()
+        self._retention = RetentionHints(self._agent_session)
         self._stats = metrics.TierStats(next(iter(self._layouts.values())).model, self._options.tenant)
         self._transfers = Transfers(
             self._options, self._stats, block_bytes=self.block_size_bytes, on_loaded=self._on_loaded
@@ -193,10 +195,26 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
     # --- requests ---
 
     def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
-        """Return an empty offloading context for a new request. The tier starts tracking a request only at its first
-        block lookup.
-        """
+        """Apply a new request's retention hints, and return an empty offloading context."""
+        self._retention.on_new_request(req_context.req_id, req_context.kv_hints, lambda: self._chains(req_context))
         return versions.RequestContext()
+
+    def _chains(self, req_context: ReqContext) -> Chains:
+        """Return the hashes of a request's full chunks, by layout."""
+        if (session := self._current_session()) is None:
+            return []
+        chains: dict[int, list[bytes]] = {group: [] for group in session.caches}
+        for key, end in sorted(positions_in(req_context).items(), key=lambda item: item[1]):
+            group = get_offload_group_idx(key)
+            if group in chains and end % self._layouts[group].block_tokens == 0:
+                chains[group].append(get_offload_block_hash(key))
+        return [(session.caches[group].layout, hashes) for group, hashes in chains.items()]
+
+    def _agent_session(self) -> AgentSession | None:
+        session, connection = self._current_session(), self._client.live
+        if session is None or connection is None:
+            return None
+        return AgentSession(connection, [cache.layout for cache in session.caches.values()])
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
         """Look up a KV block. Return HIT if the local agent or a live peer has the block, RETRY while the lookup is
@@ -283,12 +301,14 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         for request_id in context.new_req_ids:
             self._lookups.scheduled(request_id)
             self._prefill_rate.scheduled(request_id, now)
+            self._retention.on_scheduled(request_id)
         for request_id in context.preempted_req_ids:
             self._lookups.scheduled(request_id)
             self._prefill_rate.finished(request_id)
 
     def on_request_finished(self, req_context: ReqContext) -> None:
         """Drop the state of a finished request. The request's in-flight loads and stores run to completion."""
+        self._retention.on_finished(req_context.req_id)
         self._lookups.finished(req_context.req_id)
         self._prefill_rate.finished(req_context.req_id)
 

@@ -21,9 +21,9 @@ from vllm.logger import init_logger
 from vllm.v1.kv_offload.base import LookupResult, OffloadKey, ReqContext, get_offload_group_idx, make_offload_key
 from vllm.v1.kv_offload.tiering.manager import TieringOffloadingManager
 
+from p2pkv.connectors.vllm.common.hints import wants_prefetch
 from p2pkv.connectors.vllm.common.introspection import positions_in
 from p2pkv.connectors.vllm.common.versions import HAS_ACCESS_MODE
-from p2pkv.connectors.vllm.tier.hints import wants_prefetch
 from p2pkv.connectors.vllm.tier.window_scan import ScanLimiter
 
 logger = init_logger("vllm.p2pkv")

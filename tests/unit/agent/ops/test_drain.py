@@ -72,6 +72,7 @@ class Leaving:
             prefetcher=self.ahead,
             warmup=self.warmup,
             withdraw=lambda: asyncio.sleep(0),
+            hand_over_leases=lambda: asyncio.sleep(0),
         )
 
     def put(self, keys: Sequence[bytes], layout: Layout = LAYOUT) -> None:

@@ -1,0 +1,290 @@
+"""Places retention leases on the nodes of the cell, and answers the requests of peers that place them here.
+
+A lease goes to the node that already has most of its blocks, so that retention adds few copies. If that node has no
+room, another one takes the lease and fetches the blocks. No node records where a lease is: a release goes to all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from itertools import compress
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from p2pkv.agent.retention import saved
+from p2pkv.agent.retention.guard import Guard
+from p2pkv.agent.retention.table import Entry, LeaseTable
+from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.config import Config
+from p2pkv.errors import Busy, InvalidArgument, P2PKVError
+from p2pkv.fetch.fetcher import Fetcher
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.index.hashing import index_keys
+from p2pkv.store.base import Reservation
+from p2pkv.types import Layout, Tier
+from p2pkv.wire.pool import FEATURE as POOL
+from p2pkv.wire.retention import FEATURE, Grant, Granted, Retained, RetentionEnded, Revoke, Revoked
+
+log = logging.getLogger(__name__)
+
+REQUEST_TIMEOUT_S: Final = 1.5
+FETCH_WAIT_S: Final = 0.5
+"""Maximum time in seconds that a response waits for missing blocks. The fetch continues afterwards."""
+PLACEMENT_S: Final = 4.0
+"""Time in seconds after which no further node is asked to take a lease."""
+HOLDERS_TRIED: Final = 4
+"""Number of holders that are asked to take a lease. A renewal also looks for the lease's earlier node among them."""
+OTHERS_TRIED: Final = 8
+HAND_OVERS_MAX: Final = 16
+"""Number of leases that a draining node hands over concurrently."""
+STALL_S: Final = 10.0
+HINT: Final = "Release other leases, or raise retention.share or retention.quotas."
+
+_Response = TypeVar("_Response", bound=msgspec.Struct)
+
+
+class Retention:
+    """This node's retention service. Runs on the event loop thread.
+
+    Attributes:
+        table: the leases that this node holds.
+        guard: the protection of their blocks.
+        refused: the number of this node's requests that no node accepted, since the agent started.
+        last_refusal: the reason for the latest of them.
+    """
+
+    def __init__(
+        self, config: Config, *, state: NodeState, network: PeerNetwork, tiers: Tiers, fetcher: Fetcher[Reservation]
+    ) -> None:
+        self.guard = Guard(config, tiers, fetcher)
+        self.table = LeaseTable(self.guard.remove)
+        self.refused = 0
+        self.last_refusal = ""
+        self._ttl_max_ms = round(config.retention.ttl_max_s * 1000)
+        self._state = state
+        self._network = network
+        self._tiers = tiers
+        self._fetcher = fetcher
+        self._node = network.card.node
+        self._latest: dict[tuple[str, str], asyncio.Event] = {}  # set when a lease's latest request has ended
+        network.on(Grant, lambda _, grant: self._on_grant(grant))
+        network.on(Revoke, lambda _, revoke: self._on_revoke(revoke))
+
+    # --- requests of this node's clients
+
+    async def retain(self, layout: Layout, hashes: Sequence[bytes], lease_id: str, ttl_ms: int) -> Retained:
+        """Keep blocks somewhere in the cell. The duration is capped at ``retention.ttl_max_s``.
+
+        Raises:
+            InvalidArgument: there are no blocks, or the duration is 0.
+            Busy: no node accepted the lease. What it retained before is unchanged.
+        """
+        if not hashes or not ttl_ms:
+            raise InvalidArgument("retention needs at least one block and a duration of at least 1 ms")
+        ttl_ms = min(ttl_ms, self._ttl_max_ms)
+        async with self._in_order(layout.tenant, lease_id):
+            grant = Grant(layout, list(dict.fromkeys(hashes)), lease_id, ttl_ms, round(time.time() * 1000) + ttl_ms)
+            holders = self._holders(layout.namespace, grant.keys)
+            node, granted = await self._place(grant, holders)
+            if taken := list(compress(grant.keys, granted.protected)):
+                stamp = grant.stamp - (ttl_ms - granted.ttl_ms)
+                revoke = Revoke(layout.tenant, lease_id, layout.namespace, taken, stamp)
+                await asyncio.gather(*(self._revoke(other, revoke) for other in holders if other != node))
+            return Retained(node, granted.ttl_ms, len(taken))
+
+    async def release(self, tenant: str, lease_id: str) -> RetentionEnded:
+        """End a lease on all nodes. A node that does not respond keeps its part until that expires."""
+        async with self._in_order(tenant, lease_id):
+            peers = [peer for peer in self._network.peers() if FEATURE in peer.card.features]
+            nodes, revoke = [self._node, *(int(peer.node) for peer in peers if peer.alive)], Revoke(tenant, lease_id)
+            counts = await asyncio.gather(*(self._revoke(node, revoke) for node in nodes))
+        unreachable = counts.count(None) + sum(peer.state is PeerState.UNREACHABLE for peer in peers)
+        return RetentionEnded(sum(filter(None, counts)), unreachable)
+
+    @contextlib.asynccontextmanager
+    async def _in_order(self, tenant: str, lease_id: str) -> AsyncIterator[None]:
+        """Wait for the lease's earlier requests, so that a release cannot overtake the request that it ends."""
+        name, ended = (tenant, lease_id), asyncio.Event()
+        previous, self._latest[name] = self._latest.get(name), ended
+        try:
+            if previous is not None:
+                await previous.wait()
+            yield
+        finally:
+            ended.set()
+            if self._latest.get(name) is ended:
+                del self._latest[name]
+
+    def _holders(self, namespace: int, hashes: Sequence[bytes]) -> list[int]:
+        """Return this node and the peers with the longest prefixes, in the order in which they should take a lease."""
+        depths = {}
+        for row in self._tiers.holders.index.match(index_keys(namespace, hashes)):
+            node, depth = self._network.slot_node(row.node), sum(row.by_tier[: Tier.SSD])
+            if depth and node is not None and node != self._node and self._can_take(self._network.peer(node)):
+                depths[int(node)] = depth
+        peers = sorted(depths, key=depths.__getitem__, reverse=True)[:HOLDERS_TRIED]
+        # A borrowed copy does not count, because its home keeps another. Blocks that no peer has will be stored here.
+        deepest, disk = max(depths.values(), default=0), self._tiers.blocks.disk
+        owned = self._tiers.store.core.owned(namespace, hashes[:deepest])
+        on_disk = disk.store.present(namespace, hashes[:deepest]) if disk is not None else owned
+        depths[self._node] = sum(map(max, owned, on_disk)) + len(hashes) - deepest
+        return sorted([self._node, *peers], key=depths.__getitem__, reverse=True)
+
+    def _can_take(self, peer: PeerView | None) -> bool:
+        return (
+            peer is not None and peer.alive and FEATURE in peer.card.features and self._fetcher.peers.usable(peer.node)
+        )
+
+    def _candidates(self, holders: Sequence[int]) -> Iterator[int]:
+        """Yield the holders, and then some other nodes of the pool in this rack."""
+        yield from holders
+        nodes = [
+            int(peer.node)
+            for peer in self._network.peers()
+            if POOL in peer.card.features and peer.card.rack == self._network.card.rack and self._can_take(peer)
+        ]
+        nodes = [node for node in nodes if node not in holders]
+        yield from random.sample(nodes, min(len(nodes), OTHERS_TRIED))
+
+    async def _place(self, grant: Grant, holders: Sequence[int]) -> tuple[int, Granted]:
+        """Return the first node that accepts a grant, and its response."""
+        reasons, until = [], time.monotonic() + PLACEMENT_S
+        for node in self._candidates(holders):
+            try:
+                return node, await self._grant(node, grant)
+            except P2PKVError as error:
+                reasons.append(f"{self._network.label(node)}: {error.message}")
+            if time.monotonic() > until:
+                break
+        self.last_refusal = reasons[0] if reasons else "there is no other node"
+        if not self.refused:
+            log.warning("no node accepted a retention lease (%s); p2pkv status counts further ones", self.last_refusal)
+        self.refused += 1
+        raise Busy(f"none of {len(reasons)} nodes can retain the blocks; {self.last_refusal}", hint=HINT)
+
+    async def _grant(self, node: int, grant: Grant) -> Granted:
+        granted = await (self._on_grant(grant) if node == self._node else self._request(node, grant, Granted))
+        if len(granted.protected) != len(grant.keys) or granted.ttl_ms > grant.ttl_ms:
+            raise Busy("the node's response does not match the request")
+        return granted
+
+    async def _revoke(self, node: int, revoke: Revoke) -> int | None:
+        """Return the number of blocks that a node has released, or None if it did not respond."""
+        try:
+            revoked = self._on_revoke(revoke) if node == self._node else await self._request(node, revoke, Revoked)
+        except P2PKVError:
+            return None
+        return revoked.blocks
+
+    async def _request(self, node: int, message: msgspec.Struct, kind: type[_Response]) -> _Response:
+        until = time.monotonic() + REQUEST_TIMEOUT_S
+        link = await self._network.reach(node, REQUEST_TIMEOUT_S - FETCH_WAIT_S)
+        response = await link.request(message, until - time.monotonic())
+        assert isinstance(response, kind)  # the link pairs requests with the type of their answers
+        return response
+
+    # --- the leases that this node holds
+
+    async def _on_grant(self, grant: Grant) -> Granted:
+        if self._state.draining or self._state.stopping:
+            raise Busy("this node is being drained")
+        if not grant.keys:
+            raise InvalidArgument("the grant has no blocks")
+        ttl_ms, namespace = min(grant.ttl_ms, self._ttl_max_ms), grant.layout.namespace
+        hashes, stamp = list(dict.fromkeys(grant.keys)), max(0, grant.stamp - (grant.ttl_ms - ttl_ms))
+        self._add(Entry(grant.layout, namespace, grant.lease_id, hashes, stamp, time.monotonic() + ttl_ms / 1000))
+        if 0 in (protected := self.guard.protected(namespace, grant.keys)):
+            await self.guard.wait_for_fetch(namespace, FETCH_WAIT_S)
+            protected = self.guard.protected(namespace, grant.keys)
+        return Granted(protected, ttl_ms)
+
+    def _add(self, entry: Entry) -> None:
+        guard, layout = self.guard, entry.layout
+        guard.check_room(layout, entry.namespace, entry.hashes)
+        self.table.check_room(entry, guard.tenant_limit(layout.tenant) / max(1, guard.capacity_bytes))
+        self._tiers.blocks.layouts.adopt_for_peer(layout)
+        self.table.add(entry)
+        guard.add(layout, entry.namespace, entry.hashes)
+
+    def _on_revoke(self, revoke: Revoke) -> Revoked:
+        if not revoke.keys:
+            return Revoked(self.table.release(revoke.tenant, revoke.lease_id))
+        return Revoked(
+            self.table.trim(revoke.tenant, revoke.lease_id, revoke.namespace, revoke.keys, before=revoke.stamp)
+        )
+
+    def tick(self) -> None:
+        """End the leases that have expired, and check the others' blocks. Called about once a second."""
+        self.table.expire(time.monotonic())
+        self.guard.tick()
+
+    # --- drain and restart
+
+    async def hand_over(self) -> None:
+        """Place this draining node's leases on peers, and wait until they have the blocks.
+
+        This node keeps its leases too, in case the drain is undone.
+        """
+        entries = iter(list(self.table))
+        placed: list[tuple[Entry, int]] = []
+
+        async def place() -> None:
+            for entry in entries:
+                if (grant := self._as_grant(entry)) is not None:
+                    holders = [node for node in self._holders(entry.namespace, grant.keys) if node != self._node]
+                    with contextlib.suppress(Busy):  # counted and logged as a refusal
+                        placed.append((entry, (await self._place(grant, holders))[0]))
+
+        await asyncio.gather(*(place() for _ in range(HAND_OVERS_MAX)))
+        for entry, node in placed:
+            await self._wait_until_taken(entry, node)
+
+    def _as_grant(self, entry: Entry) -> Grant | None:
+        """Return the grant that continues an entry on another node, or None if the entry has ended."""
+        ttl_ms = int((entry.expires_at - time.monotonic()) * 1000)
+        return (
+            Grant(entry.layout, entry.hashes, entry.lease_id, ttl_ms, entry.stamp)
+            if entry.hashes and ttl_ms > 0
+            else None
+        )
+
+    async def _wait_until_taken(self, entry: Entry, node: int) -> None:
+        """Repeat a grant until the node protects all that this one does, or makes no more progress."""
+        taken, progress_at = 0, time.monotonic()
+        while time.monotonic() - progress_at < STALL_S and (grant := self._as_grant(entry)) is not None:
+            try:
+                there = (await self._grant(node, grant)).protected
+            except P2PKVError:
+                return
+            if all(compress(there, self.guard.protected(entry.namespace, grant.keys))):
+                return
+            if sum(there) > taken:
+                taken, progress_at = sum(there), time.monotonic()
+            await asyncio.sleep(FETCH_WAIT_S)
+
+    def restore(self, directory: Path | None) -> None:
+        """Resume the leases that an earlier run saved. Call this after the disk tier has been recovered."""
+        dropped = 0
+        for entry in saved.take(directory) if directory is not None else ():
+            try:
+                self._add(entry)
+            except P2PKVError as error:
+                dropped, self.last_refusal = dropped + 1, error.problem
+        if dropped:
+            self.refused += dropped
+            log.warning("%d retention leases could not be resumed after the restart: %s", dropped, self.last_refusal)
+
+    async def stop(self, directory: Path | None) -> None:
+        """Stop fetching. If the blocks are on disk, save the leases for the next run."""
+        await self.guard.stop()
+        if directory is not None and self.guard.uses_disk and len(self.table):
+            await saved.write(directory, list(self.table))

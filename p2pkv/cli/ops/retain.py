@@ -1,0 +1,94 @@
+"""``p2pkv retain``: keep a prompt in the cell for a time, or list a node's leases."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Annotated, Any, Final
+
+import typer
+
+from p2pkv.agent.http.auth import RETAIN
+from p2pkv.cli.checks.base import size
+from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, plain
+from p2pkv.cli.ops.lookup import (
+    HashesOption,
+    LoraOption,
+    LoraPathOption,
+    SaltOption,
+    TenantOption,
+    TokensOption,
+    node_labels,
+    print_note,
+    prompt_fields,
+    table,
+)
+from p2pkv.errors import ConfigError
+
+UNIT_S: Final = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400}
+
+
+def retain(
+    model: Annotated[str, typer.Option(help="Model name as the engines serve it.")] = "",
+    tokens: TokensOption = None,
+    hashes: HashesOption = None,
+    ttl: Annotated[str, typer.Option(help="How long to keep the prompt: 90s, 5m, 1h, or a number of seconds.")] = "5m",
+    lease: Annotated[str | None, typer.Option(help="ID of the lease to create or renew. Default: a random ID.")] = None,
+    list_: Annotated[bool, typer.Option("--list", help="List the leases that the node holds instead.")] = False,
+    agent: AgentOption = "",
+    tenant: TenantOption = None,
+    lora: LoraOption = None,
+    lora_path: LoraPathOption = None,
+    salt: SaltOption = None,
+    config: ConfigOption = None,
+    json_: JsonOption = False,
+) -> None:
+    """Keep a prompt's blocks in the cell until the lease expires, or until `p2pkv release` ends it.
+
+    Exits with 1 if none of the blocks is cached yet. They are then retained if an engine stores them within a minute.
+    """
+    if list_ == bool(model):
+        raise ConfigError("retain requires either --model or --list", hint="For instance --model NAME --tokens 1,2,3")
+    if list_:
+        held = Endpoint(agent, config).get_with("/v1/retention", RETAIN)
+        print(json.dumps(held)) if json_ else _print_leases(held)
+        return
+    request = {"model": model, "lease_id": lease, "ttl_s": (ttl_s := _seconds(ttl))}
+    request |= {"tenant_id": tenant, "lora_name": lora, "lora_path": lora_path, "cache_salt": salt}
+    request |= prompt_fields(tokens, hashes, hashes_as="hashes")
+    endpoint = Endpoint(agent, config)
+    result, note = endpoint.ask("/v1/retain", request, RETAIN)
+    print_note(note)
+    if json_:
+        print(json.dumps(result))
+    else:
+        labels = node_labels(endpoint)
+        for part in result["parts"]:
+            node = labels.get(part["node"], part["node"])
+            print(f"{part['protected']} of {part['blocks']} blocks ({size(part['bytes'])}) are retained on {node}")
+        capped = " (the limit in retention.ttl_max_s)" if result["ttl_s"] < ttl_s - 0.001 else ""
+        print(f"Lease {plain(result['lease_id'])} ends in {result['ttl_s']:g} s{capped}.")
+    raise typer.Exit(0 if any(part["protected"] for part in result["parts"]) else 1)
+
+
+def _seconds(text: str) -> float:
+    found = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([a-z]*)", text.strip().lower())
+    if found is None or found[2] not in UNIT_S or not float(found[1]):
+        raise ConfigError("--ttl is not a positive duration", value=text, hint="Examples: 90s, 5m, 1h.")
+    return float(found[1]) * UNIT_S[found[2]]
+
+
+def _print_leases(held: Any) -> None:
+    print(f"{size(held['used_bytes'])} of {size(held['capacity_bytes'])} are retained on this node.")
+    rows = [
+        (
+            *(plain(each[name]) for name in ("lease_id", "tenant", "model")),
+            size(each["bytes"]),
+            f"{each['ttl_s']:.0f} s",
+        )
+        for each in held["leases"]
+    ]
+    if rows:
+        table([("lease", "tenant", "model", "size", "time left"), *rows])
+    if held["left_out"]:
+        print(f"{held['left_out']} smaller ones are not listed.")

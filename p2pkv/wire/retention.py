@@ -1,0 +1,92 @@
+"""Messages that keep a prefix in the cache for a limited time. See ``docs/retention.md``.
+
+An engine sends RETAIN and END_RETENTION to its agent. That agent sends GRANT and REVOKE to the nodes that hold the
+lease. Both are sent only to agents that advertise :data:`FEATURE`.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from p2pkv.types import Layout
+from p2pkv.wire.fields import U32, U64, Hashes, Name
+from p2pkv.wire.limits import KEYS_MAX, NAME_CHARS_MAX
+
+FEATURE: Final = "retention"
+DEFAULT_TTL_S: Final = 300.0
+
+LeaseId = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+
+
+class Retain(msgspec.Struct, frozen=True, array_like=True):
+    """An engine's request to keep blocks somewhere in the cell for ``ttl_ms``. The response is RETAINED."""
+
+    namespace: U64
+    keys: Hashes
+    lease_id: LeaseId
+    ttl_ms: U32
+
+
+class Retained(msgspec.Struct, frozen=True, array_like=True):
+    """Response to RETAIN: the node that keeps the blocks, for how long, and how many of them it has so far."""
+
+    node: U64
+    ttl_ms: U32
+    blocks: U32
+
+
+class EndRetention(msgspec.Struct, frozen=True, array_like=True):
+    """An engine's request to end a lease of the namespace's tenant everywhere. The response is RETENTION_ENDED."""
+
+    namespace: U64
+    lease_id: LeaseId
+
+
+class RetentionEnded(msgspec.Struct, frozen=True, array_like=True):
+    """Response to END_RETENTION: the number of blocks in the lease, and of the nodes that did not respond."""
+
+    blocks: U64
+    unreachable: U32
+
+
+class Grant(msgspec.Struct, frozen=True, array_like=True):
+    """Request that the receiver keep blocks, and fetch those that it lacks. The response is GRANTED.
+
+    ``stamp`` is the expiry time in Unix milliseconds by the sender's clock. It only orders the grants of one lease.
+    """
+
+    layout: Layout
+    keys: Hashes
+    lease_id: LeaseId
+    ttl_ms: U32
+    stamp: U64
+
+
+class Granted(msgspec.Struct, frozen=True, array_like=True):
+    """Response to GRANT: a byte per block that is 1 if it is now protected, and the duration that was granted."""
+
+    protected: Annotated[bytes, Meta(max_length=KEYS_MAX)]
+    ttl_ms: U32
+
+
+class Revoke(msgspec.Struct, frozen=True, array_like=True):
+    """Request to end a lease. The response is REVOKED.
+
+    If ``keys`` is not empty, another node has taken these blocks over. Only they are released then, and only from
+    grants with an earlier ``stamp``, so that concurrent renewals cannot cancel each other.
+    """
+
+    tenant: Name
+    lease_id: LeaseId
+    namespace: U64 = 0
+    keys: Hashes = []
+    stamp: U64 = 0
+
+
+class Revoked(msgspec.Struct, frozen=True, array_like=True):
+    """Response to REVOKE, with the number of blocks that were removed from the lease."""
+
+    blocks: U64

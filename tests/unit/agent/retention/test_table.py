@@ -1,0 +1,53 @@
+"""The lease table against a model that keeps every call."""
+
+import random
+
+import pytest
+
+from p2pkv.agent.retention import table
+from p2pkv.agent.retention.table import Entry, LeaseTable
+from p2pkv.errors import Busy
+from tests.cluster.agents import make_layout
+
+LAYOUT = make_layout()
+
+
+def entry(lease_id, blocks, ends):
+    return Entry(LAYOUT, 1, lease_id, [bytes([block]) * 8 for block in blocks], ends, ends)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_block_is_referenced_while_any_call_covers_it(seed):
+    rng, referenced, calls = random.Random(seed), set(), []
+    leases = LeaseTable(lambda _, hashes: [referenced.remove(block) for block in hashes])
+    for now in range(300):
+        name = rng.choice("abc")
+        if rng.random() < 0.1:
+            leases.release("", name)
+            calls = [call for call in calls if call[0] != name]
+        else:
+            leases.add(new := entry(name, rng.sample(range(40), rng.randint(1, 10)), now + rng.randint(1, 20)))
+            calls.append((name, list(new.hashes), new.expires_at))
+            referenced.update(new.hashes)
+        leases.expire(now)
+        assert referenced == {block for _, hashes, ends in calls if ends > now for block in hashes}
+    leases.expire(1_000)
+    assert (len(leases), referenced) == (0, set())
+
+
+def test_only_a_later_grant_takes_blocks_over():
+    leases = LeaseTable(lambda *_: None)
+    leases.add(held := entry("a", range(4), 10))
+    assert leases.trim("", "a", 1, held.hashes[:3], before=10) == 0
+    assert leases.trim("", "a", 1, held.hashes[:3], before=11) == 3
+
+
+def test_full_table_refuses_new_leases_but_not_renewals(monkeypatch):
+    monkeypatch.setattr(table, "ENTRIES_MAX", 4)
+    leases = LeaseTable(lambda *_: None)
+    for name in "ab":
+        leases.add(entry(name, range(4), 10))
+    leases.check_room(entry("c", [0], 10), 1.0)
+    leases.check_room(entry("a", range(6), 11), 0.5)
+    with pytest.raises(Busy, match="too many leases"):
+        leases.check_room(entry("c", [0], 10), 0.5)
