@@ -390,8 +390,8 @@ class Store:
     def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
         """Exempt blocks from eviction, or end the exemption. Return a byte per key: 1 if the block is stored."""
 
-    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Mark the retained blocks among ``keys`` as most recently used. Return a byte per key: 1 if it is retained."""
+    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return a byte per key: 1 if its block is retained or pinned. Mark retained ones as most recently used."""
 
     def keep_borrowed(self) -> None:
         """Treat all borrowed blocks as recently used blocks of this store."""

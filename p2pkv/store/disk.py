@@ -391,9 +391,9 @@ class DiskStore:
         """Exempt blocks from eviction, or end the exemption. Return a byte per key: 1 if the block is on this disk."""
         return self._core.retain(namespace, keys, retained)
 
-    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Mark the retained blocks among ``keys`` as most recently used. Return a byte per key: 1 if it is retained."""
-        return self._core.spare_retained(namespace, keys)
+    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return a byte per key: 1 if its block is retained or pinned. Mark retained ones as most recently used."""
+        return self._core.spare_unevictable(namespace, keys)
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return one byte per key: 1 if the block is on this disk, else 0."""

@@ -87,8 +87,8 @@ class Disks:
     def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
         return _on_any([disk.retain(namespace, keys, retained) for disk in self.all])
 
-    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        return _on_any([disk.spare_retained(namespace, keys) for disk in self.all])
+    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        return _on_any([disk.spare_unevictable(namespace, keys) for disk in self.all])
 
     def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[OnDisk]:
         pins = {disk: disk.pin(namespace, keys, ttl_s) for disk in self.all if not disk.paused}

@@ -368,9 +368,9 @@ class DramStore:
         """
         return self.core.touch(namespace, keys, now)
 
-    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Mark the retained blocks among ``keys`` as most recently used. Return a byte per key: 1 if it is retained."""
-        return self.core.spare_retained(namespace, keys)
+    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return a byte per key: 1 if its block is retained or pinned. Mark retained ones as most recently used."""
+        return self.core.spare_unevictable(namespace, keys)
 
     def delete(self, namespace: int, key: bytes) -> bool:
         """Delete a block, and return whether it existed. Its slot is freed only when its leases have ended."""

@@ -305,3 +305,65 @@ def test_http_and_cli(cluster, admin):
     assert json_output(run("release", "chat\x1b[2J", "--json")) == {"blocks": 10, "unreachable": 0}
     assert run("release", "chat").returncode == 1
     assert "--ttl" in run("retain", "--model", "m", "--tokens", "1", "--ttl", "soon").stderr
+
+
+@pytest.mark.parametrize("quotas", ["", "blue=50%"])
+def test_source_keeps_the_blocks_until_the_node_with_the_lease_has_them(cluster, quotas):
+    """The other node learns of the blocks only after the source's traffic has turned its cache over."""
+    [source] = cluster.start(1, settings={"peer.flush_ms": 1_000, "store.quotas": quotas, "store.eviction": "lru"})
+    [other] = cluster.start(1, seeds=(source.address,))
+    cluster.connected()
+    cache, _ = (agent.open(LAYOUT.replace(tenant="blue")) for agent in (source, other))
+    cache.retain(stored(cache, LIMIT))
+    assert cache.retain(keys := stored(cache)).node == other.nodes()["self"]["node"]
+    fill(cache)
+    eventually(lambda: retained(other) == 20)
+    assert cached(cache, keys) == 20
+
+
+def test_lease_that_no_node_takes_pins_nothing(cluster):
+    agents = cluster.start(2)
+    cluster.connected()
+    visible(cache := agents[1].open(LAYOUT), keys := stored(agents[0].open(LAYOUT), LIMIT + 1))
+    with pytest.raises(Busy):
+        cache.retain(keys)
+    assert agents[0].metric("p2pkv_leases") == 0
+
+
+def test_tenant_above_its_part_cannot_renew(cluster):
+    [agent] = cluster.start(1)
+    first = agent.open(LAYOUT.replace(tenant="blue"))
+    prompts = {name: stored(first, 30) for name in "ab"}
+    for name, keys in prompts.items():
+        first.retain(keys, lease_id=name)
+    second = agent.open(LAYOUT.replace(tenant="green"))
+    with pytest.raises(Busy, match="tenant 'blue' may retain"):
+        first.retain(prompts["a"], ttl_s=900, lease_id="a")
+    first.release("a")
+    assert first.retain(prompts["b"], ttl_s=900, lease_id="b").blocks == second.retain(stored(second, 30)).blocks == 30
+
+
+def test_release_counts_a_holder_that_is_restarting(cluster, disk):
+    [holder] = cluster.start(1, capacity="16MiB", settings=disk)
+    [other] = cluster.start(1, seeds=(holder.address,))
+    cluster.connected()
+    holder.open(LAYOUT).retain(new_keys(5), lease_id="a")
+    assert holder.terminate() == 0
+    eventually(lambda: [peer["state"] for peer in other.nodes()["peers"]] == ["left"])
+    assert other.open(LAYOUT).release("a") == (0, 1)
+
+
+def test_drain_reports_the_leases_that_stay_and_only_these_resume(cluster, admin, disk):
+    [leaving] = cluster.start(1, capacity="16MiB", settings=admin | disk)
+    [staying] = cluster.start(1, seeds=(leaving.address,))
+    cluster.connected()
+    other = staying.open(LAYOUT)
+    other.retain(stored(other, LIMIT - 10))
+    cache = leaving.open(LAYOUT)
+    for name, count in (("fits", 10), ("too large", 12)):
+        cache.retain(stored(cache, count), lease_id=name)
+    assert "No peer took over 1 " in command("drain", agent=leaving, P2PKV_TOKEN=OPERATOR).stdout
+    assert drained(leaving)["leases_left"] == 1
+    restart(leaving)
+    held = json_output(command("retain", "--list", "--json", agent=leaving, P2PKV_TOKEN=OPERATOR))
+    assert [(each["lease_id"], each["protected"]) for each in held["leases"]] == [("too large", 12)]

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster import test_pool
 from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.blocks import new_keys
 from tests.pages.engine import LAYOUT, Engine
@@ -187,6 +188,24 @@ def test_agents_of_both_versions_exchange_statistics(released):
             eventually(lambda agent=agent: all(node["vitals"] for node in cell(agent)["nodes"]), 30)
         expected = {"nodes": 2, "excluded_nodes": 1, "stored_bytes": 8 * size, "distinct_bytes": 4 * size}
         eventually(lambda: expected.items() <= cell(new[0])["pool"].items(), 30)
+
+
+@since_1_0
+def test_forwarding_and_retention_work_beside_a_released_agent(released):
+    with Cluster() as cluster:
+        [old] = cluster.start(program=agent_of(released))
+        busy, _ = cluster.start(2, seeds=(old.address,))
+        cluster.connected()
+        theirs, cache = old.open(test_pool.LAYOUT), busy.open(test_pool.LAYOUT)
+        test_pool.serve(theirs, keys := new_keys(20))
+        visible(cache, keys)
+        cache.retain(keys, lease_id="a")
+        busy.wait_for_counter('p2pkv_retention_bytes{place="memory"}', 20 * test_pool.SIZE)
+        test_pool.forward_some(busy, cache)
+        assert old.metric('p2pkv_arena_used_bytes{use="live"}') == 20 * test_pool.SIZE
+        assert cache.match(keys).local == 20
+        assert cache.release("a") == (20, 0)
+        assert not any("Traceback" in agent.log() for agent in (old, busy))
 
 
 @since_1_0

@@ -155,6 +155,8 @@ def _retention(retention: Retention) -> Iterator[Metric]:
         "p2pkv_retention_refused", "This node's requests for a lease that no node accepted.", retention.refused
     )
     yield counter("p2pkv_retention_lost_blocks", "Retained blocks that were deleted or lost.", guard.lost_blocks)
+    text = "Blocks in leases that this node could not fetch, and that no engine stored, within a minute."
+    yield counter("p2pkv_retention_missed_blocks", text, guard.missed_blocks)
 
 
 def _fallback(transports: Transports) -> Iterator[Metric]:

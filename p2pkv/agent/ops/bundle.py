@@ -22,7 +22,7 @@ class Operations:
             prefetcher=plane.prefetcher,
             warmup=plane.warmup,
             withdraw=plane.pool.withdraw,
-            hand_over_leases=plane.retention.hand_over,
+            retention=plane.retention,
         )
         self.recordings = recordings
         self.recent_log = recent_log

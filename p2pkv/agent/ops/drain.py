@@ -25,6 +25,7 @@ from p2pkv.agent.ops.types import DrainRequest, DrainState
 from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysServer, next_page
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
+from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
@@ -114,7 +115,6 @@ class Drain:
 
     Args:
         withdraw: callback that tells peers to keep the copies that they have borrowed from this node.
-        hand_over_leases: callback that moves this node's retention leases to peers.
     """
 
     def __init__(
@@ -127,9 +127,9 @@ class Drain:
         prefetcher: Prefetcher,
         warmup: WarmUp,
         withdraw: Callable[[], Awaitable[None]],
-        hand_over_leases: Callable[[], Awaitable[None]],
+        retention: Retention,
     ) -> None:
-        self._hand_over_leases = hand_over_leases
+        self._retention = retention
         self._withdraw = withdraw
         self._state = state
         self._service = service
@@ -192,6 +192,7 @@ class Drain:
             elsewhere=run.elsewhere,
             refused=run.refused,
             left_behind=dict(+run.left_behind) if done else {},
+            leases_left=self._retention.leases_left() if done else 0,
         )
 
     def _undo(self) -> None:
@@ -200,6 +201,7 @@ class Drain:
             self._task.cancel()
             self._run = None
             self._state.undo_drain()
+            self._retention.undo_hand_over()
 
     async def _drain(self, run: _DrainProgress, within_s: float) -> None:
         try:
@@ -220,11 +222,12 @@ class Drain:
             run.ended_at = time.monotonic()
         left = ", ".join(f"{blocks} in {tier}" for tier, blocks in (+run.left_behind).items()) or "none"
         log.info(
-            "drained: peers took %d of %d blocks: %s; blocks left without another copy: %s",
+            "drained: peers took %d of %d blocks: %s; blocks left without another copy: %s; retention leases left: %d",
             run.came,
             run.asked,
             run.why,
             left,
+            self._retention.leases_left(),
         )
 
     async def _recount(self, run: _DrainProgress) -> None:
@@ -249,7 +252,7 @@ class Drain:
         await self._withdraw()
         if not run.top_bytes:
             return "no blocks were to be handed over"
-        await self._hand_over_leases()
+        await self._retention.hand_over()
         await run.copies.check_shared()
         for _ in range(PASSES_MAX):
             why = await self._hand_over_tiers(run)

@@ -71,6 +71,7 @@ def held_leases(plane: DataPlane) -> HeldLeases:
             tenant=entry.layout.tenant or DEFAULT_TENANT,
             model=entry.layout.model,
             blocks=len(entry.hashes),
+            protected=sum(guard.protected(entry.namespace, entry.hashes)),
             bytes=len(entry.hashes) * entry.layout.block_bytes,
             ttl_s=round(max(0.0, entry.expires_at - now), 1),
         )

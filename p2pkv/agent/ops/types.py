@@ -46,6 +46,7 @@ class DrainState(msgspec.Struct, kw_only=True):
     left_behind: Annotated[
         dict[str, int], Meta(description="Once done: blocks that exist only on this node, by tier (hbm, dram, ssd).")
     ] = {}
+    leases_left: Annotated[int, Meta(description="Once done: retention leases that no peer has taken over.")] = 0
 
 
 class EvictRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):
@@ -127,6 +128,7 @@ class HeldLease(msgspec.Struct, kw_only=True):
     tenant: str
     model: str
     blocks: int
+    protected: Annotated[int, Meta(description="Blocks that exist on this node and are exempt from eviction.")]
     bytes: int
     ttl_s: float
 

@@ -67,6 +67,7 @@ class Guard:
     Attributes:
         capacity_bytes: the limit on the retained blocks of all tenants.
         lost_blocks: the number of retained blocks that were deleted or lost since the agent started.
+        missed_blocks: the number of awaited blocks that never arrived.
     """
 
     def __init__(self, config: Config, tiers: Tiers, fetcher: Fetcher[Reservation]) -> None:
@@ -83,6 +84,7 @@ class Guard:
         )
         self._quotas = Quotas(config.retention.quotas, self.capacity_bytes, key="retention.quotas")
         self.lost_blocks = 0
+        self.missed_blocks = 0
         self._spaces: dict[int, _Blocks] = {}
         self._to_check: deque[tuple[int, list[bytes]]] = deque()
         self._settling: asyncio.Task[None] | None = None
@@ -112,7 +114,10 @@ class Guard:
         return limit if quota is None else min(limit, int(QUOTA_SHARE * quota))
 
     def check_room(self, layout: Layout, namespace: int, hashes: Sequence[bytes]) -> None:
-        """Raise Busy if retaining these blocks too would exceed a limit."""
+        """Raise Busy if retaining these blocks too would exceed a limit.
+
+        A tenant's limit falls when another tenant arrives. While the tenant is above it, renewals are refused too.
+        """
         known = self._spaces[namespace].places if namespace in self._spaces else {}
         new, tenant, disk = list(filterfalse(known.__contains__, hashes)), layout.tenant, self._disk
         size = len(new) * slot_bytes_in(disk.store if disk else self._store, layout)
@@ -120,12 +125,12 @@ class Guard:
             raise Busy(
                 f"retention.share allows {self.capacity_bytes} bytes on a node, and {self.used_bytes()} are in use"
             )
-        if size and (used := self.used_bytes(tenant=tenant)) + size > (limit := self.tenant_limit(tenant)):
+        if (used := self.used_bytes(tenant=tenant)) + size > (limit := self.tenant_limit(tenant)):
             name = tenant or DEFAULT_TENANT
             raise Busy(f"tenant {name!r} may retain {limit} bytes on a node, and {used} are in use")
         unwritten = disk.store.present(namespace, new).count(0) if disk and not disk.demotion.writable else 0
         if unwritten > self._memory_room(layout):
-            raise Busy("the disk accepts no writes, and the arena's retention.share is used up")
+            raise Busy("the disk accepts no writes (p2pkv status says why), and the arena's retention.share is used up")
 
     def add(self, layout: Layout, namespace: int, hashes: Sequence[bytes]) -> None:
         """Protect those of the blocks that this node has, and start to fetch the others."""
@@ -225,6 +230,7 @@ class Guard:
         if lost and not self.lost_blocks:
             log.warning("%d retained blocks were deleted or lost; p2pkv status counts further ones", len(lost))
         self.lost_blocks += len(lost)
+        self.missed_blocks += len(late)
         self._forget(namespace, blocks, lost + late)
 
     def _move(self, namespace: int, blocks: _Blocks, hashes: Sequence[bytes], place: Place) -> None:

@@ -21,8 +21,10 @@ import msgspec
 from p2pkv.agent.retention import saved
 from p2pkv.agent.retention.guard import Guard
 from p2pkv.agent.retention.table import Entry, LeaseTable
+from p2pkv.agent.retention.transit import TransitPins
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.config import Config
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.fetch.fetcher import Fetcher
@@ -75,6 +77,8 @@ class Retention:
         self._tiers = tiers
         self._fetcher = fetcher
         self._node = network.card.node
+        self._transit = TransitPins(tiers, self.guard)
+        self._handed_over: set[Entry] = set()
         self._latest: dict[tuple[str, str], asyncio.Event] = {}  # set when a lease's latest request has ended
         network.on(Grant, lambda _, grant: self._on_grant(grant))
         network.on(Revoke, lambda _, revoke: self._on_revoke(revoke))
@@ -94,21 +98,25 @@ class Retention:
         async with self._in_order(layout.tenant, lease_id):
             grant = Grant(layout, list(dict.fromkeys(hashes)), lease_id, ttl_ms, round(time.time() * 1000) + ttl_ms)
             holders = self._holders(layout.namespace, grant.keys)
-            node, granted = await self._place(grant, holders)
+            try:
+                node, granted = await self._place(grant, holders)
+            except Busy:
+                unpin = Revoke(layout.tenant, lease_id, layout.namespace, grant.keys, stamp=0)  # ends no grant
+                await self._revoke_on(holders, unpin)
+                raise
             if taken := list(compress(grant.keys, granted.protected)):
                 stamp = grant.stamp - (ttl_ms - granted.ttl_ms)
                 revoke = Revoke(layout.tenant, lease_id, layout.namespace, taken, stamp)
-                await asyncio.gather(*(self._revoke(other, revoke) for other in holders if other != node))
+                await self._revoke_on([other for other in holders if other != node], revoke)
             return Retained(node, granted.ttl_ms, len(taken))
 
     async def release(self, tenant: str, lease_id: str) -> RetentionEnded:
-        """End a lease on all nodes. A node that does not respond keeps its part until that expires."""
+        """End a lease on all nodes. A node that is unreachable or restarting keeps its part until that expires."""
         async with self._in_order(tenant, lease_id):
             peers = [peer for peer in self._network.peers() if FEATURE in peer.card.features]
-            nodes, revoke = [self._node, *(int(peer.node) for peer in peers if peer.alive)], Revoke(tenant, lease_id)
-            counts = await asyncio.gather(*(self._revoke(node, revoke) for node in nodes))
-        unreachable = counts.count(None) + sum(peer.state is PeerState.UNREACHABLE for peer in peers)
-        return RetentionEnded(sum(filter(None, counts)), unreachable)
+            nodes = [self._node, *(int(peer.node) for peer in peers if peer.alive)]
+            counts = await self._revoke_on(nodes, Revoke(tenant, lease_id))
+        return RetentionEnded(sum(filter(None, counts)), counts.count(None) + sum(map(_may_return_with_leases, peers)))
 
     @contextlib.asynccontextmanager
     async def _in_order(self, tenant: str, lease_id: str) -> AsyncIterator[None]:
@@ -146,7 +154,7 @@ class Retention:
 
     def _candidates(self, holders: Sequence[int]) -> Iterator[int]:
         """Yield the holders, and then some other nodes of the pool in this rack."""
-        yield from holders
+        yield from (node for node in holders if node != self._node or not self._state.draining)
         nodes = [
             int(peer.node)
             for peer in self._network.peers()
@@ -165,7 +173,7 @@ class Retention:
                 reasons.append(f"{self._network.label(node)}: {error.message}")
             if time.monotonic() > until:
                 break
-        self.last_refusal = reasons[0] if reasons else "there is no other node"
+        self.last_refusal = reasons[0] if reasons else "this node is being drained, and no peer holds leases"
         if not self.refused:
             log.warning("no node accepted a retention lease (%s); p2pkv status counts further ones", self.last_refusal)
         self.refused += 1
@@ -176,6 +184,9 @@ class Retention:
         if len(granted.protected) != len(grant.keys) or granted.ttl_ms > grant.ttl_ms:
             raise Busy("the node's response does not match the request")
         return granted
+
+    async def _revoke_on(self, nodes: Sequence[int], revoke: Revoke) -> list[int | None]:
+        return await asyncio.gather(*(self._revoke(node, revoke) for node in nodes))
 
     async def _revoke(self, node: int, revoke: Revoke) -> int | None:
         """Return the number of blocks that a node has released, or None if it did not respond."""
@@ -201,7 +212,11 @@ class Retention:
             raise InvalidArgument("the grant has no blocks")
         ttl_ms, namespace = min(grant.ttl_ms, self._ttl_max_ms), grant.layout.namespace
         hashes, stamp = list(dict.fromkeys(grant.keys)), max(0, grant.stamp - (grant.ttl_ms - ttl_ms))
-        self._add(Entry(grant.layout, namespace, grant.lease_id, hashes, stamp, time.monotonic() + ttl_ms / 1000))
+        try:
+            self._add(Entry(grant.layout, namespace, grant.lease_id, hashes, stamp, time.monotonic() + ttl_ms / 1000))
+        except Busy:
+            self._transit.add(grant.layout, grant.lease_id, hashes)
+            raise
         if 0 in (protected := self.guard.protected(namespace, grant.keys)):
             await self.guard.wait_for_fetch(namespace, FETCH_WAIT_S)
             protected = self.guard.protected(namespace, grant.keys)
@@ -216,6 +231,7 @@ class Retention:
         guard.add(layout, entry.namespace, entry.hashes)
 
     def _on_revoke(self, revoke: Revoke) -> Revoked:
+        self._transit.release(revoke.tenant, revoke.lease_id, revoke.namespace, revoke.keys)
         if not revoke.keys:
             return Revoked(self.table.release(revoke.tenant, revoke.lease_id))
         return Revoked(
@@ -246,7 +262,16 @@ class Retention:
 
         await asyncio.gather(*(place() for _ in range(HAND_OVERS_MAX)))
         for entry, node in placed:
-            await self._wait_until_taken(entry, node)
+            if await self._wait_until_taken(entry, node):
+                self._handed_over.add(entry)
+
+    def undo_hand_over(self) -> None:
+        """Take responsibility for all leases again, after a drain was undone."""
+        self._handed_over.clear()
+
+    def leases_left(self) -> int:
+        """Return the number of leases that the drain has not handed over completely."""
+        return len({(each.layout.tenant, each.lease_id) for each in self.table if each not in self._handed_over})
 
     def _as_grant(self, entry: Entry) -> Grant | None:
         """Return the grant that continues an entry on another node, or None if the entry has ended."""
@@ -257,19 +282,20 @@ class Retention:
             else None
         )
 
-    async def _wait_until_taken(self, entry: Entry, node: int) -> None:
-        """Repeat a grant until the node protects all that this one does, or makes no more progress."""
+    async def _wait_until_taken(self, entry: Entry, node: int) -> bool:
+        """Repeat a grant until the node protects all that this one does. Return False if it makes no more progress."""
         taken, progress_at = 0, time.monotonic()
         while time.monotonic() - progress_at < STALL_S and (grant := self._as_grant(entry)) is not None:
             try:
                 there = (await self._grant(node, grant)).protected
             except P2PKVError:
-                return
+                return False
             if all(compress(there, self.guard.protected(entry.namespace, grant.keys))):
-                return
+                return True
             if sum(there) > taken:
                 taken, progress_at = sum(there), time.monotonic()
             await asyncio.sleep(FETCH_WAIT_S)
+        return False
 
     def restore(self, directory: Path | None) -> None:
         """Resume the leases that an earlier run saved. Call this after the disk tier has been recovered."""
@@ -286,5 +312,12 @@ class Retention:
     async def stop(self, directory: Path | None) -> None:
         """Stop fetching. If the blocks are on disk, save the leases for the next run."""
         await self.guard.stop()
-        if directory is not None and self.guard.uses_disk and len(self.table):
-            await saved.write(directory, list(self.table))
+        self._transit.clear()
+        # A lease that a peer has taken over may be released there before this agent returns.
+        own = [each for each in self.table if each not in self._handed_over]
+        if directory is not None and self.guard.uses_disk and own:
+            await saved.write(directory, own)
+
+
+def _may_return_with_leases(peer: PeerView) -> bool:
+    return peer.state is PeerState.UNREACHABLE or (peer.state is PeerState.LEFT and DISK in peer.card.features)

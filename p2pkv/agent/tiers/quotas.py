@@ -30,7 +30,7 @@ class QuotaStore(Protocol):
     def count(self, namespace: int) -> int: ...
     def keys(self, namespace: int, limit: int) -> list[bytes]: ...
     def stats(self) -> StoreStats: ...
-    def spare_retained(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
+    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
 
     def coldest(self, namespace: int, limit: int) -> Sequence[bytes]:
         """Return the identifiers of the next KV blocks to be evicted, in eviction order. Each identifier is a namespace
@@ -81,7 +81,7 @@ class Quotas:
 
     def excess(self, store: QuotaStore) -> dict[int, list[bytes]]:
         """Return the hashes of the blocks to evict to bring all tenants within their quotas, grouped by namespace. The
-        scan is skipped if no block was stored since the quotas were last met.
+        scan is skipped if no block was stored since a scan that found nothing to evict.
         """
         if not self._limits or (commits := store.stats().commits_total) == self._checked_commits:
             return {}
@@ -100,7 +100,7 @@ class Quotas:
                 keys = _coldest(store, layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
                 victims[layout.namespace] = keys
                 excess -= len(keys) * slot_bytes
-        if not victims:
+        if not any(victims.values()):
             self._checked_commits = commits
         return victims
 
@@ -145,4 +145,4 @@ def _any_others(store: QuotaStore, namespace: int, wanted: int, chosen: set[byte
 
 
 def _evictable(store: QuotaStore, namespace: int, keys: list[bytes]) -> list[bytes]:
-    return [key for key, retained in zip(keys, store.spare_retained(namespace, keys), strict=True) if not retained]
+    return [key for key, spared in zip(keys, store.spare_unevictable(namespace, keys), strict=True) if not spared]

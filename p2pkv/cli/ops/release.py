@@ -27,8 +27,10 @@ def release(
     if json_:
         print(json.dumps(result))
     else:
-        unknown = "No node has this lease: it has expired, or belongs to another tenant."
+        unknown = "No running node has this lease: it has expired, belongs to another tenant, or is on a stopped node."
         print(f"Released {result['blocks']} blocks." if result["blocks"] else unknown)
         if result["unreachable"]:
-            print(f"{result['unreachable']} nodes did not respond. They keep their part of the lease until it expires.")
+            print(
+                f"{result['unreachable']} nodes did not respond and may still hold the lease. Retry when they return."
+            )
     raise typer.Exit(0 if result["blocks"] and not result["unreachable"] else 1)

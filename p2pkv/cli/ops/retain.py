@@ -84,11 +84,12 @@ def _print_leases(held: Any) -> None:
         (
             *(plain(each[name]) for name in ("lease_id", "tenant", "model")),
             size(each["bytes"]),
+            f"{each['protected']} of {each['blocks']}",
             f"{each['ttl_s']:.0f} s",
         )
         for each in held["leases"]
     ]
     if rows:
-        table([("lease", "tenant", "model", "size", "time left"), *rows])
+        table([("lease", "tenant", "model", "size", "blocks protected", "time left"), *rows])
     if held["left_out"]:
         print(f"{held['left_out']} smaller ones are not listed.")

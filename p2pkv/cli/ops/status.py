@@ -79,12 +79,16 @@ def drain_progress(drain: dict[str, Any]) -> str:
 
 
 def left_behind(drain: dict[str, Any]) -> list[str]:
-    """Return output lines that describe the blocks that exist only on a drained node. The list is empty if there are no
-    such blocks.
+    """Return output lines that describe the blocks and retention leases that exist only on a drained node. The list is
+    empty if there are none.
     """
     counts = drain.get("left_behind", {})  # agents of 1.0.0 do not count them
     lines = [f"{counts[tier]} blocks {fate}" for tier, fate in LEFT_BEHIND.items() if counts.get(tier)]
-    return [*lines, "To hand over more: p2pkv drain --undo, then drain with a larger --top or --within."] * bool(lines)
+    if lines:
+        lines.append("To hand over more: p2pkv drain --undo, then drain with a larger --top or --within.")
+    if leases := drain.get("leases_left"):
+        lines.append(f"No peer took over {leases} retention leases. They end unless this agent restarts with its disk.")
+    return lines
 
 
 def format_duration(seconds: float) -> str:

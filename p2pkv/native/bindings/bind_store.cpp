@@ -340,8 +340,8 @@ void bind_store(nb::module_& m) {
             },
             "namespace"_a, "keys"_a, "retained"_a)
         .def(
-            "spare_retained",
-            [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare_retained(space, Keys(keys).views())); },
+            "spare_unevictable",
+            [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare_unevictable(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)
         .def("keep_borrowed", &Store::keep_borrowed)
         .def("borrowed_bytes", &Store::borrowed_bytes)

@@ -134,14 +134,14 @@ std::vector<uint8_t> Store::retain(uint64_t id, const std::vector<std::string_vi
     return out;
 }
 
-std::vector<uint8_t> Store::spare_retained(uint64_t id, const std::vector<std::string_view>& keys) {
+std::vector<uint8_t> Store::spare_unevictable(uint64_t id, const std::vector<std::string_view>& keys) {
     std::vector<uint8_t> out(keys.size());
     const std::lock_guard lock(mutex_);
     if (const Space* space = find(id))
         for (size_t i = 0; i < keys.size(); ++i) {
             Block* block = find_live(*space, keys[i]);
-            out[i] = block != nullptr && block->retained;
-            if (out[i] != 0) space->size.lru.spare(*block);
+            out[i] = block != nullptr && !evictable(*block);
+            if (block != nullptr && block->retained) space->size.lru.spare(*block);
         }
     return out;
 }

@@ -180,8 +180,8 @@ class Store {
     // Exempt blocks from eviction, or end the exemption. Returns one byte per key: 1 if the block is stored. Unlike a
     // lease, this does not protect a slot: the block can be deleted, and a starved slot size can reclaim its extent.
     std::vector<uint8_t> retain(uint64_t space, const std::vector<std::string_view>& keys, bool retained);
-    // Move the retained blocks among `keys` to the most recently used end. Returns one byte per key: 1 if retained.
-    std::vector<uint8_t> spare_retained(uint64_t space, const std::vector<std::string_view>& keys);
+    // Returns one byte per key: 1 if its block is retained or pinned. Moves retained ones to the most recently used end.
+    std::vector<uint8_t> spare_unevictable(uint64_t space, const std::vector<std::string_view>& keys);
 
     // Return a block's journal record (records.hpp), or an empty string if the block is not stored.
     std::string record(const Block& block) const;

@@ -64,6 +64,7 @@ class Leaving:
         self.ahead: Any = SimpleNamespace(propose=self._propose)
         self.warmup: Any = SimpleNamespace(warm=self.warmed.append)
         self.hot = HotKeysServer(self.store, self.network)
+        no_leases: Any = SimpleNamespace(hand_over=lambda: asyncio.sleep(0), leases_left=lambda: 0)
         self.drain = Drain(
             state=self.state,
             service=self.service,
@@ -72,7 +73,7 @@ class Leaving:
             prefetcher=self.ahead,
             warmup=self.warmup,
             withdraw=lambda: asyncio.sleep(0),
-            hand_over_leases=lambda: asyncio.sleep(0),
+            retention=no_leases,
         )
 
     def put(self, keys: Sequence[bytes], layout: Layout = LAYOUT) -> None:
