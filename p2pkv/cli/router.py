@@ -85,7 +85,14 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
     policy = RoutingPolicy.load(own.policy)
     async with EngineClient(key_file=own.api_key_file, silence_s=own.silence_s) as client:
         observer = Observer(settings, lambda: traffic.problems())
-        fleet = Fleet(own.endpoints, client, dns=own.dns, node_stats=observer.node_stats, is_alive=observer.is_alive)
+        fleet = Fleet(
+            own.endpoints,
+            client,
+            dns=own.dns,
+            ranks=own.ranks,
+            node_stats=observer.node_stats,
+            is_alive=observer.is_alive,
+        )
         chooser = EngineRanker(observer, fleet, policy, RequestTokenizer(client, Tokenizers(own.tokenizers)))
         traffic: Traffic = Traffic(chooser, StoredResponses(client), own)
 

@@ -401,6 +401,10 @@ class Router(Section, frozen=True):
     """DNS name and port for discovering engines, such as a Kubernetes headless service. The name is resolved every 5 s,
     and each address is treated as an engine.
     """
+    ranks: bool = True
+    """Route to the [data-parallel ranks](router.md#data-parallel-ranks) of a vLLM server. If false, the server chooses
+    the rank, and a client's `X-data-parallel-rank` header reaches it.
+    """
     api_key_file: Annotated[str, PATH] = ""
     """File with the API key of engines started with `--api-key`. The router uses it to list their models; clients must
     still send their own key."""

@@ -225,8 +225,8 @@ class NoHitLru:
         if len(candidates) < 2 or any(each.local for each in candidates):
             return [0.5] * len(candidates)
         ranks = sorted(candidates, key=lambda each: self._used.get(each.endpoint, float("-inf")))
-        place = {each.endpoint.url: i for i, each in enumerate(ranks)}
-        return [1.0 - place[each.endpoint.url] / (len(ranks) - 1) for each in candidates]
+        place = {each.endpoint: i for i, each in enumerate(ranks)}
+        return [1.0 - place[each.endpoint] / (len(ranks) - 1) for each in candidates]
 
     def picked(self, request: Request, candidate: Candidate) -> None:
         if not candidate.local:
@@ -241,11 +241,11 @@ class SessionAffinity:
 
     def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
         at = self._at.get(request.session) if request.session else None
-        return [float(each.endpoint.url == at) for each in candidates]
+        return [float(each.endpoint.name == at) for each in candidates]
 
     def picked(self, request: Request, candidate: Candidate) -> None:
         if request.session:
-            self._at[request.session] = candidate.endpoint.url
+            self._at[request.session] = candidate.endpoint.name
             self._at.move_to_end(request.session)
             if len(self._at) > SESSIONS_MAX:
                 self._at.popitem(last=False)

@@ -22,7 +22,14 @@ from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files, voi
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = ROOT / ".cache" / "demo-model"
 FLAGS = ("--trust-request-chat-template", "--enable-auto-tool-choice", "--tool-call-parser", "hermes")
-ORDER = {"test_demo.py": 0, "test_pages.py": 0, "test_hybrid.py": 0, "test_multi_node.py": 0, "test_busy_source.py": 2}
+ORDER = {
+    "test_demo.py": 0,
+    "test_data_parallel.py": 0,
+    "test_pages.py": 0,
+    "test_hybrid.py": 0,
+    "test_multi_node.py": 0,
+    "test_busy_source.py": 2,
+}
 """The position of test files in a run. All others have position 1."""
 
 

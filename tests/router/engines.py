@@ -121,6 +121,10 @@ class Engine:
                     self.answer(json.dumps({"tokens": tokens_of(body)}).encode(), 200 if engine.tokenizes else 404)
                     return
                 engine.asked.append(body)
+                engine.headers = self.headers
+                if (rank := self.headers["x-data-parallel-rank"]) in engine.lacks_ranks:
+                    self.answer_guarded({"error": {"message": f"data_parallel_rank {rank} is out of range"}}, 400)
+                    return
                 if len(engine.asked) <= engine.drops:
                     self.close_connection = True
                     return
@@ -209,6 +213,9 @@ class Engine:
         """The number of tokens that inference adds to a prompt and ``/tokenize`` does not."""
         self.loads_on_demand: list[str] = []
         self.stored: list[str] = []
+        self.lacks_ranks: set[str] = set()
+        self.headers: Any = None
+        """The headers of the latest inference request."""
         self.stream_events: list[str] | None = None
         """Events that streams send instead of tokens. If empty, streams break off."""
         self.breaks_streams = False

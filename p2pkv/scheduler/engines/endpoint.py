@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -12,6 +12,7 @@ from p2pkv.scheduler.engines.health import Failure, RequestHealth
 from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.engines.prefill_rate import PrefillEstimator
 from p2pkv.scheduler.engines.read_rates import ReadRates
+from p2pkv.wire.peer import NodeStats
 
 PAUSE_S: Final = 2.0
 """Number of seconds for which the router ranks an engine last after the engine fails a request."""
@@ -33,6 +34,7 @@ SLOW_PROBE_S: Final = 2.0
 """Seconds that a health probe may go unanswered before the router ranks the engine last. The engine's rank is restored
 when it answers.
 """
+RANK_HEADER: Final = "x-data-parallel-rank"
 _PORTS: Final = {"http": 80, "https": 443}
 
 
@@ -45,7 +47,7 @@ class ServedModel(NamedTuple):
 
 
 class Endpoint:
-    """One engine that the router can send requests to. Plugins may read its attributes.
+    """One engine, or one :class:`Rank` of it, that the router can send requests to. Plugins may read its attributes.
 
     Args:
         url: the engine's base URL, without a path.
@@ -55,6 +57,13 @@ class Endpoint:
     def __init__(self, url: str, node: int = 0) -> None:
         self.url = url
         self.address = urlsplit(url).netloc
+        self.name = url
+        """A name that is unique among engines and ranks, and equal in all routers."""
+        self.engine = self
+        """The server that this endpoint belongs to. It has the state of probes and failures."""
+        self.rank: int | None = None
+        self.ranks: list[Rank] = []
+        """The engine's data-parallel ranks, which requests are routed to instead. Empty unless there are several."""
         self.node = node
         self.shard_nodes: tuple[int, ...] = ()
         """The node id of each shard's agent, or 0 for a shard without one. Empty unless the engine reports shards."""
@@ -79,6 +88,7 @@ class Endpoint:
         self.load = EngineLoad()
         self.pace = PrefillEstimator()
         self.reads = ReadRates()
+        self.agent_stats: NodeStats | None = None  # from which ``reads`` was derived
         self.draining = False
         """Whether any of the engine's agents is draining."""
         self.active = 0
@@ -156,6 +166,20 @@ class Endpoint:
         if self.stalled:
             self.paused_until = now + TRIAL_S
 
+    def end(self) -> None:
+        """Record that a request has left the engine."""
+        self.active -= 1
+
+    def update_ranks(self, now: float) -> None:
+        """Give each data-parallel rank its part of the latest metrics scrape."""
+        del self.ranks[len(self.load.ranks) :]
+        self.ranks += [Rank(self, number) for number in range(len(self.ranks), len(self.load.ranks))]
+        for rank, load in zip(self.ranks, self.load.ranks, strict=True):
+            rank.models, rank.kind, rank.context_tokens = self.models, self.kind, self.context_tokens
+            if not rank.load.node:  # a rank names its agent only after its first request
+                rank.node = self.node
+            rank.take(load, now)
+
     def take(self, load: EngineLoad, now: float) -> None:
         """Record the load from a successful metrics scrape, and detect whether the engine has stalled."""
         if load != self.load or load.waiting or load.running:
@@ -187,6 +211,32 @@ class Endpoint:
             self.agent_trial_at = now + TRIAL_S
         else:
             self.agent_trial_at = max(self.agent_trial_at, self._busy_at + TRIAL_S)
+
+
+class Rank(Endpoint):
+    """A data-parallel rank behind an engine's port. It has its own load, prefill rate, prefix cache and agent."""
+
+    def __init__(self, engine: Endpoint, number: int) -> None:
+        super().__init__(engine.url)
+        self.name, self.engine, self.rank = f"{engine.url}#{number}", engine, number
+
+    def paused(self, now: float) -> bool:
+        return now < self.paused_until or self.engine.paused(now)
+
+    def begin(self, now: float) -> None:
+        super().begin(now)
+        self.engine.begin(now)
+
+    def end(self) -> None:
+        super().end()
+        self.engine.end()
+
+
+def with_ranks(engines: Sequence[Endpoint]) -> Sequence[Endpoint]:
+    """Replace each engine that has data-parallel ranks by those ranks."""
+    if not any(each.ranks for each in engines):
+        return engines
+    return [endpoint for each in engines for endpoint in each.ranks or (each,)]
 
 
 def parse_endpoint(setting: str) -> Endpoint:

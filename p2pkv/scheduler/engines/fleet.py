@@ -92,6 +92,7 @@ class Fleet:
         settings: the engines' URLs. The form ``URL=NODE`` also gives the node id of the engine's agent, for engines
             that do not report that id.
         dns: a ``name:port`` that resolves to additional engines, or "".
+        ranks: whether to track each data-parallel rank of an engine.
         node_stats: a callback that takes a node id and returns the latest statistics of that node's agent.
         is_alive: a callback that takes a node id and returns whether that node's agent is alive.
 
@@ -105,6 +106,7 @@ class Fleet:
         client: EngineClient,
         *,
         dns: str = "",
+        ranks: bool = True,
         node_stats: Callable[[int], NodeStats | None] = lambda node: None,
         is_alive: Callable[[int], bool] = lambda node: True,
     ) -> None:
@@ -114,6 +116,7 @@ class Fleet:
             hint = "p2pkv router --endpoint http://10.0.0.5:8000"
             raise ConfigError("the router has no engine to send requests to", hint=hint)
         self._client = client
+        self._ranks = ranks
         self._node_stats = node_stats
         self._is_alive = is_alive
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -328,7 +331,6 @@ class Fleet:
 
     async def _watch(self, endpoint: Endpoint) -> None:
         listed_at = -math.inf
-        last_stats: NodeStats | None = None
         fraction = random.random()  # jitter the first interval, so that engines found together are not scraped together
         while True:
             try:
@@ -350,14 +352,17 @@ class Fleet:
             if fault != endpoint.fault:
                 log.log(logging.WARNING if fault else logging.INFO, "engine %s %s", endpoint.url, fault or "is healthy")
             endpoint.fault, endpoint.asked, endpoint.probe_started_at = fault, True, math.inf
-            vitals = self._node_stats(endpoint.node) if endpoint.node else None
-            endpoint.draining = any(
-                each is not None and each.draining for each in map(self._node_stats, endpoint.nodes)
-            )
-            if vitals is not None and vitals is not last_stats:
-                endpoint.reads, last_stats = reads_of(vitals), vitals
+            for each in (endpoint, *endpoint.ranks):
+                self._read_agents(each)
             await asyncio.sleep(fraction * self._scrape_interval_s)
             fraction = 1.0
+
+    def _read_agents(self, endpoint: Endpoint) -> None:
+        """Update what gossip reports about the agents of an engine or a rank."""
+        endpoint.draining = any(each is not None and each.draining for each in map(self._node_stats, endpoint.nodes))
+        stats = self._node_stats(endpoint.node) if endpoint.node else None
+        if stats is not None and stats is not endpoint.agent_stats:
+            endpoint.reads, endpoint.agent_stats = reads_of(stats), stats
 
     async def _probe_models(self, endpoint: Endpoint) -> str:
         """Refresh an engine's model list. Return a description of the problem if the engine responded with a 4xx status
@@ -396,6 +401,7 @@ class Fleet:
             endpoint.failed_scrapes += 1
             if endpoint.failed_scrapes > 1:  # its last report is too old
                 endpoint.load = EngineLoad(cache=endpoint.load.cache, tenant=endpoint.load.tenant)
+                endpoint.ranks.clear()
             endpoint.check_agents(self._is_alive, time.monotonic())
             return f"has no {path} ({reason(error)}), so only this router's requests count as its load"
         endpoint.failed_scrapes, endpoint.probe_started_at = 0, math.inf
@@ -404,11 +410,16 @@ class Fleet:
             endpoint.kind in ("vllm", "") and not load.asleep and await self._probe_paused(endpoint)
         )
         endpoint.take(load._replace(asleep=load.asleep or endpoint.generation_paused), time.monotonic())
-        endpoint.check_agents(self._is_alive, time.monotonic())
+        if self._ranks:
+            endpoint.update_ranks(time.monotonic())
+        for each in (endpoint, *endpoint.ranks):
+            each.check_agents(self._is_alive, time.monotonic())
         if endpoint.load.asleep:
             return "is paused" if endpoint.generation_paused else "is asleep"
         if endpoint.stalled:
             return "has requests but makes no progress, so it is the last choice"
+        if stalled := [str(each.rank) for each in endpoint.ranks if each.stalled]:
+            return f"has requests but makes no progress on rank {', '.join(stalled)}, which is the last choice"
         if 0 in endpoint.shard_nodes:
             return f"has no agent for shard {endpoint.shard_nodes.index(0)}, so it cannot load cached blocks"
         return ""

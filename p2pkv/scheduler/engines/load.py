@@ -10,7 +10,7 @@ import itertools
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.query.shards import SHARDS_MAX
@@ -75,6 +75,8 @@ _ESCAPE: Final = re.compile(r"\\(.)")
 _NODE: Final = re.compile(r"[0-9a-f]{1,16}")
 _SHARD: Final = re.compile(r"[0-9]{1,4}")
 
+_Sample = tuple[str, dict[str, str], float]
+
 
 class Prefills(NamedTuple):
     """Cumulative prefill statistics of the requests that an engine has finished. ``tokens`` counts only computed tokens
@@ -97,6 +99,8 @@ class EngineLoad(NamedTuple):
 
     ``shard_nodes`` has the node id of each shard's agent, or 0 for a shard without one. It is empty unless the engine
     reports several shards. ``former_nodes`` lists the agents that shards used earlier, as (shard, node id).
+
+    ``ranks`` has the load of each data-parallel rank. It is empty unless a vLLM server reports several.
     """
 
     waiting: float = 0.0
@@ -110,17 +114,39 @@ class EngineLoad(NamedTuple):
     generated: float | None = None
     shard_nodes: tuple[int, ...] = ()
     former_nodes: tuple[tuple[int, int], ...] = ()
+    ranks: tuple[EngineLoad, ...] = ()
 
 
 def read_load(text: str) -> EngineLoad:
     """Parse an engine's load from Prometheus text. Malformed lines and negative or non-finite values are skipped."""
+    samples = list(_samples(text))
+    return _load_of(samples)._replace(ranks=tuple(map(_load_of, _by_rank(samples))))
+
+
+def _by_rank(samples: Sequence[_Sample]) -> list[list[_Sample]]:
+    """Split a vLLM server's samples by data-parallel rank. Return an empty list unless there are several ranks.
+
+    A server that manages only some ranks labels them with their global numbers, but counts from 0 in requests. SGLang's
+    ranks are not split, because its metrics do not prove that they list all of them.
+    """
+    listed = {labels.get("engine", "") for name, labels, _ in samples if name == "vllm:num_requests_running"}
+    numbers = sorted(int(each) for each in listed if _SHARD.fullmatch(each))
+    if len(numbers) < 2 or numbers != list(range(numbers[0], numbers[0] + len(listed))):
+        return []
+    ranks: dict[str, list[_Sample]] = {str(number): [] for number in numbers}
+    for sample in samples:
+        ranks.get(sample[1].get("engine", ""), []).append(sample)
+    return list(ranks.values())
+
+
+def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
     # A scheduler may report a value several times: SGLang does so for each tensor- and pipeline-parallel rank, and
     # for each priority besides the total. The largest of these is the scheduler's value.
     series: defaultdict[str, dict[tuple[str, ...], float]] = defaultdict(dict)
     agent: dict[str, str] = {}
     shards: defaultdict[str, dict[int, int]] = defaultdict(dict)  # by data-parallel rank
     former: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
-    for name, labels, value in _samples(text):
+    for name, labels, value in samples:
         field = _FIELDS[name]
         if field == "agent":
             agent = labels if value else agent
@@ -159,7 +185,7 @@ def _node(labels: dict[str, str]) -> int:
     return int(labels["node"], 16) if _NODE.fullmatch(labels.get("node", "")) else 0
 
 
-def _samples(text: str) -> Iterator[tuple[str, dict[str, str], float]]:
+def _samples(text: str) -> Iterator[_Sample]:
     """Yield the name, labels and value of each recognized sample in Prometheus text. Label values are not unescaped.
     Input beyond fixed limits is ignored, which bounds the parsing time.
     """

@@ -233,20 +233,20 @@ class Sessions(Parameters):
 
     def _bound(self, request: Request, candidates: Sequence[Candidate]) -> list[bool]:
         token = self._token(request)
-        if token and any(bound := [session_token(each.endpoint.url) == token for each in candidates]):
+        if token and any(bound := [session_token(each.endpoint.name) == token for each in candidates]):
             return bound
         url, used_at = self._bindings.get(self._key(request), ("", 0.0))
-        return [each.endpoint.url == url and request.now - used_at <= self._ttl_s for each in candidates]
+        return [each.endpoint.name == url and request.now - used_at <= self._ttl_s for each in candidates]
 
     def picked(self, request: Request, candidate: Candidate) -> None:
         if key := self._key(request):
-            self._bindings[key] = candidate.endpoint.url, request.now
+            self._bindings[key] = candidate.endpoint.name, request.now
             self._bindings.move_to_end(key)
             if len(self._bindings) > SESSIONS_MAX:
                 self._bindings.popitem(last=False)
 
     def response_headers(self, request: Request, candidate: Candidate) -> list[tuple[str, str]]:
-        return [(self._token_header, session_token(candidate.endpoint.url))] if self._token_header else []
+        return [(self._token_header, session_token(candidate.endpoint.name))] if self._token_header else []
 
 
 class SessionScorer(Sessions):

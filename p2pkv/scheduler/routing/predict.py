@@ -12,8 +12,13 @@ from p2pkv.fetch.plan import Prefill, ranges_to_fetch
 from p2pkv.query.coverage import NOT_HELD, Held
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.prefill_rate import REST_TOKENS, START_S
+from p2pkv.scheduler.engines.read_rates import SourceSpeed
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.types import Tier
+
+
+HOST_TO_GPU: Final = SourceSpeed(25e9)
+"""The assumed rate at which a rank loads blocks from its node's memory: that of PCIe 4.0 x16."""
 
 
 class PrefixMatch(NamedTuple):
@@ -59,6 +64,10 @@ class PrefixMatch(NamedTuple):
     checkpoint: int | None = None
     """The number of blocks after which the prompt leaves a state checkpoint: the last block boundary before its last
     token. None if the model has no recurrent state.
+    """
+    resident: Mapping[Endpoint, float] = MappingProxyType({})
+    """The fraction of the prompt that this router has recently sent to each data-parallel rank. The ranks of a node
+    share its agent, so the index does not show which of them has the prefix in its own GPU memory.
     """
 
     def loadable_by(self, endpoint: Endpoint) -> bool:
@@ -114,6 +123,10 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
             last, pull_s = arrivals[count - 1]
             pulled, read_s = last - local, read_s + pull_s
     local, pulled = local * match.block_tokens, pulled * match.block_tokens
+    if match.resident and endpoint.rank is not None:
+        behind = max(match.resident.values()) - match.resident.get(endpoint, 0.0)
+        reloaded = min(behind * request.tokens, local + pulled)
+        read_s += behind * HOST_TO_GPU.first_byte_s + reloaded * match.token_bytes / HOST_TO_GPU.bytes_per_s
     queue_s = endpoint.pace.queue_s(request.now)
     if (
         foreign_requests := endpoint.load.waiting - endpoint.pace.sent

@@ -14,7 +14,7 @@ import xxhash
 
 from p2pkv.query.coverage import Held
 from p2pkv.query.types import PromptQuery
-from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, ServedModel
+from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, ServedModel, with_ranks
 from p2pkv.scheduler.engines.fleet import Fleet
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
@@ -76,6 +76,7 @@ class EngineRanker:
         self.policy = policy
         self.tokenizing = tokenizing
         self.history = PrefixHistory()
+        self._resident = PrefixHistory()  # of all requests to data-parallel ranks
         self._observer = observer
         self._in_flight = InFlightPrompts()
 
@@ -98,7 +99,10 @@ class EngineRanker:
         """Rank the engines for a request. ``engines`` must not be empty. The fallback engines in ``spare`` are ranked
         after ``engines``.
         """
-        size_bytes, has_choice = body.prompt.text_bytes if body.prompt else 0, len(engines) > 1
+        size_bytes, has_choice = (
+            body.prompt.text_bytes if body.prompt else 0,
+            len(engines) > 1 or bool(engines[0].ranks),
+        )
         fitting, now = (
             with_context_for(body.longest_bytes // DENSE_TOKEN_BYTES + body.output_tokens, engines),
             time.monotonic(),
@@ -111,6 +115,7 @@ class EngineRanker:
             fitting = with_context_for(tokens.length + max(1, body.output_tokens), engines)
         elif len(fitting) < len(engines):
             spare = [*set(engines).difference(fitting), *spare]
+        fitting, spare = with_ranks(fitting), with_ranks(spare)
         now, match, prefixes = time.monotonic(), NO_MATCH, PrefixKeys()
         if tokens.packed:
             match = self._observer.lookup(cache_of(fitting, body), tokens.packed)
@@ -124,6 +129,8 @@ class EngineRanker:
                 limit = blocks if match.checkpoint is None else match.checkpoint
                 history = {engine: min(int(share * blocks), limit) for engine, share in shares.items()}
                 match = match._replace(history=history)
+            if self._resident:
+                match = match._replace(resident=self._resident.shares(prefixes, now))
         session = next((xxhash.xxh3_64_hexdigest(headers[name].encode()) for name in SESSION if name in headers), "")
         blocks = len(match.keys) or (tokens.length // match.block_tokens if match.history else 0)
         request = Request(body.model, tokens.length, blocks, session, now, headers)
@@ -134,6 +141,7 @@ class EngineRanker:
         if spare := [*(each for each in fitting if each.draining and each not in ranked), *spare]:
             order += ordered(self.policy, spare, request, match)[:SHORTLIST_SIZE]
             order.sort(key=lambda each: each.endpoint.paused(now))
+        order = _best_rank_of_each(order)
         fallback = _fallback(body, tokens.error, match) if has_choice else None
         return RoutingDecision(request, match, order, prefixes, bool(match.keys) and tokens.complete, counted, fallback)
 
@@ -142,6 +150,8 @@ class EngineRanker:
         or None if the prefix index already lists all of the prompt's blocks.
         """
         self.policy.picked(chosen.request, candidate)
+        if candidate.endpoint.rank is not None:
+            self._resident.add(chosen.prefixes, candidate.endpoint, chosen.request.now)
         keys, known = chosen.match.keys[: chosen.match.checkpoint], chosen.match.reach
         return self._in_flight.add(candidate.endpoint, keys, known) if len(keys) > known else None
 
@@ -156,7 +166,15 @@ class EngineRanker:
         return (
             f"local={candidate.local} pulled={candidate.pulled} read_ms={candidate.read_s * 1e3:.0f}"
             f" queue_ms={candidate.queue_s * 1e3:.0f} ttft_ms={candidate.ttft_s * 1e3:.0f} age_ms={age_s * 1e3:.0f}"
-        )
+        ) + ("" if endpoint.rank is None else f" rank={endpoint.rank}")
+
+
+def _best_rank_of_each(order: list[Candidate]) -> list[Candidate]:
+    """Keep each engine's first candidate. Its ranks fail together, so retrying on another one would waste an attempt."""
+    best: dict[Endpoint, Candidate] = {}
+    for each in order:
+        best.setdefault(each.endpoint.engine, each)
+    return list(best.values())
 
 
 def _start_agent_trial(order: list[Candidate], now: float) -> None:
@@ -257,9 +275,9 @@ def _shortlist(engines: Sequence[Endpoint], match: PrefixMatch) -> list[Endpoint
         selected = [idlest_at[node] for node in longest]
     if match.in_flight is not None and match.in_flight[0] in engines:
         selected.append(match.in_flight[0])
-    if match.history:
-        recent = filter(match.history.__contains__, idlest)
-        selected += heapq.nlargest(SHORTLIST_SIZE // 3, recent, key=match.history.__getitem__)
+    for sent in (match.resident, match.history):
+        if sent:
+            selected += heapq.nlargest(SHORTLIST_SIZE // 3, filter(sent.__contains__, idlest), key=sent.__getitem__)
     return list(dict.fromkeys([*selected, *idlest[:SHORTLIST_SIZE]]))[:SHORTLIST_SIZE]
 
 

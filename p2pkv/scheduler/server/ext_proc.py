@@ -198,10 +198,12 @@ class _Stream:
         sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
         await routed.choose(path, self._headers, only=self._subset, sees_response=sees_response)
         routed.go_to(routed.order[0])
-        names = ",".join(
-            each.endpoint.address for each in routed.order[: 1 + self._traffic.settings.ext_proc_fallbacks]
-        )
-        common = ext.CommonResponse(header_mutation=_set([(DESTINATION, names)]), clear_route_cache=True)
+        # Envoy retries with the same headers, so a fallback must have the rank that they name.
+        first, *others = (each.endpoint for each in routed.order)
+        others = [each for each in others if not first.rank or first.rank < len(each.engine.ranks)]
+        names = ",".join(each.address for each in (first, *others[: self._traffic.settings.ext_proc_fallbacks]))
+        headers = _set([(DESTINATION, names), *routed.engine_headers()])
+        common = ext.CommonResponse(header_mutation=headers, clear_route_cache=True)
         response = ext.ProcessingResponse(**{field: {"response": common}})
         response.dynamic_metadata.update({LB: {DESTINATION: names}})
         return response

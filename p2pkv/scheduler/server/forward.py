@@ -16,7 +16,7 @@ from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.server.request import RoutedRequest
-from p2pkv.scheduler.server.retry import BROKEN, NOT_SENT, Retries, error_in_stream, is_failure
+from p2pkv.scheduler.server.retry import BROKEN, NOT_SENT, Retries, error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.traffic import Refused, Traffic
 from p2pkv.web.connection import abort_response
 
@@ -49,6 +49,11 @@ class _Reply:
         """
         error = error_in_stream(self.first_chunk, first_event_only=True) if self.is_stream else None
         return error or self.response.status
+
+    @property
+    def lacks_rank(self) -> bool:
+        """Whether the engine has rejected the data-parallel rank that the router chose."""
+        return self.candidate.endpoint.rank is not None and self.outcome == 400 and is_rank_error(self.first_chunk)
 
 
 class Exchange:
@@ -110,6 +115,10 @@ class Exchange:
                 raise self._traffic.refuse(504, "the engine did not respond within router.silence_s") from None
             except FAILURES as error:
                 outcome, cause = NOT_SENT if isinstance(error, NOT_CONNECTED) else BROKEN, reason(error)
+            if reply is not None and reply.lacks_rank and self._can_retry:
+                candidate = routed.without_rank()
+                routed.abandon()
+                continue
             if is_failure(outcome):
                 routed.on_failure(Failure.CONNECTION if reply is None else Failure.STATUS, cause)
             sent |= outcome != NOT_SENT
@@ -141,15 +150,19 @@ class Exchange:
         """
         scope = self._request.scope
         target = scope["raw_path"] + (b"?" + scope["query_string"] if scope["query_string"] else b"")
+        own = dict(self._routed.engine_headers())
         headers = [
             (name, value)
             for name, value in self._request.headers.items()
-            if name not in HOP_HEADERS and name != "content-length"
+            if name not in HOP_HEADERS and name != "content-length" and name not in own
         ]
+        headers += own.items()
         url = candidate.endpoint.url + target.decode("latin-1")
         response = await self._client.send(url, self._routed.body, headers, scope["method"])
         self._open.callback(response.close)
         reply = _Reply(candidate, response)
+        if response.status == 400 and candidate.endpoint.rank is not None:
+            reply.first_chunk = await response.content.readany()
         if response.status != 200:
             return reply
         if reply.is_stream and self._routed.memory_is_short:

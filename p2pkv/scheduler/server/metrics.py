@@ -26,6 +26,9 @@ class _RouterCollector(Collector):
         engines, usable, by = fleet.all, set(fleet.usable()), "endpoint"
         text = "Requests answered by each engine."
         yield counter("p2pkv_router_requests", text, {each.url: each.answered for each in engines}, by=by)
+        text = "Requests answered by each data-parallel rank."
+        answered = {(each.url, str(rank.rank)): rank.answered for each in engines for rank in each.ranks}
+        yield counter("p2pkv_router_rank_requests", text, answered, by=(by, "rank"))
         text = "Requests that each engine failed, by cause."
         failures = {(each.url, cause.value): count for each in engines for cause, count in each.failures.items()}
         yield counter("p2pkv_router_engine_failures", text, failures, by=(by, "cause"))
@@ -35,7 +38,8 @@ class _RouterCollector(Collector):
         text = "1 if the engine's agent is draining."
         yield gauge("p2pkv_router_engine_draining", text, {each.url: each.draining for each in engines}, by=by)
         text = "Requests from this router that are waiting for their first token."
-        yield gauge("p2pkv_router_waiting", text, {each.url: each.pace.sent for each in engines}, by=by)
+        waiting = {each.url: sum(part.pace.sent for part in (each, *each.ranks)) for each in engines}
+        yield gauge("p2pkv_router_waiting", text, waiting, by=by)
         text = "Requests waiting at the engine, according to its own metrics."
         yield gauge("p2pkv_router_engine_waiting", text, {each.url: each.load.waiting for each in engines}, by=by)
         text = "Measured prefill throughput of the engine; 0 until it has been measured."

@@ -9,7 +9,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import WIDESPREAD_S, Failure
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.body import RequestBody
@@ -35,6 +35,8 @@ INDEX_S: Final = 2.0
 """Assumed maximum delay in seconds between a request's first token and the appearance of its prompt's blocks in the
 prefix index.
 """
+MISSING_RANK_S: Final = 600.0
+"""Seconds for which a rank is the last choice after its engine has rejected its number, as after a scale-down."""
 NAME_MAX: Final = 200
 AGENT_KNOWN_AFTER: Final = 10
 """Number of responses from an engine after which the router warns that it does not know the node id of the engine's
@@ -214,7 +216,7 @@ class RoutedRequest:
         if self.stateful or not any(_is_adapter(request.model, each.endpoint) for each in self.order):
             return []
         await chooser.fleet.list_models()
-        tried = {each.endpoint for each in self.order}
+        tried = {each.endpoint.engine for each in self.order}
         engines = [each for each in chooser.fleet.usable(request.model) if each not in tried]
         return ordered(chooser.policy, engines, request, self._chosen.match) if engines else []
 
@@ -238,14 +240,29 @@ class RoutedRequest:
         self._queue_number = engine.pace.begin(now, candidate.prefill_s, streams=self._streams)
         engine.begin(now)
 
+    def engine_headers(self) -> list[tuple[str, str]]:
+        """Return the headers that the current engine must receive. They replace any that the client sent."""
+        assert self._current is not None
+        rank = self._current.endpoint.rank
+        return [] if rank is None else [(RANK_HEADER, str(rank))]
+
+    def without_rank(self) -> Candidate:
+        """Record that the engine does not have the current rank, and return a candidate that lets it choose one."""
+        assert self._current is not None
+        rank = self._current.endpoint
+        rank.failed(time.monotonic(), pause_s=MISSING_RANK_S)
+        text = f"engine {rank.url} reports data-parallel rank {rank.rank} in its metrics, but rejects requests for it"
+        self._traffic.log.emit("rank", rank.url, text, logging.WARNING)
+        return self._current._replace(endpoint=rank.engine)
+
     def on_failure(self, failure: Failure, detail: str) -> None:
         """Record that the current engine failed the request, and rank that engine last for a while. A request counts
         once for each engine.
         """
         self._succeeded = False
-        if self._current is None or self._chosen is None or self._current.endpoint in self._failed_at:
+        if self._current is None or self._chosen is None or self._current.endpoint.engine in self._failed_at:
             return
-        engine, now = self._current.endpoint, time.monotonic()
+        engine, now = self._current.endpoint.engine, time.monotonic()
         self._failed_at.add(engine)
         engine.failures[failure] += 1
         engine.failed(now)  # an engine that fails at once must not look like the least loaded one
@@ -261,7 +278,7 @@ class RoutedRequest:
     def on_end(self) -> None:
         """Record that the response has ended normally. A successful inference shows that the engine is healthy."""
         if self._current is not None and self._succeeded and self._is_inference:
-            engine = self._current.endpoint
+            engine = self._current.endpoint.engine
             if engine.health.failing(time.monotonic()):
                 self._traffic.log.emit("recovered", engine.url, f"engine {engine.url} is healthy", logging.INFO)
             engine.health.reset()
@@ -282,8 +299,9 @@ class RoutedRequest:
         at, chosen, traffic = self._current, self._chosen, self._traffic
         if at is None or chosen is None:
             return []
-        engine, model, fleet = at.endpoint, chosen.request.model, traffic.chooser.fleet
-        engine.answered += 1
+        engine, model, fleet = at.endpoint.engine, chosen.request.model, traffic.chooser.fleet
+        for each in {engine, at.endpoint}:
+            each.answered += 1
         self._succeeded = 200 <= status < 300
         unlisted = model and model not in engine.models
         if (
@@ -384,7 +402,7 @@ class RoutedRequest:
             self._prefill_ended(at, time.monotonic(), 0)
             if not self._succeeded:
                 self._traffic.chooser.history.remove(self._history_keys, at.endpoint)
-            at.endpoint.active -= 1
+            at.endpoint.end()
             self._current, self._history_keys = None, ()
 
 

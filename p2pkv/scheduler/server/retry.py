@@ -21,6 +21,12 @@ OVERLOADED: Final = frozenset({429, 502, 503, 504})
 # Generated text cannot match these, because its quotes are escaped.
 _ERROR_EVENT: Final = re.compile(rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")', re.MULTILINE)
 _ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
+_RANK_ERROR: Final = re.compile(rb'"message": ?"data_parallel_rank [0-9]+ is out of range')
+
+
+def is_rank_error(chunk: bytes) -> bool:
+    """Return whether an error response of vLLM says that the requested data-parallel rank does not exist."""
+    return _RANK_ERROR.search(chunk) is not None
 
 
 def error_in_stream(chunk: bytes, *, first_event_only: bool = False) -> int | None:

@@ -1,0 +1,90 @@
+"""Routing to the data-parallel ranks of an engine, as a proxy and behind a real Envoy."""
+
+import pytest
+
+from p2pkv.scheduler.engines.load import read_load
+from tests.cluster.agents import eventually
+from tests.router.engines import Engine
+from tests.router.envoy import EnvoyProcess
+from tests.router.process import RouterProcess, ask, by
+
+HEADER = "x-data-parallel-rank"
+SHORT = {"model": "m", "prompt": "x"}
+
+
+def metrics(*waiting, first=0):
+    return "\n".join(
+        f'vllm:num_requests_running{{engine="{rank}"}} 0\nvllm:num_requests_waiting{{engine="{rank}"}} {count}'
+        for rank, count in enumerate(waiting, first)
+    )
+
+
+def ranks_reached(url, engine, body=SHORT, count=12):
+    found = set()
+    for _ in range(count):
+        assert by(ask(f"{url}/v1/completions", body, {HEADER: "7"})) == engine.name
+        found.add(",".join(engine.headers.get_all(HEADER) or ["none"]))
+    return found
+
+
+@pytest.fixture
+def engine():
+    with Engine("a") as running:
+        running.metrics = metrics(0, 0, 0)
+        yield running
+
+
+@pytest.mark.parametrize(
+    ("text", "waiting"),
+    [
+        (metrics(3), []),
+        (metrics(3, 5), [3, 5]),
+        (metrics(3, 5, first=4), [3, 5]),
+        (metrics(3) + "\n" + metrics(5, first=2), []),
+        ('sglang:num_running_reqs{dp_rank="0"} 1\nsglang:num_running_reqs{dp_rank="1"} 1', []),
+    ],
+)
+def test_ranks_are_read_only_from_a_complete_list(text, waiting):
+    assert [each.waiting for each in read_load(text).ranks] == waiting
+
+
+def test_proxy_and_picker_choose_the_idle_rank_whatever_the_client_says(engine):
+    engine.metrics = metrics(50, 0, 50)
+    with (
+        RouterProcess([engine.address], "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [engine.address]) as envoy,
+    ):
+        assert ranks_reached(router.url, engine) == ranks_reached(envoy.url, engine) == {"1"}
+        assert ask(f"{router.url}/v1/completions", SHORT)[2]["x-p2pkv-why"].endswith(" rank=1")
+        engine.metrics = ""
+        eventually(lambda: ranks_reached(router.url, engine) == {"7"})
+
+
+def test_prompt_stays_on_its_rank_until_that_is_busy(engine):
+    body = {"model": "m", "prompt": "once upon a time " * 200}
+    with RouterProcess([engine.address]) as router:
+        [rank] = ranks_reached(router.url, engine, body)
+        engine.metrics = metrics(*(50 * (str(each) == rank) for each in range(3)))
+        eventually(lambda: rank not in ranks_reached(router.url, engine, body))
+
+
+def test_operator_can_leave_the_choice_to_clients(engine):
+    with RouterProcess([engine.address], "router.ranks=false") as router:
+        assert ranks_reached(router.url, engine) == {"7"}
+
+
+def test_rank_that_no_longer_exists_fails_no_request(engine):
+    engine.metrics, engine.lacks_ranks = metrics(5, 5, 0), {"2"}
+    with RouterProcess([engine.address]) as router:
+        assert by(ask(f"{router.url}/v1/completions", SHORT)) == "a"
+        assert ranks_reached(router.url, engine) <= {"0", "1"}
+    assert len(engine.asked) == 14
+
+
+def test_ranks_of_a_failing_engine_do_not_use_up_the_retries(engine):
+    engine.metrics, engine.status = metrics(0, 0, 0, 0), 503
+    with Engine("b") as busy:
+        busy.waiting = 50
+        with RouterProcess([engine.address, busy.address]) as router:
+            assert by(ask(f"{router.url}/v1/completions", SHORT)) == "b"
+    assert len(engine.asked) == 1
