@@ -35,6 +35,7 @@ nav:
   - Routing:
       - KV-cache-aware router: router.md
       - Routing policies: router-policy.md
+      - Sessions and prompt caching: router-sessions.md
       - Gateways: gateways.md
       - KV events: kv-events.md
   - Operations:

@@ -74,6 +74,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
     from p2pkv.scheduler.engines.fleet import Fleet
     from p2pkv.scheduler.policy.pipeline import RoutingPolicy
     from p2pkv.scheduler.requests.tokens import RequestTokenizer
+    from p2pkv.scheduler.routing.leases import Leases
     from p2pkv.scheduler.routing.observer import Observer
     from p2pkv.scheduler.routing.ranking import EngineRanker
     from p2pkv.scheduler.server.proxy import READY, application
@@ -93,8 +94,9 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             node_stats=observer.node_stats,
             is_alive=observer.is_alive,
         )
-        chooser = EngineRanker(observer, fleet, policy, RequestTokenizer(client, Tokenizers(own.tokenizers)))
-        traffic: Traffic = Traffic(chooser, StoredResponses(client), own)
+        tokenizer = RequestTokenizer(client, Tokenizers(own.tokenizers))
+        chooser = EngineRanker(observer, fleet, policy, tokenizer, retention_max_s=own.retention_max_s)
+        traffic: Traffic = Traffic(chooser, StoredResponses(client), Leases(observer), own)
 
         def state() -> str:
             if server.leaving:
@@ -132,6 +134,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             if health is not None:
                 await health.stop(None)
             await fleet.stop()
+            await traffic.leases.finish()
             await asyncio.wait_for(observer.stop(), 5.0)
 
 

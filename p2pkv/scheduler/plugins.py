@@ -14,6 +14,8 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
+import xxhash
+
 from p2pkv.query.scoring import WEIGHTS
 from p2pkv.scheduler.engines.endpoint import Endpoint
 
@@ -81,6 +83,11 @@ class Request(NamedTuple):
     session: str = ""
     now: float = 0.0
     headers: Mapping[str, str] = MappingProxyType({})
+
+
+def session_hash(session_id: str) -> str:
+    """Return the value of :attr:`Request.session` for a session ID."""
+    return xxhash.xxh3_64_hexdigest(session_id.encode(errors="replace"))
 
 
 class Candidate(NamedTuple):

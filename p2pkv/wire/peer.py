@@ -86,6 +86,10 @@ class PeerType(enum.IntEnum):
     GRANTED = 51
     REVOKE = 52
     REVOKED = 53
+    PLACE_LEASE = 54
+    RETAINED = 55
+    END_LEASE = 56
+    RETENTION_ENDED = 57
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -507,6 +511,10 @@ CODEC: Final = Codec(
         PeerType.GRANTED: retention.Granted,
         PeerType.REVOKE: retention.Revoke,
         PeerType.REVOKED: retention.Revoked,
+        PeerType.PLACE_LEASE: retention.PlaceLease,
+        PeerType.RETAINED: retention.Retained,
+        PeerType.END_LEASE: retention.EndLease,
+        PeerType.RETENTION_ENDED: retention.RetentionEnded,
     }
 )
 

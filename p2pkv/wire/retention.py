@@ -1,7 +1,8 @@
 """Messages that keep a prefix in the cache for a limited time. See ``docs/retention.md``.
 
 An engine sends RETAIN and END_RETENTION to its agent. That agent sends GRANT and REVOKE to the nodes that hold the
-lease. Both are sent only to agents that advertise :data:`FEATURE`.
+lease. A router sends PLACE_LEASE and END_LEASE to any agent, which then acts as it does for an engine. Peer messages
+are sent only to agents that advertise :data:`FEATURE`.
 """
 
 from __future__ import annotations
@@ -50,6 +51,22 @@ class RetentionEnded(msgspec.Struct, frozen=True, array_like=True):
 
     blocks: U64
     unreachable: U32
+
+
+class PlaceLease(msgspec.Struct, frozen=True, array_like=True):
+    """A router's request to keep blocks somewhere in the cell for ``ttl_ms``. The response is RETAINED."""
+
+    layout: Layout
+    keys: Hashes
+    lease_id: LeaseId
+    ttl_ms: U32
+
+
+class EndLease(msgspec.Struct, frozen=True, array_like=True):
+    """A router's request to end a lease everywhere. The response is RETENTION_ENDED."""
+
+    tenant: Name
+    lease_id: LeaseId
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):

@@ -12,8 +12,9 @@ import pytest
 
 from p2pkv.demo.measure import complete, prompt_of, scrape, total
 from tests.cluster.agents import eventually
-from tests.e2e.pair import SHORT_TOKENS, Pair, say
+from tests.e2e.pair import SHORT_TOKENS, Pair, agent_metric, say
 from tests.router.process import RouterProcess
+from tests.router.process import ask as ask_with_headers
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -68,6 +69,25 @@ def test_chat_stays_on_its_replica(pair: Pair, router: str) -> None:
         answer, by, why = ask(router, {"messages": talk}, "/v1/chat/completions")
         say(f"router, chat: {by}, {why}")
         assert by == at and answer["usage"]["prompt_tokens_details"]["cached_tokens"] > 0
+
+
+def test_client_can_have_its_prompt_retained(pair: Pair) -> None:
+    def retained() -> int:
+        return sum(
+            agent_metric(each, "p2pkv_retention_bytes", place=place)
+            for each in pair.cluster.agents
+            for place in ("memory", "disk")
+        )
+
+    settings = f"peer.seeds=127.0.0.1:{pair.agent_a.peer_port}", "router.retention_max_s=3600"
+    text = {"type": "text", "text": "What is a lease? " * 100, "cache_control": {"type": "ephemeral", "ttl": "1h"}}
+    body = {"model": "demo", "max_tokens": 2, "messages": [{"role": "user", "content": [text]}]}
+    with RouterProcess([pair.a.url, pair.b.url], *settings) as router:
+        status, _, headers = ask_with_headers(f"{router.url}/v1/messages", body, {"x-session-id": "a"})
+        assert status == 200 and headers["x-p2pkv-why"].endswith("retain_s=3600")
+        eventually(retained, 30.0, why="the blocks that the engine has stored are those that the lease names")
+        ask_with_headers(f"{router.url}/v1/messages", body, {"x-session-id": "a", "x-dynamo-session-final": "true"})
+        eventually(lambda: not retained(), 30.0)
 
 
 def test_answers_are_streamed(pair: Pair, router: str) -> None:

@@ -34,7 +34,17 @@ from p2pkv.index.hashing import index_keys
 from p2pkv.store.base import Reservation
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import FEATURE as POOL
-from p2pkv.wire.retention import FEATURE, Grant, Granted, Retained, RetentionEnded, Revoke, Revoked
+from p2pkv.wire.retention import (
+    FEATURE,
+    EndLease,
+    Grant,
+    Granted,
+    PlaceLease,
+    Retained,
+    RetentionEnded,
+    Revoke,
+    Revoked,
+)
 
 log = logging.getLogger(__name__)
 
@@ -82,8 +92,10 @@ class Retention:
         self._latest: dict[tuple[str, str], asyncio.Event] = {}  # set when a lease's latest request has ended
         network.on(Grant, lambda _, grant: self._on_grant(grant))
         network.on(Revoke, lambda _, revoke: self._on_revoke(revoke))
+        network.on(PlaceLease, lambda _, place: self.retain(place.layout, place.keys, place.lease_id, place.ttl_ms))
+        network.on(EndLease, lambda _, end: self.release(end.tenant, end.lease_id))
 
-    # --- requests of this node's clients
+    # --- requests of this node's clients, and of routers
 
     async def retain(self, layout: Layout, hashes: Sequence[bytes], lease_id: str, ttl_ms: int) -> Retained:
         """Keep blocks somewhere in the cell. The duration is capped at ``retention.ttl_max_s``.

@@ -33,6 +33,7 @@ from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.requests.routes import COMPLETIONS
 from p2pkv.scheduler.requests.tokens import RequestTokenizer
+from p2pkv.scheduler.routing.leases import Leases
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch
 from p2pkv.scheduler.routing.ranking import EngineRanker, cache_of
@@ -209,7 +210,7 @@ class _EngineReplay:
     async def play(self, trace: Sequence[Request], speed: float, name: str, block_tokens: int) -> list[float]:
         """Replay the trace with one routing policy, and return each request's TTFT in seconds."""
         chooser = self.chooser(weights() if name == WEIGHTS else RoutingPolicy())
-        traffic = Traffic(chooser, StoredResponses(self._client), Router())
+        traffic = Traffic(chooser, StoredResponses(self._client), Leases(self._observer), Router())
         salt, turn, began = next(self._prompts), itertools.count(), time.monotonic()
 
         async def one(request: Request) -> float:

@@ -82,6 +82,8 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     pool.Withdraw: pool.Withdrawn,
     retention.Grant: retention.Granted,
     retention.Revoke: retention.Revoked,
+    retention.PlaceLease: retention.Retained,
+    retention.EndLease: retention.RetentionEnded,
     Delete: Deleted,
     NodeStatsRequest: NodeStats,
     pages.LeasePages: pages.PagesLeased,

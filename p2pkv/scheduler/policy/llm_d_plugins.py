@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
-from p2pkv.scheduler.plugins import SESSIONS_MAX, Candidate, PrefixCache, Request, fewest_first
+from p2pkv.scheduler.plugins import SESSIONS_MAX, Candidate, PrefixCache, Request, fewest_first, session_hash
 
 ADAPTER_LOADED_S: Final = 60.0
 """Number of seconds after its last request for which a LoRA adapter is assumed to remain loaded on an engine."""
@@ -223,7 +223,7 @@ class Sessions(Parameters):
     def _key(self, request: Request) -> bytes:
         session = next(filter(None, map(request.headers.get, self.id_headers)), request.session)
         # All sessions of an engine share its token, so the token must not become the ID of one session.
-        if "x-session-id" not in request.headers and session == request.session and self._token(request):
+        if (token := self._token(request)) and session == session_hash(token):
             return b""
         return hashlib.blake2s(session.encode(errors="replace"), digest_size=16).digest() if session else b""
 

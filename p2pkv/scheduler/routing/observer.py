@@ -133,15 +133,23 @@ class Observer:
         peer = self.network.peer(node) if node else None
         return (peer.age_ms or 0.0) / 1e3 if peer is not None and peer.alive else 0.0
 
+    def resolve(self, query: PromptQuery, tokens: bytes) -> Sequence[PromptKeys]:
+        """Return a prompt's index keys in each cache that the query selects.
+
+        Raises:
+            InvalidArgument: no agent has such a cache, or its block hashes cannot be computed.
+        """
+        caches, notes = select(self._layouts.current(), query)
+        if not caches:
+            raise InvalidArgument("; ".join(notes))
+        return resolve_tokens(caches, tokens, query).prompts
+
     def lookup(self, query: PromptQuery, tokens: bytes) -> PrefixMatch:
         """Look up a prompt in the prefix index, and return how much of the prompt each node has cached. ``tokens``
         contains the prompt's token ids as a byte string.
         """
-        caches, notes = select(self._layouts.current(), query)
-        if not caches:
-            return NO_MATCH._replace(unknown="; ".join(notes))
         try:
-            prompts = resolve_tokens(caches, tokens, query).prompts
+            prompts = self.resolve(query, tokens)
         except InvalidArgument as error:
             return NO_MATCH._replace(unknown=error.problem)
         best = NO_MATCH

@@ -16,7 +16,6 @@ from p2pkv.scheduler.engines.read_rates import SourceSpeed
 from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.types import Tier
 
-
 HOST_TO_GPU: Final = SourceSpeed(25e9)
 """The assumed rate at which a rank loads blocks from its node's memory: that of PCIe 4.0 x16."""
 

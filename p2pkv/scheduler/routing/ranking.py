@@ -10,19 +10,19 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-import xxhash
-
 from p2pkv.query.coverage import Held
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, ServedModel, with_ranks
 from p2pkv.scheduler.engines.fleet import Fleet
-from p2pkv.scheduler.plugins import Candidate, Request
+from p2pkv.scheduler.plugins import Candidate, Request, session_hash
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
+from p2pkv.scheduler.requests.session import TOKEN_HEADER, ends_session, requested_retention_s, session_id
 from p2pkv.scheduler.requests.tokens import SHORT_BYTES, RequestTokenizer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.history import PrefixHistory, PrefixKeys, prefix_keys
 from p2pkv.scheduler.routing.in_flight import InFlightPrompt, InFlightPrompts
+from p2pkv.scheduler.routing.leases import LeaseRequest, lease_id_of
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch, predict
 
@@ -45,7 +45,6 @@ DENSE_TOKEN_BYTES: Final = 2
 context length.
 """
 LMCACHE_TAG: Final = "lmcache.tag."
-SESSION: Final = ("x-session-id", "x-session-token")
 
 
 class RoutingDecision(NamedTuple):
@@ -57,6 +56,7 @@ class RoutingDecision(NamedTuple):
         indexed: True if the whole prompt was looked up in the prefix index.
         counted: True if ``request.tokens`` is expected to equal the engine's own token count.
         fallback: the reason that the request could not be routed using the prefix index, or None.
+        lease: what to retain or release once an engine has served the request, or None.
     """
 
     request: Request
@@ -66,12 +66,26 @@ class RoutingDecision(NamedTuple):
     indexed: bool
     counted: bool
     fallback: Fallback | None
+    lease: LeaseRequest | None = None
 
 
 class EngineRanker:
-    """Ranks the engines for each inference request. Must be used from the event loop thread."""
+    """Ranks the engines for each inference request. Must be used from the event loop thread.
 
-    def __init__(self, observer: Observer, fleet: Fleet, policy: RoutingPolicy, tokenizing: RequestTokenizer) -> None:
+    Args:
+        retention_max_s: the longest time for which a client may have its prompt retained.
+    """
+
+    def __init__(
+        self,
+        observer: Observer,
+        fleet: Fleet,
+        policy: RoutingPolicy,
+        tokenizing: RequestTokenizer,
+        *,
+        retention_max_s: float = 0.0,
+    ) -> None:
+        self._retention_max_s = retention_max_s
         self.fleet = fleet
         self.policy = policy
         self.tokenizing = tokenizing
@@ -109,7 +123,9 @@ class EngineRanker:
         )
         if len(fitting) < len(engines) and all(each.paused(now) for each in fitting):
             fitting = engines  # the estimate is high, so a healthy engine may still fit
-        tokens = await self.tokenizing.tokenize(body, headers.get("authorization", ""), fitting if has_choice else ())
+        session, ttl_s = session_id(headers, body), self._retention_s(body)
+        tokenizers = fitting if has_choice or ttl_s else ()
+        tokens = await self.tokenizing.tokenize(body, headers.get("authorization", ""), tokenizers)
         counted = tokens.complete and body.prompt is not None and not body.prompt.batch
         if counted:
             fitting = with_context_for(tokens.length + max(1, body.output_tokens), engines)
@@ -131,9 +147,9 @@ class EngineRanker:
                 match = match._replace(history=history)
             if self._resident:
                 match = match._replace(resident=self._resident.shares(prefixes, now))
-        session = next((xxhash.xxh3_64_hexdigest(headers[name].encode()) for name in SESSION if name in headers), "")
+        affinity = session or headers.get(TOKEN_HEADER)
         blocks = len(match.keys) or (tokens.length // match.block_tokens if match.history else 0)
-        request = Request(body.model, tokens.length, blocks, session, now, headers)
+        request = Request(body.model, tokens.length, blocks, session_hash(affinity) if affinity else "", now, headers)
         order = ordered(self.policy, fitting, request, match)
         if body.prompt is not None:
             _start_agent_trial(order, now)
@@ -143,7 +159,18 @@ class EngineRanker:
             order.sort(key=lambda each: each.endpoint.paused(now))
         order = _best_rank_of_each(order)
         fallback = _fallback(body, tokens.error, match) if has_choice else None
-        return RoutingDecision(request, match, order, prefixes, bool(match.keys) and tokens.complete, counted, fallback)
+        lease, releases = None, bool(self._retention_max_s and session and ends_session(headers))
+        if releases or ttl_s:
+            lease_id = lease_id_of(headers, session, tokens.packed)
+            lease = LeaseRequest(lease_id, 0.0 if releases else ttl_s, cache_of(fitting, body), tokens.packed)
+        indexed = bool(match.keys) and tokens.complete
+        return RoutingDecision(request, match, order, prefixes, indexed, counted, fallback, lease)
+
+    def _retention_s(self, body: RequestBody) -> float:
+        """Return for how long to retain a request's prompt. A short prompt is not worth a lease."""
+        if not self._retention_max_s or body.prompt is None or body.prompt.text_bytes < SHORT_BYTES:
+            return 0.0
+        return min(requested_retention_s(body), self._retention_max_s)
 
     def picked(self, chosen: RoutingDecision, candidate: Candidate) -> InFlightPrompt | None:
         """Record that a request is sent to a candidate engine. Return the record that tracks the prompt as in flight,
@@ -163,14 +190,17 @@ class EngineRanker:
         seen_s = chosen.request.now - endpoint.seen_at if endpoint.seen_at > -math.inf else 0.0
         # A scrape that finished after the decision makes seen_s negative.
         age_s = max([0.0, seen_s, *map(self._observer.age_s, endpoint.nodes)])
-        return (
+        why = (
             f"local={candidate.local} pulled={candidate.pulled} read_ms={candidate.read_s * 1e3:.0f}"
             f" queue_ms={candidate.queue_s * 1e3:.0f} ttft_ms={candidate.ttft_s * 1e3:.0f} age_ms={age_s * 1e3:.0f}"
-        ) + ("" if endpoint.rank is None else f" rank={endpoint.rank}")
+        )
+        if chosen.lease is not None:
+            why += f" lease={chosen.lease.lease_id} retain_s={chosen.lease.ttl_s:.0f}"
+        return why if endpoint.rank is None else f"{why} rank={endpoint.rank}"
 
 
 def _best_rank_of_each(order: list[Candidate]) -> list[Candidate]:
-    """Keep each engine's first candidate. Its ranks fail together, so retrying on another one would waste an attempt."""
+    """Keep each engine's first candidate. Its ranks fail together, so a retry on another one would be wasted."""
     best: dict[Endpoint, Candidate] = {}
     for each in order:
         best.setdefault(each.endpoint.engine, each)

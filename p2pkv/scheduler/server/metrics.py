@@ -64,6 +64,9 @@ class _RouterCollector(Collector):
         text = "Successful requests that could not be routed by the index, by cause."
         fallbacks = {cause.value: count for cause, count in traffic.fallbacks.counts.items()}
         yield counter("p2pkv_router_fallbacks", text, fallbacks, by="cause")
+        text = "Requests of clients to retain or release a prompt, by result."
+        leases = {result.value: count for result, count in traffic.leases.results.items()}
+        yield counter("p2pkv_router_leases", text, leases, by="result")
         yield counter("p2pkv_router_retries", "Attempts in which an engine did not serve a request.", traffic.retries)
         refused = {str(status): traffic.refused[status] for status in (400, 404, 408, 413, 429, 431, 502, 503, 504)}
         yield counter("p2pkv_router_refused", "Requests rejected by the router, by HTTP status.", refused, by="status")

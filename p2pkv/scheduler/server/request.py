@@ -92,6 +92,8 @@ class RoutedRequest:
         if self._current is not None and self._chosen is not None and self._succeeded:
             self._count(self._chosen, self._current)
             self._compare_usage(self._chosen, self._current)
+            if self._chosen.lease is not None:
+                self._traffic.leases.submit(self._chosen.lease, self._current.endpoint.node)
         self._release_engine()
 
     def admit(self, content_length: str) -> None:

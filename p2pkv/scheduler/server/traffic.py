@@ -12,6 +12,7 @@ from p2pkv.config import Router as Settings
 from p2pkv.config import parse_size
 from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.routing.fallbacks import Fallbacks
+from p2pkv.scheduler.routing.leases import Leases
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.responses import StoredResponses
 
@@ -32,9 +33,10 @@ class Traffic:
     event loop's thread.
     """
 
-    def __init__(self, chooser: EngineRanker, responses: StoredResponses, settings: Settings) -> None:
+    def __init__(self, chooser: EngineRanker, responses: StoredResponses, leases: Leases, settings: Settings) -> None:
         self.chooser = chooser
         self.responses = responses
+        self.leases = leases
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
         self.log = LimitedLog(logging.getLogger(__name__))
@@ -58,6 +60,7 @@ class Traffic:
         fleet, now = self.chooser.fleet, time.monotonic()
         return [
             *self.fallbacks.recent(now),
+            *self.leases.problems(now),
             *(("engine", each) for each in fleet.faults),
             *(("engine", f"engine {each.url} {text}") for each in fleet.all if (text := each.health.problem(now))),
             *(("plugin", each) for each in self.chooser.policy.failures()),

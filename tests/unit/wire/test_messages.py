@@ -117,6 +117,10 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(retention.Granted, st.binary(max_size=8), u32),
         st.builds(retention.Revoke, names, lease_ids, u64, hashes, u64),
         st.builds(retention.Revoked, u64),
+        st.builds(retention.PlaceLease, layouts, hashes, lease_ids, u32),
+        st.builds(retention.Retained, u64, u32, u32),
+        st.builds(retention.EndLease, names, lease_ids),
+        st.builds(retention.RetentionEnded, u64, u32),
         st.builds(peer.Examine, st.integers(0, peer.PAD_BYTES_MAX), st.binary(max_size=64)),
         st.builds(
             peer.Examined,

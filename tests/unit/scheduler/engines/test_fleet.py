@@ -33,7 +33,9 @@ vllm:p2pkv_agent_node{engine="0",model_name="demo",node="00ff000000000022"} 0.0
 
 
 def test_vllm_metrics_are_summed_over_ranks() -> None:
-    assert read_load(VLLM) == EngineLoad(1, 7, 0.75, node=0x00FF000000000011, cache='a "b}', tenant="t", generated=9)
+    assert read_load(VLLM)._replace(ranks=()) == EngineLoad(
+        1, 7, 0.75, node=0x00FF000000000011, cache='a "b}', tenant="t", generated=9
+    )
 
 
 def test_metrics_of_sglang_are_read() -> None:

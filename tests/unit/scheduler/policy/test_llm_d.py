@@ -12,7 +12,7 @@ import pytest
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.endpoint import Endpoint, ServedModel
 from p2pkv.scheduler.engines.load import EngineLoad
-from p2pkv.scheduler.plugins import PLUGINS, Candidate, Request
+from p2pkv.scheduler.plugins import PLUGINS, Candidate, Request, session_hash
 from p2pkv.scheduler.policy import llm_d
 from p2pkv.scheduler.policy.config_file import PickerConfig
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
@@ -98,7 +98,7 @@ def test_a_session_token_works_on_another_router_and_selects_only_usable_engines
     other, engines = policy(kind), [candidate(i).endpoint for i in range(20)]
 
     def firsts(token: str, engines: list[Endpoint]) -> set[Endpoint]:
-        request, found = REQUEST._replace(headers={name: token}, session="of the token"), set()
+        request, found = REQUEST._replace(headers={name: token}, session=session_hash(token)), set()
         for _ in range(30):
             other.picked(request, first := ordered(other, engines, request, NO_MATCH)[0])
             found.add(first.endpoint)

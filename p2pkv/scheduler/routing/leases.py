@@ -1,0 +1,129 @@
+"""Takes and releases retention leases for clients that ask for prompt caching. See ``docs/router-sessions.md``.
+
+The router passes each lease to one agent, which places it in the cell as it would for its own client. This happens
+after the response, so it neither delays nor fails a request, and only requests that an engine has accepted count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+import random
+import time
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+import msgspec
+
+from p2pkv.errors import Busy, InvalidArgument, P2PKVError, PeerUnavailable
+from p2pkv.index.hashing import index_keys
+from p2pkv.query.retained_blocks import blocks_to_retain
+from p2pkv.query.types import PromptQuery
+from p2pkv.scheduler.routing.fallbacks import RECENT_S
+from p2pkv.scheduler.routing.observer import Observer
+from p2pkv.types import DEFAULT_TENANT
+from p2pkv.wire.retention import FEATURE, EndLease, PlaceLease
+
+log = logging.getLogger(__name__)
+
+PENDING_MAX: Final = 128
+CONNECT_S: Final = 2.0
+REQUEST_S: Final = 10.0
+"""Timeout in seconds for an agent's response. It exceeds the time for which the agent looks for a node with room."""
+
+
+class LeaseResult(StrEnum):
+    """The outcome of a client's request to retain or release a prompt. The values are metric labels."""
+
+    RETAINED = "retained"
+    RELEASED = "released"
+    REFUSED = "refused"
+    FAILED = "failed"
+
+
+class LeaseRequest(NamedTuple):
+    """A client's request to retain a prompt for ``ttl_s``, or to release the lease if that is 0.
+
+    ``tokens`` is empty if the prompt could not be tokenized.
+    """
+
+    lease_id: str
+    ttl_s: float
+    query: PromptQuery
+    tokens: bytes
+
+
+def lease_id_of(headers: Mapping[str, str], session: str, tokens: bytes) -> str:
+    """Return the lease ID for a session, or for a prompt without one. It depends on the client's credentials, so that a
+    client cannot release another's lease.
+    """
+    owner = "\n".join([headers.get("authorization", ""), headers.get("x-api-key", ""), session])
+    return hashlib.sha256(owner.encode(errors="replace") + (b"" if session else tokens)).hexdigest()[:32]
+
+
+class Leases:
+    """Sends the router's lease requests to agents. Runs on the event loop thread."""
+
+    def __init__(self, observer: Observer) -> None:
+        self.results = dict.fromkeys(LeaseResult, 0)
+        self._observer = observer
+        self._pending: set[asyncio.Task[None]] = set()
+        self._failed_at, self._failure = -math.inf, ""
+
+    def submit(self, request: LeaseRequest, node: int) -> None:
+        """Start to retain or release a prompt, through the agent ``node`` if that is alive."""
+        if len(self._pending) >= PENDING_MAX:
+            self._on_failure(LeaseResult.FAILED, f"{PENDING_MAX} earlier requests are still in flight")
+            return
+        self._pending.add(task := asyncio.get_running_loop().create_task(self._run(request, node)))
+        task.add_done_callback(self._pending.discard)
+
+    async def finish(self) -> None:
+        """Wait for the requests in flight, up to a timeout."""
+        if self._pending:
+            await asyncio.wait(self._pending, timeout=CONNECT_S)
+
+    def problems(self, now: float) -> list[tuple[str, str]]:
+        """Return the latest failure as a (kind, message) pair, if it is recent."""
+        return [("retention", self._failure)] if now - self._failed_at < RECENT_S else []
+
+    async def _run(self, request: LeaseRequest, node: int) -> None:
+        try:
+            if request.ttl_s:
+                await self._retain(request, node)
+            else:
+                tenant = "" if request.query.tenant_id in (None, DEFAULT_TENANT) else request.query.tenant_id
+                await self._send(node, EndLease(tenant, request.lease_id))
+                self.results[LeaseResult.RELEASED] += 1
+        except P2PKVError as error:
+            self._on_failure(LeaseResult.REFUSED if isinstance(error, Busy) else LeaseResult.FAILED, error.message)
+
+    async def _retain(self, request: LeaseRequest, node: int) -> None:
+        if not request.tokens:
+            raise InvalidArgument("the router could not tokenize it")
+        index, placed = self._observer.index, False
+        prompts = self._observer.resolve(request.query, request.tokens)
+        async for layout, hashes in blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of))):
+            await self._send(node, PlaceLease(layout, hashes, request.lease_id, math.ceil(request.ttl_s * 1000)))
+            placed = True
+        self.results[LeaseResult.RETAINED] += placed
+
+    async def _send(self, node: int, message: msgspec.Struct) -> None:
+        network = self._observer.network
+        if (peer := network.peer(node)) is None or not peer.alive or FEATURE not in peer.card.features:
+            agents = [each for each in network.peers() if each.alive and FEATURE in each.card.features]
+            if not agents:
+                raise PeerUnavailable("no live agent supports retention")
+            node = random.choice(agents).node
+        link = await network.reach(node, CONNECT_S)
+        await link.request(message, REQUEST_S)
+
+    def _on_failure(self, result: LeaseResult, cause: str) -> None:
+        now, self._failure = time.monotonic(), f"a client's prompt could not be retained or released: {cause}"
+        if now - self._failed_at >= RECENT_S:
+            log.warning("%s", self._failure)
+        self._failed_at = now
+        self.results[result] += 1

@@ -1,0 +1,86 @@
+"""Prompt caching fields take retention leases on a real agent. The test stores the blocks in the engine's place."""
+
+import random
+
+import pytest
+
+from p2pkv.demo.measure import scrape, total
+from p2pkv.index.hashing import VllmHasher
+from tests.cluster.agents import eventually, make_layout
+from tests.cluster.test_pool import SIZE, serve
+from tests.cluster.test_retention import LIMIT, cached, retained, turn_over
+from tests.cluster.test_tier_commands import findings
+from tests.router.engines import Engine
+from tests.router.envoy import EnvoyProcess
+from tests.router.process import RouterProcess, ask
+
+pytestmark = [pytest.mark.cluster]
+
+LAYOUT = make_layout(SIZE, engine="vllm", hash_algo="sha256", hash_seed="00" * 32, model="m")
+ALICE = {"authorization": "Bearer alice", "x-claude-code-session-id": "s"}
+FINAL = {"x-dynamo-session-final": "true"}
+
+
+class Cell:
+    def __init__(self, cluster, engine):
+        [self.agent], self.engine = cluster.start(1), engine
+        self.cache = self.agent.open(LAYOUT)
+
+    def router(self, *settings):
+        return RouterProcess([self.engine.address], f"peer.seeds={self.agent.address}", *settings)
+
+    def prompt(self, seed, blocks=20):
+        """Return a request that asks for retention, and the keys of its blocks, which are now cached."""
+        tokens = random.Random(seed).choices(range(10_000, 30_000), k=blocks * LAYOUT.block_tokens + 1)
+        serve(self.cache, keys := VllmHasher("sha256", none_hash=bytes(32)).block_hashes(tokens, LAYOUT.block_tokens))
+        return {"model": "m", "prompt": tokens, "prompt_cache_retention": "24h"}, keys
+
+
+@pytest.fixture
+def cell(cluster):
+    with Engine("a") as engine:
+        yield Cell(cluster, engine)
+
+
+def wait_for_leases(router, result, count):
+    eventually(lambda: total(scrape(router.url), "p2pkv_router_leases_total", result=result) == count, 30.0)
+
+
+def test_prompt_survives_a_turnover_until_its_own_client_ends_the_session(cell):
+    with (
+        cell.router("router.retention_max_s=3600", "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [cell.engine.address]) as envoy,
+    ):
+        (body, keys), (_, other) = cell.prompt(1), cell.prompt(2)
+        assert ask(f"{envoy.url}/v1/completions", body, ALICE)[2]["x-p2pkv-why"].endswith("retain_s=3600")
+        wait_for_leases(router, "retained", 1)
+        ask(f"{router.url}/v1/completions", body, ALICE | FINAL | {"authorization": "Bearer mallory"})
+        wait_for_leases(router, "released", 1)
+        turn_over(cell.cache)
+        assert (cached(cell.cache, keys), cached(cell.cache, other)) == (20, 0)
+        ask(f"{router.url}/v1/completions", body, ALICE | FINAL)
+        wait_for_leases(router, "released", 2)
+    turn_over(cell.cache)
+    assert cached(cell.cache, keys) == 0
+
+
+def test_lease_expires_at_the_operators_limit(cell):
+    with cell.router("router.retention_max_s=0.2") as router:
+        ask(f"{router.url}/v1/completions", cell.prompt(1)[0])
+        wait_for_leases(router, "retained", 1)
+    eventually(lambda: retained(cell.agent) == 0)
+
+
+@pytest.mark.parametrize(("limit_s", "status"), [(0, 200), (60, 401)])
+def test_nothing_is_retained_by_default_or_for_a_rejected_request(cell, limit_s, status):
+    cell.engine.status = status
+    with cell.router(f"router.retention_max_s={limit_s}") as router:
+        assert ask(f"{router.url}/v1/completions", cell.prompt(1)[0])[0] == status
+    assert retained(cell.agent) == 0  # a router finishes its lease requests before it exits
+
+
+def test_refused_lease_fails_no_request_and_is_reported(cell):
+    with cell.router("router.retention_max_s=60") as router:
+        assert ask(f"{router.url}/v1/completions", cell.prompt(1, LIMIT + 1)[0])[0] == 200
+        wait_for_leases(router, "refused", 1)
+        eventually(lambda: "retention.share" in str(findings(cell.agent, "router-degraded")), 30.0)
