@@ -384,6 +384,9 @@ class Store:
     def borrow(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Mark blocks as copies of blocks that a peer keeps. Unless spared, they are evicted first."""
 
+    def reused(self, namespace: int, keys: Sequence[bytes], now: float) -> bytes:
+        """Return a byte per key: 1 if the block was read since it was stored, also directly by an engine."""
+
     def owned(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return a byte per key: 1 if the block is stored and not borrowed."""
 

@@ -413,6 +413,8 @@ class Agent:
             self._recordings.on_lookup(namespace, chain)
             for tier in self.plane.tiers.blocks.below:
                 tier.demotion.on_prompt(namespace, chain)
+            if self.plane.tiers.blocks.disk is not None:
+                asyncio.get_running_loop().call_soon(self.plane.tiers.peer_disks.on_lookup, namespace, chain)
 
 
 async def _run_ticks(ticks: Sequence[Callable[[], None]]) -> None:

@@ -74,10 +74,14 @@ class Offered(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Collect(msgspec.Struct, frozen=True, array_like=True):
-    """Request to pull blocks from the sender, after the receiver has accepted their prompt in KEPT or OFFERED."""
+    """Request to pull blocks from the sender, after the receiver has accepted their prompt in KEPT or OFFERED.
+
+    ``reused`` is empty, or has a byte per block that is 1 if the block is due to be written to a lower tier.
+    """
 
     namespace: U64
     hashes: Hashes
+    reused: Flags = b""
 
 
 class Collected(msgspec.Struct, frozen=True, array_like=True):

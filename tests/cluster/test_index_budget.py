@@ -185,3 +185,13 @@ def test_drain_does_not_trust_inferred_copies(cluster: Cluster, tmp_path: Path) 
     # The owner may raise its stride meanwhile. The drain then no longer counts the copies that it stops announcing.
     assert reply["came"] > len(keys) // 2, reply
     assert owner.open(LAYOUT).match(keys).local == len(keys)
+
+
+def test_full_node_borrows_a_sampled_prefix(cluster: Cluster) -> None:
+    owner, _, found = start(cluster)
+    [full] = cluster.start(capacity="512KiB", seeds=(owner.address,), settings=BUDGET | {"store.extent": "64KiB"})
+    cache = full.open(LAYOUT)
+    # A lookup that finds no holder would make this node the prompt's home.
+    eventually(lambda: ask(full, "/v1/plan", model="sampled", token_ids=TOKENS)[0]["stop"], 30)
+    assert cache.match(STORED[:found]).anywhere
+    full.wait_for_counter("p2pkv_pool_borrowed_prompts_total", 1)

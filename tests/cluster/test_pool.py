@@ -154,3 +154,48 @@ def test_block_on_a_peers_disk_is_not_written_again(cluster: Cluster, tmp_path: 
     assert reader.terminate() == 0
     with closing(DiskStore.open(tmp_path / "reader", 256 << 20)) as disk:
         assert any(disk.present(LAYOUT.namespace, keys)) is not pooled
+
+
+def with_disks(cluster: Cluster, tmp_path: Path, first: dict[str, str]) -> list[AgentProcess]:
+    agents: list[AgentProcess] = []
+    for name in "ab":
+        settings = {"disk.path": tmp_path / name, "disk.capacity": "256MiB"} | ({} if agents else first)
+        agents += cluster.start(1, capacity="32MiB", settings=settings, seeds=tuple(each.address for each in agents))
+    cluster.connected()
+    return agents
+
+
+@pytest.mark.parametrize("reused", [True, False])
+def test_new_owner_writes_forwarded_blocks_if_they_were_reused(cluster: Cluster, tmp_path: Path, reused: bool) -> None:
+    """The sender has reached its write limit, so the receiver has to write them."""
+    busy, idle = with_disks(cluster, tmp_path, first={"disk.write_max_per_day": "1"})
+    cache = busy.open(LAYOUT)
+
+    def forwarded() -> bool:
+        keys = new_keys(8)
+        for _ in range(1 + reused):
+            serve(cache, keys)
+        return busy.metric(FORWARDED) >= 64 * SIZE
+
+    eventually(forwarded, 60)
+    eventually(lambda: bool(idle.metric("p2pkv_disk_written_blocks_total")) is reused)
+
+
+def test_block_that_a_peer_serves_from_its_disk_is_not_written_again(cluster: Cluster, tmp_path: Path) -> None:
+    holder, reader = with_disks(cluster, tmp_path, first={})
+    serve(holder.open(LAYOUT), keys := new_keys(20))
+    assert holder.terminate() == 0  # which writes its memory to disk
+    holder.arguments += ["--seed", reader.address]
+    holder.launch()
+    holder.ready()
+    visible(cache := reader.open(LAYOUT), keys)
+    assert serve(cache, keys) == serve(cache, keys) == 20
+    query = json.dumps({"model": LAYOUT.model, "seq_hashes": [key.hex() for key in keys]}).encode()
+
+    def in_memory(agent: AgentProcess) -> int:
+        [nodes] = json.loads(reader.http("/query_by_hash", body=query)[1]).values()
+        return nodes.get(agent.nodes()["self"]["node"], {}).get("CPU", 0)
+
+    eventually(lambda: in_memory(holder), why="its copy in memory hides that on its disk")
+    eventually(lambda: cache.put(new := new_keys(8), blocks_of(new, SIZE)) and not in_memory(reader), 60)
+    assert reader.metric("p2pkv_disk_written_blocks_total") == 0

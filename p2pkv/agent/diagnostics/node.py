@@ -318,8 +318,13 @@ def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
         level = WARNING if dropped.total() > BLOCKS_MIN else NOTE
         yield Finding("saves-dropped", level, text, "See p2pkv_hbm_dropped_saves_total for all causes.")
     seconds = min(time.monotonic() - plane.started_at, STEP_S * STEPS_MAX)
-    evicted, blocks = counts["evicted"], plane.store.stats().blocks_live
-    if evicted > BLOCKS_MIN and (residence_s := blocks * seconds / evicted) < RESIDENCE_S_MIN:
+    evicted, stats = counts["evicted"], plane.store.stats()
+    emptied = 2 * stats.live_bytes < stats.capacity_bytes  # as by p2pkv evict
+    if (
+        evicted > BLOCKS_MIN
+        and not emptied
+        and (residence_s := stats.blocks_live * seconds / evicted) < RESIDENCE_S_MIN
+    ):
         text = f"the arena is full: blocks are evicted after about {residence_s:.0f} s"
         yield Finding("arena-full", WARNING, text, "Give the agent more memory: store.capacity.")
     if counts["no space"]:

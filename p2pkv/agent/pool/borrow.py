@@ -80,7 +80,7 @@ class Borrower:
             self._eviction.on_lookup(namespace, chain)
             return
         packed = index_keys(namespace, chain)
-        keys, holders = unpack_keys(packed).tolist(), self._peers.holders(packed)
+        keys, holders = unpack_keys(packed).tolist(), self._peers.holders(packed, infer=True)
         own = advisor.tracked_depth(keys)
         cached = max(own, holders[0][1] if holders else 0)
         hot = self._hot.on_lookup(namespace, keys, cached, advisor.room(namespace).capacity)

@@ -8,6 +8,7 @@ from typing import Any
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.pool.member import Handler, PoolMember
 from p2pkv.agent.pool.peers import NetworkPeers
+from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.config import Config, parse_size
@@ -27,6 +28,7 @@ def join_pool(
 ) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
     link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
+    disk = tiers.blocks.disk.store if tiers.blocks.disk is not None else None
     member = PoolMember(
         store=tiers.store,
         eviction=tiers.eviction,
@@ -35,6 +37,7 @@ def join_pool(
         quotas=tiers.quotas,
         enabled=takes_part(config),
         bytes_per_s=max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s)),
+        reuse=ReuseMarks(tiers.store, tiers.recently_evicted, disk) if tiers.blocks.below else None,
     )
     if takes_part(config):
         for request, handler in member.handlers.items():

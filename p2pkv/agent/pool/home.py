@@ -7,6 +7,7 @@ from itertools import compress
 
 from p2pkv.agent.pool.forward import GAIN_MIN
 from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.quotas import Quotas
@@ -33,6 +34,7 @@ class Home:
         peers: Peers,
         state: NodeState,
         quotas: Quotas,
+        reuse: ReuseMarks | None,
         on_promised: Callable[[int, Sequence[bytes]], None],
     ) -> None:
         self.borrowers: set[int] = set()
@@ -41,14 +43,21 @@ class Home:
         self._peers = peers
         self._state = state
         self._quotas = quotas
+        self._reuse = reuse
         self._on_promised = on_promised
 
     def on_keep(self, node: int, keep: Keep) -> Kept:
-        """Count a peer's use of a prompt as a use on this node, if this node owns enough of the prompt."""
+        """Count a peer's use of a prompt as a use on this node, if this node owns enough of the prompt and may
+        store the rest.
+        """
         advisor, namespace = self._advisor(node, keep.namespace), keep.namespace
         owned = self._store.core.owned(namespace, keep.hashes)
         if not keep.hashes or (owned + b"\0").index(0) < keep.depth_min:
             return Kept(b"")
+        if not self._within_quota(namespace, self._store.present(namespace, keep.hashes).count(0)):
+            return Kept(b"")
+        if self._reuse is not None:  # the peer may read its own copy
+            self._reuse.add(namespace, list(compress(keep.hashes, owned)))
         self.borrowers.add(node)
         self._on_promised(namespace, keep.hashes)
         advisor.use(namespace, keep.hashes, self._eviction.clock())
@@ -71,7 +80,7 @@ class Home:
         accepted = (
             (not price or advisor.value(offer.usage[-1]) > GAIN_MIN * price)
             and missing < advisor.room(namespace).capacity
-            and self._quotas.has_room(self._store, namespace, missing)
+            and self._within_quota(namespace, missing)
         )
         if accepted:
             self._on_promised(namespace, offer.hashes)
@@ -84,11 +93,17 @@ class Home:
         advisor, namespace, hashes = self._advisor(node, collect.namespace), collect.namespace, collect.hashes
         wanted = list(compress(hashes, advisor.tracks(namespace, hashes)))
         present = self._store.present(namespace, wanted)
-        if missing := [key for key, here in zip(wanted, present, strict=True) if not here]:
+        missing = [key for key, here in zip(wanted, present, strict=True) if not here]
+        if self._reuse is not None:
+            self._reuse.add(namespace, list(compress(hashes, collect.reused)))
+        if missing and self._within_quota(namespace, len(missing)):
             await self._peers.pull(node, namespace, missing)
         self.borrowers.add(node)
         self._on_promised(namespace, hashes)
         return Collected(self._store.core.owned(namespace, hashes))
+
+    def _within_quota(self, namespace: int, new_blocks: int) -> bool:
+        return not new_blocks or self._quotas.has_room(self._store, namespace, new_blocks)
 
     def _price(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> float:
         return advisor.price(namespace, blocks + advisor.room(namespace).headroom, self._eviction.clock())

@@ -14,6 +14,7 @@ from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.quotas import Quotas
@@ -31,6 +32,7 @@ class PoolMember:
     Args:
         enabled: if false, every lookup goes to the local policy, and no block is borrowed or forwarded.
         bytes_per_s: the limit on the rate at which this node hands blocks to peers.
+        reuse: the node's reuse marks, or None if it has no lower tier.
 
     Attributes:
         handlers: the handler of each request type. It takes the sending node and the request.
@@ -46,16 +48,17 @@ class PoolMember:
         quotas: Quotas,
         enabled: bool,
         bytes_per_s: float,
+        reuse: ReuseMarks | None = None,
     ) -> None:
         self.stats = PoolStats()
         self._eviction = eviction
         self._enabled = enabled
         self._tasks: set[asyncio.Task[None]] = set()
-        mover = Mover(store, peers, self.stats, bytes_per_s, eviction.clock)
+        mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
         self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn)
         self._forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
         self._peers = peers
-        self._home = home = Home(store, eviction, peers, state, quotas, self._forwarder.on_use)
+        self._home = home = Home(store, eviction, peers, state, quotas, reuse, self._forwarder.on_use)
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Keep: home.on_keep,
             AskPrice: home.on_ask_price,

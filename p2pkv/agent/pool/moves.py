@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.errors import P2PKVError
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.pool import Collect, Collected
@@ -37,10 +38,17 @@ class Mover:
     """Sends COLLECT requests, paced so that peers pull at most ``bytes_per_s`` from this node on average."""
 
     def __init__(
-        self, store: DramStore, peers: Peers, stats: PoolStats, bytes_per_s: float, clock: Callable[[], float]
+        self,
+        store: DramStore,
+        peers: Peers,
+        reuse: ReuseMarks | None,
+        stats: PoolStats,
+        bytes_per_s: float,
+        clock: Callable[[], float],
     ) -> None:
         self._store = store
         self._peers = peers
+        self._reuse = reuse
         self._stats = stats
         self._bytes_per_s = bytes_per_s
         self._clock = clock
@@ -61,8 +69,9 @@ class Mover:
             if not await self._pace(len(batch) * block_bytes):
                 self._stats.throttled_bytes += (len(hashes) - first) * block_bytes
                 break
+            reused = self._reuse.unwritten(namespace, batch) if self._reuse is not None else b""
             try:
-                response = await self._peers.request(node, Collect(namespace, batch))
+                response = await self._peers.request(node, Collect(namespace, batch, reused))
             except P2PKVError:
                 self._stats.failed_requests += 1
                 break

@@ -30,8 +30,11 @@ LOWER_TIERS: Final = frozenset({DISK, *SHARED})
 class Peers(Protocol):
     """The other nodes of the pool, as seen by an agent or by a node of the simulator."""
 
-    def holders(self, keys: bytes) -> list[tuple[int, int]]:
-        """Return (node, depth) for the peers that have a prompt's first blocks in memory, deepest first."""
+    def holders(self, keys: bytes, *, infer: bool = False) -> list[tuple[int, int]]:
+        """Return (node, depth) for the peers that have a prompt's first blocks in memory, deepest first.
+
+        With ``infer``, a block that a peer announces as part of a sample also stands for those before it.
+        """
         ...
 
     def sample(self, count: int) -> list[int]:
@@ -77,10 +80,10 @@ class NetworkPeers:
             and self._fetcher.peers.usable(node)
         )
 
-    def holders(self, keys: bytes) -> list[tuple[int, int]]:
+    def holders(self, keys: bytes, *, infer: bool = False) -> list[tuple[int, int]]:
         """Return (node, depth) for the peers that have a prompt's first blocks in memory, deepest first."""
         found = []
-        for row in self._index.match(keys):
+        for row in self._index.match(keys, infer=infer):
             node, depth = self._network.slot_node(row.node), sum(row.by_tier[: Tier.DRAM])
             if depth and row.node != SELF_SLOT and node is not None and self._is_member(node):
                 found.append((int(node), depth))

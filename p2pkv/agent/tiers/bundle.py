@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from p2pkv.agent.tiers.demotion import RecentlyEvicted
@@ -13,7 +12,7 @@ from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.eviction import NONE, Eviction
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks, OnPublished
-from p2pkv.agent.tiers.peer_disks import on_peer_disks
+from p2pkv.agent.tiers.peer_disks import PeerDisks
 from p2pkv.agent.tiers.prefault import Prefaulter
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.shared import SharedTier
@@ -41,6 +40,8 @@ class Tiers:
     holders: KnownHolders
     eviction: Eviction
     quotas: Quotas
+    recently_evicted: RecentlyEvicted
+    peer_disks: PeerDisks
     directory: DirectoryFiles | None
 
 
@@ -92,6 +93,7 @@ async def open_tiers(
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
 
     recently_evicted, disk, shared = RecentlyEvicted(), None, None
+    peer_disks = PeerDisks(index, network)
     if config.disk.path:
         disk = await DiskTier.open(
             config.disk,
@@ -101,7 +103,7 @@ async def open_tiers(
             io=io,
             recently_evicted=recently_evicted,
             on_clear=clear_quarantine,
-            on_peer_disks=partial(on_peer_disks, index, network),
+            on_peer_disks=peer_disks.have,
         )
         exits.push_async_callback(disk.stop)
     if config.shared.url:
@@ -142,6 +144,8 @@ async def open_tiers(
         holders=holders,
         eviction=eviction,
         quotas=quotas,
+        recently_evicted=recently_evicted,
+        peer_disks=peer_disks,
         directory=directory,
     )
 

@@ -3,29 +3,65 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
+from typing import Final
 
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.index.prefix import Holder, PrefixIndex
 from p2pkv.types import Tier
 from p2pkv.wire.pool import FEATURE
 
+SEEN_MAX: Final = 1 << 17
+"""Maximum number of keys in each of the two generations of blocks that lookups found on a peer's disk."""
 
-def on_peer_disks(index: PrefixIndex, network: PeerNetwork, keys: bytes) -> Sequence[int]:
-    """Return one flag per index key, which is true if a member of this node's pool announces the block on its disk.
 
-    All flags are false while any node announces only a sample. Skipping a sampled block would hide those before it.
+class PeerDisks:
+    """The blocks on the disks of this node's pool. Runs on the event loop thread.
+
+    A node announces only its fastest copy of a block, and serving a block from disk puts it into memory for a while.
+    This class therefore remembers what lookups found on disks.
+
+    It finds nothing while any node announces only a sample. Skipping a sampled block would hide those before it.
     """
 
-    def is_member(slot: int) -> bool:
-        node = None if slot == SELF_SLOT else network.slot_node(slot)
-        peer = None if node is None else network.peer(node)
-        return peer is not None and FEATURE in peer.card.features and peer.card.rack == network.card.rack
+    def __init__(self, index: PrefixIndex, network: PeerNetwork) -> None:
+        self._index = index
+        self._network = network
+        self._seen: set[int] = set()
+        self._seen_earlier: set[int] = set()
 
-    def on_disk(holders: Sequence[Holder]) -> bool:
-        return any(tier is Tier.SSD and is_member(slot) for slot, tier in holders)
+    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+        """Remember which blocks of a prompt are on a peer's disk, before this node fetches them."""
+        if self._enabled:
+            if len(self._seen) >= SEEN_MAX:
+                self._seen, self._seen_earlier = set(), self._seen
+            keys = index_keys(namespace, chain)
+            self._seen.update(compress(unpack_keys(keys), (Tier.SSD in tiers for tiers in self._tiers(keys))))
 
-    if index.sampled_nodes or FEATURE not in network.card.features:
-        return bytes(len(keys) // KEY_BYTES)
-    return index.holders(keys).map(on_disk)
+    def have(self, keys: bytes) -> Sequence[int]:
+        """Return one flag per index key, which is true if a member of this node's pool has the block on its disk."""
+        if not self._enabled:
+            return bytes(len(keys) // KEY_BYTES)
+        return [
+            Tier.SSD in tiers or (bool(tiers) and (key in self._seen or key in self._seen_earlier))
+            for key, tiers in zip(unpack_keys(keys), self._tiers(keys), strict=True)
+        ]
+
+    @property
+    def _enabled(self) -> bool:
+        return not self._index.sampled_nodes and FEATURE in self._network.card.features
+
+    def _tiers(self, keys: bytes) -> Sequence[set[Tier]]:
+        """Return for each index key the tiers in which other members announce the block."""
+
+        def of_members(holders: Sequence[Holder]) -> set[Tier]:
+            return {tier for slot, tier in holders if tier is not Tier.SHARED and self._is_member(slot)}
+
+        return self._index.holders(keys).map(of_members)
+
+    def _is_member(self, slot: int) -> bool:
+        node = None if slot == SELF_SLOT else self._network.slot_node(slot)
+        peer = None if node is None else self._network.peer(node)
+        return peer is not None and FEATURE in peer.card.features and peer.card.rack == self._network.card.rack

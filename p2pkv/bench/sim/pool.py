@@ -112,7 +112,7 @@ class Node:
         self.store.touch(self.namespace, computed, self._cell.clock())
         await self._cell.settle()
 
-    def holders(self, keys: bytes) -> list[tuple[int, int]]:
+    def holders(self, keys: bytes, *, infer: bool = False) -> list[tuple[int, int]]:
         """Return (node, depth) for the peers that have a prompt's first blocks, deepest first."""
         rows = [(row.node, row.depth) for row in self._cell.index.match(keys) if row.node != self.number]
         return sorted(rows, key=lambda row: -row[1])

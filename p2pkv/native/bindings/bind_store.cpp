@@ -334,6 +334,10 @@ void bind_store(nb::module_& m) {
             "owned", [](const Store& store, uint64_t space, nb::handle keys) { return pack(store.owned(space, Keys(keys).views())); },
             "namespace"_a, "keys"_a)
         .def(
+            "reused",
+            [](Store& store, uint64_t space, nb::handle keys, double now) { return pack(store.reused(space, Keys(keys).views(), now)); },
+            "namespace"_a, "keys"_a, "now"_a)
+        .def(
             "retain",
             [](Store& store, uint64_t space, nb::handle keys, bool retained) {
                 return pack(store.retain(space, Keys(keys).views(), retained));

@@ -146,6 +146,19 @@ std::vector<uint8_t> Store::spare_unevictable(uint64_t id, const std::vector<std
     return out;
 }
 
+std::vector<uint8_t> Store::reused(uint64_t id, const std::vector<std::string_view>& keys, double now) {
+    std::vector<uint8_t> out(keys.size());
+    const std::lock_guard lock(mutex_);
+    Space* space = find(id);
+    for (size_t i = space == nullptr ? 0 : keys.size(); i-- != 0;) {
+        Block* block = find_live(*space, keys[i]);
+        if (block == nullptr) continue;
+        if (take_direct_read(*block, now)) space->size.lru.access(*block);
+        out[i] = block->uses != 0;
+    }
+    return out;
+}
+
 std::vector<uint8_t> Store::owned(uint64_t id, const std::vector<std::string_view>& keys) const {
     std::vector<uint8_t> out(keys.size());
     const std::lock_guard lock(mutex_);

@@ -171,6 +171,8 @@ class Store {
     void borrow(uint64_t space, const std::vector<std::string_view>& keys);
     // Return one byte per key: 1 if the block is stored and not borrowed.
     std::vector<uint8_t> owned(uint64_t space, const std::vector<std::string_view>& keys) const;
+    // Return one byte per key: 1 if the block was read since it was stored. Applies pending direct reads first.
+    std::vector<uint8_t> reused(uint64_t space, const std::vector<std::string_view>& keys, double now);
     uint64_t borrowed_bytes() const;
     // Treat all borrowed blocks as recently used blocks of this store.
     void keep_borrowed();

@@ -109,7 +109,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pool.Price, amounts, st.floats(-1e9, 1e9), st.binary(max_size=24)),
         st.builds(pool.Offer, u64, hashes, st.lists(usage, min_size=1, max_size=3)),
         st.builds(pool.Offered, st.booleans(), amounts),
-        st.builds(pool.Collect, u64, hashes),
+        st.builds(pool.Collect, u64, hashes, st.binary(max_size=8)),
         st.builds(pool.Collected, st.binary(max_size=8)),
         st.builds(pool.Withdraw),
         st.builds(pool.Withdrawn),

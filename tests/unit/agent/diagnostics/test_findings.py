@@ -92,13 +92,16 @@ def test_truncated_unreachable_list_does_not_imply_reachability() -> None:
 def test_findings_expire_after_an_hour() -> None:
     counts = Counter[str]()
     history = History(ServiceStats, counts.copy, count(0.0, 10.0).__next__)
-    store = SimpleNamespace(stats=lambda: SimpleNamespace(blocks_live=1))
+    stats = SimpleNamespace(blocks_live=1, live_bytes=8, capacity_bytes=8)
+    store = SimpleNamespace(stats=lambda: stats)
     transfers = SimpleNamespace(sources=SimpleNamespace(open_breakers=0))
     plane: Any = SimpleNamespace(store=store, transfers=transfers, started_at=0.0)
     history.tick()
     counts.update({"rejected": 1, "no space": 1, "evicted": 1_000, f"{FAILED}timeout": 1_000})
     names = ["blocks-rejected", "pulls-failing", "arena-full", "arena-full"]
     assert [finding.name for finding in _blocks(plane, history)] == names
+    stats.live_bytes = 0
+    assert [finding.name for finding in _blocks(plane, history)] == names[:3], "an emptied arena is not full"
     for _ in range(400):
         history.tick()
     assert list(_blocks(plane, history)) == []

@@ -206,6 +206,16 @@ async def test_offer_beyond_the_tenants_quota_is_declined(monkeypatch: pytest.Mo
         assert (await sender.request(1, offer)).accepted is accepted
 
 
+async def test_home_lends_no_prompt_whose_rest_would_exceed_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell = Cell(2, BLOCKS)
+    reader, home = cell.nodes
+    monkeypatch.setattr(home.pool._home, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
+    await cell.serve(Request(0.0, prompt(1, 4)), 1)
+    for length, lent in ((6, False), (5, True), (4, True)):
+        kept = await reader.request(1, Keep(reader.namespace, hashes(prompt(1, length)), 1))
+        assert bool(kept.owned) is lent
+
+
 async def test_garbled_observations_leave_values_finite() -> None:
     cell, rng = await full_cell(1), random.Random(3)
     advisor = cell.nodes[0].eviction.pooled(cell.nodes[0].namespace)
@@ -223,7 +233,7 @@ async def test_moves_keep_to_the_bandwidth_limit(monkeypatch: pytest.MonkeyPatch
         waits.append(seconds)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    mover = Mover(node.store, node, stats, 10 * PAGE_BYTES, lambda: 100.0)
+    mover = Mover(node.store, node, None, stats, 10 * PAGE_BYTES, lambda: 100.0)
     for _ in range(10):
         await mover.move(1, node.namespace, hashes(prompt(1, 10)))
     assert waits == pytest.approx([0.9, 1.9, 2.9, 3.9, 4.9]) and waits[-1] <= BACKLOG_S

@@ -1,0 +1,38 @@
+"""Carries a block's reuse over to its next owner, whose lower tiers write only reused blocks by default."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from p2pkv.agent.tiers.demotion import RecentlyEvicted
+from p2pkv.index.hashing import index_keys
+from p2pkv.store.disks import Disks
+from p2pkv.store.dram import DramStore
+
+
+class ReuseMarks:
+    """Reads and sets the marks for which a node writes a block to its lower tiers.
+
+    Args:
+        history: the blocks that count as reused when they are stored.
+        disk: the node's disk tier, if it has one.
+    """
+
+    def __init__(self, store: DramStore, history: RecentlyEvicted, disk: Disks | None) -> None:
+        self._store = store
+        self._history = history
+        self._disk = disk
+
+    def unwritten(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
+        """Return a byte per block: 1 if it was reused and is not on this node's disk. A peer's pull counts as a use, so
+        call this before the pull.
+        """
+        marked = self._history.has(index_keys(namespace, hashes))
+        written = self._disk.present(namespace, hashes) if self._disk is not None else bytes(len(hashes))
+        read = self._store.core.reused(namespace, hashes, time.monotonic())
+        return bytes(any(uses) and not on_disk for on_disk, *uses in zip(written, marked, read, strict=True))
+
+    def add(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Mark blocks that were reused on another node. They need not be stored yet."""
+        self._history.add(index_keys(namespace, hashes))
