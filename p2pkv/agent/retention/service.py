@@ -185,7 +185,7 @@ class Retention:
                 reasons.append(f"{self._network.label(node)}: {error.message}")
             if time.monotonic() > until:
                 break
-        self.last_refusal = reasons[0] if reasons else "this node is being drained, and no peer holds leases"
+        self.last_refusal = reasons[0] if reasons else "this node is draining, and no peer supports retention"
         if not self.refused:
             log.warning("no node accepted a retention lease (%s); p2pkv status counts further ones", self.last_refusal)
         self.refused += 1
