@@ -66,6 +66,7 @@ from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
+from p2pkv.wire.prefetch import FEATURE as PREFETCH
 from p2pkv.wire.retention import FEATURE as RETENTION
 
 log = logging.getLogger("p2pkv.agent")
@@ -440,7 +441,7 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         _host_id(),
         [],
         ["tcp"],
-        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT, RETENTION]
+        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT, RETENTION, PREFETCH]
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + [POOL] * takes_part(config),

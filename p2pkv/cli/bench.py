@@ -12,7 +12,9 @@ from typing import Annotated
 import typer
 
 from p2pkv.bench.harness.report import Report, write_tables
+from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
+from p2pkv.errors import InvalidArgument
 
 app = application(
     help="Run benchmarks and compare them with baselines measured in the same run.",
@@ -165,6 +167,11 @@ def route(
     ] = None,
     speed: Annotated[list[float] | None, typer.Option(help="Speedup of the trace's request rate; repeatable.")] = None,
     replicas: Annotated[int, typer.Option(min=1, help="Number of simulated engines.")] = 8,
+    prefillers: Annotated[int, typer.Option(min=0, help="How many of them only compute prompts.")] = 0,
+    compare: Annotated[
+        RouteComparison,
+        typer.Option(help="Compare routing policies, the router with and without its queue, or rules for prefillers."),
+    ] = RouteComparison.POLICIES,
     policy: Annotated[str, typer.Option(metavar="NAME,...", help="Policies to run, such as round-robin,ours.")] = "all",
     runs: Annotated[int, typer.Option(min=1, help="Number of runs to average, with the random seeds 1, 2, ...")] = 1,
     plot: Annotated[typer.FileTextWrite | None, typer.Option(lazy=False, help="Write an SVG plot of TTFT.")] = None,
@@ -190,14 +197,17 @@ def route(
             check=check,
         )
     from p2pkv.bench.route import run as bench
+    from p2pkv.bench.route.engine_model import SimulatedEngines
     from p2pkv.bench.route.plot import svg
-    from p2pkv.bench.route.simulation import SimulatedEngines
 
+    if compare is not RouteComparison.POLICIES and (plot is not None or policy != "all"):
+        raise InvalidArgument("--plot and --policy apply only to --compare policies")
     report = bench.run(
         traces=trace or (),
         speeds=speed or (1.0, 2.0, 4.0),
         policies=() if policy == "all" else policy.split(","),
-        engines=SimulatedEngines(replicas=replicas),
+        engines=SimulatedEngines(replicas=replicas, prefillers=prefillers),
+        comparison=compare,
         runs=runs,
         quick=quick,
     )

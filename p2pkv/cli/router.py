@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import json
+import logging
 import os
 import resource
 import signal
@@ -34,6 +35,9 @@ def router(
     endpoint: Annotated[
         list[str] | None, typer.Option(metavar="URL", help="An engine's URL; repeatable (router.endpoints).")
     ] = None,
+    prefiller: Annotated[
+        list[str] | None, typer.Option(metavar="URL", help="A prefiller's URL; repeatable (router.prefill_endpoints).")
+    ] = None,
     seed: Annotated[
         list[str] | None, typer.Option(metavar="HOST:PORT", help="An agent to join through; repeatable (peer.seeds).")
     ] = None,
@@ -51,6 +55,7 @@ def router(
         check_descriptor(ready_fd)
     flags = [
         SettingValue("router.endpoints", ",".join(endpoint) if endpoint else None, "--endpoint"),
+        SettingValue("router.prefill_endpoints", ",".join(prefiller) if prefiller else None, "--prefiller"),
         SettingValue("peer.seeds", ",".join(seed) if seed else None, "--seed"),
         SettingValue("router.port", port, "--port"),
     ]
@@ -74,11 +79,9 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
     from p2pkv.scheduler.engines.fleet import Fleet
     from p2pkv.scheduler.policy.pipeline import RoutingPolicy
     from p2pkv.scheduler.requests.tokens import RequestTokenizer
-    from p2pkv.scheduler.routing.leases import Leases
     from p2pkv.scheduler.routing.observer import Observer
     from p2pkv.scheduler.routing.ranking import EngineRanker
     from p2pkv.scheduler.server.proxy import READY, application
-    from p2pkv.scheduler.server.responses import StoredResponses
     from p2pkv.scheduler.server.shutdown import GracefulServer
     from p2pkv.scheduler.server.traffic import Traffic
 
@@ -90,13 +93,20 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             own.endpoints,
             client,
             dns=own.dns,
+            prefillers=own.prefill_endpoints,
+            prefill_dns=own.prefill_dns,
             ranks=own.ranks,
             node_stats=observer.node_stats,
             is_alive=observer.is_alive,
         )
+        if policy.prefill is not policy and not fleet.disaggregated:
+            logging.getLogger(__name__).warning(
+                "the routing policy has a prefill profile, but router.prefill_endpoints and router.prefill_dns are"
+                " empty; only SGLang engines report their role themselves"
+            )
         tokenizer = RequestTokenizer(client, Tokenizers(own.tokenizers))
         chooser = EngineRanker(observer, fleet, policy, tokenizer, retention_max_s=own.retention_max_s)
-        traffic: Traffic = Traffic(chooser, StoredResponses(client), Leases(observer), own)
+        traffic: Traffic = Traffic(chooser, client, observer, own)
 
         def state() -> str:
             if server.leaving:
@@ -109,7 +119,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             if processor is not None:
                 await processor.stop(finish_s)
 
-        app = application(traffic, client, state)
+        app = application(traffic, state)
         server = GracefulServer(app, leave_s=own.leave_s, finish_s=own.finish_s, beside=stop_processor)
         listener = _listen(own.host, own.port)
         await observer.start()

@@ -12,10 +12,12 @@ import msgspec
 from p2pkv.config.values import (
     ENDPOINT,
     ENGINE_EVENTS,
+    HEADER_NAME,
     PATH,
     PATH_OR_URL,
     address,
     mode,
+    named_integer,
     named_path,
     number,
     own_host,
@@ -401,6 +403,14 @@ class Router(Section, frozen=True):
     """DNS name and port for discovering engines, such as a Kubernetes headless service. The name is resolved every 5 s,
     and each address is treated as an engine.
     """
+    prefill_endpoints: Annotated[tuple[str, ...], text("a URL")] = ()
+    """URLs of the engines that [compute prompts for the others](router-disaggregation.md), as in `endpoints`."""
+    prefill_dns: Annotated[str, address(or_host=True)] = ""
+    """DNS name and port for discovering prefillers. An address that `dns` also has counts as a prefiller."""
+    handoff: Literal["auto", "nixl", "cell"] = "auto"
+    """How a vLLM decoder gets a prefiller's KV blocks: with `NixlConnector`'s handshake, or from the agents' cache.
+    `auto` uses the handshake if the metrics of both engines show that connector.
+    """
     ranks: bool = True
     """Route to the [data-parallel ranks](router.md#data-parallel-ranks) of a vLLM server. If false, the server chooses
     the rank, and a client's `X-data-parallel-rank` header reaches it.
@@ -449,9 +459,21 @@ class Router(Section, frozen=True):
     """
     requests_max: Annotated[int, number(1, 1_000_000)] = 8_192
     """Maximum number of in-flight requests. Further requests get HTTP 429."""
+    queue_size: Annotated[int, number(0, 100_000)] = 0
+    """Maximum number of requests that [wait in the router](router-queue.md) while the engines are full. 0: requests
+    are forwarded at once, and wait in the engines.
+    """
+    priorities: Annotated[tuple[str, ...], named_integer("objective", "priority")] = ()
+    """The priority of each value of the header `x-llm-d-inference-objective`, as `objective=priority`. Higher goes
+    first, and all other requests have 0. Clients can send this header unless a gateway replaces it.
+    """
+    tenant_header: Annotated[str, HEADER_NAME] = ""
+    """The header that names a request's tenant, such as `x-llm-d-inference-fairness-id` or `authorization`. The queue
+    gives tenants equal shares. Empty: all requests belong to one tenant.
+    """
     queue_max_s: Annotated[float, number(0, 86_400, "s", whole=False)] = 0.0
-    """Maximum predicted queueing time. A request that would wait longer at every engine is rejected with HTTP 429. 0:
-    no limit.
+    """Maximum queueing time, after which a request gets HTTP 429. With `queue_size`, it limits the wait in the router,
+    and 0 means 600 s. Otherwise it limits the predicted wait at the best engine, and 0 means no limit.
     """
     silence_s: Annotated[float, number(1, 86_400, "s", whole=False)] = 3_600.0
     """Maximum time without data from the engine before the router aborts a response. An engine sends no data for a

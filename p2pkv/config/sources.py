@@ -207,6 +207,13 @@ def _check(config: Config, sources: Mapping[str, str]) -> None:
     peer, http = config.peer, config.http
     if peer.port and peer.port == http.port and http.enabled:
         raise conflict(f"peer.port and http.port are the same, {peer.port}", "peer.port", "http.port")
+    for key in "priorities", "tenant_header":
+        if getattr(config.router, key) and not config.router.queue_size:
+            hint = "Set router.queue_size, for example to 1000."
+            raise conflict(f"router.{key} has no effect without the router's queue", f"router.{key}", hint=hint)
+    if config.router.queue_size >= config.router.requests_max:
+        keys = "router.queue_size", "router.requests_max"
+        raise conflict("router.queue_size must be below router.requests_max, which includes waiting requests", *keys)
     if peer.silence_ms < 3 * peer.heartbeat_ms:
         hint = f"Use at least 3 heartbeats: {3 * peer.heartbeat_ms}, or lower peer.heartbeat_ms."
         raise conflict(

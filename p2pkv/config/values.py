@@ -182,6 +182,27 @@ def pair(left: str, right: str) -> Kind:
     return Kind(f"{left}={right}", read)
 
 
+def named_integer(left: str, right: str) -> Kind:
+    """Return a setting type that accepts ``name=integer``."""
+
+    def read(text: str) -> str:
+        name, _, value = (part.strip() for part in text.rpartition("="))
+        if not name:
+            raise ValueError
+        return f"{name}={int(value)}"
+
+    return Kind(f"{left}={right}, with a whole number", read)
+
+
+def _header_name(text: str) -> str:
+    if not re.fullmatch(r"[A-Za-z0-9_.-]*", text):
+        raise ValueError
+    return text
+
+
+HEADER_NAME: Final = Kind("the name of an HTTP header", _header_name)
+
+
 def address(*, or_host: bool = False, or_srv: bool = False) -> Kind:
     """Return a setting type that accepts ``host:port``.
 

@@ -219,7 +219,13 @@ class Cluster:
     # --- replicas ---
 
     def start_replica(
-        self, agent: AgentNode | None, *, name: str, cores: str = "", flags: Sequence[str] = ()
+        self,
+        agent: AgentNode | None,
+        *,
+        name: str,
+        cores: str = "",
+        flags: Sequence[str] = (),
+        variables: Mapping[str, str] | None = None,
     ) -> Replica:
         """Start a vLLM server. If ``agent`` is given, the server connects to that agent through p2pkv's connector.
 
@@ -228,6 +234,7 @@ class Cluster:
         Args:
             cores: CPU list in ``taskset`` format, such as "0". An empty string means all CPUs.
             flags: extra vLLM command-line flags, which override the defaults.
+            variables: extra environment variables.
         """
         (port,) = free_ports(1)
         command = [
@@ -253,7 +260,9 @@ class Cluster:
         else:
             env |= cpu_environment(self.threads or min(THREADS_MAX, len(os.sched_getaffinity(0))))
         self._started += 1
-        child = self._start(name, [*command, *flags], env, ENGINE_TIMER_SLACK_S, self.engines_may_be_stopped)
+        child = self._start(
+            name, [*command, *flags], env | dict(variables or {}), ENGINE_TIMER_SLACK_S, self.engines_may_be_stopped
+        )
         replica = Replica(child, f"http://127.0.0.1:{port}", agent is not None)
         self.replicas.append(replica)
         return replica

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import pages, pool, retention
+from p2pkv.wire import pages, pool, prefetch, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX
@@ -90,6 +90,8 @@ class PeerType(enum.IntEnum):
     RETAINED = 55
     END_LEASE = 56
     RETENTION_ENDED = 57
+    PREFETCH_BLOCKS = 58
+    BLOCKS_PREFETCHED = 59
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -515,6 +517,8 @@ CODEC: Final = Codec(
         PeerType.RETAINED: retention.Retained,
         PeerType.END_LEASE: retention.EndLease,
         PeerType.RETENTION_ENDED: retention.RetentionEnded,
+        PeerType.PREFETCH_BLOCKS: prefetch.PrefetchBlocks,
+        PeerType.BLOCKS_PREFETCHED: prefetch.BlocksPrefetched,
     }
 )
 

@@ -3,14 +3,15 @@
 A background fetch starts only while no other fetch is waiting. Background fetches may use at most a quarter of the
 node's limit on bytes in flight (see :mod:`p2pkv.fetch.admission`).
 
-A prefetch requested by a local engine may evict older blocks. Blocks handed over by a draining peer may also evict
-older blocks, up to a limit. All other replication and cache warm-up use only free memory, because a block that has been
-used is more valuable than a speculatively fetched block.
+A prefetch requested by a local engine or a router may evict older blocks. Blocks handed over by a draining peer
+may also evict older blocks, up to a limit. All other replication and cache warm-up use only free memory, because a
+block that has been used is more valuable than a speculatively fetched block.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
 from collections.abc import Sequence
@@ -31,6 +32,7 @@ from p2pkv.wire.engine import Done
 from p2pkv.wire.engine import Replicated as ReplicatedAnswer
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.peer import HOT_MAX, Replicate, Replicated
+from p2pkv.wire.prefetch import BlocksPrefetched, PrefetchBlocks
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +59,9 @@ REPLICATING_MAX: Final = 16
 """Maximum number of replication requests from peers that are processed concurrently. Additional requests are rejected
 as busy.
 """
+ROUTER_PREFETCHES_MAX: Final = 8
+ROUTER_PREFETCH_SHARE: Final = 0.25
+"""Largest fraction of the arena that one prefetch request of a router may fill."""
 REPLICATE_S: Final = 60.0
 REQUEST_TIMEOUT_S: Final = 2.0
 
@@ -88,9 +93,7 @@ class FillResult(NamedTuple):
 
 
 class Prefetcher:
-    """Handles PREFETCH and REPLICATE requests from engines, and replication requests from peers. Runs on the event loop
-    thread.
-    """
+    """Handles prefetch and replication requests from engines, routers and peers. Runs on the event loop thread."""
 
     def __init__(self, service: CacheService, network: PeerNetwork) -> None:
         self._service = service
@@ -100,7 +103,9 @@ class Prefetcher:
         self._handed_over: dict[object, tuple[int, float]] = {}  # by draining peer: accepted bytes, and their expiry
         self._filling = asyncio.Lock()
         self.stats = WarmStats()
+        self._router_prefetches = 0
         network.on(Replicate, self._on_replicate)
+        network.on(PrefetchBlocks, lambda _, request: self._on_prefetch_blocks(request))
 
     async def stop(self) -> None:
         """Cancel the replication tasks in progress. Block fetches that they have already started are left to finish."""
@@ -128,6 +133,25 @@ class Prefetcher:
             for here, status in zip(local, statuses, strict=True)
         )
         return Done(statuses, sources, 0, fetched_count * self._service.blocks.block_bytes(namespace))
+
+    async def _on_prefetch_blocks(self, request: PrefetchBlocks) -> BlocksPrefetched:
+        """Prefetch the prefix of a request that waits in a router. A long one is cut, to limit evictions."""
+        namespace, service = request.layout.namespace, self._service
+        if service.state.draining:
+            raise Busy("this node is being drained")
+        if self._router_prefetches >= ROUTER_PREFETCHES_MAX:
+            raise Busy("this node is busy with earlier prefetch requests")
+        if not service.blocks.block_bytes(namespace):
+            service.blocks.layouts.adopt(request.layout)
+        most = int(ROUTER_PREFETCH_SHARE * service.store.stats().capacity_bytes) // self._slot_bytes(namespace)
+        service.holders.locate(namespace, request.keys)
+        keys = list(itertools.compress(request.keys, service.holders.anywhere(namespace, request.keys)))[:most]
+        self._router_prefetches += 1
+        try:
+            done = await self.prefetch(namespace, keys, BATCH_S)
+        finally:
+            self._router_prefetches -= 1
+        return BlocksPrefetched(done.sources.count(BlockOrigin.PEER))
 
     async def _pull(self, namespace: int, keys: Sequence[bytes], deadline_s: float) -> list[Status]:
         """Fetch blocks at background priority, and return the status of each."""

@@ -1,7 +1,8 @@
 """Reads request traces, which have one JSON object per line and may be gzipped.
 
-Only the ``timestamp`` (ms) and ``hash_ids`` fields are used. A hash ID identifies a block together with its whole
-prefix, so a given ID must have the same predecessor in every request. :func:`read` enforces this rule.
+Only the fields ``timestamp`` (ms), ``hash_ids`` and, if present, ``output_length`` are used. A hash ID identifies a
+block together with its whole prefix, so a given ID must have the same predecessor in every request. :func:`read`
+enforces this rule.
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ class Request(NamedTuple):
 
     at_s: float
     chain: list[int]
+    output_tokens: int = 1
 
 
 class _Line(msgspec.Struct):
     timestamp: float
     hash_ids: list[int | str]
+    output_length: object = None
 
 
 def read(path: Path) -> list[Request]:
@@ -60,7 +63,8 @@ def read(path: Path) -> list[Request]:
             last = key
         if line.hash_ids:
             chain = [numbers.setdefault(key, len(numbers)) for key in line.hash_ids]
-            requests.append(Request(line.timestamp / 1e3, chain))
+            output_tokens = max(1, line.output_length) if isinstance(line.output_length, int) else 1
+            requests.append(Request(line.timestamp / 1e3, chain, output_tokens))
     if not requests:
         raise InvalidArgument("the trace contains no request with a full block", path=path)
     return sorted(requests, key=lambda request: request.at_s)

@@ -30,6 +30,7 @@ from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.requests.routes import COMPLETIONS
 from p2pkv.scheduler.requests.tokens import RequestTokenizer
 from p2pkv.scheduler.routing.observer import Observer
+from p2pkv.scheduler.routing.placement import by_role
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.types import Layout, NodeId, Tier
 
@@ -96,7 +97,7 @@ def measure() -> Target:
     async def picks() -> float:
         began = time.process_time()
         for _ in itertools.repeat(None, PICKS):
-            chosen = await chooser.choose(RequestBody(COMPLETIONS, "", text), {}, fleet.usable("m"))
+            chosen = await chooser.choose(RequestBody(COMPLETIONS, "", text), {}, by_role(fleet.usable("m"), ()))
         assert chosen.request.blocks == BLOCKS and chosen.order[0].local
         return (time.process_time() - began) / PICKS
 

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import itertools
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
-from p2pkv.bench.harness.trace import Request
-from p2pkv.scheduler.plugins import Candidate
-from p2pkv.scheduler.plugins import Request as PluginRequest
+from p2pkv.scheduler.plugins import Candidate, Request, Scorer
 from p2pkv.scheduler.policy.config_file import PickerConfig, Plugin, Profile, Reference
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 
@@ -17,43 +15,43 @@ OURS: Final = "ours"
 OURS_NO_PULLS: Final = "ours, no pulls"
 WEIGHTS: Final = "prefix and queue"
 
-PickFunction = Callable[[Request, PluginRequest, list[Candidate]], Candidate]
+
+class _RoundRobin:
+    def __init__(self) -> None:
+        self._turns = itertools.count()
+
+    def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
+        return _only(next(self._turns), candidates)
 
 
-def _round_robin() -> PickFunction:
-    turn = itertools.count()
-    return lambda request, query, candidates: candidates[next(turn) % len(candidates)]
+class _LeastLoaded:
+    def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
+        return [1.0 / (1.0 + each.queue_s) for each in candidates]
 
 
-def _least_loaded() -> PickFunction:
-    return lambda request, query, candidates: min(candidates, key=lambda each: each.queue_s)
+class _Affinity:
+    def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
+        return _only(zlib.crc32(request.session.encode()), candidates)
 
 
-def _affinity() -> PickFunction:
-    """Build a routing policy that picks an engine by hashing the prompt's second block. The first block is not used,
-    because all prompts may share it.
-    """
-    return lambda request, query, candidates: candidates[
-        zlib.crc32(str(request.chain[:2][-1]).encode()) % len(candidates)
-    ]
+class _TokensByBatch:
+    """The LMetric policy: the lowest product of uncached prompt tokens and requests at the engine."""
+
+    def score(self, request: Request, candidates: Sequence[Candidate]) -> list[float]:
+        return [
+            1.0 / ((request.tokens - each.local + 1) * (each.endpoint.waiting + each.endpoint.running + 1))
+            for each in candidates
+        ]
 
 
-def _tokens_by_batch() -> PickFunction:
-    """Build the LMetric routing policy, which picks the engine with the lowest product of uncached prompt tokens and
-    queued requests.
-    """
-    return lambda request, query, candidates: min(
-        candidates, key=lambda each: ((query.tokens - each.local + 1) * (each.endpoint.waiting + 1), each.queue_s)
-    )
+def _only(number: int, candidates: Sequence[Candidate]) -> list[float]:
+    return [float(at == number % len(candidates)) for at in range(len(candidates))]
 
 
-def _by(policy: RoutingPolicy) -> PickFunction:
-    def choose(request: Request, query: PluginRequest, candidates: list[Candidate]) -> Candidate:
-        first = policy.order(query, candidates)[0]
-        policy.picked(query, first)
-        return first
-
-    return choose
+def _scored_by(scorer: Scorer) -> RoutingPolicy:
+    policy = RoutingPolicy()
+    policy.scorers, policy.by_cache_and_load = [(scorer, 1.0)], False
+    return policy
 
 
 def weights() -> RoutingPolicy:
@@ -67,12 +65,12 @@ def weights() -> RoutingPolicy:
     )
 
 
-CHOOSERS: Final[dict[str, Callable[[], PickFunction]]] = {
-    "round robin": _round_robin,
-    "least loaded": _least_loaded,
-    "affinity": _affinity,
-    WEIGHTS: lambda: _by(weights()),
-    "tokens x batch": _tokens_by_batch,
-    OURS_NO_PULLS: lambda: _by(RoutingPolicy()),
-    OURS: lambda: _by(RoutingPolicy()),
+CHOOSERS: Final[dict[str, Callable[[], RoutingPolicy]]] = {
+    "round robin": lambda: _scored_by(_RoundRobin()),
+    "least loaded": lambda: _scored_by(_LeastLoaded()),
+    "affinity": lambda: _scored_by(_Affinity()),
+    WEIGHTS: weights,
+    "tokens x batch": lambda: _scored_by(_TokensByBatch()),
+    OURS_NO_PULLS: RoutingPolicy,
+    OURS: RoutingPolicy,
 }

@@ -21,8 +21,9 @@ from p2pkv.bench.harness import report
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
 from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.route.engine_model import SimulatedEngines
 from p2pkv.bench.route.policies import OURS, WEIGHTS, weights
-from p2pkv.bench.route.simulation import SimulatedEngines, simulate
+from p2pkv.bench.route.simulation import simulate
 from p2pkv.config import Config, Router
 from p2pkv.errors import Unavailable
 from p2pkv.index.vllm_hashes import pack_tokens
@@ -33,12 +34,10 @@ from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.requests.routes import COMPLETIONS
 from p2pkv.scheduler.requests.tokens import RequestTokenizer
-from p2pkv.scheduler.routing.leases import Leases
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch
 from p2pkv.scheduler.routing.ranking import EngineRanker, cache_of
 from p2pkv.scheduler.server.request import RoutedRequest
-from p2pkv.scheduler.server.responses import StoredResponses
 from p2pkv.scheduler.server.traffic import Traffic
 
 ROUND_ROBIN: Final = "round robin"
@@ -210,7 +209,7 @@ class _EngineReplay:
     async def play(self, trace: Sequence[Request], speed: float, name: str, block_tokens: int) -> list[float]:
         """Replay the trace with one routing policy, and return each request's TTFT in seconds."""
         chooser = self.chooser(weights() if name == WEIGHTS else RoutingPolicy())
-        traffic = Traffic(chooser, StoredResponses(self._client), Leases(self._observer), Router())
+        traffic = Traffic(chooser, self._client, self._observer, Router())
         salt, turn, began = next(self._prompts), itertools.count(), time.monotonic()
 
         async def one(request: Request) -> float:
@@ -225,7 +224,6 @@ class _EngineReplay:
             with RoutedRequest(traffic) as routed:
                 routed.add(self._body(tokens))
                 await routed.choose(COMPLETIONS, {})
-                routed.go_to(routed.order[0])
                 await self._measure_ttft(routed.order[0].endpoint, tokens, routed)
             return time.monotonic() - sent_at
 

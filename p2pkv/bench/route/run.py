@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import fmean, stdev
@@ -14,9 +14,11 @@ from p2pkv.bench.harness import report
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
 from p2pkv.bench.harness.trace import read
-from p2pkv.bench.route import pick_cost
+from p2pkv.bench.route import RouteComparison, overload, pick_cost, prefill
+from p2pkv.bench.route.engine_model import SimulatedEngines
+from p2pkv.bench.route.experiment import Experiment
 from p2pkv.bench.route.policies import CHOOSERS, OURS
-from p2pkv.bench.route.simulation import SimulatedEngines, SimulationResult, simulate
+from p2pkv.bench.route.simulation import SimulationResult
 from p2pkv.errors import InvalidArgument
 
 DEFAULT: Final = SimulatedEngines()
@@ -46,13 +48,15 @@ def run(
     *,
     traces: Sequence[Path],
     speeds: Sequence[float] = (1.0, 2.0, 4.0),
+    comparison: RouteComparison = RouteComparison.POLICIES,
     policies: Sequence[str] = (),
     engines: SimulatedEngines = DEFAULT,
     runs: int = 1,
     quick: bool = False,
     progress: Progress | None = None,
 ) -> Report:
-    """Simulate the given routing policies (all by default) on each trace at each speed, with the seeds 1 to ``runs``.
+    """Run a comparison on each trace at each speed, with the seeds 1 to ``runs``. ``policies`` selects the routing
+    policies to compare, by default all.
 
     Raises:
         InvalidArgument: no trace is given, a trace is unreadable, a speed is not positive, or a policy is unknown.
@@ -63,30 +67,31 @@ def run(
     for speed in speeds:
         if not 0 < speed < math.inf:
             raise InvalidArgument("--speed must be a positive number", speed=speed)
+    if engines.prefillers >= engines.replicas:
+        raise InvalidArgument("--prefillers must be less than --replicas")
     names = list(dict.fromkeys(map(_resolve_policy, policies))) or list(CHOOSERS)
-    rows: list[RouteRow] = []
-    targets: list[Target] = [pick_cost.measure()]
+    comparisons: dict[RouteComparison, Callable[[Experiment], tuple[list[Row], list[Target]]]] = {
+        RouteComparison.POLICIES: partial(_compare_policies, names),
+        RouteComparison.QUEUE: overload.compare,
+        RouteComparison.PREFILL: prefill.compare,
+    }
+    rows: list[Row] = []
+    targets: list[Target] = [pick_cost.measure()] if comparison is RouteComparison.POLICIES else []
     for trace in traces:
         requests = read(trace)[: 500 if quick else None]
-        title = trace.name.partition(".")[0]
         for speed in speeds:
-            these = {}
-            for name in names:
-                results = []
-                for seed in range(1, runs + 1):
-                    tick = partial(
-                        _report_progress, progress, f"{trace.name}, {speed:g} x, {name}, run {seed}", len(requests)
-                    )
-                    results.append(simulate(requests, speed, name, engines, seed=seed, tick=tick))
-                these[name] = _row(title, name, speed, results)
-            rows += these.values()
-            targets += _check_targets(title, speed, these)
+            new_rows, new_targets = comparisons[comparison](
+                Experiment(trace.name.partition(".")[0], requests, speed, engines, runs, progress)
+            )
+            rows += new_rows
+            targets += new_targets
     progress.step("all", 1, 1)
     return report.make_report("route", rows, targets, quick=quick)
 
 
-def _report_progress(progress: Progress, name: str, total: int, done: int) -> None:
-    progress.step(name, done, total)
+def _compare_policies(names: Sequence[str], experiment: Experiment) -> tuple[list[Row], list[Target]]:
+    rows = {name: _row(experiment.trace, name, experiment.speed, experiment.run(name, name)) for name in names}
+    return list(rows.values()), _check_targets(experiment, rows)
 
 
 def _resolve_policy(policy: str) -> str:
@@ -98,7 +103,7 @@ def _resolve_policy(policy: str) -> str:
     return found
 
 
-def _check_targets(trace: str, speed: float, rows: dict[str, RouteRow]) -> list[Target]:
+def _check_targets(experiment: Experiment, rows: dict[str, RouteRow]) -> list[Target]:
     others = [row for name, row in rows.items() if name != OURS]
     if OURS not in rows or not others:
         return []
@@ -107,7 +112,7 @@ def _check_targets(trace: str, speed: float, rows: dict[str, RouteRow]) -> list[
         times = [float(getattr(row, f"{what}_s") or 0.0) for row in (rows[OURS], *others)]
         text = f"{what} TTFT vs. the best other policy"
         found = report.ratio(times[0], min(times[1:]))
-        targets.append(at_most(f"route.{trace}.{speed:g}x.{what}", found, 1.0, "x", text))
+        targets.append(at_most(experiment.target_id(what), found, 1.0, "x", text))
     return targets
 
 

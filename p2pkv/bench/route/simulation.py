@@ -1,156 +1,93 @@
 """Simulates a router, its engines and their agents on a request trace, in virtual time.
 
-The router's prediction and policies, and the agents' store, eviction policy and pool, are the production code. Only the
-engines are a model. The index has no delay, and neither decoding nor a prefix cache in GPU memory is simulated.
+The router's prediction, policies, queue and prefill decision, and the agents' store, eviction policy and pool, are the
+production code. Only the engines are a model. The index has no delay, all responses are streamed, and prefillers hand
+their blocks over through the cell.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
-from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.route.engine_model import EngineModel, Job, SimulatedEngines
 from p2pkv.bench.route.policies import CHOOSERS, OURS_NO_PULLS
 from p2pkv.bench.sim import virtual_time
-from p2pkv.bench.sim.pool import Node, TimedCell, block_hashes, leading
+from p2pkv.bench.sim.pool import TimedCell, block_hashes
 from p2pkv.config import Config, parse_size
-from p2pkv.fetch.plan import SHARED_NODE, Prefill, ranges_to_fetch
+from p2pkv.fetch.plan import SHARED_NODE
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.scheduler.engines.endpoint import Endpoint
-from p2pkv.scheduler.engines.read_rates import ReadRates, SourceSpeed
+from p2pkv.scheduler.engines.read_rates import ReadRates
+from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.plugins import Request as PluginRequest
+from p2pkv.scheduler.policy.profiles import Threshold
+from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.routing.in_flight import InFlightPrompt, InFlightPrompts
-from p2pkv.scheduler.routing.predict import PrefixMatch, predict
+from p2pkv.scheduler.routing.placement import Engines, Placement, place, place_with_capacity
+from p2pkv.scheduler.routing.predict import PrefixMatch, uncached_tokens
+from p2pkv.scheduler.routing.queue import TIMEOUT_S, Attempt, Dropped, RequestQueue, Ticket
 
 FIRST_NODE: Final = SHARED_NODE + 1
-LOADS_MAX: Final = 4
-"""Number of requests for which an engine fetches at once. It stands for the GPU memory that their blocks occupy."""
+SCRAPE_INTERVAL_S: Final = 0.5
 
 
-class SimulatedEngines(NamedTuple):
-    """Parameters of the simulated engines. ``cache_blocks`` and ``link_gb_s`` (10^9 bytes/s) are per engine."""
+class RouterOptions(NamedTuple):
+    """The simulated router's settings apart from its policy.
 
-    replicas: int = 8
-    tokens_per_s: float = 10_000.0
-    token_bytes: int = 128 << 10
-    cache_blocks: int = 2_000
-    link_gb_s: float = 12.5
-    block_tokens: int = 512
+    Attributes:
+        queue_size: the value of ``router.queue_size``.
+        priority: a function that returns a request's priority.
+        threshold: a fixed rule for using a prefiller, or None to compare costs.
+    """
+
+    queue_size: int = 0
+    priority: Callable[[Request], int] = lambda request: 0
+    threshold: Threshold | None = None
+
+
+DEFAULT_OPTIONS: Final = RouterOptions()
 
 
 class SimulationResult(NamedTuple):
-    """The result of one routing simulation: each request's TTFT in seconds, and the tokens computed and requested."""
+    """The result of one routing simulation.
 
-    ttfts: list[float]
-    computed: int
-    requested: int
-
-
-@dataclass
-class _RoutedRequest:
-    """A request that the router has sent to an engine, with the router's records of it."""
-
-    chain: list[bytes]
-    blocks: int
-    sent_at: float
-    queue_number: int
-    in_flight: InFlightPrompt | None
-    cached: int = 0
-    ttft_s: float = 0.0
-
-    @property
-    def computed(self) -> int:
-        """The number of blocks to prefill. A full hit still computes the prompt's end."""
-        return max(1, self.blocks - self.cached)
-
-
-class _Engine:
-    """An engine that prefills one prompt at a time at a fixed rate.
-
-    As vLLM does, it looks a prompt up when it has nothing else to prefill, and goes on to the next request while the
-    blocks are fetched. Its fetches share its link.
+    Attributes:
+        ttfts: each request's TTFT in seconds, in the trace's order. For a rejected request, the time until then.
+        latencies: likewise, the time until each request's last token.
+        computed: the number of prompt tokens that were prefilled, of ``requested``.
+        handoffs: the number of requests that went to a prefiller.
     """
 
-    def __init__(self, node: Node, engines: SimulatedEngines, *, pulls: bool) -> None:
-        self.endpoint = Endpoint(f"http://engine-{node.number}", FIRST_NODE + node.number)
-        self.endpoint.pace.token_s = 1.0 / engines.tokens_per_s
-        self.endpoint.reads = ReadRates(SourceSpeed(engines.link_gb_s * 1e9))
-        self._node = node
-        self._pulls = pulls
-        self._prefill = Prefill(engines.block_tokens / engines.tokens_per_s)
-        self._block_bytes = engines.block_tokens * engines.token_bytes
-        self._loop = asyncio.get_running_loop()
-        self._waiting: deque[_RoutedRequest] = deque()
-        self._loading = 0
-        self._loaded: deque[_RoutedRequest] = deque()
-        self._link_free_at = 0.0
-        self._changed = asyncio.Event()
-        self._closed = False
+    ttfts: list[float]
+    latencies: list[float]
+    computed: int
+    requested: int
+    rejected: int
+    handoffs: int
 
-    def submit(self, request: _RoutedRequest) -> None:
-        """Queue a request."""
-        self._waiting.append(request)
-        self._changed.set()
 
-    def close(self) -> None:
-        """Let :meth:`run` return once the queued requests are served."""
-        self._closed = True
-        self._changed.set()
-
-    async def run(self) -> None:
-        """Serve requests until the engine is closed."""
-        while not self._closed or self._waiting or self._loading or self._loaded:
-            if self._loaded:
-                await self._compute(self._loaded.popleft())
-            elif self._waiting and self._loading < LOADS_MAX:
-                await self._load(self._waiting.popleft())
-            else:
-                self._changed.clear()
-                await self._changed.wait()
-
-    async def _load(self, request: _RoutedRequest) -> None:
-        node = self._node
-        found = await node.look_up(request.chain)
-        present = node.store.present(node.namespace, request.chain[:found])
-        local, fetch_s = leading(present), self.endpoint.reads.peers.seconds(present.count(0) * self._block_bytes)
-        fetches = self._pulls and local < found and ranges_to_fetch([(found, fetch_s)], local, self._prefill)
-        request.cached = found if fetches else local
-        node.read(request.chain[: request.cached])
-        if fetches:
-            self._loading += 1
-            self._link_free_at = max(self._link_free_at, self._loop.time()) + fetch_s
-            self._loop.call_at(self._link_free_at, self._on_fetched, request)
-        else:
-            self._loaded.append(request)
-
-    def _on_fetched(self, request: _RoutedRequest) -> None:
-        self._loading -= 1
-        self._loaded.append(request)
-        self._changed.set()
-
-    async def _compute(self, request: _RoutedRequest) -> None:
-        await asyncio.sleep(self._prefill.of(0, request.computed))
-        request.ttft_s = self._loop.time() - request.sent_at
-        self.endpoint.pace.end(request.queue_number, self._loop.time(), 0)
-        await self._node.save(request.chain[request.cached :])
-        if request.in_flight is not None:
-            request.in_flight.until = self._loop.time()
-        request.chain = []  # the hashes of a whole trace would take hundreds of megabytes
+def session_of(request: Request) -> int:
+    """Identify a request's conversation by its second block, because all prompts may share the first."""
+    return request.chain[:2][-1]
 
 
 class _Fleet:
     """A router with one policy, and its engines and agents. Construct it in a running event loop."""
 
-    def __init__(self, name: str, engines: SimulatedEngines, seed: int) -> None:
-        self._parameters = engines
-        self._choose = CHOOSERS[name]()
+    def __init__(self, name: str, engines: SimulatedEngines, options: RouterOptions, seed: int) -> None:
+        self.parameters = engines
+        self.options = options
+        self.policy = CHOOSERS[name]()
+        self.policy.threshold = options.threshold
+        self.queue = RequestQueue(options.queue_size, TIMEOUT_S) if options.queue_size else None
+        self.in_flight = InFlightPrompts()
         self._pulls = name != OURS_NO_PULLS
-        self._in_flight = InFlightPrompts()
-        self._cell = TimedCell(
+        self.cell = TimedCell(
             engines.replicas,
             engines.cache_blocks,
             pooled=self._pulls,
@@ -160,54 +97,160 @@ class _Fleet:
                 1, parse_size(Config().pool.bandwidth, key="pool.bandwidth", percent_of=int(engines.link_gb_s * 1e9))
             ),
         )
-        self._engines = [_Engine(node, engines, pulls=self._pulls) for node in self._cell.nodes]
+        self.models: dict[Endpoint, EngineModel] = {}
+        for node in self.cell.nodes:
+            endpoint = Endpoint(f"http://engine-{node.number}", FIRST_NODE + node.number)
+            self.models[endpoint] = EngineModel(node, engines, pulls=self._pulls)
+            endpoint.pace.token_s = 1.0 / engines.tokens_per_s
+            endpoint.reads = ReadRates(self.models[endpoint].link)
+        endpoints = list(self.models)
+        self.engines = Engines(endpoints[engines.prefillers :], endpoints[: engines.prefillers], [Transfer.CELL])
+        self._scraped_at = -math.inf
 
     async def replay(self, requests: Sequence[Request], speed: float, tick: Callable[[int], None]) -> SimulationResult:
-        """Route each request at its arrival time, and wait for all first tokens."""
-        routed = []
-        async with asyncio.TaskGroup() as running:
-            for engine in self._engines:
-                running.create_task(engine.run())
+        """Route each request at its arrival time, and wait for all responses."""
+        running, served = [asyncio.create_task(model.run()) for model in self.models.values()], []
+        async with asyncio.TaskGroup() as serving:
             for number, request in enumerate(requests):
-                await asyncio.sleep((request.at_s - requests[0].at_s) / speed - self._cell.clock())
-                routed.append(self._route(request))
+                await asyncio.sleep((request.at_s - requests[0].at_s) / speed - self.cell.clock())
+                served.append(serving.create_task(_SimulatedRequest(self, request).serve()))
                 if not number % 256:
                     tick(number)
-            for engine in self._engines:
-                engine.close()
-        for node in self._cell.nodes:
+        for task in running:
+            task.cancel()
+        for node in self.cell.nodes:
             await node.pool.stop()
-        block_tokens = self._parameters.block_tokens
+        outcomes, block_tokens = [task.result() for task in served], self.parameters.block_tokens
         return SimulationResult(
-            [each.ttft_s for each in routed],
-            block_tokens * sum(each.computed for each in routed),
-            block_tokens * sum(each.blocks for each in routed),
+            [each.ttft_s for each in outcomes],
+            [each.latency_s for each in outcomes],
+            block_tokens * sum(each.computed for each in outcomes),
+            block_tokens * sum(len(each.chain) for each in requests),
+            rejected=sum(not each.computed for each in outcomes),
+            handoffs=sum(each.handed_off for each in outcomes),
         )
 
-    def _route(self, request: Request) -> _RoutedRequest:
-        chain, now = block_hashes(request), self._cell.clock()
-        match = self._match(chain, now)
-        query = PluginRequest("m", len(chain) * match.block_tokens, len(chain), now=now)
-        chosen = self._choose(request, query, predict([each.endpoint for each in self._engines], query, match))
-        endpoint = chosen.endpoint
-        in_flight = self._in_flight.add(endpoint, match.keys, match.reach) if len(chain) > match.reach else None
-        routed = _RoutedRequest(chain, len(chain), now, endpoint.pace.begin(now, chosen.prefill_s), in_flight)
-        self._engines[endpoint.node - FIRST_NODE].submit(routed)
-        return routed
+    def scrape(self) -> float:
+        """Update the router's view of the engines' metrics if that is due, and return the time."""
+        now = self.cell.clock()
+        if now >= self._scraped_at + SCRAPE_INTERVAL_S:
+            self._scraped_at = now
+            for endpoint, model in self.models.items():
+                endpoint.take(model.load, now)
+        return now
 
-    def _match(self, chain: Sequence[bytes], now: float) -> PrefixMatch:
-        index, packed = self._cell.index, index_keys(self._cell.nodes[0].namespace, chain)
-        keys, reach = unpack_keys(packed), index.reach(packed) if self._pulls else 0
-        nodes = {FIRST_NODE + row.node: (row.depth, row.by_tier) for row in index.match(packed)}
+    def match(self, keys: bytes) -> PrefixMatch:
+        """Look a prompt up in the index."""
+        index, numbers = self.cell.index, unpack_keys(keys)
+        reach = index.reach(keys) if self._pulls else 0
+        nodes = {FIRST_NODE + row.node: (row.depth, row.by_tier) for row in index.match(keys)}
         return PrefixMatch(
             reach,
-            keys,
-            self._parameters.block_tokens,
-            self._parameters.token_bytes,
+            numbers,
+            self.parameters.block_tokens,
+            self.parameters.token_bytes,
             nodes,
             holder=next(iter(nodes), 0),
-            in_flight=self._in_flight.longest(keys, reach, now),
+            in_flight=self.in_flight.longest(numbers, reach, self.cell.clock()),
         )
+
+
+class _Outcome(NamedTuple):
+    ttft_s: float
+    latency_s: float
+    computed: int = 0
+    handed_off: bool = False
+
+
+class _SimulatedRequest:
+    """One request in the simulated router. It implements :class:`p2pkv.scheduler.routing.queue.Waiter`."""
+
+    def __init__(self, fleet: _Fleet, request: Request) -> None:
+        self._fleet = fleet
+        self._request = request
+        self._chain = block_hashes(request)
+        self._keys = index_keys(fleet.cell.nodes[0].namespace, self._chain)
+        self._placement = Placement([])
+        self._queue_number = 0
+        self._in_flight: InFlightPrompt | None = None
+
+    def _query(self) -> PluginRequest:
+        fleet, blocks = self._fleet, len(self._chain)
+        session = str(session_of(self._request))
+        return PluginRequest("m", blocks * fleet.parameters.block_tokens, blocks, session, fleet.scrape())
+
+    def try_place(self, deferred_s: float) -> Attempt | Endpoint:
+        fleet, query = self._fleet, self._query()
+        free = fleet.engines.with_capacity(query.now)
+        if not free.decoders:
+            return Attempt.NO_CAPACITY
+        match = fleet.match(self._keys)
+        placement = place_with_capacity(fleet.policy, fleet.engines, free, query, match, deferred_s)
+        if isinstance(placement, Endpoint):
+            return placement
+        self._assign(placement, match)
+        return Attempt.PLACED
+
+    def prefill_s(self) -> float:
+        return uncached_tokens(self._query(), self._fleet.match(self._keys)) / self._fleet.parameters.tokens_per_s
+
+    def prefetch(self) -> None:
+        """Do nothing, because the simulated nodes have no slow tiers."""
+
+    def _assign(self, placement: Placement, match: PrefixMatch) -> None:
+        self._placement, first = placement, placement.order[0]
+        if placement.handoff is not None:
+            first.endpoint.expected += 1
+            first = placement.handoff.prefiller
+        if len(self._chain) > match.reach:
+            self._in_flight = self._fleet.in_flight.add(first.endpoint, match.keys, match.reach)
+        self._begin(first)
+
+    def _begin(self, at: Candidate) -> None:
+        now = self._fleet.cell.clock()
+        self._queue_number = at.endpoint.pace.begin(now, at.prefill_s)
+        at.endpoint.begin(now)
+
+    async def serve(self) -> _Outcome:
+        """Route the request, and wait for its last token."""
+        fleet, clock = self._fleet, self._fleet.cell.clock
+        arrived_at, computed = clock(), 0
+        if fleet.queue is None:
+            query, match = self._query(), fleet.match(self._keys)
+            self._assign(place(fleet.policy, fleet.engines, query, match), match)
+        else:
+            try:
+                await fleet.queue.wait(self, Ticket(fleet.options.priority(self._request)))
+            except Dropped:
+                return _Outcome(clock() - arrived_at, clock() - arrived_at)
+        decoder, handoff = self._placement.order[0].endpoint, self._placement.handoff
+        if handoff is not None:
+            computed += (await self._run_on(handoff.prefiller.endpoint, 1))[1]
+            await asyncio.sleep(handoff.prefiller.endpoint.publish_s)
+            decoder.expected -= 1
+            self._begin(handoff.decoder)
+        first_token_at, blocks = await self._run_on(decoder, self._request.output_tokens)
+        return _Outcome(first_token_at - arrived_at, clock() - arrived_at, computed + blocks, handoff is not None)
+
+    async def _run_on(self, endpoint: Endpoint, output_tokens: int) -> tuple[float, int]:
+        """Run the request on an engine. Return the time of its first token, and the number of blocks computed."""
+        fleet, job = self._fleet, Job(self._chain, output_tokens)
+        fleet.models[endpoint].submit(job)
+        await job.first_token.wait()
+        first_token_at = fleet.cell.clock()
+        endpoint.pace.end(self._queue_number, first_token_at, 0)
+        await job.saved.wait()
+        if self._in_flight is not None:
+            self._in_flight.until = fleet.cell.clock()
+        self._wake_queue()
+        await job.finished.wait()
+        endpoint.end()
+        self._wake_queue()
+        return first_token_at, job.computed
+
+    def _wake_queue(self) -> None:
+        if self._fleet.queue is not None:
+            self._fleet.queue.wake()
 
 
 def simulate(
@@ -215,6 +258,7 @@ def simulate(
     speed: float,
     name: str,
     engines: SimulatedEngines,
+    options: RouterOptions = DEFAULT_OPTIONS,
     *,
     seed: int = 1,
     tick: Callable[[int], None] = lambda done: None,
@@ -225,7 +269,7 @@ def simulate(
     """
 
     async def replay() -> SimulationResult:
-        return await _Fleet(name, engines, seed).replay(requests, speed, tick)
+        return await _Fleet(name, engines, options, seed).replay(requests, speed, tick)
 
     state = random.getstate()
     random.seed(seed)  # routing plugins break ties with the global generator

@@ -29,7 +29,7 @@ from p2pkv.errors import (
 )
 from p2pkv.gossip.auth.sealed import Incarnation
 from p2pkv.types import NodeId
-from p2pkv.wire import pages, pool, retention
+from p2pkv.wire import pages, pool, prefetch, retention
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.frame import Frame, FrameDecoder
 from p2pkv.wire.peer import (
@@ -84,6 +84,7 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     retention.Revoke: retention.Revoked,
     retention.PlaceLease: retention.Retained,
     retention.EndLease: retention.RetentionEnded,
+    prefetch.PrefetchBlocks: prefetch.BlocksPrefetched,
     Delete: Deleted,
     NodeStatsRequest: NodeStats,
     pages.LeasePages: pages.PagesLeased,

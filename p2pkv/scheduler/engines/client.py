@@ -52,6 +52,21 @@ def reason(error: Exception) -> str:
     return f"status {status_of(error)}" if status_of(error) else str(error) or type(error).__name__
 
 
+async def read_limited(response: aiohttp.ClientResponse) -> bytes:
+    """Read a response's body.
+
+    Raises:
+        aiohttp.ClientError, OSError: the response broke off.
+        ValueError: the response is too large.
+    """
+    body = bytearray()
+    async for part in response.content.iter_any():
+        body += part
+        if len(body) > ANSWER_BYTES_MAX:
+            raise ValueError(f"the response has more than {ANSWER_BYTES_MAX} bytes")
+    return bytes(body)
+
+
 class EngineClient:
     """An HTTP client for engines. Use it as an async context manager, on the event loop's thread.
 
@@ -159,12 +174,7 @@ class EngineClient:
         async with self._session.request(
             method, URL(url, encoded=True), data=data, headers=headers, timeout=timeout, raise_for_status=True
         ) as response:
-            body = bytearray()
-            async for part in response.content.iter_any():
-                body += part
-                if len(body) > ANSWER_BYTES_MAX:
-                    raise ValueError(f"the response has more than {ANSWER_BYTES_MAX} bytes")
-        return bytes(body)
+            return await read_limited(response)
 
     def _read_key(self) -> None:
         if self._key_file:

@@ -34,6 +34,12 @@ SLOW_PROBE_S: Final = 2.0
 """Seconds that a health probe may go unanswered before the router ranks the engine last. The engine's rank is restored
 when it answers.
 """
+BACKLOG_S: Final = 0.5
+"""Seconds of queued prefill work below which an engine has capacity. It keeps the engine busy between two requests."""
+WAITING_MAX: Final = 4
+"""Number of requests that may wait inside an engine that cannot start them, for example for lack of GPU memory."""
+PUBLISH_S: Final = 0.3
+"""Assumed time until gossip announces a new block: the sum of the default ``peer.hold_ms`` and ``peer.flush_ms``."""
 RANK_HEADER: Final = "x-data-parallel-rank"
 _PORTS: Final = {"http": 80, "https": 443}
 
@@ -93,6 +99,15 @@ class Endpoint:
         """Whether any of the engine's agents is draining."""
         self.active = 0
         """The number of this router's requests in flight at the engine."""
+        self._active_at_scrape = 0
+        self.expected = 0
+        """The number of this router's requests that will come to the engine once a prefiller has computed them."""
+        self.listed_as_prefiller = False
+        """Whether the router's settings name the engine as a prefiller."""
+        self.mode = ""
+        """The last known value of ``load.mode``."""
+        self.publish_s = PUBLISH_S
+        """The average time from a prefiller's response until gossip has announced its blocks."""
         self.answered = 0
         self.failures = dict.fromkeys(Failure, 0)
         self.health = RequestHealth()
@@ -130,9 +145,41 @@ class Endpoint:
     @property
     def running(self) -> float:
         """The number of requests that the engine is decoding. This is the larger of the count in the engine's metrics
-        and the router's own count.
+        and the router's own count, plus the requests that are on their way from a prefiller.
         """
-        return max(self.load.running, self.active - self.pace.sent)
+        return max(self.load.running, self.active - self.pace.sent) + self.expected
+
+    @property
+    def is_prefiller(self) -> bool:
+        """Whether the engine computes prompts for other engines, instead of serving whole requests."""
+        return self.engine.listed_as_prefiller or self.mode == "prefill"
+
+    def needs_prefiller(self, prefillers_exist: bool) -> bool:
+        """Return whether the engine cannot compute prompts itself, as with SGLang in decode mode. Without metrics,
+        an SGLang engine is assumed to be in that mode if its model has prefillers.
+        """
+        return self.mode == "decode" or (self.kind == "sglang" and self.mode in ("", "dynamic") and prefillers_exist)
+
+    def unresponsive(self, now: float) -> bool:
+        """Return whether requests at the engine are unlikely to complete: it is stalled, or does not answer probes."""
+        return self.stalled or self.engine.down or now - self.engine.probe_started_at >= 2 * SLOW_PROBE_S
+
+    @property
+    def may_have_agent(self) -> bool:
+        """Whether the engine has its agents, or has not named any yet."""
+        return self.has_agents or not (self.node or self.shard_nodes)
+
+    def has_capacity(self, now: float) -> bool:
+        """Return whether the engine would start another request soon. An engine without a request from this router
+        always counts as having capacity, so that other clients of the engine cannot starve this router.
+        """
+        queue_s = self.pace.queue_s(now)
+        if not (self.active or self.expected or self.pace.sent):
+            return True
+        # At a full engine, each request sent since the scrape waits too, and each completed one lets another start.
+        if self.load.waiting and self.load.waiting + self.active - self._active_at_scrape >= WAITING_MAX:
+            return False
+        return queue_s < BACKLOG_S
 
     def paused(self, now: float) -> bool:
         """Return whether the engine is ranked last: it fails requests, is stalled, or answers probes slowly."""
@@ -193,6 +240,7 @@ class Endpoint:
         elif not self.stalled and now - self._progress_at >= STALL_S:
             self.stalled, self.paused_until = True, now + TRIAL_S
         self.load, self.node, self.seen_at = load, load.node or self.node, now
+        self.mode, self._active_at_scrape = load.mode, self.active
         if load.node or load.shard_nodes:
             self.shard_nodes = self._reported_shards = load.shard_nodes
         self.pace.on_metrics(load.prefills, now)

@@ -92,6 +92,8 @@ class Fleet:
         settings: the engines' URLs. The form ``URL=NODE`` also gives the node id of the engine's agent, for engines
             that do not report that id.
         dns: a ``name:port`` that resolves to additional engines, or "".
+        prefillers: the URLs of the engines that only compute prompts. They may also be in ``settings``.
+        prefill_dns: a ``name:port`` that resolves to additional prefillers, or "". ``dns`` may resolve to them too.
         ranks: whether to track each data-parallel rank of an engine.
         node_stats: a callback that takes a node id and returns the latest statistics of that node's agent.
         is_alive: a callback that takes a node id and returns whether that node's agent is alive.
@@ -106,13 +108,20 @@ class Fleet:
         client: EngineClient,
         *,
         dns: str = "",
+        prefillers: Iterable[str] = (),
+        prefill_dns: str = "",
         ranks: bool = True,
         node_stats: Callable[[int], NodeStats | None] = lambda node: None,
         is_alive: Callable[[int], bool] = lambda node: True,
     ) -> None:
-        self.all = list({each.url: each for each in map(parse_endpoint, settings)}.values())
-        self._dns = parse_address(dns, key="router.dns") if dns else None
-        if not self.all and self._dns is None:
+        listed_prefillers = list(map(parse_endpoint, prefillers))
+        self.all = list({each.url: each for each in (*map(parse_endpoint, settings), *listed_prefillers)}.values())
+        self._prefiller_urls = {each.url for each in listed_prefillers}
+        for each in listed_prefillers:
+            each.listed_as_prefiller = True
+        names = {"router.dns": dns, "router.prefill_dns": prefill_dns}
+        self._dns = {key: parse_address(name, key=key) for key, name in names.items() if name}
+        if not self.all and not self._dns:
             hint = "p2pkv router --endpoint http://10.0.0.5:8000"
             raise ConfigError("the router has no engine to send requests to", hint=hint)
         self._client = client
@@ -120,8 +129,8 @@ class Fleet:
         self._node_stats = node_stats
         self._is_alive = is_alive
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._looked_up = self._dns is None
-        self._dns_fault = ""
+        self._looked_up = not self._dns
+        self._dns_faults: dict[str, str] = {}
         self._complete = False
         self._cached: dict[str, Candidates] = {}
         self._unlisted_served: set[str] = set()
@@ -133,8 +142,8 @@ class Fleet:
         """Start probing the engines and resolving the DNS name."""
         for endpoint in self.all:
             self._tasks[endpoint.url] = asyncio.create_task(self._watch(endpoint))
-        if self._dns is not None:
-            self._tasks["dns"] = asyncio.create_task(self._watch_dns(*self._dns))
+        if self._dns:
+            self._tasks["dns"] = asyncio.create_task(self._watch_dns())
 
     async def stop(self) -> None:
         """Cancel all engine probes and DNS lookups."""
@@ -255,8 +264,16 @@ class Fleet:
         """One message for each engine that currently has a problem, plus one if the engines' DNS name cannot be
         resolved.
         """
-        faults = [f"engine {each.url} {each.fault}" for each in self.all if each.fault]
-        return [*faults, self._dns_fault] if self._dns_fault else faults
+        return [*(f"engine {each.url} {each.fault}" for each in self.all if each.fault), *self._dns_faults.values()]
+
+    @property
+    def disaggregated(self) -> bool:
+        """Whether the settings name prefillers, or an engine reports that it only prefills or only decodes."""
+        return (
+            bool(self._prefiller_urls)
+            or "router.prefill_dns" in self._dns
+            or any(each.mode in ("prefill", "decode") for each in self.all)
+        )
 
     @property
     def why_none(self) -> str:
@@ -299,35 +316,45 @@ class Fleet:
         self._cached.clear()
         return True
 
-    async def _watch_dns(self, name: str, port: int) -> None:
-        """Periodically resolve a DNS name, and add or remove engines to match the resolved addresses. A failed lookup
-        leaves the engines unchanged.
+    async def _watch_dns(self) -> None:
+        """Periodically resolve the DNS names, and add or remove engines to match the resolved addresses. A failed
+        lookup leaves that name's engines unchanged.
         """
         found: dict[str, Endpoint] = {}
+        resolved: dict[str, set[str]] = {}
         while True:
-            try:
-                entries = await asyncio.get_running_loop().getaddrinfo(name, port, type=socket.SOCK_STREAM)
-            except OSError as error:
-                if not self._dns_fault:
-                    self._dns_fault = f"cannot resolve {name} ({error.strerror})"
-                    log.warning("%s", self._dns_fault)
-            else:
-                self._dns_fault = ""
-                urls = {f"http://{format_address(Address(str(entry[4][0]), port))}" for entry in entries}
-                for url in found.keys() - urls:
-                    self._tasks.pop(url).cancel()
-                    self.all.remove(found.pop(url))
-                for url in urls - {each.url for each in self.all}:
-                    found[url] = Endpoint(url)
-                    self.all.append(found[url])
-                    self._tasks[url] = asyncio.create_task(self._watch(found[url]))
-                if len(urls) == 1 and not self._looked_up:
-                    log.warning(
-                        "%s resolves to only one address; if several engines are behind it, make it a headless Service",
-                        name,
-                    )
+            for key, (name, port) in self._dns.items():
+                resolved[key] = await self._resolve(name, port) or resolved.get(key, set())
+            urls = set[str]().union(*resolved.values())
+            for url in found.keys() - urls:
+                self._tasks.pop(url).cancel()
+                self.all.remove(found.pop(url))
+            for url in urls - {each.url for each in self.all}:
+                found[url] = Endpoint(url)
+                self.all.append(found[url])
+                self._tasks[url] = asyncio.create_task(self._watch(found[url]))
+            prefillers = self._prefiller_urls | resolved.get("router.prefill_dns", set())
+            for each in self.all:
+                each.listed_as_prefiller = each.url in prefillers
             self._looked_up = True
             await asyncio.sleep(DNS_INTERVAL_S)
+
+    async def _resolve(self, name: str, port: int) -> set[str]:
+        """Return the URLs of the engines behind a DNS name. The result is empty if the lookup fails."""
+        try:
+            entries = await asyncio.get_running_loop().getaddrinfo(name, port, type=socket.SOCK_STREAM)
+        except OSError as error:
+            if name not in self._dns_faults:
+                self._dns_faults[name] = f"cannot resolve {name} ({error.strerror})"
+                log.warning("%s", self._dns_faults[name])
+            return set()
+        self._dns_faults.pop(name, None)
+        urls = {f"http://{format_address(Address(str(entry[4][0]), port))}" for entry in entries}
+        if len(urls) == 1 and not self._looked_up:
+            log.warning(
+                "%s resolves to only one address; if several engines are behind it, make it a headless Service", name
+            )
+        return urls
 
     async def _watch(self, endpoint: Endpoint) -> None:
         listed_at = -math.inf

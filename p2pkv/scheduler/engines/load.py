@@ -34,6 +34,7 @@ _FIELDS: Final = {
     "vllm:request_prefill_kv_computed_tokens_sum": "prefill_tokens",
     "vllm:generation_tokens_total": "generated",
     "vllm:engine_sleep_state": "awake",
+    "vllm:nixl_num_failed_transfers_total": "nixl",
     "vllm:p2pkv_agent_node": "agent",
     "vllm:p2pkv_shard_node": "shard",
     # SGLang has no "generated", which turns stall detection off: it counts generated tokens only when a request ends,
@@ -101,6 +102,9 @@ class EngineLoad(NamedTuple):
     reports several shards. ``former_nodes`` lists the agents that shards used earlier, as (shard, node id).
 
     ``ranks`` has the load of each data-parallel rank. It is empty unless a vLLM server reports several.
+
+    ``mode`` is SGLang's disaggregation mode, such as ``prefill``, ``decode`` or ``unified``. For vLLM, it is ``nixl``
+    if the engine has ``NixlConnector``.
     """
 
     waiting: float = 0.0
@@ -115,6 +119,7 @@ class EngineLoad(NamedTuple):
     shard_nodes: tuple[int, ...] = ()
     former_nodes: tuple[tuple[int, int], ...] = ()
     ranks: tuple[EngineLoad, ...] = ()
+    mode: str = ""
 
 
 def read_load(text: str) -> EngineLoad:
@@ -166,6 +171,9 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
     if (rank := agent.get("engine", "")) not in shards:
         rank = next(iter(shards), "")
     nodes = shards[rank]
+    modes = (
+        labels["engine_type"] for name, labels, _ in samples if name.startswith("sglang") and "engine_type" in labels
+    )
     return EngineLoad(
         waiting=total("waiting"),
         running=total("running"),
@@ -178,6 +186,7 @@ def _load_of(samples: Sequence[_Sample]) -> EngineLoad:
         generated=total("generated") if series["generated"] else None,
         shard_nodes=tuple(nodes.get(shard, 0) for shard in range(max(nodes, default=-1) + 1)),
         former_nodes=tuple(former[rank]),
+        mode="nixl" if series["nixl"] else next(modes, ""),
     )
 
 

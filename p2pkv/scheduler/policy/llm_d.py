@@ -46,14 +46,14 @@ APPROXIMATED: Final = {
 }
 IGNORED: Final = {
     "the router collects its own data": ("-producer", "-source", "-extractor", "local-syncer"),
-    "the router does not queue or shed requests": (
+    "the router's queue has its own settings (router.queue_size)": (
         "-policy", "-detector", "-admitter", "-fairness", "sheddable-eviction-filter", "eviction-sheddable-filter",
         "eviction-priority-then-time-ordering",
     ),
     "the router reads JSON requests itself, and no gRPC requests": ("-parser",),
     "there is only one profile": ("-profile-handler", "-decider", "disagg-headers-handler", "prefill-header-handler"),
-    "there is no earlier choice to stay close to": ("topology-affinity-filter", "topology-affinity-scorer"),
-    "pod labels are not visible, so give the router only engines that decode": ("decode-filter",),
+    "the router does not know the topology": ("topology-affinity-filter", "topology-affinity-scorer"),
+    "roles come from router.prefill_endpoints and router.prefill_dns": ("decode-filter",),
     "pod labels are not visible": ("header-label-affinity-scorer", "context-length-aware"),
     "the router does not collect this metric": ("endpoint-attribute-scorer", "mm-embeddings-cache-scorer"),
     "SLO headers are not read": ("slo-headroom-tier-filter",),

@@ -15,6 +15,7 @@ from p2pkv.scheduler.plugins import PLUGINS, Candidate, Filter, MaxScore, Picker
 from p2pkv.scheduler.policy import llm_d, llm_d_plugins
 from p2pkv.scheduler.policy.config_file import PickerConfig, Plugin, Reference, read_policy
 from p2pkv.scheduler.policy.guard import GuardedPlugin
+from p2pkv.scheduler.policy.profiles import split_by_role
 
 log = logging.getLogger(__name__)
 
@@ -38,11 +39,17 @@ BY_CACHE_AND_LOAD: Final = (
 class RoutingPolicy:
     """A routing policy: the filters, scorers and picker of one scheduling profile.
 
+    Attributes:
+        prefill: the policy that ranks prefillers. It is this one, unless the configuration has a profile for them.
+        threshold: the configuration's fixed rule for using a prefiller, or None if the router compares costs.
+
     Raises:
         ConfigError: the configuration is inconsistent, or requires a feature that the router does not support.
     """
 
     def __init__(self, config: PickerConfig = DEFAULT) -> None:
+        config, prefill, self.threshold = split_by_role(config)
+        self.prefill: RoutingPolicy = self if prefill is None else RoutingPolicy(prefill)
         self.filters: list[Filter] = []
         self.preferences: list[Preference] = []
         self.scorers: list[tuple[Scorer, float]] = []
@@ -113,7 +120,8 @@ class RoutingPolicy:
 
     def failures(self) -> list[str]:
         """Return the most recent failure of each third-party plugin that has failed since the router started."""
-        return [each.failure for each in self._guarded if each.failure]
+        own = [each.failure for each in self._guarded if each.failure]
+        return own if self.prefill is self else own + self.prefill.failures()
 
     def keep(self, request: Request, engines: Sequence[Endpoint]) -> Sequence[Endpoint]:
         """Return the engines that pass the filters."""
@@ -158,10 +166,6 @@ def _profile(config: PickerConfig) -> list[Reference]:
     profiles = config.scheduling_profiles
     if not profiles:
         return [Reference(each.name or each.type) for each in config.plugins]
-    if len(profiles) > 1:
-        hint = "The router does not support disaggregated prefill and decode. Keep one profile."
-        names = ", ".join(profile.name for profile in profiles)
-        raise ConfigError("the routing policy has more than one scheduling profile", profiles=names, hint=hint)
     return list(profiles[0].plugins)
 
 

@@ -16,6 +16,10 @@ from typing import Final
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
 
+INDEX_S: Final = 2.0
+"""Assumed maximum delay in seconds between a request's first token and the appearance of its prompt's blocks in the
+prefix index.
+"""
 KEYS_MAX: Final = 100_000
 """Maximum number of block keys in the current table of in-flight prompts. When the table is full, a new table is
 started, and only the most recent full table is kept.

@@ -149,9 +149,12 @@ class Observer:
         contains the prompt's token ids as a byte string.
         """
         try:
-            prompts = self.resolve(query, tokens)
+            return self.match(self.resolve(query, tokens))
         except InvalidArgument as error:
             return NO_MATCH._replace(unknown=error.problem)
+
+    def match(self, prompts: Sequence[PromptKeys]) -> PrefixMatch:
+        """Look up the result of :meth:`resolve`, and return the match in the cache that has the longest prefix."""
         best = NO_MATCH
         for prompt in prompts:
             found = self._match(prompt)

@@ -94,10 +94,21 @@ class PrefixMatch(NamedTuple):
 NO_MATCH: Final = PrefixMatch(0, (), 1, 0.0, {})
 
 
+def usual_token_s(endpoints: Sequence[Endpoint]) -> float:
+    """Return the median prefill time per token of the engines that have been measured."""
+    known = sorted(each.pace.token_s for each in endpoints if each.pace.token_s)
+    return known[(len(known) - 1) // 2] if known else START_S
+
+
+def uncached_tokens(request: Request, match: PrefixMatch) -> int:
+    """Return the number of a prompt's tokens that no engine has cached or is computing."""
+    blocks = max(match.reach, match.in_flight[1] if match.in_flight else 0, *match.history.values())
+    return max(0, request.tokens - blocks * match.block_tokens)
+
+
 def predict(endpoints: Sequence[Endpoint], request: Request, match: PrefixMatch) -> list[Candidate]:
     """Predict a request's TTFT at each engine, and return one :class:`Candidate` per engine."""
-    known = sorted(each.pace.token_s for each in endpoints if each.pace.token_s)
-    usual_s = known[(len(known) - 1) // 2] if known else START_S
+    usual_s = usual_token_s(endpoints)
     return [_candidate(each, request, match, each.pace.expected_s(usual_s, request.now)) for each in endpoints]
 
 

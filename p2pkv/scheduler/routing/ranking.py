@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import heapq
 import math
-import random
 import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.query.coverage import Held
+from p2pkv.errors import InvalidArgument
+from p2pkv.query.prompts import PromptKeys
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, ServedModel, with_ranks
 from p2pkv.scheduler.engines.fleet import Fleet
@@ -19,14 +18,15 @@ from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.requests.session import TOKEN_HEADER, ends_session, requested_retention_s, session_id
 from p2pkv.scheduler.requests.tokens import SHORT_BYTES, RequestTokenizer
+from p2pkv.scheduler.routing.disaggregation import Handoff, Reason
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.history import PrefixHistory, PrefixKeys, prefix_keys
 from p2pkv.scheduler.routing.in_flight import InFlightPrompt, InFlightPrompts
 from p2pkv.scheduler.routing.leases import LeaseRequest, lease_id_of
 from p2pkv.scheduler.routing.observer import Observer
-from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch, predict
+from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, Placement, ordered, place, place_prefill
+from p2pkv.scheduler.routing.predict import PrefixMatch
 
-SHORTLIST_SIZE: Final = 12
 START_S: Final = 2.0
 """Maximum number of seconds that a request waits at router startup for the prefix index to sync and the engines to be
 probed.
@@ -47,26 +47,72 @@ context length.
 LMCACHE_TAG: Final = "lmcache.tag."
 
 
-class RoutingDecision(NamedTuple):
-    """The result of ranking the engines for a request. It holds no reference to the request body.
+class PreparedRequest(NamedTuple):
+    """What routing needs to know of a request, whenever it is placed. It holds no reference to the request body.
 
     Attributes:
-        order: the engines to try, best first.
+        context_tokens: the context length that the request needs, counted or estimated.
+        prompts: the prompt's index keys in each cache that could hold it.
         prefixes: the hashes of the prompt's prefixes, used to remember which engine received the prompt.
-        indexed: True if the whole prompt was looked up in the prefix index.
+        complete: True if ``prompts`` covers the whole prompt.
         counted: True if ``request.tokens`` is expected to equal the engine's own token count.
-        fallback: the reason that the request could not be routed using the prefix index, or None.
+        fallback: the reason that the request cannot be routed using the prefix index, or None.
         lease: what to retain or release once an engine has served the request, or None.
     """
 
     request: Request
-    match: PrefixMatch
-    order: list[Candidate]
+    has_prompt: bool
+    context_tokens: int
+    prompts: Sequence[PromptKeys]
     prefixes: PrefixKeys
-    indexed: bool
+    complete: bool
     counted: bool
     fallback: Fallback | None
-    lease: LeaseRequest | None = None
+    lease: LeaseRequest | None
+
+    def fitting(self, engines: Engines) -> Engines:
+        """Narrow the engines to those whose context holds the request, and replace them by their ranks."""
+        if not engines.decoders:
+            return engines
+        decoders, spare = _long_enough(self.context_tokens, engines.decoders, counted=self.counted), engines.spare
+        if not self.counted and len(decoders) < len(engines.decoders):
+            spare = [*set(engines.decoders).difference(decoders), *spare]
+        prefillers = [each for each in engines.prefillers if each.context_tokens > self.request.tokens]
+        return engines._replace(
+            decoders=with_ranks(decoders), prefillers=with_ranks(prefillers), spare=with_ranks(spare)
+        )
+
+
+class RoutingDecision(NamedTuple):
+    """The result of ranking the engines for a request.
+
+    Attributes:
+        order: the engines to try, best first.
+        handoff: the prefill for the first engine, or None if that engine computes the prompt.
+        reason: why there is or is not a handoff, or None if the request has no prefillers.
+        held: the seconds that the request spent in the router's queue and its priority, or None without a queue.
+    """
+
+    prepared: PreparedRequest
+    engines: Engines
+    request: Request
+    match: PrefixMatch
+    order: list[Candidate]
+    handoff: Handoff | None
+    reason: Reason | None
+    held: tuple[float, int] | None = None
+
+    @property
+    def indexed(self) -> bool:
+        """Whether the whole prompt was looked up in the prefix index."""
+        return bool(self.match.keys) and self.prepared.complete
+
+    def measurable_tokens(self, at: Candidate) -> int:
+        """Return the number of tokens that an engine computes, or 0 if the TTFT does not show its prefill rate because
+        the request waits, reads blocks, or has a hit of unknown length.
+        """
+        exact = not at.queue_s and not at.read_s and self.match.keys and not self.match.history
+        return self.request.tokens - at.local if exact else 0
 
 
 class EngineRanker:
@@ -107,64 +153,91 @@ class EngineRanker:
         while not self.informed and time.monotonic() < until:
             await asyncio.sleep(POLL_S)
 
-    async def choose(
-        self, body: RequestBody, headers: Mapping[str, str], engines: Sequence[Endpoint], spare: Sequence[Endpoint] = ()
-    ) -> RoutingDecision:
-        """Rank the engines for a request. ``engines`` must not be empty. The fallback engines in ``spare`` are ranked
-        after ``engines``.
-        """
-        size_bytes, has_choice = (
-            body.prompt.text_bytes if body.prompt else 0,
-            len(engines) > 1 or bool(engines[0].ranks),
-        )
-        fitting, now = (
-            with_context_for(body.longest_bytes // DENSE_TOKEN_BYTES + body.output_tokens, engines),
-            time.monotonic(),
-        )
-        if len(fitting) < len(engines) and all(each.paused(now) for each in fitting):
-            fitting = engines  # the estimate is high, so a healthy engine may still fit
+    async def choose(self, body: RequestBody, headers: Mapping[str, str], engines: Engines) -> RoutingDecision:
+        """Rank the engines for a request at once. ``engines`` must have a decoder."""
+        prepared = await self.prepare(body, headers, engines)
+        engines = prepared.fitting(engines)
+        request, match = self.look_up(prepared, engines, time.monotonic())
+        return self.decide(prepared, engines, request, match, place(self.policy, engines, request, match))
+
+    async def prepare(
+        self, body: RequestBody, headers: Mapping[str, str], engines: Engines, *, may_wait: bool = False
+    ) -> PreparedRequest:
+        """Tokenize and hash a request's prompt, unless the result could not affect where or when it is served."""
+        decoders, size_bytes = engines.decoders, body.prompt.text_bytes if body.prompt else 0
+        has_choice = may_wait or len(decoders) > 1 or bool(decoders[0].ranks or engines.prefillers)
+        context_tokens = body.longest_bytes // DENSE_TOKEN_BYTES + body.output_tokens
+        fitting = _long_enough(context_tokens, decoders, counted=False)
         session, ttl_s = session_id(headers, body), self._retention_s(body)
         tokenizers = fitting if has_choice or ttl_s else ()
         tokens = await self.tokenizing.tokenize(body, headers.get("authorization", ""), tokenizers)
-        counted = tokens.complete and body.prompt is not None and not body.prompt.batch
-        if counted:
-            fitting = with_context_for(tokens.length + max(1, body.output_tokens), engines)
-        elif len(fitting) < len(engines):
-            spare = [*set(engines).difference(fitting), *spare]
-        fitting, spare = with_ranks(fitting), with_ranks(spare)
-        now, match, prefixes = time.monotonic(), NO_MATCH, PrefixKeys()
+        if counted := tokens.complete and body.prompt is not None and not body.prompt.batch:
+            context_tokens = tokens.length + max(1, body.output_tokens)
+            fitting = with_context_for(context_tokens, decoders)
+        prompts: Sequence[PromptKeys] = ()
+        unknown = ""
         if tokens.packed:
-            match = self._observer.lookup(cache_of(fitting, body), tokens.packed)
-            keys, has_state = match.keys[: match.checkpoint], match.checkpoint is not None
-            if in_flight := self._in_flight.longest(keys, match.reach, now, whole_only=has_state):
-                match = match._replace(in_flight=in_flight)
-        if has_choice and size_bytes >= SHORT_BYTES:
-            prefixes = prefix_keys(body)
-            if self.history and (shares := _not_overloaded(self.history.shares(prefixes, now), fitting)):
-                blocks = tokens.length // match.block_tokens
+            try:
+                prompts = self._observer.resolve(cache_of(with_ranks(fitting), body), tokens.packed)
+            except InvalidArgument as error:
+                unknown = error.problem
+        lease, releases = None, bool(self._retention_max_s and session and ends_session(headers))
+        if releases or ttl_s:
+            lease_id, cache = lease_id_of(headers, session, tokens.packed), cache_of(with_ranks(fitting), body)
+            lease = LeaseRequest(lease_id, 0.0 if releases else ttl_s, cache, tokens.packed)
+        affinity = session or headers.get(TOKEN_HEADER)
+        return PreparedRequest(
+            Request(body.model, tokens.length, 0, session_hash(affinity) if affinity else "", 0.0, headers),
+            body.prompt is not None,
+            context_tokens,
+            prompts,
+            prefix_keys(body) if has_choice and size_bytes >= SHORT_BYTES else PrefixKeys(),
+            tokens.complete,
+            counted,
+            _fallback(body, tokens.error, unknown) if has_choice else None,
+            lease,
+        )
+
+    def look_up(self, prepared: PreparedRequest, engines: Engines, now: float) -> tuple[Request, PrefixMatch]:
+        """Return what is cached of a prompt now, and the request as plugins see it."""
+        match, tokens, prefixes = self._observer.match(prepared.prompts), prepared.request.tokens, prepared.prefixes
+        keys, has_state = match.keys[: match.checkpoint], match.checkpoint is not None
+        if in_flight := self._in_flight.longest(keys, match.reach, now, whole_only=has_state):
+            match = match._replace(in_flight=in_flight)
+        if prefixes.size_bytes:
+            if self.history and (shares := _not_overloaded(self.history.shares(prefixes, now), engines.decoders)):
+                blocks = tokens // match.block_tokens
                 limit = blocks if match.checkpoint is None else match.checkpoint
                 history = {engine: min(int(share * blocks), limit) for engine, share in shares.items()}
                 match = match._replace(history=history)
             if self._resident:
                 match = match._replace(resident=self._resident.shares(prefixes, now))
-        affinity = session or headers.get(TOKEN_HEADER)
-        blocks = len(match.keys) or (tokens.length // match.block_tokens if match.history else 0)
-        request = Request(body.model, tokens.length, blocks, session_hash(affinity) if affinity else "", now, headers)
-        order = ordered(self.policy, fitting, request, match)
-        if body.prompt is not None:
+        blocks = len(match.keys) or (tokens // match.block_tokens if match.history else 0)
+        return prepared.request._replace(blocks=blocks, now=now), match
+
+    def decide(
+        self, prepared: PreparedRequest, engines: Engines, request: Request, match: PrefixMatch, placement: Placement
+    ) -> RoutingDecision:
+        """Complete a placement with the engines to try if its own fail."""
+        order, now = list(placement.order), request.now
+        if prepared.has_prompt:
             _start_agent_trial(order, now)
         ranked = {each.endpoint for each in order}
-        if spare := [*(each for each in fitting if each.draining and each not in ranked), *spare]:
-            order += ordered(self.policy, spare, request, match)[:SHORTLIST_SIZE]
+        left_out = (each for each in engines.decoders if each not in ranked and (each.draining or each.paused(now)))
+        if spare := [*left_out, *engines.spare]:
+            last_resort = ordered(self.policy, spare, request, match)[:SHORTLIST_SIZE]
+            order += sorted(last_resort, key=lambda each: each.endpoint.is_prefiller)
             order.sort(key=lambda each: each.endpoint.paused(now))
         order = _best_rank_of_each(order)
-        fallback = _fallback(body, tokens.error, match) if has_choice else None
-        lease, releases = None, bool(self._retention_max_s and session and ends_session(headers))
-        if releases or ttl_s:
-            lease_id = lease_id_of(headers, session, tokens.packed)
-            lease = LeaseRequest(lease_id, 0.0 if releases else ttl_s, cache_of(fitting, body), tokens.packed)
-        indexed = bool(match.keys) and tokens.complete
-        return RoutingDecision(request, match, order, prefixes, indexed, counted, fallback, lease)
+        if order[0] is not placement.order[0]:
+            placement = place_prefill(self.policy, engines, order, request, match)
+        return RoutingDecision(prepared, engines, request, match, order, placement.handoff, placement.reason)
+
+    def is_cached(self, chosen: RoutingDecision) -> bool:
+        """Return whether the index now lists all blocks of a prompt that a decoder could use."""
+        match = self._observer.match(chosen.prepared.prompts)
+        usable = min(len(match.keys), (chosen.request.tokens - 1) // match.block_tokens)
+        return match.reach >= (usable if match.checkpoint is None else match.checkpoint)
 
     def _retention_s(self, body: RequestBody) -> float:
         """Return for how long to retain a request's prompt. A short prompt is not worth a lease."""
@@ -172,13 +245,16 @@ class EngineRanker:
             return 0.0
         return min(requested_retention_s(body), self._retention_max_s)
 
-    def picked(self, chosen: RoutingDecision, candidate: Candidate) -> InFlightPrompt | None:
+    def picked(self, chosen: RoutingDecision, candidate: Candidate, *, prefill: bool = False) -> InFlightPrompt | None:
         """Record that a request is sent to a candidate engine. Return the record that tracks the prompt as in flight,
         or None if the prefix index already lists all of the prompt's blocks.
         """
-        self.policy.picked(chosen.request, candidate)
+        if not prefill:
+            self.policy.picked(chosen.request, candidate)
+        elif self.policy.prefill is not self.policy:
+            self.policy.prefill.picked(chosen.request, candidate)
         if candidate.endpoint.rank is not None:
-            self._resident.add(chosen.prefixes, candidate.endpoint, chosen.request.now)
+            self._resident.add(chosen.prepared.prefixes, candidate.endpoint, chosen.request.now)
         keys, known = chosen.match.keys[: chosen.match.checkpoint], chosen.match.reach
         return self._in_flight.add(candidate.endpoint, keys, known) if len(keys) > known else None
 
@@ -190,12 +266,20 @@ class EngineRanker:
         seen_s = chosen.request.now - endpoint.seen_at if endpoint.seen_at > -math.inf else 0.0
         # A scrape that finished after the decision makes seen_s negative.
         age_s = max([0.0, seen_s, *map(self._observer.age_s, endpoint.nodes)])
+        handoff, lease = chosen.handoff, chosen.prepared.lease
+        ttft_s = candidate.ttft_s if handoff is None else handoff.ttft_s
         why = (
             f"local={candidate.local} pulled={candidate.pulled} read_ms={candidate.read_s * 1e3:.0f}"
-            f" queue_ms={candidate.queue_s * 1e3:.0f} ttft_ms={candidate.ttft_s * 1e3:.0f} age_ms={age_s * 1e3:.0f}"
+            f" queue_ms={candidate.queue_s * 1e3:.0f} ttft_ms={ttft_s * 1e3:.0f} age_ms={age_s * 1e3:.0f}"
         )
-        if chosen.lease is not None:
-            why += f" lease={chosen.lease.lease_id} retain_s={chosen.lease.ttl_s:.0f}"
+        if chosen.held is not None:
+            why += f" held_ms={chosen.held[0] * 1e3:.0f} priority={chosen.held[1]}"
+        if handoff is not None:
+            why += f" prefill={handoff.prefiller.endpoint.address} because={chosen.reason} via={handoff.transfer}"
+        elif chosen.reason is not None:
+            why += f" prefill=decoder because={chosen.reason}"
+        if lease is not None:
+            why += f" lease={lease.lease_id} retain_s={lease.ttl_s:.0f}"
         return why if endpoint.rank is None else f"{why} rank={endpoint.rank}"
 
 
@@ -230,12 +314,19 @@ def _not_overloaded(shares: dict[Endpoint, float], engines: Sequence[Endpoint]) 
     return {engine: share for engine, share in shares.items() if engine.waiting + engine.running < limit}
 
 
-def _fallback(body: RequestBody, tokenize_error: str, match: PrefixMatch) -> Fallback | None:
+def _fallback(body: RequestBody, tokenize_error: str, unknown: str) -> Fallback | None:
     if body.unreadable:
         return Fallback(Cause.BODY_UNREAD, f"the body of a request to {body.path} is compressed or not UTF-8 JSON")
     if tokenize_error:
         return Fallback(Cause.TOKENS_UNKNOWN, f"tokenizing a request to {body.path} failed: {tokenize_error}")
-    return Fallback(Cause.HASHES_UNKNOWN, match.unknown) if match.unknown else None
+    return Fallback(Cause.HASHES_UNKNOWN, unknown) if unknown else None
+
+
+def _long_enough(tokens: int, engines: Sequence[Endpoint], *, counted: bool) -> Sequence[Endpoint]:
+    fitting, now = with_context_for(tokens, engines), time.monotonic()
+    if not counted and len(fitting) < len(engines) and all(each.paused(now) for each in fitting):
+        return engines  # the estimate is high, so a healthy engine may still fit
+    return fitting
 
 
 def with_context_for(tokens: int, engines: Sequence[Endpoint]) -> Sequence[Endpoint]:
@@ -270,56 +361,3 @@ def cache_of(engines: Sequence[Endpoint], body: RequestBody) -> PromptQuery:
 def _lmcache_tags(parameters: object) -> dict[str, str] | None:
     items = parameters.items() if isinstance(parameters, dict) else ()
     return {name.removeprefix(LMCACHE_TAG): str(value) for name, value in items if name.startswith(LMCACHE_TAG)} or None
-
-
-def ordered(
-    policy: RoutingPolicy, engines: Sequence[Endpoint], request: Request, match: PrefixMatch
-) -> list[Candidate]:
-    """Rank engines with a routing policy, best first. Engines that recently failed, are stalled, or answer probes
-    slowly are ranked last.
-    """
-    engines = policy.keep(request, engines)
-    if len(engines) > SHORTLIST_SIZE and policy.by_cache_and_load:
-        engines = _shortlist([each for each in engines if not each.paused(request.now)] or engines, match)
-    order = policy.order(request, predict(engines, request, match))
-    return sorted(order, key=lambda each: each.endpoint.paused(request.now))
-
-
-def _shortlist(engines: Sequence[Endpoint], match: PrefixMatch) -> list[Endpoint]:
-    """Select a shortlist of engines to score: the engines with the longest cached prefixes, and the least loaded
-    engines. Among engines with equal prefixes, the less loaded engine is preferred.
-    """
-    offset = random.randrange(len(engines))
-    idlest = sorted(
-        [*engines[offset:], *engines[:offset]], key=lambda each: each.load.waiting + each.load.running + each.active
-    )
-    # The idlest come first, and nlargest keeps the order of equals.
-    if match.shards:
-        selected = _longest_replicas(idlest, match, SHORTLIST_SIZE // 2)
-    else:
-        idlest_at: dict[int, Endpoint] = {}
-        for each in idlest:
-            idlest_at.setdefault(each.node, each)
-        holders = filter(match.nodes.__contains__, idlest_at)
-        longest = heapq.nlargest(SHORTLIST_SIZE // 2, holders, key=match.nodes.__getitem__)
-        selected = [idlest_at[node] for node in longest]
-    if match.in_flight is not None and match.in_flight[0] in engines:
-        selected.append(match.in_flight[0])
-    for sent in (match.resident, match.history):
-        if sent:
-            selected += heapq.nlargest(SHORTLIST_SIZE // 3, filter(sent.__contains__, idlest), key=sent.__getitem__)
-    return list(dict.fromkeys([*selected, *idlest[:SHORTLIST_SIZE]]))[:SHORTLIST_SIZE]
-
-
-def _longest_replicas(engines: Sequence[Endpoint], match: PrefixMatch, count: int) -> list[Endpoint]:
-    """Return up to ``count`` sharded replicas with the longest local prefixes.
-
-    The prefix of shard 0 bounds that of the replica, so the other shards of most replicas need no check.
-    """
-    holders = [each for each in engines if each.node in match.nodes]
-    best: list[tuple[Held, Endpoint]] = []
-    for engine in sorted(holders, key=lambda each: match.nodes[each.node], reverse=True):
-        if len(best) == count and best[-1][0] >= match.nodes[engine.node]:
-            break
-        best = heapq.nlargest(count, [*best, (match.local_to(engine), engine)], key=lambda each: each[0])
-    return [engine for _, engine in best]

@@ -25,7 +25,9 @@ from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
 
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.health import Failure
+from p2pkv.scheduler.requests.handoff import PREFILLER_HEADERS, SIDECAR_HEADERS
 from p2pkv.scheduler.server.certificate import self_signed
+from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.grpc_health import add_health
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.traffic import Refused, Traffic
@@ -196,13 +198,22 @@ class _Stream:
         """
         routed, path = self._routed, unquote(self._headers.get(":path", "").partition("?")[0])
         sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
-        await routed.choose(path, self._headers, only=self._subset, sees_response=sees_response)
-        routed.go_to(routed.order[0])
+        await routed.choose(path, self._headers, only=self._subset, sees_response=sees_response, has_sidecar=True)
+        added = routed.engine_headers()
+        if (prefill := routed.prefill) is not None and prefill.delegated:
+            added += [(name, prefill.handoff.prefiller.endpoint.address) for name in PREFILLER_HEADERS]
+        elif prefill is not None:
+            forwarded = [(k, v) for k, v in self._headers.items() if is_end_to_end(k) and k not in SIDECAR_HEADERS]
+            await prefill.run(path, routed.fields, forwarded)
+            routed.go_to(prefill.handoff.decoder if prefill.succeeded else routed.order[0])
+            routed.end_prefill()
         # Envoy retries with the same headers, so a fallback must have the rank that they name.
         first, *others = (each.endpoint for each in routed.order)
         others = [each for each in others if not first.rank or first.rank < len(each.engine.ranks)]
+        others = [each for each in others if not each.is_prefiller]
         names = ",".join(each.address for each in (first, *others[: self._traffic.settings.ext_proc_fallbacks]))
-        headers = _set([(DESTINATION, names), *routed.engine_headers()])
+        headers = _set([(DESTINATION, names), *added])
+        headers.remove_headers.extend(name for name in SIDECAR_HEADERS if name in self._headers.keys() - dict(added))
         common = ext.CommonResponse(header_mutation=headers, clear_route_cache=True)
         response = ext.ProcessingResponse(**{field: {"response": common}})
         response.dynamic_metadata.update({LB: {DESTINATION: names}})
@@ -210,6 +221,9 @@ class _Stream:
 
     def _response_headers(self, message: ext.ProcessingRequest) -> ext.HeadersResponse:
         routed = self._routed
+        if routed.prefill is not None:  # the sidecar has called the prefiller, and then the decoder
+            routed.go_to(routed.prefill.handoff.decoder)
+            routed.end_prefill()
         served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
         for fallback in routed.order[1:]:
             if fallback.endpoint.address == served:

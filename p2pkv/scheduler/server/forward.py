@@ -12,12 +12,23 @@ import aiohttp
 from starlette.requests import Request
 from starlette.types import Send
 
-from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, reason
+from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, reason
+from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.plugins import Candidate
+from p2pkv.scheduler.requests.handoff import SIDECAR_HEADERS
+from p2pkv.scheduler.routing.disaggregation import Transfer
 from p2pkv.scheduler.server.request import RoutedRequest
-from p2pkv.scheduler.server.retry import BROKEN, NOT_SENT, Retries, error_in_stream, is_failure, is_rank_error
-from p2pkv.scheduler.server.traffic import Refused, Traffic
+from p2pkv.scheduler.server.retry import (
+    ATTEMPTS_MAX,
+    BROKEN,
+    NOT_SENT,
+    Retries,
+    error_in_stream,
+    is_failure,
+    is_rank_error,
+)
+from p2pkv.scheduler.server.traffic import HandoffResult, Refused, Traffic
 from p2pkv.web.connection import abort_response
 
 HOLD_HEAD_S: Final = 2.0
@@ -27,10 +38,17 @@ engine's first event.
 The delay allows the headers to name the engine that finally serves the request, even after a retry. The delay is
 limited because clients time out if they receive no headers.
 """
+PREFILLER_LAG_S: Final = 0.1
+"""Time for which an SGLang decoder's first response waits for the prefiller's, which tells whose failure it is."""
 HOP_HEADERS: Final = frozenset({
     "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "transfer-encoding",
     "upgrade", "http2-settings", "host", "expect", "date",
 })  # fmt: skip
+
+
+def is_end_to_end(header: str) -> bool:
+    """Return whether a request header is passed on to engines."""
+    return header not in HOP_HEADERS and header != "content-length" and not header.startswith(":")
 
 
 class _Reply:
@@ -59,11 +77,8 @@ class _Reply:
 class Exchange:
     """Proxies one request between a client and the engines. ``routed`` provides the body and the ranked engines."""
 
-    def __init__(
-        self, traffic: Traffic, client: EngineClient, request: Request, routed: RoutedRequest, send: Send
-    ) -> None:
+    def __init__(self, traffic: Traffic, request: Request, routed: RoutedRequest, send: Send) -> None:
         self._traffic = traffic
-        self._client = client
         self._request = request
         self._routed = routed
         self._send = send
@@ -103,11 +118,14 @@ class Exchange:
         routed, kept = self._routed, None
         retries = Retries(routed.order, stateful=routed.stateful)
         candidate, sent, relisted = routed.order[0], False, False
+        handshake = await self._prefill_first()
         while True:
-            routed.go_to(candidate)
             reply = None
             try:
-                reply = await self._attempt(candidate)
+                if routed.needs_prefiller(candidate):
+                    reply = await self._attempt_with_prefiller(candidate)
+                else:
+                    reply = await self._attempt(candidate, handshake or routed.body)
                 outcome, cause = reply.outcome, f"status {reply.outcome}"
             except aiohttp.SocketTimeoutError:
                 routed.on_failure(Failure.TIMEOUT, "no response within router.silence_s")
@@ -115,9 +133,17 @@ class Exchange:
                 raise self._traffic.refuse(504, "the engine did not respond within router.silence_s") from None
             except FAILURES as error:
                 outcome, cause = NOT_SENT if isinstance(error, NOT_CONNECTED) else BROKEN, reason(error)
-            if reply is not None and reply.lacks_rank and self._can_retry:
-                candidate = routed.without_rank()
+            # A prefiller's offer is valid for one read. Its blocks may hold another prompt's KV afterwards.
+            load_failed, handshake = handshake is not None and outcome == 500, None
+            if load_failed and routed.prefill is not None:
+                routed.prefill.record(
+                    HandoffResult.LOAD_FAILED, f"offered blocks that {candidate.endpoint.url} did not load"
+                )
+            routed.end_prefill()
+            if reply is not None and (load_failed or reply.lacks_rank) and self._can_retry:
+                candidate = candidate if load_failed else routed.without_rank()
                 routed.abandon()
+                routed.go_to(candidate)
                 continue
             if is_failure(outcome):
                 routed.on_failure(Failure.CONNECTION if reply is None else Failure.STATUS, cause)
@@ -135,13 +161,67 @@ class Exchange:
             routed.abandon()
             if following is None:
                 break
-            candidate = following
+            routed.go_to(candidate := following)
         if kept is None:
             raise self._traffic.refuse(502 if sent else 503, f"no engine took the request: {cause}")
         routed.go_to(kept.candidate)
         return kept
 
-    async def _attempt(self, candidate: Candidate) -> _Reply:
+    async def _prefill_first(self) -> bytes | None:
+        """Run the request's prefill if it precedes the decode. Return the first decoder's body if that differs."""
+        routed, prefill, body = self._routed, self._routed.prefill, None
+        if prefill is not None:
+            if prefill.handoff.transfer is not Transfer.BOOTSTRAP:
+                body = await prefill.run(self._request.scope["path"], routed.fields, self._headers())
+            routed.go_to(prefill.handoff.decoder if prefill.succeeded else routed.order[0])
+            if prefill.handoff.transfer is Transfer.CELL or not prefill.succeeded:
+                routed.end_prefill()
+        return body
+
+    async def _attempt_with_prefiller(self, candidate: Candidate) -> _Reply:
+        """Send the request to an SGLang decoder and a prefiller at once. Replace the prefiller if it fails.
+
+        Raises:
+            Refused: no prefiller computed the prompt.
+            aiohttp.ClientError, OSError: the decoder did not respond.
+        """
+        routed, failed = self._routed, list[Endpoint]()
+        while len(failed) < ATTEMPTS_MAX and self._can_retry:
+            if (prefill := routed.prefill or routed.pair_with(candidate, failed)) is None:
+                break
+            body = prefill.bootstrap_body(routed.fields)
+            with contextlib.ExitStack() as decoder_side:
+                prefilling = asyncio.ensure_future(
+                    prefill.run_bootstrap(self._request.scope["path"], body, self._headers())
+                )
+                decoding = asyncio.ensure_future(self._attempt(candidate, body, decoder_side))
+                decoder_side.callback(prefilling.cancel)
+                decoder_side.callback(decoding.cancel)
+                await asyncio.wait((prefilling, decoding), return_when=asyncio.FIRST_COMPLETED)
+                if prefill.result in (None, HandoffResult.COMPLETED):
+                    reply = await decoding
+                    await asyncio.wait([prefilling], timeout=PREFILLER_LAG_S)
+                    if reply.outcome == 200 or prefill.succeeded:
+                        self._open.push(decoder_side.pop_all())
+                        return reply
+                if decoding.done():
+                    decoding.exception()  # it is a consequence of the prefiller's failure
+            routed.end_prefill()
+            if prefill.rejection is not None:
+                raise Refused.relayed(*prefill.rejection)
+            failed.append(prefill.handoff.prefiller.endpoint)
+        raise self._traffic.refuse(503, "no prefiller took the request, and the decoder cannot compute prompts")
+
+    def _headers(self) -> list[tuple[str, str]]:
+        """Return the client's headers that engines may see."""
+        hidden = SIDECAR_HEADERS if self._traffic.chooser.fleet.disaggregated else ()
+        return [
+            (name, value) for name, value in self._request.headers.items() if is_end_to_end(name) and name not in hidden
+        ]
+
+    async def _attempt(
+        self, candidate: Candidate, body: bytes, resources: contextlib.ExitStack | None = None
+    ) -> _Reply:
         """Send the request to one engine. If the response status is 200, also wait for the first chunk of the body.
 
         Raises:
@@ -151,26 +231,22 @@ class Exchange:
         scope = self._request.scope
         target = scope["raw_path"] + (b"?" + scope["query_string"] if scope["query_string"] else b"")
         own = dict(self._routed.engine_headers())
-        headers = [
-            (name, value)
-            for name, value in self._request.headers.items()
-            if name not in HOP_HEADERS and name != "content-length" and name not in own
-        ]
-        headers += own.items()
+        headers = [*((name, value) for name, value in self._headers() if name not in own), *own.items()]
+        resources = resources or self._open
         url = candidate.endpoint.url + target.decode("latin-1")
-        response = await self._client.send(url, self._routed.body, headers, scope["method"])
-        self._open.callback(response.close)
+        response = await self._traffic.client.send(url, body, headers, scope["method"])
+        resources.callback(response.close)
         reply = _Reply(candidate, response)
         if response.status == 400 and candidate.endpoint.rank is not None:
             reply.first_chunk = await response.content.readany()
         if response.status != 200:
             return reply
-        if reply.is_stream and self._routed.memory_is_short:
+        if reply.is_stream and self._routed.memory_is_short and self._routed.prefill is None:
             self._routed.drop_body()
             self._can_retry = False
         if reply.is_stream and not self._head_sent:
             first = asyncio.ensure_future(response.content.readany())
-            self._open.callback(first.cancel)
+            resources.callback(first.cancel)
             if not (await asyncio.wait([first], timeout=HOLD_HEAD_S))[0]:
                 await self._send_head(reply, self._routed.headers())
             reply.first_chunk = await first

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
+from p2pkv.scheduler.routing.queue import DropReason
 from p2pkv.scheduler.server.traffic import Traffic
 from p2pkv.web.prometheus import counter, gauge
 
@@ -20,6 +21,40 @@ class _RouterCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from self._engines()
         yield from self._requests()
+        yield from self._prefills()
+        yield from self._queue()
+
+    def _prefills(self) -> Iterator[Metric]:
+        traffic = self._traffic
+        text = "Successful requests in a fleet with prefillers, by where the prompt was computed and why."
+        prefills = {(at, reason.value): count for (at, reason), count in traffic.prefills.items()}
+        yield counter("p2pkv_router_prefills", text, prefills, by=("at", "reason"))
+        text = "Prompts sent to prefillers, by the way of transfer and the result."
+        handoffs = {(way.value, result.value): count for (way, result), count in traffic.handoffs.items()}
+        yield counter("p2pkv_router_handoffs", text, handoffs, by=("via", "result"))
+
+    def _queue(self) -> Iterator[Metric]:
+        traffic, queue, by = self._traffic, self._traffic.queue, "priority"
+        if queue is None:
+            return
+        priorities = sorted({0, *traffic.priorities.values()})
+
+        def by_priority(values: Mapping[int, float]) -> dict[str, float]:
+            return {str(each): values.get(each, 0) for each in priorities}
+
+        yield gauge("p2pkv_router_queue_requests", "Requests in the router's queue.", by_priority(queue.held()), by=by)
+        text = "Requests that were sent to an engine after waiting in the router's queue."
+        yield counter("p2pkv_router_queue_delayed", text, by_priority(queue.delayed), by=by)
+        text = "Total time that these requests waited."
+        yield counter("p2pkv_router_queue_wait_seconds", text, by_priority(queue.waited_s), by=by)
+        text = "Requests that the router's queue rejected."
+        dropped = {(str(each), why.value): queue.dropped[each, why] for each in priorities for why in DropReason}
+        yield counter("p2pkv_router_queue_dropped", text, dropped, by=(by, "reason"))
+        text = "Blocks that agents loaded into memory for waiting requests."
+        yield counter("p2pkv_router_prefetched_blocks", text, traffic.prefetches.blocks)
+        yield counter(
+            "p2pkv_router_prefetch_failures", "Prefetches that failed or were skipped.", traffic.prefetches.failures
+        )
 
     def _engines(self) -> Iterator[Metric]:
         fleet = self._traffic.chooser.fleet

@@ -16,7 +16,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from p2pkv.scheduler.engines.client import FAILURES, EngineClient
+from p2pkv.scheduler.engines.client import FAILURES
 from p2pkv.scheduler.requests.routes import is_admin
 from p2pkv.scheduler.server.forward import Exchange
 from p2pkv.scheduler.server.metrics import render
@@ -33,11 +33,11 @@ many clients do not read the error response until they have finished sending.
 CORS_HEADERS: Final = ("access-control-allow-origin", "access-control-allow-credentials", "vary")
 
 
-def application(traffic: Traffic, client: EngineClient, state: Callable[[], str]) -> Starlette:
+def application(traffic: Traffic, state: Callable[[], str]) -> Starlette:
     """Build the router's Starlette application. ``state`` is a callback that returns :data:`READY`, or the reason that
     the router is not ready.
     """
-    forward = _Forward(traffic, client)
+    forward = _Forward(traffic)
 
     async def alive(request: Request) -> Response:
         return PlainTextResponse("ok")
@@ -50,7 +50,7 @@ def application(traffic: Traffic, client: EngineClient, state: Callable[[], str]
         return PlainTextResponse(render(traffic))
 
     own = {"/healthz": alive, "/readyz": ready, "/health": ready, "/metrics": metrics}
-    routes = [*(Route(*each) for each in own.items()), Route("/v1/models", _Models(traffic, client, forward))]
+    routes = [*(Route(*each) for each in own.items()), Route("/v1/models", _Models(traffic, forward))]
     app = Starlette(routes=routes)
     app.router.default, app.router.redirect_slashes = forward, False
     return app
@@ -59,9 +59,9 @@ def application(traffic: Traffic, client: EngineClient, state: Callable[[], str]
 class _Models:
     """An ASGI application that serves ``/v1/models`` by merging the model lists of all engines."""
 
-    def __init__(self, traffic: Traffic, client: EngineClient, forward: _Forward) -> None:
+    def __init__(self, traffic: Traffic, forward: _Forward) -> None:
         self._fleet = traffic.chooser.fleet
-        self._client = client
+        self._client = traffic.client
         self._forward = forward
         self._started = int(time.time())
 
@@ -97,9 +97,8 @@ class _Models:
 class _Forward:
     """An ASGI application that reads a client's request and proxies it to an engine through an :class:`Exchange`."""
 
-    def __init__(self, traffic: Traffic, client: EngineClient) -> None:
+    def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
-        self._client = client
         self._allowed = {"/" + path.strip("/") for path in traffic.settings.allow_paths}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -140,7 +139,7 @@ class _Forward:
 
     async def _respond(self, request: Request, routed: RoutedRequest, send: Send) -> None:
         await routed.choose(request.scope["path"], request.headers)
-        await Exchange(self._traffic, self._client, request, routed, send).run()
+        await Exchange(self._traffic, request, routed, send).run()
 
 
 async def _reject(request: Request, unread: AsyncIterator[bytes], refused: Refused, send: Send) -> None:

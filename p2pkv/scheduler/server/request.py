@@ -10,34 +10,24 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
-from p2pkv.scheduler.engines.health import WIDESPREAD_S, Failure
+from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.plugins import Candidate
-from p2pkv.scheduler.requests.body import RequestBody
-from p2pkv.scheduler.requests.routes import (
-    CHAT,
-    COMPLETIONS,
-    RESPONSES,
-    RESUME,
-    WAKE_UP,
-    only_tokenizes,
-    stored_response_id,
-)
+from p2pkv.scheduler.requests.body import JsonObject, RequestBody
+from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, RESPONSES, only_tokenizes
 from p2pkv.scheduler.requests.tokens import THREAD_BYTES
+from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
-from p2pkv.scheduler.routing.in_flight import InFlightPrompt
-from p2pkv.scheduler.routing.ranking import RoutingDecision, ordered
+from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
+from p2pkv.scheduler.routing.placement import ordered, place_prefill
+from p2pkv.scheduler.routing.ranking import RoutingDecision
+from p2pkv.scheduler.server.held import HeldRequest
+from p2pkv.scheduler.server.prefill import RemotePrefill
 from p2pkv.scheduler.server.retry import error_in_stream, is_failure
-from p2pkv.scheduler.server.traffic import Refused, Traffic
+from p2pkv.scheduler.server.selection import EngineSelection, unavailable
+from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Traffic
 
-BODIES: Final = 8
-"""Maximum total size of all buffered request bodies, as a multiple of ``router.body_max``."""
-INDEX_S: Final = 2.0
-"""Assumed maximum delay in seconds between a request's first token and the appearance of its prompt's blocks in the
-prefix index.
-"""
 MISSING_RANK_S: Final = 600.0
 """Seconds for which a rank is the last choice after its engine has rejected its number, as after a scale-down."""
-NAME_MAX: Final = 200
 AGENT_KNOWN_AFTER: Final = 10
 """Number of responses from an engine after which the router warns that it does not know the node id of the engine's
 agent. The warning is delayed because an engine reports this id only after it has served a request.
@@ -46,6 +36,7 @@ TOKENS_SLACK: Final = 8
 """Maximum number of tokens by which an engine's prompt token count may fall below the router's count without being
 reported as a mismatch. The engine's count may omit trailing tokens such as a think tag.
 """
+_NO_FIELDS: Final = JsonObject(b"")
 _LENGTH: Final = re.compile(r"[0-9]{1,100}")
 # Generated text cannot match these, because its quotes are escaped.
 _CACHED_TOKENS: Final = re.compile(rb'"cache(?:d|_read_input)_tokens": ?([0-9]{1,9})[,}]')
@@ -58,18 +49,25 @@ class RoutedRequest:
 
     Attributes:
         body: the request body. It is set by :meth:`choose` and cleared by :meth:`drop_body`.
+        fields: the body's JSON fields, for as long as there is a body.
         order: the engines to try, best first.
+        prefill: the request's prefill on another engine than the first, until :meth:`end_prefill`.
         stateful: True if the request refers to a stored Responses API response, which exists on only one engine.
     """
 
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
         self.body = b""
+        self.fields = _NO_FIELDS
         self.order: list[Candidate] = []
+        self.prefill: RemotePrefill | None = None
         self.stateful = False
         self._received = bytearray()
         self._path = ""
         self._chosen: RoutingDecision | None = None
+        self._fallback: Fallback | None = None
+        self._has_sidecar = False
+        self._expected_at: Endpoint | None = None  # the decoder, during a prefill
         self._streams = False
         self._is_inference = False
         self._failed_at: set[Endpoint] = set()
@@ -89,11 +87,12 @@ class RoutedRequest:
     def __exit__(self, *_: object) -> None:
         self._traffic.open -= 1
         self.drop_body()
+        self.end_prefill()
         if self._current is not None and self._chosen is not None and self._succeeded:
             self._count(self._chosen, self._current)
             self._compare_usage(self._chosen, self._current)
-            if self._chosen.lease is not None:
-                self._traffic.leases.submit(self._chosen.lease, self._current.endpoint.node)
+            if (lease := self._chosen.prepared.lease) is not None:
+                self._traffic.leases.submit(lease, self._current.endpoint.node)
         self._release_engine()
 
     def admit(self, content_length: str) -> None:
@@ -127,7 +126,7 @@ class RoutedRequest:
     def drop_body(self) -> None:
         """Free the buffered request body. The request cannot be retried afterwards."""
         self._traffic.body_bytes -= len(self._received) + len(self.body)
-        self._received, self.body = bytearray(), b""
+        self._received, self.body, self.fields = bytearray(), b"", _NO_FIELDS
 
     @property
     def memory_is_short(self) -> bool:
@@ -137,14 +136,24 @@ class RoutedRequest:
         return 2 * self._traffic.body_bytes > BODIES * self._traffic.body_max
 
     async def choose(
-        self, path: str, headers: Mapping[str, str], *, only: Collection[str] | None = None, sees_response: bool = True
+        self,
+        path: str,
+        headers: Mapping[str, str],
+        *,
+        only: Collection[str] | None = None,
+        sees_response: bool = True,
+        has_sidecar: bool = False,
     ) -> None:
-        """Rank the engines for the request and store them in :attr:`order`. Call this once the request body is
-        complete.
+        """Wait for engine capacity if the router has a queue, and store the ranked engines in :attr:`order`. Call this
+        once the request body is complete.
+
+        Afterwards the request counts as sent to the first engine. If it has a :attr:`prefill`, it counts as sent to
+        the prefiller instead, and the caller must call :meth:`go_to`.
 
         Args:
             only: the addresses of the engines that the gateway allows, or None to allow all engines.
             sees_response: True if the caller will pass the response body to :meth:`on_chunk`.
+            has_sidecar: True if llm-d's sidecar runs the engines' handshake.
 
         Raises:
             Refused: no engine can take the request.
@@ -155,59 +164,77 @@ class RoutedRequest:
         large = len(self.body) > THREAD_BYTES
         body = await asyncio.to_thread(RequestBody, *arguments) if large else RequestBody(*arguments)
         await chooser.wait_informed()
-        if authorization := headers.get("authorization", ""):
-            await chooser.fleet.list_with_key(authorization)
-        engines, spare = await chooser.fleet.candidates(None if body.unreadable else body.model)
-        if path == WAKE_UP:
-            engines = [each for each in chooser.fleet.all if each.load.asleep and not each.generation_paused] or engines
-        elif path == RESUME:
-            engines = [each for each in chooser.fleet.all if each.generation_paused] or engines
-        if only is not None:
-            engines, spare = ([each for each in some if each.address in only] for some in (engines, spare))
-            engines, spare = (engines, spare) if engines else (spare, [])
-        if not engines and body.unreadable and chooser.fleet.reachable:
-            raise traffic.refuse(400, "cannot read the request's model: send uncompressed UTF-8 JSON")
-        if not engines:
-            raise self._unavailable(body.model) or traffic.refuse(
-                404, f"no engine serves the model {_name(body.model)}"
-            )
-        response_id = stored_response_id(path) or body.json.string("previous_response_id")
-        self.stateful = bool(response_id)
-        if response_id:
-            owner = await traffic.responses.owner(response_id, engines + spare, authorization)
-            if owner is not None:
-                engines, spare = [owner], []
-        self._chosen = await chooser.choose(body, headers, engines, spare)
-        self.order = (
-            self._within_queue_limit(self._chosen.order) if body.prompt or not response_id else self._chosen.order
-        )
+        selection = EngineSelection(traffic, body, only)
+        engines = await selection.find(headers.get("authorization", ""))
+        self.fields, self.stateful = body.json, selection.stateful
+        self._has_sidecar = has_sidecar
         self._is_inference = body.prompt is not None or (bool(body.model) and not only_tokenizes(path))
         # A stream of the Responses API begins before anything is computed.
         self._streams = (
             sees_response and body.prompt is not None and body.json.value("stream") is True and path != RESPONSES
         )
+        if traffic.queue is None or not self._is_inference:
+            chosen = await chooser.choose(body, headers, engines)
+            limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
+            self._start(self._within_queue_limit(chosen) if limited else chosen)
+        else:
+            prepared = await chooser.prepare(body, headers, engines, may_wait=True)
+            held = HeldRequest(traffic, prepared, lambda: prepared.fitting(selection.current()), self._start)
+            await held.wait(traffic.queue, prepared.fitting(engines), selection.restriction, len(self.body))
 
-    def _within_queue_limit(self, order: list[Candidate]) -> list[Candidate]:
+    def _start(self, chosen: RoutingDecision) -> None:
+        """Add the request to the load of the first engine in ``chosen``, or to that of its prefiller."""
+        self._chosen, self.order, handoff = chosen, chosen.order, chosen.handoff
+        self._fallback = chosen.prepared.fallback
+        if handoff is None:
+            self.go_to(chosen.order[0])
+            return
+        delegated = self._has_sidecar and handoff.transfer is not Transfer.CELL
+        self.prefill = RemotePrefill(self._traffic, chosen, handoff, delegated=delegated)
+        self._expected_at = handoff.decoder.endpoint
+        self._expected_at.expected += 1
+
+    def end_prefill(self) -> None:
+        """Count the result of the request's prefill on a prefiller, if it has one."""
+        prefill, self.prefill = self.prefill, None
+        if prefill is None or self._chosen is None:
+            return
+        prefill.end()
+        if result := HandoffResult.DELEGATED if prefill.delegated else prefill.result:
+            self._traffic.handoffs[prefill.handoff.transfer, result] += 1
+        if not prefill.succeeded:
+            self._chosen = self._chosen._replace(handoff=None, reason=Reason.FAILED)
+
+    def pair_with(self, decoder: Candidate, avoided: Collection[Endpoint]) -> RemotePrefill | None:
+        """Choose a prefiller for another attempt at a decoder that needs one. Return None if none is left."""
+        chosen, policy = self._chosen, self._traffic.chooser.policy
+        assert chosen is not None and self.prefill is None
+        engines = chosen.engines._replace(prefillers=[e for e in chosen.engines.prefillers if e not in avoided])
+        request = chosen.request._replace(now=time.monotonic())
+        placement = place_prefill(policy, engines, [decoder], request, chosen.match)
+        if placement.handoff is not None:
+            self._chosen = chosen._replace(handoff=placement.handoff, reason=placement.reason)
+            self.prefill = RemotePrefill(self._traffic, chosen, placement.handoff)
+        return self.prefill
+
+    def needs_prefiller(self, decoder: Candidate) -> bool:
+        """Return whether an engine would reject the request without a prefiller."""
+        assert self._chosen is not None
+        engines = self._chosen.engines
+        return Transfer.BOOTSTRAP in engines.transfers and decoder.endpoint.needs_prefiller(bool(engines.prefillers))
+
+    def _within_queue_limit(self, chosen: RoutingDecision) -> RoutingDecision:
         limit_s = self._traffic.settings.queue_max_s
-        within = [each for each in order if not limit_s or each.queue_s <= limit_s]
+        within = [each for each in chosen.order if not limit_s or each.queue_s <= limit_s]
         if not within:
             message = f"every engine for this request has a queue of more than {limit_s:g} s (router.queue_max_s)"
             raise self._traffic.refuse(429, message)
-        return within
-
-    def _unavailable(self, model: str) -> Refused | None:
-        """Return a 503 error if ``model`` is unavailable now but may be served later, and None otherwise. Clients retry
-        after a 503, but not after a 404.
-        """
-        fleet = self._traffic.chooser.fleet
-        if not model or fleet.has_served(model) or not fleet.reachable:
-            return self._traffic.refuse(503, fleet.why_none)
-        if (starting := fleet.starting) is not None:
-            message = (
-                f"no engine serves the model {_name(model)} yet, and engine {starting.url} has not responded so far"
+        if within[0] is not chosen.order[0]:
+            placement = place_prefill(
+                self._traffic.chooser.policy, chosen.engines, within, chosen.request, chosen.match
             )
-            return self._traffic.refuse(503, message)
-        return None
+            chosen = chosen._replace(handoff=placement.handoff, reason=placement.reason)
+        return chosen._replace(order=within)
 
     async def moved_adapter(self) -> list[Candidate]:
         """Refresh the engines' model lists after a 404 for a LoRA adapter, and return the untried engines that now
@@ -219,33 +246,40 @@ class RoutedRequest:
             return []
         await chooser.fleet.list_models()
         tried = {each.endpoint.engine for each in self.order}
-        engines = [each for each in chooser.fleet.usable(request.model) if each not in tried]
+        engines = [each for each in chooser.fleet.usable(request.model) if each not in tried and not each.is_prefiller]
         return ordered(chooser.policy, engines, request, self._chosen.match) if engines else []
 
     def body_withheld(self, mode: str) -> None:
         """Record that the request is routed by load only, because Envoy's body mode does not give the router the
         request body before routing.
         """
-        assert self._chosen is not None
         detail = f"Envoy's request_body_mode is {mode}; set it to FULL_DUPLEX_STREAMED or BUFFERED"
-        self._chosen = self._chosen._replace(fallback=Fallback(Cause.BODY_UNREAD, detail))
+        self._fallback = Fallback(Cause.BODY_UNREAD, detail)
 
     def go_to(self, candidate: Candidate) -> None:
         """Record that the request is being sent to the engine of ``candidate``, and update that engine's load
         estimate."""
         assert self._chosen is not None and self._current is None
         chooser, engine, now = self._traffic.chooser, candidate.endpoint, time.monotonic()
+        self._stop_expecting()
         self._current = candidate
         self._in_flight = chooser.picked(self._chosen, candidate)
         if not self._chosen.indexed or not engine.has_agents:
-            self._history_keys = chooser.history.add(self._chosen.prefixes, engine, now)
-        self._queue_number = engine.pace.begin(now, candidate.prefill_s, streams=self._streams)
+            self._history_keys = chooser.history.add(self._chosen.prepared.prefixes, engine, now)
+        # A first token that depends on a running prefill says nothing about this engine's queue.
+        alone = self.prefill is None or self.prefill.handoff.transfer is not Transfer.BOOTSTRAP
+        self._queue_number = engine.pace.begin(now, candidate.prefill_s, streams=self._streams and alone)
         engine.begin(now)
+
+    def _stop_expecting(self) -> None:
+        if self._expected_at is not None:
+            self._expected_at.expected -= 1
+            self._expected_at = None
 
     def engine_headers(self) -> list[tuple[str, str]]:
         """Return the headers that the current engine must receive. They replace any that the client sent."""
-        assert self._current is not None
-        rank = self._current.endpoint.rank
+        assert self._chosen is not None
+        rank = (self._current or self.order[0]).endpoint.rank
         return [] if rank is None else [(RANK_HEADER, str(rank))]
 
     def without_rank(self) -> Candidate:
@@ -264,32 +298,23 @@ class RoutedRequest:
         self._succeeded = False
         if self._current is None or self._chosen is None or self._current.endpoint.engine in self._failed_at:
             return
-        engine, now = self._current.endpoint.engine, time.monotonic()
-        self._failed_at.add(engine)
-        engine.failures[failure] += 1
-        engine.failed(now)  # an engine that fails at once must not look like the least loaded one
-        if not engine.health.problem(now):
-            text = f"engine {engine.url} failed a request: {detail}"
-            self._traffic.log.emit(failure, engine.url, text, logging.WARNING)
-        if self._is_inference:
-            fleet = self._traffic.chooser.fleet
-            others = [each for each in fleet.usable(engine.base_model) if each is not engine]
-            also_failed = sum(now - each.health.failed_at < WIDESPREAD_S for each in others)
-            engine.health.failed(detail, now, widespread=2 * also_failed >= len(others))
+        self._failed_at.add(engine := self._current.endpoint.engine)
+        self._traffic.on_engine_failure(engine, failure, detail, inference=self._is_inference)
 
     def on_end(self) -> None:
         """Record that the response has ended normally. A successful inference shows that the engine is healthy."""
         if self._current is not None and self._succeeded and self._is_inference:
-            engine = self._current.endpoint.engine
-            if engine.health.failing(time.monotonic()):
-                self._traffic.log.emit("recovered", engine.url, f"engine {engine.url} is healthy", logging.INFO)
-            engine.health.reset()
+            self._traffic.on_engine_success(self._current.endpoint.engine)
 
     def abandon(self) -> None:
         """Record that the current engine did not serve the request."""
         if self._current is not None:
             self._traffic.retries += 1
             self._succeeded = False
+            self.end_prefill()
+            assert self._chosen is not None
+            if self._chosen.handoff is not None:
+                self._chosen = self._chosen._replace(handoff=None, reason=Reason.FAILED)
             self._release_engine()
 
     def on_response(self, status: int) -> list[tuple[str, str]]:
@@ -310,7 +335,7 @@ class RoutedRequest:
             status == 404
             and unlisted
             and (fleet.starting or fleet.has_served(model))
-            and (refused := self._unavailable(model))
+            and (refused := unavailable(traffic, model))
         ):
             raise refused
         if status == 404 and _is_adapter(model, engine):
@@ -334,12 +359,19 @@ class RoutedRequest:
         return headers
 
     def _count(self, chosen: RoutingDecision, at: Candidate) -> None:
-        traffic = self._traffic
+        traffic, decoder = self._traffic, at.endpoint
+        if chosen.reason is not None and chosen.prepared.has_prompt:
+            traffic.prefills["decoder" if chosen.handoff is None else "prefiller", chosen.reason] += 1
+        if chosen.reason is Reason.UNAVAILABLE:
+            problem = "no healthy prefiller has the same model path, enough context and a way to transfer KV blocks"
+            traffic.report("handoff", f"decoder {decoder.url} computes its own prompts: {problem}")
+        if chosen.handoff is not None:
+            at = chosen.handoff.prefiller
         traffic.picks["pull" if at.pulled else "local" if at.local else "load"] += 1
         traffic.tokens["local"] += at.local
         traffic.tokens["pulled"] += at.pulled
         traffic.tokens["computed"] += max(0, chosen.request.tokens - at.local - at.pulled)
-        if fallback := chosen.fallback or _agent_unknown(chosen, at.endpoint):
+        if fallback := self._fallback or _agent_unknown(chosen, decoder):
             traffic.fallbacks.record(fallback, time.monotonic())
 
     def on_chunk(self, chunk: bytes) -> None:
@@ -355,13 +387,11 @@ class RoutedRequest:
         if self._queue_number is not None:
             now = time.monotonic()
             if self._streams:
-                self._traffic.first_token_s["predicted"] += at.ttft_s
+                self._traffic.first_token_s["predicted"] += (chosen.handoff or at).ttft_s
                 self._traffic.first_token_s["seen"] += now - chosen.request.now
             if self._path == RESPONSES:
                 self._traffic.responses.created(chunk, at.endpoint)
-            # Only a request that neither waited nor read, and whose hit is known exactly, shows the prefill rate.
-            measurable = not at.queue_s and not at.read_s and chosen.match.keys and not chosen.match.history
-            self._prefill_ended(at, now, chosen.request.tokens - at.local if measurable else 0)
+            self._prefill_ended(at, now, chosen.measurable_tokens(at) if chosen.reason is not Reason.FAILED else 0)
         if b'_tokens"' in chunk:
             if found := _CACHED_TOKENS.search(chunk):
                 self._cached_tokens = int(found[1])
@@ -375,12 +405,13 @@ class RoutedRequest:
         if not chosen.match.keys:
             return
         traffic, now = self._traffic, time.monotonic()
-        if self._cached_tokens is not None:
+        # After the engines' own transfer, a decoder reports the prefiller's hits.
+        if self._cached_tokens is not None and (chosen.handoff is None or chosen.handoff.transfer is Transfer.CELL):
             traffic.cached["promised"] += at.local + at.pulled
             traffic.cached["came"] += min(at.local + at.pulled, self._cached_tokens)
         router_tokens, engine_tokens = chosen.request.tokens, self._prompt_tokens
         if (
-            chosen.counted
+            chosen.prepared.counted
             and self._path in (CHAT, COMPLETIONS)
             and engine_tokens
             and not 0 <= router_tokens - engine_tokens <= TOKENS_SLACK
@@ -390,7 +421,7 @@ class RoutedRequest:
                 f" the router {router_tokens}"
             )
             traffic.fallbacks.record(Fallback(Cause.TOKENS_DIFFER, detail), now)
-            traffic.chooser.history.add(chosen.prefixes, at.endpoint, now)
+            traffic.chooser.history.add(chosen.prepared.prefixes, at.endpoint, now)
 
     def _prefill_ended(self, at: Candidate, now: float, tokens: int) -> None:
         if self._queue_number is not None:
@@ -398,8 +429,10 @@ class RoutedRequest:
         if self._in_flight is not None:
             self._in_flight.until = now + INDEX_S if self._succeeded else now
         self._queue_number = self._in_flight = None
+        self._traffic.on_capacity()
 
     def _release_engine(self) -> None:
+        self._stop_expecting()
         if (at := self._current) is not None:
             self._prefill_ended(at, time.monotonic(), 0)
             if not self._succeeded:
@@ -409,14 +442,15 @@ class RoutedRequest:
 
 
 def _agent_unknown(chosen: RoutingDecision, engine: Endpoint) -> Fallback | None:
-    if engine.node or not chosen.match.keys or not chosen.prefixes.keys or engine.answered <= AGENT_KNOWN_AFTER:
+    if (
+        engine.node
+        or not chosen.match.keys
+        or not chosen.prepared.prefixes.keys
+        or engine.answered <= AGENT_KNOWN_AFTER
+    ):
         return None
     return Fallback(Cause.AGENT_UNKNOWN, f"{engine.url} does not name its agent; list it as {engine.url}=NODE")
 
 
 def _is_adapter(model: str, engine: Endpoint) -> bool:
     return model in engine.models and bool(engine.models[model].parent)
-
-
-def _name(model: str) -> str:
-    return repr(model[:NAME_MAX])

@@ -5,16 +5,41 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
+from enum import StrEnum
+from typing import Final
 
 import msgspec
 
 from p2pkv.config import Router as Settings
 from p2pkv.config import parse_size
 from p2pkv.gossip.limited_log import LimitedLog
-from p2pkv.scheduler.routing.fallbacks import Fallbacks
+from p2pkv.scheduler.engines.client import EngineClient
+from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.health import WIDESPREAD_S, Failure
+from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
+from p2pkv.scheduler.routing.fallbacks import RECENT_S, Fallbacks
 from p2pkv.scheduler.routing.leases import Leases
+from p2pkv.scheduler.routing.observer import Observer
+from p2pkv.scheduler.routing.prefetch import Prefetches
+from p2pkv.scheduler.routing.queue import TIMEOUT_S, RequestQueue
 from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.responses import StoredResponses
+
+log = logging.getLogger(__name__)
+
+BODIES: Final = 8
+"""Maximum total size of all buffered request bodies, as a multiple of ``router.body_max``. The queue may hold half."""
+
+
+class HandoffResult(StrEnum):
+    """How a prefill on a prefiller ended. The values are metric labels."""
+
+    COMPLETED = "completed"
+    DELEGATED = "delegated"
+    INCOMPLETE = "incomplete"
+    REJECTED = "rejected"
+    FAILED = "failed"
+    LOAD_FAILED = "load_failed"
 
 
 class Refused(Exception):
@@ -27,19 +52,38 @@ class Refused(Exception):
         self.body = msgspec.json.encode({"error": {"message": message, "type": kind, "code": status}})
         self.headers = {"content-type": "application/json"} | ({"retry-after": "1"} if status in (429, 503) else {})
 
+    @classmethod
+    def relayed(cls, status: int, body: bytes) -> Refused:
+        """Return an engine's own error response."""
+        refused = cls(status, "an engine rejected the request")
+        refused.body = body
+        return refused
+
 
 class Traffic:
     """The limits, counters and routing components shared by the HTTP proxy and the Envoy endpoint picker. Runs on the
     event loop's thread.
     """
 
-    def __init__(self, chooser: EngineRanker, responses: StoredResponses, leases: Leases, settings: Settings) -> None:
+    def __init__(self, chooser: EngineRanker, client: EngineClient, observer: Observer, settings: Settings) -> None:
         self.chooser = chooser
-        self.responses = responses
-        self.leases = leases
+        self.client = client
+        self.responses = StoredResponses(client)
+        self.leases = Leases(observer)
+        self.prefetches = Prefetches(observer)
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
-        self.log = LimitedLog(logging.getLogger(__name__))
+        self.queue: RequestQueue | None = None
+        if settings.queue_size:
+            self.queue = RequestQueue(
+                settings.queue_size, settings.queue_max_s or TIMEOUT_S, BODIES * self.body_max / 2
+            )
+        objectives = (each.rpartition("=") for each in settings.priorities)
+        self.priorities = {name.lower(): int(priority) for name, _, priority in objectives}
+        self.log = LimitedLog(log)
+        self._reports: dict[str, tuple[float, str]] = {}
+        self.prefills: Counter[tuple[str, Reason]] = Counter()
+        self.handoffs: Counter[tuple[Transfer, HandoffResult]] = Counter()
         self.open = 0
         self.body_bytes = 0
         self.retries = 0
@@ -55,12 +99,43 @@ class Traffic:
         self.refused[status] += 1
         return Refused(status, message)
 
+    def on_capacity(self) -> None:
+        """Tell the queue that an engine's load has fallen."""
+        if self.queue is not None:
+            self.queue.wake()
+
+    def on_engine_failure(self, engine: Endpoint, failure: Failure, detail: str, *, inference: bool) -> None:
+        """Record that an engine has failed a request, and rank it last for a while."""
+        now = time.monotonic()
+        engine.failures[failure] += 1
+        engine.failed(now)  # an engine that fails at once must not look like the least loaded one
+        if not engine.health.problem(now):
+            self.log.emit(failure, engine.url, f"engine {engine.url} failed a request: {detail}", logging.WARNING)
+        if inference:
+            others = [each for each in self.chooser.fleet.usable(engine.base_model) if each is not engine]
+            also_failed = sum(now - each.health.failed_at < WIDESPREAD_S for each in others)
+            engine.health.failed(detail, now, widespread=2 * also_failed >= len(others))
+
+    def on_engine_success(self, engine: Endpoint) -> None:
+        """Record that an engine has completed an inference request, which shows that it is healthy."""
+        if engine.health.failing(time.monotonic()):
+            self.log.emit("recovered", engine.url, f"engine {engine.url} is healthy", logging.INFO)
+        engine.health.reset()
+
+    def report(self, kind: str, message: str) -> None:
+        """Show a problem in ``p2pkv status`` for a while, and log it unless one of its kind is already shown."""
+        now = time.monotonic()
+        if kind not in self._reports or now - self._reports[kind][0] >= RECENT_S:
+            log.warning("%s", message)
+        self._reports[kind] = now, message
+
     def problems(self) -> list[tuple[str, str]]:
         """Return the router's current problems as (kind, message) pairs, for display by ``p2pkv status``."""
         fleet, now = self.chooser.fleet, time.monotonic()
         return [
             *self.fallbacks.recent(now),
             *self.leases.problems(now),
+            *((kind, message) for kind, (at, message) in self._reports.items() if now - at < RECENT_S),
             *(("engine", each) for each in fleet.faults),
             *(("engine", f"engine {each.url} {text}") for each in fleet.all if (text := each.health.problem(now))),
             *(("plugin", each) for each in self.chooser.policy.failures()),

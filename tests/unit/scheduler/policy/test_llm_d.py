@@ -16,8 +16,8 @@ from p2pkv.scheduler.plugins import PLUGINS, Candidate, Request, session_hash
 from p2pkv.scheduler.policy import llm_d
 from p2pkv.scheduler.policy.config_file import PickerConfig
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
+from p2pkv.scheduler.routing.placement import ordered
 from p2pkv.scheduler.routing.predict import NO_MATCH
-from p2pkv.scheduler.routing.ranking import ordered
 
 REQUEST = Request("m", 1000, 10)
 

@@ -16,8 +16,9 @@ from p2pkv.scheduler.plugins import Candidate, Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.routing.in_flight import KEYS_MAX, InFlightPrompts
+from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, ordered
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch, predict
-from p2pkv.scheduler.routing.ranking import SHORTLIST_SIZE, cache_of, ordered
+from p2pkv.scheduler.routing.ranking import cache_of
 from p2pkv.types import Tier
 
 LLM_D = """

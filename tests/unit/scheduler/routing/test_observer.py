@@ -14,7 +14,7 @@ from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
-from p2pkv.scheduler.routing.ranking import ordered
+from p2pkv.scheduler.routing.placement import ordered
 from p2pkv.types import Tier
 
 TOKENS = list(range(64 * BLOCK_TOKENS))

@@ -19,8 +19,9 @@ from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.requests.tokens import RequestTokenizer
+from p2pkv.scheduler.routing.placement import Engines, ordered
 from p2pkv.scheduler.routing.predict import PrefixMatch, predict
-from p2pkv.scheduler.routing.ranking import EngineRanker, RoutingDecision, ordered
+from p2pkv.scheduler.routing.ranking import EngineRanker, RoutingDecision
 from p2pkv.types import Tier
 from tests.cluster.shards import HASHER, stages
 
@@ -113,7 +114,7 @@ def ranker() -> EngineRanker:
 
 async def choose(ranker: EngineRanker, tokens: list[int]) -> RoutingDecision:
     body = RequestBody("/v1/completions", "", json.dumps({"model": "m", "prompt": tokens}).encode())
-    return await ranker.choose(body, {}, ranker.fleet.all)
+    return await ranker.choose(body, {}, Engines(ranker.fleet.all))
 
 
 async def test_an_idle_engine_without_an_agent_gets_one_trial_request(ranker: EngineRanker) -> None:

@@ -1,0 +1,46 @@
+"""Repeats a routing simulation over several seeds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.route.engine_model import SimulatedEngines
+from p2pkv.bench.route.policies import OURS
+from p2pkv.bench.route.simulation import DEFAULT_OPTIONS, RouterOptions, SimulationResult, simulate
+
+
+class Experiment(NamedTuple):
+    """One trace at one speed on one fleet, to be simulated with the seeds 1 to ``runs``."""
+
+    trace: str
+    requests: Sequence[Request]
+    speed: float
+    engines: SimulatedEngines
+    runs: int
+    progress: Progress
+
+    def run(self, label: str, policy: str = OURS, options: RouterOptions = DEFAULT_OPTIONS) -> list[SimulationResult]:
+        """Simulate one router, and return a result for each seed."""
+        return [
+            simulate(
+                self.requests,
+                self.speed,
+                policy,
+                self.engines,
+                options,
+                seed=seed,
+                tick=partial(self._report, f"{self.trace}, {self.speed:g} x, {label}, run {seed}"),
+            )
+            for seed in range(1, self.runs + 1)
+        ]
+
+    def target_id(self, what: str) -> str:
+        """Return the ID of one of the experiment's targets."""
+        return f"route.{self.trace}.{self.speed:g}x.{what}"
+
+    def _report(self, name: str, done: int) -> None:
+        self.progress.step(name, done, len(self.requests))

@@ -1,0 +1,231 @@
+"""Chooses the engines for a request from its cached prefix and their load. This module performs no I/O."""
+
+from __future__ import annotations
+
+import heapq
+import random
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from p2pkv.query.coverage import Held
+from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.plugins import Candidate, Request
+from p2pkv.scheduler.policy.pipeline import RoutingPolicy
+from p2pkv.scheduler.routing.disaggregation import (
+    Handoff,
+    Reason,
+    Transfer,
+    local_delay_s,
+    plan_handoff,
+    prefers_handoff,
+)
+from p2pkv.scheduler.routing.predict import PrefixMatch, predict
+
+SHORTLIST_SIZE: Final = 12
+PATIENCE: Final = 10.0
+"""Seconds that a request in the router's queue waits for a busy engine, per second of work that this saves. While the
+fleet is overloaded, extra work delays every waiting request.
+"""
+
+
+class Engines(NamedTuple):
+    """The engines that can serve a request.
+
+    Attributes:
+        decoders: the engines that generate its tokens. In a flat pool these are all engines.
+        prefillers: the engines that can compute its prompt for a decoder.
+        transfers: the ways in which this request can be handed off, in order of preference.
+        spare: the engines to try after all decoders.
+        assume_nixl: whether engines count as having a connector for NIXL's handshake, whatever their metrics show.
+    """
+
+    decoders: Sequence[Endpoint]
+    prefillers: Sequence[Endpoint] = ()
+    transfers: Sequence[Transfer] = ()
+    spare: Sequence[Endpoint] = ()
+    assume_nixl: bool = False
+
+    def supports(self, endpoint: Endpoint, transfer: Transfer, match: PrefixMatch) -> bool:
+        """Return whether an engine can take part in a transfer."""
+        if transfer is Transfer.CELL:  # the router must be able to see the blocks arrive
+            return bool(match.keys) and endpoint.may_have_agent and endpoint.mode not in ("prefill", "decode")
+        if transfer is Transfer.NIXL:
+            return endpoint.mode == "nixl" or (self.assume_nixl and endpoint.kind != "sglang")
+        return endpoint.needs_prefiller(prefillers_exist=True) or endpoint.mode == "prefill"
+
+    def eligible(self, policy: RoutingPolicy, request: Request) -> Engines:
+        """Return the engines that pass the policy's filters and are healthy. If none of a role is, all count."""
+        decoders = policy.keep(request, self.decoders)
+        prefillers = policy.prefill.keep(request, self.prefillers) if self.prefillers else ()
+        return self._replace(
+            decoders=[each for each in decoders if not each.paused(request.now)] or decoders,
+            prefillers=[each for each in prefillers if not each.paused(request.now)] or prefillers,
+        )
+
+    def with_capacity(self, now: float) -> Engines:
+        """Return the engines that can start another request soon."""
+        return self._replace(
+            decoders=[each for each in self.decoders if each.has_capacity(now)],
+            prefillers=[each for each in self.prefillers if each.has_capacity(now)],
+        )
+
+
+class Placement(NamedTuple):
+    """Where a request is to be served.
+
+    Attributes:
+        order: the decoders to try, best first, each with the prediction for computing the prompt itself.
+        handoff: the prefill for the first decoder, or None if that computes the prompt.
+        reason: why it does or does not. None if there are no prefillers.
+    """
+
+    order: list[Candidate]
+    handoff: Handoff | None = None
+    reason: Reason | None = None
+
+    @property
+    def delay_s(self) -> float:
+        """The request's predicted TTFT, plus the time for which it delays other requests."""
+        if self.handoff is not None:
+            return self.handoff.delay_s
+        return self.order[0].ttft_s if self.reason is None else local_delay_s(self.order[0])
+
+
+def by_role(engines: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:
+    """Sort a model's engines by role. Prefillers that can serve whole requests are also the last resort for that."""
+    prefillers = [each for each in engines if each.is_prefiller]
+    serving = [each for each in (*spare, *prefillers) if not (each.is_prefiller and each.kind == "sglang")]
+    decoders = [each for each in engines if not each.is_prefiller and (prefillers or each.mode != "decode")]
+    if decoders:
+        return Engines(decoders, prefillers, spare=serving)
+    return Engines(serving, prefillers)
+
+
+def place(policy: RoutingPolicy, engines: Engines, request: Request, match: PrefixMatch) -> Placement:
+    """Rank the decoders, and decide whether a prefiller computes the prompt for the best of them."""
+    return place_prefill(policy, engines, ordered(policy, engines.decoders, request, match), request, match)
+
+
+def place_prefill(
+    policy: RoutingPolicy, engines: Engines, order: list[Candidate], request: Request, match: PrefixMatch
+) -> Placement:
+    """Decide whether the best prefiller computes the prompt for the first decoder in ``order``."""
+    if not engines.prefillers:
+        return Placement(order)
+    decoder, reason = order[0], Reason.UNSUPPORTED
+    for transfer in (each for each in engines.transfers if engines.supports(decoder.endpoint, each, match)):
+        required, reason = transfer is Transfer.BOOTSTRAP, Reason.UNAVAILABLE
+        usable = [
+            each
+            for each in engines.prefillers
+            if engines.supports(each, transfer, match)
+            and _same_weights(each, decoder.endpoint, request.model)
+            and (required or not each.paused(request.now))
+        ]
+        if usable and not decoder.endpoint.is_prefiller:
+            prefiller = ordered(policy.prefill, usable, request, match)[0]
+            handoff = plan_handoff(prefiller, decoder, request, match, transfer)
+            if required:
+                return Placement(order, handoff, Reason.REQUIRED)
+            preferred = prefers_handoff(handoff, decoder, request, policy.threshold)
+            return Placement(
+                order, handoff if preferred else None, Reason.THRESHOLD if policy.threshold else Reason.COST
+            )
+    return Placement(order, None, reason)
+
+
+def _same_weights(prefiller: Endpoint, decoder: Endpoint, model: str) -> bool:
+    """Return whether two engines have loaded a model from the same paths. During a rollout, two versions may have the
+    same name, and the engines' own transfer would not notice.
+    """
+    caches = {prefiller.load.cache, decoder.load.cache} - {""}
+    return len(caches) <= 1 and all(
+        (name in prefiller.models) == (name in decoder.models)
+        and (name not in decoder.models or prefiller.models[name].root == decoder.models[name].root)
+        for name in (model, decoder.base_model)
+    )
+
+
+def place_with_capacity(
+    policy: RoutingPolicy, engines: Engines, free: Engines, request: Request, match: PrefixMatch, deferred_s: float
+) -> Placement | Endpoint:
+    """Place a request on engines that have capacity, or return a busy engine that it should wait for instead.
+
+    Args:
+        free: those of ``engines`` that have capacity. It must have a decoder.
+        deferred_s: the time since the request first declined a free engine. The longer it is, the more extra work the
+            request accepts, so that engines do not stay idle.
+    """
+    placement = place(policy, free._replace(prefillers=engines.prefillers), request, match)
+    if placement.handoff is not None:
+        busy = placement.handoff.prefiller.endpoint
+        if busy in free.prefillers:
+            return placement
+        if not free.prefillers and placement.reason is not Reason.COST:
+            return busy
+        other = place(policy, free, request, match) if free.prefillers else placement._replace(handoff=None)
+        return other if other.delay_s - placement.delay_s <= deferred_s else busy
+    others = [each for each in engines.decoders if each not in free.decoders]
+    if len(others) > SHORTLIST_SIZE:
+        others = _shortlist(others, match)
+    candidates = sorted(predict(others, request, match), key=_patient_cost_s)
+    if candidates and _patient_cost_s(placement.order[0]) - _patient_cost_s(candidates[0]) > deferred_s / PATIENCE:
+        return candidates[0].endpoint
+    return placement._replace(order=placement.order + candidates)
+
+
+def _patient_cost_s(candidate: Candidate) -> float:
+    return candidate.read_s + candidate.prefill_s + candidate.queue_s / PATIENCE
+
+
+def ordered(
+    policy: RoutingPolicy, engines: Sequence[Endpoint], request: Request, match: PrefixMatch
+) -> list[Candidate]:
+    """Rank engines with a routing policy, best first. Engines that recently failed, are stalled, or answer probes
+    slowly are ranked last.
+    """
+    engines = policy.keep(request, engines)
+    if len(engines) > SHORTLIST_SIZE and policy.by_cache_and_load:
+        engines = _shortlist([each for each in engines if not each.paused(request.now)] or engines, match)
+    order = policy.order(request, predict(engines, request, match))
+    return sorted(order, key=lambda each: each.endpoint.paused(request.now))
+
+
+def _shortlist(engines: Sequence[Endpoint], match: PrefixMatch) -> list[Endpoint]:
+    """Select a shortlist of engines to score: the engines with the longest cached prefixes, and the least loaded
+    engines. Among engines with equal prefixes, the less loaded engine is preferred.
+    """
+    offset = random.randrange(len(engines))
+    idlest = sorted(
+        [*engines[offset:], *engines[:offset]], key=lambda each: each.load.waiting + each.load.running + each.active
+    )
+    # The idlest come first, and nlargest keeps the order of equals.
+    if match.shards:
+        selected = _longest_replicas(idlest, match, SHORTLIST_SIZE // 2)
+    else:
+        idlest_at: dict[int, Endpoint] = {}
+        for each in idlest:
+            idlest_at.setdefault(each.node, each)
+        holders = filter(match.nodes.__contains__, idlest_at)
+        longest = heapq.nlargest(SHORTLIST_SIZE // 2, holders, key=match.nodes.__getitem__)
+        selected = [idlest_at[node] for node in longest]
+    if match.in_flight is not None and match.in_flight[0] in engines:
+        selected.append(match.in_flight[0])
+    for sent in (match.resident, match.history):
+        if sent:
+            selected += heapq.nlargest(SHORTLIST_SIZE // 3, filter(sent.__contains__, idlest), key=sent.__getitem__)
+    return list(dict.fromkeys([*selected, *idlest[:SHORTLIST_SIZE]]))[:SHORTLIST_SIZE]
+
+
+def _longest_replicas(engines: Sequence[Endpoint], match: PrefixMatch, count: int) -> list[Endpoint]:
+    """Return up to ``count`` sharded replicas with the longest local prefixes.
+
+    The prefix of shard 0 bounds that of the replica, so the other shards of most replicas need no check.
+    """
+    holders = [each for each in engines if each.node in match.nodes]
+    best: list[tuple[Held, Endpoint]] = []
+    for engine in sorted(holders, key=lambda each: match.nodes[each.node], reverse=True):
+        if len(best) == count and best[-1][0] >= match.nodes[engine.node]:
+            break
+        best = heapq.nlargest(count, [*best, (match.local_to(engine), engine)], key=lambda each: each[0])
+    return [engine for _, engine in best]

@@ -1,0 +1,76 @@
+"""Has agents load the prefixes of waiting requests from disk or shared storage into memory."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.errors import P2PKVError
+from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.index.hashing import index_keys
+from p2pkv.query.coverage import NOT_HELD
+from p2pkv.query.prompts import PromptKeys
+from p2pkv.query.retained_blocks import blocks_to_retain
+from p2pkv.scheduler.plugins import Candidate
+from p2pkv.scheduler.routing.observer import Observer
+from p2pkv.scheduler.routing.predict import PrefixMatch
+from p2pkv.types import Tier
+from p2pkv.wire.prefetch import FEATURE, BlocksPrefetched, PrefetchBlocks
+
+PENDING_MAX: Final = 16
+CONNECT_S: Final = 2.0
+REQUEST_S: Final = 40.0
+"""Timeout in seconds for an agent's response. It exceeds the agent's own timeout for the load."""
+
+
+def prefetch_node(best: Candidate, match: PrefixMatch) -> int:
+    """Return the node that should load a prefix, or 0 if the prefix is in memory already or is split into shards.
+
+    The request's engine is not chosen yet, but any engine can pull quickly from the memory of any node.
+    """
+    blocks, by_tier = match.nodes.get(match.holder, NOT_HELD)
+    if match.shards or (blocks >= match.reach and not any(by_tier[Tier.SSD :])):
+        return 0
+    return match.holder if blocks else best.endpoint.node
+
+
+class Prefetches:
+    """Sends the router's prefetch requests to agents. Runs on the event loop thread.
+
+    Attributes:
+        blocks: the number of blocks that agents have loaded.
+        failures: the number of prefetches that failed, or that were skipped because too many were in flight.
+    """
+
+    def __init__(self, observer: Observer) -> None:
+        self.blocks = 0
+        self.failures = 0
+        self._observer = observer
+        self._pending: set[asyncio.Task[None]] = set()
+        self._log = LimitedLog(logging.getLogger(__name__))
+
+    def submit(self, prompts: Sequence[PromptKeys], node: int) -> None:
+        """Start to load a prompt's cached blocks on ``node``, unless that agent is gone or too old for it."""
+        peer = self._observer.network.peer(node)
+        if peer is None or not peer.alive or FEATURE not in peer.card.features:
+            return
+        if len(self._pending) >= PENDING_MAX:
+            self.failures += 1
+            return
+        self._pending.add(task := asyncio.get_running_loop().create_task(self._run(prompts, node)))
+        task.add_done_callback(self._pending.discard)
+
+    async def _run(self, prompts: Sequence[PromptKeys], node: int) -> None:
+        index, network = self._observer.index, self._observer.network
+        try:
+            link = await network.reach(node, CONNECT_S)
+            async for layout, keys in blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of))):
+                response = await link.request(PrefetchBlocks(layout, keys), REQUEST_S)
+                assert isinstance(response, BlocksPrefetched)
+                self.blocks += response.blocks
+        except P2PKVError as error:
+            self.failures += 1
+            text = f"agent {network.label(node)} did not prefetch a waiting request's prefix: {error.message}"
+            self._log.emit("prefetch", f"{node:x}", text, logging.WARNING)

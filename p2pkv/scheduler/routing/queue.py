@@ -1,0 +1,306 @@
+"""Holds requests while the engines are full, and decides which goes next. See ``docs/router-queue.md``.
+
+Higher priorities go first. Within a priority, tenants get equal shares of prefill time (start-time fair queueing).
+Within a tenant, a request with much to compute lets later, cached requests pass for a limited time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+import heapq
+import itertools
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Container, Hashable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum, auto
+from typing import Final, NamedTuple, Protocol
+
+from p2pkv.scheduler.engines.endpoint import Endpoint
+
+TIMEOUT_S: Final = 600.0
+"""The longest wait, unless ``router.queue_max_s`` sets another. It is the request timeout of OpenAI's clients."""
+TICK_S: Final = 0.05
+"""Interval at which the queue looks for capacity. It also looks whenever a request ends or gets its first token."""
+YIELD_FACTOR: Final = 30.0
+"""Seconds for which a request lets later ones pass, per second of its own prefill."""
+YIELD_SHARE: Final = 0.5
+"""Upper bound of that time, as a fraction of the queue's timeout."""
+REQUEST_COST_S: Final = 0.1
+"""Seconds that each request adds to its tenant's usage besides its prefill, so that cached requests are not free."""
+DEFERRALS_MAX: Final = 16
+"""Number of requests per lane that may decline the free engines in one pass. It bounds the pass's CPU time."""
+REFRESHES_PER_TICK: Final = 8
+REFRESH_S: Final = 0.5
+"""Minimum interval between two estimates of a request's prefill time."""
+PREFETCH_AHEAD: Final = 8
+"""Number of requests at the front of the queue whose prefixes are prefetched. Fetching for all of them would evict
+blocks that are needed sooner.
+"""
+IDLE_TENANTS_MAX: Final = 10_000
+"""Number of tenants per priority whose usage is remembered while they have no request in the queue."""
+
+
+class Attempt(Enum):
+    """The result of offering the free engines to a waiting request."""
+
+    PLACED = auto()
+    NO_CAPACITY = auto()
+
+
+class Waiter(Protocol):
+    """A request that the queue can hold."""
+
+    def try_place(self, deferred_s: float) -> Attempt | Endpoint:
+        """Assign the request to an engine, whose load must reflect it before this returns. Alternatively, decline the
+        free engines by returning a busy one. ``deferred_s`` is the time since the request first did that.
+        """
+
+    def prefill_s(self) -> float:
+        """Return the time to compute the part of the prompt that is not cached anywhere."""
+
+    def prefetch(self) -> None:
+        """Start to load the cached prefix from slow tiers. It is called at most once."""
+
+
+class Ticket(NamedTuple):
+    """The properties of a request that determine its place in the queue.
+
+    Attributes:
+        pool: the set of engines for which tenants compete, such as the name of a base model.
+        lane: a value that is equal for requests that can use exactly the same engines.
+    """
+
+    priority: int = 0
+    tenant: Hashable = ""
+    pool: str = ""
+    lane: Hashable = ""
+    size_bytes: int = 0
+
+
+class DropReason(StrEnum):
+    """Why the queue rejected a request. The values are llm-d's, and are also metric labels."""
+
+    FULL = "rejected-saturated"
+    TIMEOUT = "rejected-ttl-expired"
+
+
+class Dropped(Exception):
+    """The queue has rejected a request. ``retry_after_s`` is the longest wait of the requests that it holds."""
+
+    def __init__(self, reason: DropReason, retry_after_s: float) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.retry_after_s = retry_after_s
+
+
+@dataclass(eq=False)
+class _Entry:
+    waiter: Waiter
+    ticket: Ticket
+    arrived_at: float
+    placed: asyncio.Future[None]
+    prefill_s: float = 0.0
+    due_at: float = 0.0
+    awaited: Endpoint | None = None
+    deferred_at: float = math.inf
+    prefetched: bool = False
+
+
+@dataclass
+class _Band:
+    """The tenants that compete at one priority in one pool. ``usage`` is in seconds, on the virtual clock ``now``."""
+
+    now: float = 0.0
+    usage: OrderedDict[Hashable, float] = field(default_factory=OrderedDict)
+    held: Counter[Hashable] = field(default_factory=Counter)
+
+    def lead(self, tenant: Hashable) -> float:
+        """Return how far a tenant's usage is ahead of the clock. An idle tenant saves up no credit."""
+        return max(0.0, self.usage.get(tenant, 0.0) - self.now)
+
+
+_FlowKey = tuple[int, Hashable, str, Hashable]
+
+
+def _due_at(entry: _Entry) -> float:
+    return entry.due_at
+
+
+class RequestQueue:
+    """A bounded queue of requests that wait for engine capacity. Must be used from the event loop thread.
+
+    Attributes:
+        dropped: the number of rejected requests, by priority and reason.
+        delayed: the number of requests that were placed after waiting, by priority.
+        waited_s: the total time that these requests waited, by priority.
+    """
+
+    def __init__(self, requests_max: int, timeout_s: float, bytes_max: float = math.inf) -> None:
+        self.timeout_s = timeout_s
+        self._requests_max = requests_max
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self._entries: dict[_Entry, None] = {}  # in order of arrival
+        self._refreshed_at: OrderedDict[_Entry, float] = OrderedDict()  # oldest first
+        self._flows: dict[_FlowKey, list[_Entry]] = {}  # each sorted by due time
+        self._bands: dict[tuple[str, int], _Band] = {}
+        self._wakeup: asyncio.Handle | None = None
+        self._ticker: asyncio.TimerHandle | None = None
+        self.dropped: Counter[tuple[int, DropReason]] = Counter()
+        self.delayed: Counter[int] = Counter()
+        self.waited_s: dict[int, float] = {}
+
+    def held(self) -> Counter[int]:
+        """Return the number of waiting requests, by priority."""
+        return Counter(entry.ticket.priority for entry in self._entries)
+
+    async def wait(self, waiter: Waiter, ticket: Ticket) -> None:
+        """Return once the request has been placed.
+
+        Raises:
+            Dropped: the queue is full, or the request has waited for the timeout.
+        """
+        if not self._entries and waiter.try_place(0.0) is Attempt.PLACED:
+            return
+        loop = asyncio.get_running_loop()
+        entry = _Entry(waiter, ticket, loop.time(), loop.create_future())
+        self._add(entry)
+        try:
+            self.wake()
+            if self._ticker is None:
+                self._ticker = loop.call_later(TICK_S, self._tick)
+            await entry.placed
+        finally:
+            if entry in self._entries:  # the client has disconnected
+                self._remove(entry)
+
+    def wake(self) -> None:
+        """Look for capacity soon. Call this when an engine's load has fallen."""
+        if self._entries and self._wakeup is None:
+            self._wakeup = asyncio.get_running_loop().call_soon(self._on_wakeup)
+
+    def _on_wakeup(self) -> None:
+        self._wakeup, now = None, asyncio.get_running_loop().time()
+        self._dispatch(now)
+        while len(self._entries) > self._requests_max or self._bytes > self._bytes_max:
+            self._drop(self._least_deserving(), DropReason.FULL, now)
+
+    def _tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._ticker, now = loop.call_later(TICK_S, self._tick) if self._entries else None, loop.time()
+        for entry, at in list(itertools.islice(self._refreshed_at.items(), REFRESHES_PER_TICK)):
+            if now - at >= REFRESH_S:
+                self._flows[entry.ticket[:4]].remove(entry)
+                self._insert(entry, now)
+        for entry in list(itertools.takewhile(lambda each: now - each.arrived_at >= self.timeout_s, self._entries)):
+            self._drop(entry, DropReason.TIMEOUT, now)
+        self._dispatch(now)
+        for entry in itertools.islice(self._in_order(), PREFETCH_AHEAD):
+            if not entry.prefetched:
+                entry.prefetched = True
+                entry.waiter.prefetch()
+
+    def _in_order(
+        self, closed_lanes: Container[Hashable] = (), busy: Container[Endpoint | None] = ()
+    ) -> Iterator[_Entry]:
+        """Yield the entries in dispatch order, except those that wait for a ``busy`` engine. The caller may remove each
+        one, and may add to both arguments meanwhile.
+        """
+        flows, heap = list(self._flows.values()), list[tuple[int, float, float, int, int]]()
+
+        def push(number: int, at: int) -> None:
+            flow = flows[number]
+            while at < len(flow) and flow[at].awaited in busy:
+                at += 1
+            if at < len(flow):
+                priority, tenant, pool = flow[at].ticket[:3]
+                heapq.heappush(heap, (-priority, self._bands[pool, priority].lead(tenant), flow[at].due_at, number, at))
+
+        for number in range(len(flows)):
+            push(number, 0)
+        while heap:
+            *_, number, at = heapq.heappop(heap)
+            if (entry := flows[number][at]).ticket.lane not in closed_lanes:
+                if entry.awaited not in busy:
+                    yield entry
+                push(number, at + (entry in self._entries))
+
+    def _dispatch(self, now: float) -> None:
+        closed_lanes, deferrals = set[Hashable](), Counter[Hashable]()
+        awaited = {entry.awaited for entry in self._entries}
+        busy = {each for each in awaited if each is not None and not each.has_capacity(now)}
+        for entry in self._in_order(closed_lanes, busy):
+            if entry.placed.cancelled():
+                self._remove(entry)
+                continue
+            attempt, lane = entry.waiter.try_place(max(0.0, now - entry.deferred_at)), entry.ticket.lane
+            if attempt is Attempt.PLACED:
+                self._on_placed(entry, now)
+            elif isinstance(attempt, Endpoint):
+                entry.awaited, entry.deferred_at = attempt, min(now, entry.deferred_at)
+                busy.add(attempt)
+                deferrals[lane] += 1
+            if attempt is Attempt.NO_CAPACITY or deferrals[lane] >= DEFERRALS_MAX:
+                closed_lanes.add(lane)
+
+    def _on_placed(self, entry: _Entry, now: float) -> None:
+        priority, tenant, pool = entry.ticket[:3]
+        band = self._bands[pool, priority]
+        band.now += band.lead(tenant)
+        band.usage[tenant] = band.now + entry.prefill_s + REQUEST_COST_S
+        band.usage.move_to_end(tenant)
+        if len(band.usage) > self._requests_max + IDLE_TENANTS_MAX:
+            band.usage.popitem(last=False)
+        self.delayed[priority] += 1
+        self.waited_s[priority] = self.waited_s.get(priority, 0.0) + now - entry.arrived_at
+        self._remove(entry)
+        entry.placed.set_result(None)
+
+    def _least_deserving(self) -> _Entry:
+        """Return the request to reject: the newest one of the tenant that has the most at the lowest priority."""
+        lowest = min(priority for _, priority in self._bands)
+        most = max(max(band.held.values()) for (_, priority), band in self._bands.items() if priority == lowest)
+        return next(
+            entry
+            for entry in reversed(self._entries)
+            if entry.ticket.priority == lowest
+            and self._bands[entry.ticket.pool, lowest].held[entry.ticket.tenant] == most
+        )
+
+    def _drop(self, entry: _Entry, reason: DropReason, now: float) -> None:
+        longest_s = now - next(iter(self._entries)).arrived_at
+        self._remove(entry)
+        if not entry.placed.cancelled():
+            self.dropped[entry.ticket.priority, reason] += 1
+            entry.placed.set_exception(Dropped(reason, longest_s))
+
+    def _add(self, entry: _Entry) -> None:
+        ticket = entry.ticket
+        self._insert(entry, entry.arrived_at)
+        self._entries[entry] = None
+        self._bytes += ticket.size_bytes
+        self._bands.setdefault((ticket.pool, ticket.priority), _Band()).held[ticket.tenant] += 1
+
+    def _insert(self, entry: _Entry, now: float) -> None:
+        """Estimate a request's prefill time, and sort the request into its flow."""
+        entry.prefill_s, entry.awaited = entry.waiter.prefill_s(), None
+        entry.due_at = entry.arrived_at + min(YIELD_FACTOR * entry.prefill_s, YIELD_SHARE * self.timeout_s)
+        bisect.insort(self._flows.setdefault(entry.ticket[:4], []), entry, key=_due_at)
+        self._refreshed_at[entry] = now
+        self._refreshed_at.move_to_end(entry)
+
+    def _remove(self, entry: _Entry) -> None:
+        ticket = entry.ticket
+        flow, band = self._flows[ticket[:4]], self._bands[ticket.pool, ticket.priority]
+        flow.remove(entry)
+        if not flow:
+            del self._flows[ticket[:4]]
+        del self._entries[entry], self._refreshed_at[entry]
+        self._bytes -= ticket.size_bytes
+        band.held[ticket.tenant] -= 1
+        if not band.held[ticket.tenant]:
+            del band.held[ticket.tenant]
+        if not band.held:  # the competition is over
+            del self._bands[ticket.pool, ticket.priority]

@@ -1,0 +1,112 @@
+"""Connects a client's request to the router's queue."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Hashable, Mapping
+from typing import Final
+
+from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.routing.placement import Engines, place_with_capacity
+from p2pkv.scheduler.routing.predict import predict, uncached_tokens, usual_token_s
+from p2pkv.scheduler.routing.prefetch import prefetch_node
+from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, RequestQueue, Ticket
+from p2pkv.scheduler.routing.ranking import PreparedRequest, RoutingDecision
+from p2pkv.scheduler.server.traffic import Traffic
+
+OBJECTIVE_HEADER: Final = "x-llm-d-inference-objective"
+REASON_HEADER: Final = "x-llm-d-request-dropped-reason"
+OLDER_HEADERS: Final = {
+    OBJECTIVE_HEADER: "x-gateway-inference-objective",
+    "x-llm-d-inference-fairness-id": "x-gateway-inference-fairness-id",
+}
+RETRY_AFTER_MAX_S: Final = 60
+"""Upper bound of ``Retry-After``. OpenAI's clients ignore larger values."""
+
+
+def _header(headers: Mapping[str, str], name: str) -> str:
+    return (headers.get(name) or headers.get(OLDER_HEADERS.get(name, name), "")).strip()
+
+
+class HeldRequest:
+    """A request that may wait in the router's queue. It implements :class:`p2pkv.scheduler.routing.queue.Waiter`.
+
+    Args:
+        engines: a function that returns the engines that can serve the request now. They change while it waits.
+        on_placed: a callback that adds the request to the load of the chosen engines.
+    """
+
+    def __init__(
+        self,
+        traffic: Traffic,
+        prepared: PreparedRequest,
+        engines: Callable[[], Engines],
+        on_placed: Callable[[RoutingDecision], None],
+    ) -> None:
+        self._traffic = traffic
+        self._chooser = traffic.chooser
+        self._prepared = prepared
+        self._engines = engines
+        self._on_placed = on_placed
+        self._arrived_at = time.monotonic()
+        self._priority = traffic.priorities.get(_header(prepared.request.headers, OBJECTIVE_HEADER).lower(), 0)
+
+    async def wait(self, queue: RequestQueue, engines: Engines, restriction: Hashable, size_bytes: int) -> None:
+        """Return once the request has been placed.
+
+        Args:
+            engines: the engines that could serve the request when it arrived.
+            restriction: a value that identifies any further limit on them, such as a gateway's subset.
+
+        Raises:
+            Refused: the queue has rejected the request.
+        """
+        traffic, request, first = self._traffic, self._prepared.request, engines.decoders[0]
+        tenant_header = traffic.settings.tenant_header.lower()
+        tenant = hash(_header(request.headers, tenant_header)) if tenant_header else 0
+        model = request.model if request.model in first.models else ""  # clients choose the other names
+        lane = model, min(each.context_tokens for each in engines.decoders), restriction
+        try:
+            await queue.wait(self, Ticket(self._priority, tenant, first.base_model, lane, size_bytes))
+        except Dropped as dropped:
+            message = (
+                "the engines are busy and the router's queue is full (router.queue_size)"
+                if dropped.reason is DropReason.FULL
+                else f"no engine had capacity for the request within {queue.timeout_s:g} s (router.queue_max_s)"
+            )
+            traffic.report("overload", f"requests are rejected with status 429: {message}")
+            refused = traffic.refuse(429, message)
+            retry_after_s = min(max(1, math.ceil(dropped.retry_after_s)), RETRY_AFTER_MAX_S)
+            refused.headers |= {REASON_HEADER: dropped.reason.value, "retry-after": str(retry_after_s)}
+            raise refused from None
+
+    def try_place(self, deferred_s: float) -> Attempt | Endpoint:
+        """Place the request on an engine with capacity, or return a busy engine that it waits for."""
+        chooser, engines, now = self._chooser, self._engines(), time.monotonic()
+        eligible = engines.eligible(chooser.policy, self._prepared.request._replace(now=now))
+        if not (free := eligible.with_capacity(now)).decoders:
+            return Attempt.NO_CAPACITY
+        request, match = chooser.look_up(self._prepared, engines, now)
+        placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)
+        if isinstance(placement, Endpoint):
+            return placement
+        decision = chooser.decide(self._prepared, engines, request, match, placement)
+        self._on_placed(decision._replace(held=(now - self._arrived_at, self._priority)))
+        return Attempt.PLACED
+
+    def prefill_s(self) -> float:
+        """Return the time to compute the part of the prompt that is not cached anywhere."""
+        if not (engines := self._engines()).decoders:
+            return 0.0
+        request, match = self._chooser.look_up(self._prepared, engines, time.monotonic())
+        return uncached_tokens(request, match) * usual_token_s(engines.prefillers or engines.decoders)
+
+    def prefetch(self) -> None:
+        """Have an agent load the prefix into memory, if part of it is only on a disk or in shared storage."""
+        if not self._prepared.prompts or not (engines := self._engines()).decoders:
+            return
+        request, match = self._chooser.look_up(self._prepared, engines, time.monotonic())
+        best = min(predict(engines.decoders, request, match), key=lambda each: each.ttft_s)
+        if node := prefetch_node(best, match):
+            self._traffic.prefetches.submit(self._prepared.prompts, node)
