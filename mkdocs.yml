@@ -35,6 +35,8 @@ nav:
   - Routing:
       - KV-cache-aware router: router.md
       - Routing policies: router-policy.md
+      - Prefill and decode: router-disaggregation.md
+      - Overload: router-queue.md
       - Sessions and prompt caching: router-sessions.md
       - Gateways: gateways.md
       - KV events: kv-events.md

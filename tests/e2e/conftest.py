@@ -25,6 +25,7 @@ FLAGS = ("--trust-request-chat-template", "--enable-auto-tool-choice", "--tool-c
 ORDER = {
     "test_demo.py": 0,
     "test_data_parallel.py": 0,
+    "test_disaggregation.py": 0,
     "test_pages.py": 0,
     "test_hybrid.py": 0,
     "test_multi_node.py": 0,

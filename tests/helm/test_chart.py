@@ -206,6 +206,14 @@ def test_the_router_finds_the_agents_and_the_engines() -> None:
     assert not [each for each in render() if each["kind"] == "Deployment"]
 
 
+def test_the_router_finds_and_may_reach_the_prefillers() -> None:
+    allowed = {"networkPolicy.routerFrom": [{"podSelector": {}}]}
+    objects = render({"router.replicas": 1, "router.engines": "d:8000", "router.prefillers": "p:8100"} | allowed)
+    [router] = one(objects, "Deployment")["spec"]["template"]["spec"]["containers"]
+    assert {"name": "P2PKV_ROUTER_PREFILL_DNS", "value": "p:8100"} in router["env"]
+    assert {"port": 8100} in one(objects, "NetworkPolicy", "p2pkv-router")["spec"]["egress"][0]["ports"]
+
+
 def test_router_policy_api_key_and_service_monitor() -> None:
     policy = {"apiVersion": "llm-d.ai/v1", "kind": "EndpointPickerConfig", "plugins": [{"type": "queue-scorer"}]}
     objects = render(EVERYTHING | {"router.policy": policy})

@@ -43,7 +43,7 @@ def reader() -> Iterator[AgentProcess]:
 def test_documented_metrics_match_exposed_metrics(reader: AgentProcess) -> None:
     with Engine("a") as engine:
         engine.metrics = "\n".join(f'vllm:num_requests_running{{engine="{rank}"}} 0' for rank in "01")
-        with RouterProcess([engine.address]) as router:
+        with RouterProcess([], f"router.prefill_endpoints={engine.address}", "router.queue_size=1") as router:
             page, agent = documented(), exposed(reader.http("/metrics")[1] + ask(f"{router.url}/metrics")[1])
     rows = {name: f"| `{name}` | {shown.kind} | {shown.labels or ''} | {shown.text} |" for name, shown in agent.items()}
     missing = [rows[name] for name in agent.keys() - page.keys()]

@@ -37,6 +37,9 @@ spec:
         - {port: {{ $peerPort }}}
         - {port: {{ $peerPort }}, protocol: UDP}
         - {port: {{ regexFind "[0-9]+$" .Values.router.engines }}}
+        {{- with .Values.router.prefillers }}
+        - {port: {{ regexFind "[0-9]+$" . }}}
+        {{- end }}
     - ports: # DNS, as for the agents
         - {port: 53, protocol: UDP}
         - {port: 53}

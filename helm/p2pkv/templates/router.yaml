@@ -72,6 +72,9 @@ spec:
           env:
             - {name: P2PKV_CONFIG, value: /etc/p2pkv/config/p2pkv.yaml}
             - {name: P2PKV_ROUTER_DNS, value: {{ .Values.router.engines | quote }}}
+            {{- with .Values.router.prefillers }}
+            - {name: P2PKV_ROUTER_PREFILL_DNS, value: {{ . | quote }}}
+            {{- end }}
             - {name: P2PKV_ROUTER_HOST, value: {{ .Values.config.peer.host | quote }}}
             - {name: P2PKV_ROUTER_PORT, value: "7843"}
             {{- if .Values.router.pool.selector }}

@@ -157,21 +157,22 @@ def place_with_capacity(
             request accepts, so that engines do not stay idle.
     """
     placement = place(policy, free._replace(prefillers=engines.prefillers), request, match)
-    if placement.handoff is not None:
-        busy = placement.handoff.prefiller.endpoint
-        if busy in free.prefillers:
-            return placement
+    if placement.handoff is not None and (prefiller := placement.handoff.prefiller.endpoint) not in free.prefillers:
         if not free.prefillers and placement.reason is not Reason.COST:
-            return busy
+            return prefiller
         other = place(policy, free, request, match) if free.prefillers else placement._replace(handoff=None)
-        return other if other.delay_s - placement.delay_s <= deferred_s else busy
-    others = [each for each in engines.decoders if each not in free.decoders]
-    if len(others) > SHORTLIST_SIZE:
-        others = _shortlist(others, match)
-    candidates = sorted(predict(others, request, match), key=_patient_cost_s)
-    if candidates and _patient_cost_s(placement.order[0]) - _patient_cost_s(candidates[0]) > deferred_s / PATIENCE:
+        if other.delay_s - placement.delay_s > deferred_s:
+            return prefiller
+        placement = other
+    available = {*free.decoders, *free.prefillers}
+    busy = [each for each in (*engines.decoders, *engines.prefillers) if each not in available]
+    candidates = predict(_shortlist(busy, match) if len(busy) > SHORTLIST_SIZE else busy, request, match)
+    candidates.sort(key=_patient_cost_s)
+    computing = placement.order[0] if placement.handoff is None else placement.handoff.prefiller
+    if candidates and _patient_cost_s(computing) - _patient_cost_s(candidates[0]) > deferred_s / PATIENCE:
         return candidates[0].endpoint
-    return placement._replace(order=placement.order + candidates)
+    fallbacks = [each for each in candidates if each.endpoint in engines.decoders]
+    return placement._replace(order=placement.order + fallbacks)
 
 
 def _patient_cost_s(candidate: Candidate) -> float:

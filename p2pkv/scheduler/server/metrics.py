@@ -9,8 +9,9 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
+from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.queue import DropReason
-from p2pkv.scheduler.server.traffic import Traffic
+from p2pkv.scheduler.server.traffic import HandoffResult, Traffic
 from p2pkv.web.prometheus import counter, gauge
 
 
@@ -26,11 +27,13 @@ class _RouterCollector(Collector):
 
     def _prefills(self) -> Iterator[Metric]:
         traffic = self._traffic
+        if not traffic.chooser.fleet.disaggregated:
+            return
         text = "Successful requests in a fleet with prefillers, by where the prompt was computed and why."
-        prefills = {(at, reason.value): count for (at, reason), count in traffic.prefills.items()}
+        prefills = {(at, why.value): traffic.prefills[at, why] for at in ("decoder", "prefiller") for why in Reason}
         yield counter("p2pkv_router_prefills", text, prefills, by=("at", "reason"))
         text = "Prompts sent to prefillers, by the way of transfer and the result."
-        handoffs = {(way.value, result.value): count for (way, result), count in traffic.handoffs.items()}
+        handoffs = {(way.value, end.value): traffic.handoffs[way, end] for way in Transfer for end in HandoffResult}
         yield counter("p2pkv_router_handoffs", text, handoffs, by=("via", "result"))
 
     def _queue(self) -> Iterator[Metric]:
