@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import select
 import socket
 import threading
 import time
@@ -132,13 +133,28 @@ class Engine:
                     engine.hung_up += not self.rfile.read(1)
                     self.close_connection = True
                     return
+                if (peer := engine.needs_room_of) and not self.wait_for_room(peer, body):
+                    self.close_connection = True
+                    return
                 self.generate(body)
+
+            def wait_for_room(self, prefiller: Engine, body: dict[str, Any]) -> bool:
+                """Wait until the prefiller has the same request, as an SGLang decoder does, or the router hangs up."""
+                while body not in prefiller.asked:
+                    if select.select([self.connection], [], [], 0.01)[0]:
+                        return False
+                return True
 
             def generate(self, body: dict[str, Any]) -> None:
                 result = {"by": engine.name, "got": len(body.get("prompt", ""))}
                 tokens = len(tokens_of(body)) + engine.template_tokens
                 earlier = self.path.split("/")[3] if self.path.endswith("/cancel") else body.get("previous_response_id")
-                if earlier and earlier not in engine.stored:
+                handshake = body.get("kv_transfer_params") or {}
+                if handshake.get("do_remote_decode") and engine.offers:
+                    result["kv_transfer_params"] = {"do_remote_prefill": True, "remote_block_ids": [[1]]}
+                if handshake.get("do_remote_prefill") and not engine.loads:
+                    self.answer_guarded(result, 500)
+                elif earlier and earlier not in engine.stored:
                     self.answer_guarded(result, 404)
                 elif engine.context_tokens and tokens + body.get("max_tokens", 0) > engine.context_tokens:
                     self.answer_guarded(result, 400)
@@ -214,6 +230,9 @@ class Engine:
         self.loads_on_demand: list[str] = []
         self.stored: list[str] = []
         self.lacks_ranks: set[str] = set()
+        self.offers = self.loads = True
+        """Whether the engine offers blocks as a NIXL prefiller, and whether it loads them as a decoder."""
+        self.needs_room_of: Engine | None = None
         self.headers: Any = None
         """The headers of the latest inference request."""
         self.stream_events: list[str] | None = None

@@ -104,7 +104,8 @@ class _Fleet:
             endpoint.pace.token_s = 1.0 / engines.tokens_per_s
             endpoint.reads = ReadRates(self.models[endpoint].link)
         endpoints = list(self.models)
-        self.engines = Engines(endpoints[engines.prefillers :], endpoints[: engines.prefillers], [Transfer.CELL])
+        transfers = [Transfer.CELL] if engines.prefillers else []
+        self.engines = Engines(endpoints[engines.prefillers :], endpoints[: engines.prefillers], transfers)
         self._scraped_at = -math.inf
 
     async def replay(self, requests: Sequence[Request], speed: float, tick: Callable[[int], None]) -> SimulationResult:

@@ -20,6 +20,7 @@ SIDECAR_HEADERS: Final = (
     *(f"x-override-bootstrap-{name}" for name in ("host", "port", "room")),
 )
 """The headers that make an engine's pod connect to another address."""
+_PARAMS_PATHS: Final = ((PARAMS,), ("vllm_xargs", PARAMS), ("sampling_params", "extra_args", PARAMS))
 _BOOTSTRAP_FIELDS: Final = ("bootstrap_host", "bootstrap_port", "bootstrap_room")
 _OUTPUT_LIMITS: Final = {
     COMPLETIONS: "max_tokens", CHAT: "max_tokens", MESSAGES: "max_tokens", RESPONSES: "max_output_tokens",
@@ -46,13 +47,14 @@ def own_handshake(body: RequestBody) -> str:
 
     vLLM trusts such fields. Wrong ones stop the engine, or make it cache another prompt's KV under this prompt's keys.
     """
-    nested = _member(_member(body.json, "sampling_params"), "extra_args"), _member(body.json, "vllm_xargs")
-    for fields in (body.json, *nested):
-        params = _member(fields, PARAMS)
-        if fields.raw(PARAMS) and not params.is_object:
-            return PARAMS
-        for name in params.spans:
-            if name.startswith(("remote_", "do_remote_")) and _is_set(params, name):
+    for path in _PARAMS_PATHS:
+        fields = body.json
+        for name in path:
+            fields = _member(fields, name)
+            if fields.text.startswith(b"{") and not fields.is_object:  # it has too many fields to be read
+                return name
+        for name in fields.spans:
+            if name.startswith(("remote_", "do_remote_")) and _is_set(fields, name):
                 return f"{PARAMS}.{name[:100]}"
     return next((name for name in _BOOTSTRAP_FIELDS if body.json.raw(name)), "")
 

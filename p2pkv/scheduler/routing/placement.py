@@ -34,7 +34,7 @@ class Engines(NamedTuple):
     Attributes:
         decoders: the engines that generate its tokens. In a flat pool these are all engines.
         prefillers: the engines that can compute its prompt for a decoder.
-        transfers: the ways in which this request can be handed off, in order of preference.
+        transfers: the ways in which this request can be handed off, in order of preference. Empty in a flat pool.
         spare: the engines to try after all decoders.
         assume_nixl: whether engines count as having a connector for NIXL's handshake, whatever their metrics show.
     """
@@ -57,8 +57,10 @@ class Engines(NamedTuple):
         """Return the engines that pass the policy's filters and are healthy. If none of a role is, all count."""
         decoders = policy.keep(request, self.decoders)
         prefillers = policy.prefill.keep(request, self.prefillers) if self.prefillers else ()
+        healthy = [each for each in decoders if not each.paused(request.now)]
         return self._replace(
-            decoders=[each for each in decoders if not each.paused(request.now)] or decoders,
+            decoders=healthy or decoders,
+            spare=[*(each for each in decoders if healthy and each.paused(request.now)), *self.spare],
             prefillers=[each for each in prefillers if not each.paused(request.now)] or prefillers,
         )
 
@@ -110,7 +112,7 @@ def place_prefill(
     policy: RoutingPolicy, engines: Engines, order: list[Candidate], request: Request, match: PrefixMatch
 ) -> Placement:
     """Decide whether the best prefiller computes the prompt for the first decoder in ``order``."""
-    if not engines.prefillers:
+    if not engines.prefillers and not engines.transfers:
         return Placement(order)
     decoder, reason = order[0], Reason.UNSUPPORTED
     for transfer in (each for each in engines.transfers if engines.supports(decoder.endpoint, each, match)):

@@ -16,7 +16,6 @@ from p2pkv.query.retained_blocks import blocks_to_retain
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.predict import PrefixMatch
-from p2pkv.types import Tier
 from p2pkv.wire.prefetch import FEATURE, BlocksPrefetched, PrefetchBlocks
 
 PENDING_MAX: Final = 16
@@ -30,8 +29,8 @@ def prefetch_node(best: Candidate, match: PrefixMatch) -> int:
 
     The request's engine is not chosen yet, but any engine can pull quickly from the memory of any node.
     """
-    blocks, by_tier = match.nodes.get(match.holder, NOT_HELD)
-    if match.shards or (blocks >= match.reach and not any(by_tier[Tier.SSD :])):
+    blocks, (_, _, on_disk, in_shared) = match.nodes.get(match.holder, NOT_HELD)
+    if match.shards or (blocks >= match.reach and not on_disk and not in_shared):
         return 0
     return match.holder if blocks else best.endpoint.node
 

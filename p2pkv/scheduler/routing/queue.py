@@ -31,6 +31,8 @@ REQUEST_COST_S: Final = 0.1
 """Seconds that each request adds to its tenant's usage besides its prefill, so that cached requests are not free."""
 DEFERRALS_MAX: Final = 16
 """Number of requests per lane that may decline the free engines in one pass. It bounds the pass's CPU time."""
+RECONSIDER_MAX_S: Final = 5.0
+"""Upper bound of the growing interval at which a request that waits for a busy engine is offered the free ones."""
 REFRESHES_PER_TICK: Final = 8
 REFRESH_S: Final = 0.5
 """Minimum interval between two estimates of a request's prefill time."""
@@ -105,6 +107,7 @@ class _Entry:
     due_at: float = 0.0
     awaited: Endpoint | None = None
     deferred_at: float = math.inf
+    reconsider_at: float = 0.0
     prefetched: bool = False
 
 
@@ -116,9 +119,9 @@ class _Band:
     usage: OrderedDict[Hashable, float] = field(default_factory=OrderedDict)
     held: Counter[Hashable] = field(default_factory=Counter)
 
-    def lead(self, tenant: Hashable) -> float:
-        """Return how far a tenant's usage is ahead of the clock. An idle tenant saves up no credit."""
-        return max(0.0, self.usage.get(tenant, 0.0) - self.now)
+    def start_of(self, tenant: Hashable) -> float:
+        """Return the virtual time at which a tenant's next request starts. An idle tenant saves up no credit."""
+        return max(self.now, self.usage.get(tenant, 0.0))
 
 
 _FlowKey = tuple[int, Hashable, str, Hashable]
@@ -209,6 +212,7 @@ class RequestQueue:
         one, and may add to both arguments meanwhile.
         """
         flows, heap = list(self._flows.values()), list[tuple[int, float, float, int, int]]()
+        clocks = {key: band.now for key, band in self._bands.items()}  # they advance during the pass
 
         def push(number: int, at: int) -> None:
             flow = flows[number]
@@ -216,7 +220,8 @@ class RequestQueue:
                 at += 1
             if at < len(flow):
                 priority, tenant, pool = flow[at].ticket[:3]
-                heapq.heappush(heap, (-priority, self._bands[pool, priority].lead(tenant), flow[at].due_at, number, at))
+                lead_s = self._bands[pool, priority].start_of(tenant) - clocks[pool, priority]
+                heapq.heappush(heap, (-priority, lead_s, flow[at].due_at, number, at))
 
         for number in range(len(flows)):
             push(number, 0)
@@ -240,6 +245,7 @@ class RequestQueue:
                 self._on_placed(entry, now)
             elif isinstance(attempt, Endpoint):
                 entry.awaited, entry.deferred_at = attempt, min(now, entry.deferred_at)
+                entry.reconsider_at = now + min((now - entry.deferred_at) / 2, RECONSIDER_MAX_S)
                 busy.add(attempt)
                 deferrals[lane] += 1
             if attempt is Attempt.NO_CAPACITY or deferrals[lane] >= DEFERRALS_MAX:
@@ -248,7 +254,7 @@ class RequestQueue:
     def _on_placed(self, entry: _Entry, now: float) -> None:
         priority, tenant, pool = entry.ticket[:3]
         band = self._bands[pool, priority]
-        band.now += band.lead(tenant)
+        band.now = band.start_of(tenant)
         band.usage[tenant] = band.now + entry.prefill_s + REQUEST_COST_S
         band.usage.move_to_end(tenant)
         if len(band.usage) > self._requests_max + IDLE_TENANTS_MAX:
@@ -285,7 +291,9 @@ class RequestQueue:
 
     def _insert(self, entry: _Entry, now: float) -> None:
         """Estimate a request's prefill time, and sort the request into its flow."""
-        entry.prefill_s, entry.awaited = entry.waiter.prefill_s(), None
+        entry.prefill_s = entry.waiter.prefill_s()
+        if now >= entry.reconsider_at:
+            entry.awaited = None
         entry.due_at = entry.arrived_at + min(YIELD_FACTOR * entry.prefill_s, YIELD_SHARE * self.timeout_s)
         bisect.insort(self._flows.setdefault(entry.ticket[:4], []), entry, key=_due_at)
         self._refreshed_at[entry] = now

@@ -223,8 +223,7 @@ class EngineRanker:
         if prepared.has_prompt:
             _start_agent_trial(order, now)
         ranked = {each.endpoint for each in order}
-        left_out = (each for each in engines.decoders if each not in ranked and (each.draining or each.paused(now)))
-        if spare := [*left_out, *engines.spare]:
+        if spare := [*(each for each in engines.decoders if each.draining and each not in ranked), *engines.spare]:
             last_resort = ordered(self.policy, spare, request, match)[:SHORTLIST_SIZE]
             order += sorted(last_resort, key=lambda each: each.endpoint.is_prefiller)
             order.sort(key=lambda each: each.endpoint.paused(now))

@@ -91,7 +91,7 @@ class HeldRequest:
         placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)
         if isinstance(placement, Endpoint):
             return placement
-        decision = chooser.decide(self._prepared, engines, request, match, placement)
+        decision = chooser.decide(self._prepared, engines._replace(spare=eligible.spare), request, match, placement)
         self._on_placed(decision._replace(held=(now - self._arrived_at, self._priority)))
         return Attempt.PLACED
 

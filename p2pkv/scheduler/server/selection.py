@@ -84,11 +84,18 @@ class EngineSelection:
 
     def _narrow(self, listed: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:
         engines = self._within_subset(by_role(listed, spare))
-        if not engines.prefillers:
+        if not engines.prefillers and not self._lacks_prefillers():
             return engines
         if self._transfers is None:
             self._transfers = _transfers(self._body, self._traffic.settings.handoff)
         return engines._replace(transfers=self._transfers, assume_nixl=self._traffic.settings.handoff == "nixl")
+
+    def _lacks_prefillers(self) -> bool:
+        """Return whether the model should have prefillers, unlike a flat pool that shares the router with others."""
+        if not self._fleet.disaggregated:
+            return False
+        prefillers, model = [each for each in self._fleet.all if each.is_prefiller], self._body.model
+        return not prefillers or any(model in each.models or not each.models for each in prefillers)
 
     def _within_subset(self, engines: Engines) -> Engines:
         if (only := self._only) is None:

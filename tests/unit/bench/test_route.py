@@ -11,10 +11,12 @@ import pytest
 from typer.testing import CliRunner
 
 from p2pkv.bench.harness.trace import Request, read
+from p2pkv.bench.route import RouteComparison
 from p2pkv.bench.route import run as route
+from p2pkv.bench.route.engine_model import SimulatedEngines
 from p2pkv.bench.route.policies import CHOOSERS, OURS, OURS_NO_PULLS
 from p2pkv.bench.route.run import RouteRow
-from p2pkv.bench.route.simulation import SimulatedEngines, simulate
+from p2pkv.bench.route.simulation import simulate
 from p2pkv.cli.bench import app
 from p2pkv.errors import InvalidArgument
 
@@ -86,6 +88,37 @@ def test_a_fetch_does_not_delay_the_next_prefill() -> None:
 def test_speed_must_be_positive(trace: Path, speed: float) -> None:
     with pytest.raises(InvalidArgument, match="--speed"):
         route.run(traces=[trace], speeds=[speed])
+
+
+def test_prefill_stalls_decoding_unless_a_prefiller_takes_it() -> None:
+    requests = [Request(0, [0], output_tokens=101), Request(0.5, list(range(1, 101)))]
+    alone, stalled, spared = (
+        simulate(trace, 1.0, OURS, engines).latencies[0]
+        for trace, engines in (
+            (requests[:1], SimulatedEngines(1)),
+            (requests, SimulatedEngines(1)),
+            (requests, SimulatedEngines(2, prefillers=1)),
+        )
+    )
+    assert (alone, stalled, spared) == pytest.approx((0.0512 + 1.0, 0.0512 + 1.0 + 5.12, 0.0512 + 1.0), abs=0.005)
+
+
+def test_queue_helps_an_overloaded_fleet_and_its_urgent_requests(trace: Path) -> None:
+    engines = SimulatedEngines(2, cache_blocks=150)
+    made = route.run(traces=[trace], speeds=[4.0], comparison=RouteComparison.QUEUE, engines=engines)
+    without, queue, priorities, _ = made.rows
+    assert queue.mean_s < without.mean_s * 2 / 3 and queue.computed_percent < without.computed_percent
+    assert priorities.urgent_p99_s < queue.urgent_p99_s / 2 and not queue.rejected
+
+
+def test_prefill_rules_are_compared(trace: Path) -> None:
+    command = ["route", "--trace", str(trace), "--speed", "1", "--json", "--compare", "prefill", "--prefillers", "2"]
+    rows = {
+        row["rule"]: row["handed_off_percent"] for row in json.loads(CliRunner().invoke(app, command).stdout)["rows"]
+    }
+    assert rows["from 2,048"] > rows["from 32,768"] == 0 and "by cost" in rows
+    with pytest.raises(InvalidArgument, match="needs prefillers"):
+        route.run(traces=[trace], comparison=RouteComparison.PREFILL)
 
 
 def test_missing_trace_has_a_hint() -> None:

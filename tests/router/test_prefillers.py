@@ -1,0 +1,134 @@
+"""Faults of disaggregated prefill and decode, with stand-ins for the engines. ``tests/e2e`` has real ones."""
+
+import pytest
+
+from p2pkv.demo.measure import scrape, total
+from p2pkv.demo.processes import free_ports
+from tests.cluster.agents import eventually
+from tests.router.engines import Engine
+from tests.router.process import RouterProcess, ask, by
+
+LONG = {"model": "m", "prompt": list(range(30_000))}
+NIXL = "vllm:nixl_num_failed_transfers_total 0"
+
+
+@pytest.fixture
+def vllm():
+    with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
+        prefiller.metrics = decoder.metrics = NIXL
+        with RouterProcess([decoder.address], f"router.prefill_endpoints={prefiller.address}") as router:
+            yield router, prefiller, decoder
+
+
+@pytest.fixture
+def sglang():
+    with Engine("p1") as first, Engine("p2") as second, Engine("decoder") as decoder:
+        for each, mode in (first, "prefill"), (second, "prefill"), (decoder, "decode"):
+            each.kind, each.metrics = "sglang", f'sglang:num_running_reqs{{engine_type="{mode}"}} 0'
+        second.waiting = 5
+        with RouterProcess([first.address, second.address, decoder.address]) as router:
+            yield router, first, second, decoder
+
+
+def complete(router, body=LONG, **headers):
+    return ask(f"{router.url}/v1/completions", body, headers)
+
+
+def results(router):
+    eventually(lambda: total(scrape(router.url), "p2pkv_router_open_requests") == 0)
+    samples = scrape(router.url)
+    assert total(samples, "p2pkv_router_waiting") == 0
+    names = ("completed", "failed", "rejected", "incomplete", "load_failed")
+    return {name: count for name in names if (count := total(samples, "p2pkv_router_handoffs_total", result=name))}
+
+
+@pytest.mark.parametrize(
+    ("fault", "result"),
+    [
+        ({"status": 500}, "failed"),
+        ({"drops": 9}, "failed"),
+        ({"status": 400}, "rejected"),
+        ({"offers": False}, "incomplete"),
+    ],
+)
+def test_decoder_computes_what_the_prefiller_does_not_deliver(vllm, fault, result):
+    router, prefiller, decoder = vllm
+    vars(prefiller).update(fault)
+    assert by(complete(router)) == "decoder"
+    assert decoder.asked == [LONG] and results(router) == {result: 1}
+
+
+def test_hung_prefiller_is_abandoned(vllm):
+    router, prefiller, _ = vllm
+    prefiller.holds = True
+    prefiller.answers_probes.clear()
+    try:
+        assert "prefill=decoder because=failed" in complete(router)[2]["x-p2pkv-why"]
+    finally:
+        prefiller.answers_probes.set()
+    eventually(lambda: prefiller.hung_up == 1)
+
+
+def test_offer_is_used_once_and_a_failed_load_is_not_the_decoders_fault(vllm):
+    router, _, decoder = vllm
+    decoder.loads = False
+    assert by(complete(router)) == "decoder"
+    assert ["kv_transfer_params" in each for each in decoder.asked] == [True, False]
+    assert results(router) == {"load_failed": 1}
+    assert total(scrape(router.url), "p2pkv_router_engine_failures_total") == 0
+
+
+def test_prefiller_serves_the_request_if_no_decoder_does(vllm):
+    router, prefiller, decoder = vllm
+    decoder.drops = 9
+    assert by(complete(router)) == "prefiller"
+    assert prefiller.asked[-1] == LONG
+
+
+def test_missing_prefiller_is_visible():
+    with Engine("decoder") as decoder:
+        decoder.metrics = NIXL
+        with RouterProcess([decoder.address], f"router.prefill_endpoints=127.0.0.1:{free_ports(1)[0]}") as router:
+            assert "prefill=decoder because=unavailable" in complete(router)[2]["x-p2pkv-why"]
+
+
+def test_clients_cannot_pair_engines(vllm):
+    router, prefiller, decoder = vllm
+    for body in LONG | {"kv_transfer_params": {"do_remote_prefill": True}}, '{"prompt": "x"}'.encode("utf-16"):
+        assert complete(router, body)[0] == 400
+    assert not prefiller.asked + decoder.asked
+    assert by(complete(router, **{"x-prefiller-host-port": "192.0.2.1:80", "authorization": "Bearer k"}))
+    for each in prefiller, decoder:
+        assert (each.headers["x-prefiller-host-port"], each.headers["authorization"]) == (None, "Bearer k")
+
+
+def test_flat_pool_passes_a_handshake_on(router):
+    body = {"model": "m", "prompt": "x", "kv_transfer_params": {"do_remote_prefill": True}}
+    _, _, headers = answer = complete(router, body)
+    assert by(answer) and "prefill" not in headers["x-p2pkv-why"] and "held" not in headers["x-p2pkv-why"]
+    assert [each for engine in router.engines for each in engine.asked] == [body]
+
+
+def test_sglang_engines_get_the_same_room(sglang):
+    router, first, _, decoder = sglang
+    for _ in range(2):
+        assert by(complete(router, {"model": "m", "prompt": "x"})) == "decoder"
+    assert first.asked == decoder.asked and len({each["bootstrap_room"] for each in first.asked}) == 2
+    assert first.asked[0]["bootstrap_host"] == "127.0.0.1"
+
+
+def test_sglang_decoder_is_released_and_paired_again_if_its_prefiller_fails(sglang):
+    router, first, second, decoder = sglang
+    first.status, decoder.needs_room_of = 500, second
+    assert by(complete(router, {"model": "m", "prompt": "x"})) == "decoder"
+    assert decoder.asked[-1] == second.asked[0] != first.asked[0]
+    assert results(router) == {"failed": 1, "completed": 1}
+
+
+@pytest.mark.parametrize(("status", "seen"), [(500, 503), (422, 422)])
+def test_sglang_request_ends_at_once_without_a_prefill(sglang, status, seen):
+    router, first, second, decoder = sglang
+    first.status = second.status = status
+    decoder.holds = True
+    assert complete(router, {"model": "m", "prompt": "x"})[0] == seen
+    eventually(lambda: decoder.hung_up == len(decoder.asked))

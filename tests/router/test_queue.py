@@ -1,0 +1,127 @@
+"""The router's queue, as a proxy and behind a real Envoy. The engines are stand-ins, and the agents are real."""
+
+import contextlib
+import http.client
+import json
+import random
+
+import pytest
+
+from p2pkv.demo.measure import scrape, total
+from p2pkv.index.hashing import VllmHasher
+from tests.cluster.agents import eventually
+from tests.cluster.test_pool import serve
+from tests.cluster.test_retention import turn_over
+from tests.router.engines import Engine
+from tests.router.envoy import BODY_MODES, EnvoyProcess
+from tests.router.process import RouterProcess, ask, by
+from tests.router.test_sessions import LAYOUT
+
+SHORT = {"model": "m", "prompt": "x"}
+URGENT = {"x-llm-d-inference-objective": "Urgent"}
+
+
+class Overloaded:
+    """A router whose engine is full, because it reports a long queue and does not answer a first request."""
+
+    def __init__(self, exits, *settings, mode=None, others=()):
+        self._exits, self.engine = exits, exits.enter_context(Engine("a"))
+        self.engine.waiting, self.engine.holds = 50, True
+        addresses = [each.address for each in (self.engine, *others)]
+        self.router = exits.enter_context(RouterProcess(addresses, "router.ext_proc=127.0.0.1:0", *settings))
+        front = exits.enter_context(EnvoyProcess([self.router.ext_proc], addresses, mode)) if mode else self.router
+        self.url = front.url
+        self.send(url=self.router.url)
+        eventually(lambda: self.engine.asked)
+
+    def send(self, body=SHORT, headers=(), url=None):
+        connection = http.client.HTTPConnection((url or self.url).removeprefix("http://"), timeout=60)
+        self._exits.callback(connection.close)
+        connection.request("POST", "/v1/completions", json.dumps(body), dict(headers))
+        return connection
+
+    def metric(self, name, **labels):
+        return total(scrape(self.router.url), f"p2pkv_router_{name}", **labels)
+
+    def hold(self, body=SHORT, headers=()):
+        before, connection = self.metric("queue_requests"), self.send(body, headers)
+        eventually(lambda: self.metric("queue_requests") == before + 1)
+        return connection
+
+    def relieve(self):
+        self.engine.holds, self.engine.waiting = False, 0
+
+
+@pytest.fixture
+def exits():
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+@pytest.mark.parametrize("mode", [None, *BODY_MODES])
+def test_requests_wait_leave_are_displaced_and_are_served(exits, mode):
+    fleet = Overloaded(exits, "router.queue_size=2", "router.priorities=urgent=7", mode=mode)
+    first, gone = fleet.hold(), fleet.hold()
+    gone.close()
+    eventually(lambda: fleet.metric("queue_requests") == 1)
+    displaced, urgent = fleet.hold(), fleet.send(headers=URGENT)
+    rejection = displaced.getresponse()
+    assert (rejection.status, rejection.headers["x-llm-d-request-dropped-reason"]) == (429, "rejected-saturated")
+    assert 1 <= int(rejection.headers["retry-after"]) <= 60 and b"router.queue_size" in rejection.read()
+    assert ask(f"{fleet.url}/tokenize", SHORT)[0] == 200
+    assert len(fleet.engine.asked) == 1
+    fleet.relieve()
+    reasons = [each.getresponse().headers["x-p2pkv-why"] for each in (first, urgent)]
+    assert "priority=0" in reasons[0] and "priority=7" in reasons[1] and len(fleet.engine.asked) == 3
+
+
+def test_clients_cannot_raise_their_priority_and_time_out(exits):
+    fleet = Overloaded(exits, "router.queue_size=5", "router.queue_max_s=0.2")
+    assert (
+        ask(f"{fleet.url}/v1/completions", SHORT, URGENT)[2]["x-llm-d-request-dropped-reason"] == "rejected-ttl-expired"
+    )
+    assert fleet.metric("queue_dropped_total") == fleet.metric("queue_dropped_total", priority="0") == 1
+
+
+def test_flooding_tenant_loses_its_place_to_another(exits):
+    fleet = Overloaded(exits, "router.queue_size=2", "router.tenant_header=X-LLM-D-Inference-Fairness-ID")
+    flood = [fleet.hold(headers={"x-gateway-inference-fairness-id": "flood"}) for _ in range(2)]
+    other = fleet.send(headers={"x-llm-d-inference-fairness-id": "other"})
+    assert flood[1].getresponse().status == 429
+    fleet.relieve()
+    assert other.getresponse().status == 200
+
+
+def test_another_model_does_not_wait_and_a_new_engine_takes_waiting_requests(exits):
+    other = exits.enter_context(Engine("b"))
+    other.models = ["n"]
+    fleet = Overloaded(exits, "router.queue_size=5", others=[other])
+    waiting = fleet.hold()
+    assert by(ask(f"{fleet.url}/v1/completions", SHORT | {"model": "n"})) == "b"
+    other.models = ["m"]
+    assert json.load(waiting.getresponse())["by"] == "b"
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("tier", ["disk", "shared"])
+def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tmp_path, tier):
+    settings = {
+        "disk": {"disk.path": tmp_path, "disk.capacity": "256MiB", "disk.write": "through"},
+        "shared": {"shared.url": tmp_path, "shared.write": "through"},
+    }[tier]
+    [agent] = cluster.start(1, settings=settings)
+    cache, tokens = agent.open(LAYOUT), random.Random(1).choices(range(30_000), k=10 * LAYOUT.block_tokens + 1)
+    serve(cache, VllmHasher("sha256", none_hash=bytes(32)).block_hashes(tokens, LAYOUT.block_tokens))
+    eventually(lambda: agent.metric(f"p2pkv_{tier}_written_blocks_total") == 10)
+    turn_over(cache)
+    fleet = Overloaded(exits, "router.queue_size=50", f"peer.seeds={agent.address}")
+    fleet.engine.metrics = f'vllm:p2pkv_agent_node{{node="{agent.node}"}} 1'
+
+    def prefetched():
+        """Send the request again, because the router may not have known of the evictions or the agent."""
+        connection = fleet.send(SHORT | {"prompt": tokens})
+        with contextlib.closing(connection), contextlib.suppress(AssertionError):
+            eventually(lambda: fleet.metric("prefetched_blocks_total"), 2.0)
+        return fleet.metric("prefetched_blocks_total") == 10
+
+    eventually(prefetched, 30.0)

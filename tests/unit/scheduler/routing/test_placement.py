@@ -1,0 +1,114 @@
+"""The choice between a prefiller and the decoder, and between a free engine and a busy one."""
+
+import pytest
+
+from p2pkv.scheduler.engines.endpoint import WAITING_MAX, Endpoint, ServedModel
+from p2pkv.scheduler.engines.load import EngineLoad
+from p2pkv.scheduler.engines.read_rates import ReadRates, SourceSpeed
+from p2pkv.scheduler.plugins import Request
+from p2pkv.scheduler.policy.pipeline import RoutingPolicy
+from p2pkv.scheduler.policy.profiles import Threshold
+from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
+from p2pkv.scheduler.routing.placement import Engines, place, place_with_capacity
+from p2pkv.scheduler.routing.predict import PrefixMatch
+
+BLOCKS = 100
+REQUEST = Request("m", BLOCKS * 512, BLOCKS)
+COLD = PrefixMatch(0, range(BLOCKS), 512, 128 << 10, {})
+
+
+def engine(node, *, backlog_s=0.0, running=0, mode=""):
+    """Return an engine that prefills the whole prompt in 5 s, and pulls it in 0.5 s."""
+    made = Endpoint(f"http://engine-{node}", node)
+    made.models, made.reads = {"m": ServedModel("/weights")}, ReadRates(SourceSpeed(13e9))
+    made.take(EngineLoad(running=running, mode=mode), 0.0)
+    if backlog_s:
+        made.begin(0.0)
+        made.pace.begin(0.0, backlog_s)
+    return made
+
+
+def cached_at(node, blocks=BLOCKS - 1):
+    return COLD._replace(reach=blocks, nodes={node: (blocks, (0, blocks, 0, 0))}, holder=node)
+
+
+def placed(decoder, prefiller, match=COLD, threshold=None):
+    policy = RoutingPolicy()
+    policy.threshold = threshold
+    return place(policy, Engines([decoder], [prefiller], [Transfer.NIXL, Transfer.CELL]), REQUEST, match)
+
+
+@pytest.mark.parametrize(
+    ("running", "backlog_s", "match", "hands_off"),
+    [
+        (0, 0, COLD, True),
+        (0, 20, COLD, False),
+        (50, 20, COLD, True),
+        (50, 0, cached_at(1), False),
+        (50, 0, cached_at(2), False),
+        (50, 0, cached_at(9), False),
+    ],
+)
+def test_prefiller_is_used_if_that_delays_all_requests_less(running, backlog_s, match, hands_off):
+    placement = placed(engine(1, running=running), engine(2, backlog_s=backlog_s), match)
+    assert (placement.handoff is not None, placement.reason) == (hands_off, Reason.COST)
+
+
+@pytest.mark.parametrize(("threshold", "hands_off"), [((512,), True), ((513,), False), ((0, 60_000), False)])
+def test_threshold_counts_what_the_decoders_node_lacks(threshold, hands_off):
+    assert (placed(engine(1), engine(2), cached_at(1), Threshold(*threshold)).handoff is not None) == hands_off
+
+
+@pytest.mark.parametrize(
+    ("modes", "transfer"), [(("nixl", "nixl"), "nixl"), (("nixl", ""), "cell"), (("", "nixl"), "cell")]
+)
+def test_handshake_needs_the_connector_on_both_sides(modes, transfer):
+    assert placed(engine(1, mode=modes[0]), engine(2, mode=modes[1])).handoff.transfer == transfer
+
+
+@pytest.mark.parametrize("fault", ["path", "cache", "failing", "agent"])
+def test_unsuitable_prefiller_is_not_used(fault):
+    decoder, prefiller = engine(1), engine(2)
+    if fault == "path":
+        prefiller.models = {"m": ServedModel("/next-weights")}
+    elif fault == "cache":
+        decoder.load, prefiller.load = EngineLoad(cache="old"), EngineLoad(cache="new")
+    elif fault == "failing":
+        prefiller.failed(0.0)
+    else:
+        prefiller.check_agents(lambda node: False, 0.0)
+    assert placed(decoder, prefiller)[1:] == (None, Reason.UNAVAILABLE)
+
+
+def with_capacity(engines, match, deferred_s):
+    return place_with_capacity(RoutingPolicy(), engines, engines.with_capacity(0.0), REQUEST, match, deferred_s)
+
+
+@pytest.mark.parametrize("role", ["decoder", "prefiller"])
+def test_request_waits_for_the_engine_that_computes_its_prefix_but_not_forever(role):
+    busy, free = engine(1, backlog_s=5), engine(2)
+    engines = Engines([busy, free]) if role == "decoder" else Engines([free], [busy, engine(3)], [Transfer.CELL])
+    match = COLD._replace(in_flight=(busy, BLOCKS - 1))
+    assert with_capacity(engines, match, 0.0) is busy
+    assert with_capacity(engines, match, 60.0).order[0].endpoint is free
+    assert with_capacity(engines, COLD, 0.0).order[0].endpoint is free
+
+
+def test_request_waits_for_a_prefiller_rather_than_stall_a_decoder():
+    engines = Engines([engine(1, running=3)], [engine(2, backlog_s=2)], [Transfer.CELL])
+    assert with_capacity(engines, COLD, 0.0) is engines.prefillers[0]
+    assert with_capacity(engines, COLD, 60.0).handoff is None
+
+
+def test_full_engine_gets_one_request_for_each_that_ends():
+    full = engine(1)
+    full.take(EngineLoad(waiting=50), 0.0)
+    assert full.has_capacity(0.0), "other clients must not starve this router"
+    for _ in range(100):
+        full.begin(0.0)
+    full.take(EngineLoad(waiting=WAITING_MAX, running=96), 0.0)
+    assert not full.has_capacity(0.0)
+    full.end()
+    assert full.has_capacity(0.0)
+    full.begin(0.0)
+    assert not full.has_capacity(0.0)
