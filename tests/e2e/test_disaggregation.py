@@ -2,17 +2,19 @@
 
 import itertools
 import json
+import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from p2pkv.client import AgentClient
 from p2pkv.demo.cluster import Cluster, kv_transfer_config
-from p2pkv.demo.measure import prompt_of, scrape, total
+from p2pkv.demo.measure import complete, prompt_of, scrape, total
 from p2pkv.demo.processes import free_ports
 from tests.cluster.agents import eventually
-from tests.e2e.pair import engine_metric, has_nixl
+from tests.e2e.pair import engine_metric, has_nixl, reset_caches, stored_blocks
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask
@@ -21,6 +23,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.skipif(not 
 
 LONG_TOKENS = 3_100
 CHUNK_TOKENS = 256
+CAPACITY_BYTES = 128 << 20
 SHAPE = {"layers": 4, "hidden": 512, "intermediate": 2048, "heads": 8, "kv-heads": 2}
 seeds = itertools.count(1)
 
@@ -47,7 +50,7 @@ class Fleet:
         }  # fmt: skip
         variables = {
             "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1", "VLLM_NIXL_SIDE_CHANNEL_PORT": str(port),
-            "UCX_NET_DEVICES": "lo", "VLLM_HOST_IP": "127.0.0.1",
+            "UCX_NET_DEVICES": "lo", "VLLM_HOST_IP": "127.0.0.1", "VLLM_SERVER_DEV_MODE": "1",
         }  # fmt: skip
         flags = ["--kv-transfer-config", json.dumps(config)]
         return self.cluster.start_replica(None, name=role, flags=flags, variables=variables)
@@ -70,7 +73,7 @@ def _fleet(vllm_python, tmp_path_factory):
     model = tmp_path_factory.mktemp("models") / "small"
     shape = [f"--{name}={value}" for name, value in SHAPE.items()]
     subprocess.run([vllm_python, "-m", "p2pkv.demo.tiny_model", model, *shape], check=True, stdout=sys.stderr)
-    with Cluster(vllm_python, model, "tcp", threads=1, gpu=False) as cluster:
+    with Cluster(vllm_python, model, "tcp", threads=1, gpu=False, capacity=f"{CAPACITY_BYTES}") as cluster:
         yield Fleet(cluster)
 
 
@@ -164,6 +167,43 @@ def test_picker_hands_off_through_the_cell_without_a_sidecar(fleet):
         tokens, why = generate(envoy.url, prompt)
     assert why["via"] == "cell" and computed(fleet.decoder) - before <= CHUNK_TOKENS
     assert tokens == fleet.alone(prompt)
+
+
+def test_retained_prompt_is_a_hit_after_the_cache_has_turned_over(fleet):
+    def turn_over():
+        """Fill both agents three times with blocks that are reused, and empty the engine's own caches."""
+        [layout] = stored_blocks(fleet.cluster.agents[1])
+        with (
+            AgentClient(fleet.cluster.agents[0].socket) as first,
+            AgentClient(fleet.cluster.agents[1].socket) as second,
+        ):
+            for cache in [first.open(layout), second.open(layout)] * (3 * CAPACITY_BYTES // layout.block_bytes // 8):
+                keys, blocks = [os.urandom(32) for _ in range(8)], [bytearray(layout.block_bytes) for _ in range(8)]
+                cache.put(keys, blocks, deadline_ms=30_000)
+                cache.get_into(keys, blocks, deadline_ms=30_000)
+        reset_caches(fleet.decoder)
+
+    def is_hit(prompt):
+        return complete(fleet.decoder.url, prompt, max_tokens=1).cached_tokens == 2 * CHUNK_TOKENS
+
+    def send(prompt, headers, result, **fields):
+        assert (
+            ask(f"{router.url}/v1/completions", {"model": "demo", "prompt": prompt, "max_tokens": 1} | fields, headers)[
+                0
+            ]
+            == 200
+        )
+        eventually(lambda: not result or total(scrape(router.url), "p2pkv_router_leases_total", result=result), 30.0)
+
+    retained, other = (prompt_of(next(seeds), 2 * CHUNK_TOKENS + 9) for _ in range(2))
+    with fleet.router("router.retention_max_s=3600") as router:
+        send(other, {}, None)
+        send(retained, {"x-session-id": "a"}, "retained", prompt_cache_options={"ttl": "1h"})
+        turn_over()
+        assert (is_hit(retained), is_hit(other)) == (True, False)
+        send(other, {"x-session-id": "a", "x-dynamo-session-final": "true"}, "released")
+    turn_over()
+    assert not is_hit(retained)
 
 
 def test_killing_the_prefiller_fails_no_request(fleet):

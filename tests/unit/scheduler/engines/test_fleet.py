@@ -75,6 +75,28 @@ def test_empty_fleet_is_rejected() -> None:
         Fleet([], EngineClient())
 
 
+async def test_prefill_name_decides_the_role_also_while_it_cannot_be_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
+    records = {"all": ["10.0.0.2", "10.0.0.3"], "prefill": ["10.0.0.3"]}
+
+    async def look_up(name: str, port: int, **_: object) -> list[tuple[object, ...]]:
+        if not records[name]:
+            raise OSError(-2, "Name or service not known")
+        return [(0, 0, 0, "", (address, port)) for address in records[name]]
+
+    monkeypatch.setattr("p2pkv.scheduler.engines.fleet.DNS_INTERVAL_S", 0.01)
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+    async with UnreachableClient() as client, asyncio.timeout(10):
+        fleet = Fleet([], client, dns="all:1", prefill_dns="prefill:1")
+        fleet.start()
+        while not fleet.all:
+            await asyncio.sleep(0.001)
+        records["prefill"] = []
+        while "cannot resolve prefill" not in str(fleet.faults):
+            await asyncio.sleep(0.001)
+        assert {each.address: each.is_prefiller for each in fleet.all} == {"10.0.0.2:1": False, "10.0.0.3:1": True}
+        await fleet.stop()
+
+
 async def test_fleet_follows_the_dns_records(monkeypatch: pytest.MonkeyPatch) -> None:
     there = ["10.0.0.2", "fd00::2"]
 
