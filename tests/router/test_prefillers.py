@@ -85,6 +85,15 @@ def test_prefiller_serves_the_request_if_no_decoder_does(vllm):
     assert prefiller.asked[-1] == LONG
 
 
+def test_prompt_that_fits_only_the_prefiller_is_served_there_once():
+    with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
+        prefiller.metrics = decoder.metrics = NIXL
+        decoder.context_tokens = 1_000
+        with RouterProcess([decoder.address], f"router.prefill_endpoints={prefiller.address}") as router:
+            assert by(complete(router)) == "prefiller"
+        assert (prefiller.asked, decoder.asked) == ([LONG], [])
+
+
 def test_missing_prefiller_is_visible():
     with Engine("decoder") as decoder:
         decoder.metrics = NIXL

@@ -92,6 +92,18 @@ def test_flooding_tenant_loses_its_place_to_another(exits):
     assert other.getresponse().status == 200
 
 
+def test_retry_waits_for_capacity_too(exits):
+    other = exits.enter_context(Engine("b"))
+    other.models = ["n"]
+    fleet = Overloaded(exits, "router.queue_size=5", others=[other])
+    retried = fleet.hold()
+    other.status, other.models = 503, ["m"]
+    eventually(lambda: fleet.metric("retries_total") == fleet.metric("queue_requests") == 1, 30.0)
+    assert len(fleet.engine.asked) == 1
+    fleet.relieve()
+    assert json.load(retried.getresponse())["by"] == "a" and len(other.asked) == 1
+
+
 def test_another_model_does_not_wait_and_a_new_engine_takes_waiting_requests(exits):
     other = exits.enter_context(Engine("b"))
     other.models = ["n"]

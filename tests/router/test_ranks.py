@@ -81,6 +81,16 @@ def test_rank_that_no_longer_exists_fails_no_request(engine):
     assert len(engine.asked) == 14
 
 
+def test_server_with_other_rank_numbers_gets_requests_without_the_header(engine):
+    engine.metrics, engine.lacks_ranks = metrics(0, 9, first=2), {"0", "1"}
+    with (
+        RouterProcess([engine.address], "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [engine.address]) as envoy,
+    ):
+        assert [ask(f"{envoy.url}/v1/completions", SHORT)[0] for _ in range(3)] == [400, 200, 200]
+        assert engine.headers[HEADER] is None
+
+
 def test_ranks_of_a_failing_engine_do_not_use_up_the_retries(engine):
     engine.metrics, engine.status = metrics(0, 0, 0, 0), 503
     with Engine("b") as busy:

@@ -38,6 +38,14 @@ BACKLOG_S: Final = 0.5
 """Seconds of queued prefill work below which an engine has capacity. It keeps the engine busy between two requests."""
 WAITING_MAX: Final = 4
 """Number of requests that may wait inside an engine that cannot start them, for example for lack of GPU memory."""
+RAMP_REQUESTS: Final = 16
+"""Number of requests by which the load of an engine without waiting requests may grow between two scrapes, in addition
+to half of that load. The limit keeps the router's whole queue from flooding an engine that has just caught up.
+"""
+UNSTREAMED_SLACK: Final = 8.0
+"""Factor by which an engine may be faster than predicted without unstreamed requests being held back."""
+REJECTED_RANK_S: Final = 600.0
+"""Seconds for which a rank is not used after its engine has rejected its number, as after a scale-down."""
 PUBLISH_S: Final = 0.3
 """Assumed time until gossip announces a new block: the sum of the default ``peer.hold_ms`` and ``peer.flush_ms``."""
 RANK_HEADER: Final = "x-data-parallel-rank"
@@ -70,6 +78,7 @@ class Endpoint:
         self.rank: int | None = None
         self.ranks: list[Rank] = []
         """The engine's data-parallel ranks, which requests are routed to instead. Empty unless there are several."""
+        self._rankless_until = -math.inf
         self.node = node
         self.shard_nodes: tuple[int, ...] = ()
         """The node id of each shard's agent, or 0 for a shard without one. Empty unless the engine reports shards."""
@@ -170,16 +179,22 @@ class Endpoint:
         return self.has_agents or not (self.node or self.shard_nodes)
 
     def has_capacity(self, now: float) -> bool:
-        """Return whether the engine would start another request soon. An engine without a request from this router
-        always counts as having capacity, so that other clients of the engine cannot starve this router.
+        """Return whether the engine would start another request soon.
+
+        Predictions alone never close an engine for long: the end of a streamed prefill is observed, and unstreamed
+        requests count only until the engine's metrics include them.
         """
-        queue_s = self.pace.queue_s(now)
-        if not (self.active or self.expected or self.pace.sent):
-            return True
-        # At a full engine, each request sent since the scrape waits too, and each completed one lets another start.
-        if self.load.waiting and self.load.waiting + self.active - self._active_at_scrape >= WAITING_MAX:
+        if self.pace.streamed_backlog_s(now) + self.pace.unstreamed_s / UNSTREAMED_SLACK >= BACKLOG_S:
             return False
-        return queue_s < BACKLOG_S
+        if not self.active and not self.expected and not self.pace.queue_s(now):
+            return True  # other clients of the engine must not starve this router
+        # At a full engine, each request sent since the scrape waits too, and each completed one lets another start.
+        room = WAITING_MAX - self.load.waiting if self.load.waiting else RAMP_REQUESTS + self._active_at_scrape / 2
+        return self.active - self._active_at_scrape < room
+
+    def on_scrape(self) -> None:
+        """Record that a metrics scrape has ended, successfully or not."""
+        self._active_at_scrape, self.pace.unstreamed_s = self.active, 0.0
 
     def paused(self, now: float) -> bool:
         """Return whether the engine is ranked last: it fails requests, is stalled, or answers probes slowly."""
@@ -187,6 +202,15 @@ class Endpoint:
             now < self.paused_until
             or now - self.probe_started_at >= SLOW_PROBE_S
             or self.health.ranked_last(now, self.active)
+        )
+
+    def worth_trying(self, now: float) -> bool:
+        """Return whether the engine is healthy, or is ranked last only because a trial request has not ended yet."""
+        engine = self.engine
+        return not (
+            now < max(self.paused_until, engine.paused_until)
+            or now - engine.probe_started_at >= SLOW_PROBE_S
+            or engine.health.ranked_last(now, 0)
         )
 
     @property
@@ -219,13 +243,22 @@ class Endpoint:
 
     def update_ranks(self, now: float) -> None:
         """Give each data-parallel rank its part of the latest metrics scrape."""
-        del self.ranks[len(self.load.ranks) :]
-        self.ranks += [Rank(self, number) for number in range(len(self.ranks), len(self.load.ranks))]
-        for rank, load in zip(self.ranks, self.load.ranks, strict=True):
+        loads = self.load.ranks if now >= self._rankless_until else ()
+        del self.ranks[len(loads) :]
+        self.ranks += [Rank(self, number) for number in range(len(self.ranks), len(loads))]
+        for rank, load in zip(self.ranks, loads, strict=True):
             rank.models, rank.kind, rank.context_tokens = self.models, self.kind, self.context_tokens
             if not rank.load.node:  # a rank names its agent only after its first request
                 rank.node = self.node
             rank.take(load, now)
+
+    def reject_rank(self, rank: Endpoint, now: float) -> None:
+        """Avoid a rank that the engine has rejected. If that is its first rank, the engine numbers its ranks in another
+        way, and is left to choose them itself.
+        """
+        rank.failed(now, pause_s=REJECTED_RANK_S)
+        if rank.rank == 0:
+            self._rankless_until, self.ranks = now + REJECTED_RANK_S, []
 
     def take(self, load: EngineLoad, now: float) -> None:
         """Record the load from a successful metrics scrape, and detect whether the engine has stalled."""
@@ -240,7 +273,8 @@ class Endpoint:
         elif not self.stalled and now - self._progress_at >= STALL_S:
             self.stalled, self.paused_until = True, now + TRIAL_S
         self.load, self.node, self.seen_at = load, load.node or self.node, now
-        self.mode, self._active_at_scrape = load.mode, self.active
+        self.mode = load.mode
+        self.on_scrape()
         if load.node or load.shard_nodes:
             self.shard_nodes = self._reported_shards = load.shard_nodes
         self.pace.on_metrics(load.prefills, now)

@@ -426,6 +426,8 @@ class Fleet:
             raise
         except FAILURES as error:
             endpoint.failed_scrapes += 1
+            for each in (endpoint, *endpoint.ranks):
+                each.on_scrape()
             if endpoint.failed_scrapes > 1:  # its last report is too old
                 endpoint.load = EngineLoad(cache=endpoint.load.cache, tenant=endpoint.load.tenant)
                 endpoint.ranks.clear()

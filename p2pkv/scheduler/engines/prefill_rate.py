@@ -63,6 +63,8 @@ class PrefillEstimator:
         """The average prefill time per token, in seconds; 0 if it has not been measured."""
         self.sent = 0
         """The number of this router's requests at the engine that have no first token yet."""
+        self.unstreamed_s = 0.0
+        """The predicted prefill time of the unstreamed requests that were sent since the last metrics scrape."""
         self._queue: dict[int, _QueuedRequest] = {}
         self._numbers = itertools.count()
         self._ended_at = float("-inf")
@@ -104,6 +106,17 @@ class PrefillEstimator:
         begun = max(oldest.at, self._ended_at)  # prefills are assumed to run sequentially
         return abs(oldest.expected_s - (now - begun)) + sum(each.expected_s for each in behind)
 
+    def streamed_backlog_s(self, now: float) -> float:
+        """Return the predicted prefill time that remains of the streamed requests without a first token.
+
+        Unlike in :meth:`queue_s`, an overdue request adds nothing. It may wait for something else, such as a grammar.
+        """
+        streamed = [each for each in self._queue.values() if each.expires_at == float("inf")]
+        if not streamed:
+            return 0.0
+        elapsed_s = now - max(streamed[0].at, self._ended_at)
+        return max(0.0, sum(each.expected_s for each in streamed) - elapsed_s)
+
     def begin(self, now: float, expected_s: float, *, streams: bool = True) -> int:
         """Add a request to the engine's estimated prefill queue, and return an id to pass to :meth:`end`.
 
@@ -113,6 +126,7 @@ class PrefillEstimator:
         expires_at = float("inf") if streams else now + self.queue_s(now) + expected_s
         self._queue[number] = _QueuedRequest(now, expected_s, expires_at)
         self.sent = len(self._queue)
+        self.unstreamed_s += 0.0 if streams else expected_s
         return number
 
     def end(self, number: int, now: float, tokens: int) -> None:

@@ -54,14 +54,18 @@ class Engines(NamedTuple):
         return endpoint.needs_prefiller(prefillers_exist=True) or endpoint.mode == "prefill"
 
     def eligible(self, policy: RoutingPolicy, request: Request) -> Engines:
-        """Return the engines that pass the policy's filters and are healthy. If none of a role is, all count."""
-        decoders = policy.keep(request, self.decoders)
+        """Return the engines that a request may wait for: those that pass the policy's filters and may be healthy. If
+        there are none, the spare engines count, and then the unhealthy ones.
+        """
+        now, kept = request.now, policy.keep(request, self.decoders)
         prefillers = policy.prefill.keep(request, self.prefillers) if self.prefillers else ()
-        healthy = [each for each in decoders if not each.paused(request.now)]
+        decoders = [each for each in kept if each.worth_trying(now)]
+        if not decoders and self.spare:
+            decoders = [each for each in policy.keep(request, self.spare) if each.worth_trying(now)]
         return self._replace(
-            decoders=healthy or decoders,
-            spare=[*(each for each in decoders if healthy and each.paused(request.now)), *self.spare],
-            prefillers=[each for each in prefillers if not each.paused(request.now)] or prefillers,
+            decoders=decoders or kept,
+            spare=[*(each for each in kept if decoders and not each.worth_trying(now)), *self.spare],
+            prefillers=[each for each in prefillers if not each.paused(now)] or prefillers,
         )
 
     def with_capacity(self, now: float) -> Engines:
@@ -167,7 +171,7 @@ def place_with_capacity(
             return prefiller
         placement = other
     available = {*free.decoders, *free.prefillers}
-    busy = [each for each in (*engines.decoders, *engines.prefillers) if each not in available]
+    busy = [each for each in dict.fromkeys((*engines.decoders, *engines.prefillers)) if each not in available]
     candidates = predict(_shortlist(busy, match) if len(busy) > SHORTLIST_SIZE else busy, request, match)
     candidates.sort(key=_patient_cost_s)
     computing = placement.order[0] if placement.handoff is None else placement.handoff.prefiller

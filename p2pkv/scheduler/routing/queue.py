@@ -103,6 +103,7 @@ class _Entry:
     ticket: Ticket
     arrived_at: float
     placed: asyncio.Future[None]
+    age_s: float
     prefill_s: float = 0.0
     due_at: float = 0.0
     awaited: Endpoint | None = None
@@ -159,8 +160,9 @@ class RequestQueue:
         """Return the number of waiting requests, by priority."""
         return Counter(entry.ticket.priority for entry in self._entries)
 
-    async def wait(self, waiter: Waiter, ticket: Ticket) -> None:
-        """Return once the request has been placed.
+    async def wait(self, waiter: Waiter, ticket: Ticket, age_s: float = 0.0) -> None:
+        """Return once the request has been placed. A request that returns after a failed attempt keeps the place that
+        its ``age_s`` has earned it.
 
         Raises:
             Dropped: the queue is full, or the request has waited for the timeout.
@@ -168,7 +170,7 @@ class RequestQueue:
         if not self._entries and waiter.try_place(0.0) is Attempt.PLACED:
             return
         loop = asyncio.get_running_loop()
-        entry = _Entry(waiter, ticket, loop.time(), loop.create_future())
+        entry = _Entry(waiter, ticket, loop.time(), loop.create_future(), age_s)
         self._add(entry)
         try:
             self.wake()
@@ -294,7 +296,8 @@ class RequestQueue:
         entry.prefill_s = entry.waiter.prefill_s()
         if now >= entry.reconsider_at:
             entry.awaited = None
-        entry.due_at = entry.arrived_at + min(YIELD_FACTOR * entry.prefill_s, YIELD_SHARE * self.timeout_s)
+        yield_s = min(YIELD_FACTOR * entry.prefill_s, YIELD_SHARE * self.timeout_s)
+        entry.due_at = entry.arrived_at - entry.age_s + yield_s
         bisect.insort(self._flows.setdefault(entry.ticket[:4], []), entry, key=_due_at)
         self._refreshed_at[entry] = now
         self._refreshed_at.move_to_end(entry)

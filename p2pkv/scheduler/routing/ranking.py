@@ -77,7 +77,12 @@ class PreparedRequest(NamedTuple):
         decoders, spare = _long_enough(self.context_tokens, engines.decoders, counted=self.counted), engines.spare
         if not self.counted and len(decoders) < len(engines.decoders):
             spare = [*set(engines.decoders).difference(decoders), *spare]
-        prefillers = [each for each in engines.prefillers if each.context_tokens > self.request.tokens]
+        too_long = self.counted and decoders[0].context_tokens < self.context_tokens
+        if too_long and engines.prefillers:
+            decoders = [each for each in spare if each.context_tokens >= self.context_tokens] or decoders
+        prefillers = [each for each in engines.prefillers if each.context_tokens > self.request.tokens and not too_long]
+        # SGLang needs a prefiller even to reject a prompt as too long.
+        prefillers = prefillers or [each for each in engines.prefillers if each.kind == "sglang"]
         return engines._replace(
             decoders=with_ranks(decoders), prefillers=with_ranks(prefillers), spare=with_ranks(spare)
         )
@@ -216,9 +221,18 @@ class EngineRanker:
         return prepared.request._replace(blocks=blocks, now=now), match
 
     def decide(
-        self, prepared: PreparedRequest, engines: Engines, request: Request, match: PrefixMatch, placement: Placement
+        self,
+        prepared: PreparedRequest,
+        engines: Engines,
+        request: Request,
+        match: PrefixMatch,
+        placement: Placement,
+        *,
+        keep_first: bool = False,
     ) -> RoutingDecision:
-        """Complete a placement with the engines to try if its own fail."""
+        """Complete a placement with the engines to try if its own fail. Unless ``keep_first`` is set, a healthy spare
+        engine takes the place of an unhealthy first choice.
+        """
         order, now = list(placement.order), request.now
         if prepared.has_prompt:
             _start_agent_trial(order, now)
@@ -226,7 +240,7 @@ class EngineRanker:
         if spare := [*(each for each in engines.decoders if each.draining and each not in ranked), *engines.spare]:
             last_resort = ordered(self.policy, spare, request, match)[:SHORTLIST_SIZE]
             order += sorted(last_resort, key=lambda each: each.endpoint.is_prefiller)
-            order.sort(key=lambda each: each.endpoint.paused(now))
+            order[keep_first:] = sorted(order[keep_first:], key=lambda each: each.endpoint.paused(now))
         order = _best_rank_of_each(order)
         if order[0] is not placement.order[0]:
             placement = place_prefill(self.policy, engines, order, request, match)

@@ -161,7 +161,8 @@ class Exchange:
             routed.abandon()
             if following is None:
                 break
-            routed.go_to(candidate := following)
+            candidate = await routed.retry(retries.options or [following])
+            retries.take(candidate.endpoint.engine)
         if kept is None:
             raise self._traffic.refuse(502 if sent else 503, f"no engine took the request: {cause}")
         routed.go_to(kept.candidate)

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.routing.placement import Engines, place_with_capacity
 from p2pkv.scheduler.routing.predict import predict, uncached_tokens, usual_token_s
 from p2pkv.scheduler.routing.prefetch import prefetch_node
-from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, RequestQueue, Ticket
+from p2pkv.scheduler.routing.queue import Attempt, Dropped, DropReason, Ticket
 from p2pkv.scheduler.routing.ranking import PreparedRequest, RoutingDecision
+from p2pkv.scheduler.server.selection import EngineSelection
 from p2pkv.scheduler.server.traffic import Traffic
 
 OBJECTIVE_HEADER: Final = "x-llm-d-inference-objective"
@@ -33,7 +34,6 @@ class HeldRequest:
     """A request that may wait in the router's queue. It implements :class:`p2pkv.scheduler.routing.queue.Waiter`.
 
     Args:
-        engines: a function that returns the engines that can serve the request now. They change while it waits.
         on_placed: a callback that adds the request to the load of the chosen engines.
     """
 
@@ -41,34 +41,50 @@ class HeldRequest:
         self,
         traffic: Traffic,
         prepared: PreparedRequest,
-        engines: Callable[[], Engines],
+        selection: EngineSelection,
         on_placed: Callable[[RoutingDecision], None],
     ) -> None:
         self._traffic = traffic
         self._chooser = traffic.chooser
         self._prepared = prepared
-        self._engines = engines
+        self._selection = selection
         self._on_placed = on_placed
         self._arrived_at = time.monotonic()
+        self._only: frozenset[Endpoint] | None = None
         self._priority = traffic.priorities.get(_header(prepared.request.headers, OBJECTIVE_HEADER).lower(), 0)
 
-    async def wait(self, queue: RequestQueue, engines: Engines, restriction: Hashable, size_bytes: int) -> None:
-        """Return once the request has been placed.
+    def _engines(self) -> Engines:
+        """Return the engines that can serve the request now. They change while it waits."""
+        engines = self._selection.current()
+        if (only := self._only) is not None:
+            usable = [each for each in (*engines.decoders, *engines.spare) if each in only]
+            decoders = [each for each in engines.decoders if each in only] or usable or list(only)
+            spare = [each for each in usable if each not in decoders]
+            engines = Engines(decoders, spare=spare)
+        return self._prepared.fitting(engines)
 
-        Args:
-            engines: the engines that could serve the request when it arrived.
-            restriction: a value that identifies any further limit on them, such as a gateway's subset.
+    async def wait(self, size_bytes: int, only: Iterable[Endpoint] | None = None) -> None:
+        """Return once the request has been placed. A retry is placed on one of the engines in ``only``, and without a
+        prefiller.
 
         Raises:
             Refused: the queue has rejected the request.
         """
-        traffic, request, first = self._traffic, self._prepared.request, engines.decoders[0]
+        traffic, queue, request = self._traffic, self._traffic.queue, self._prepared.request
+        assert queue is not None
+        self._only = None if only is None else frozenset(only)
+        decoders = self._prepared.fitting(self._selection.found).decoders
+        first = decoders[0]
         tenant_header = traffic.settings.tenant_header.lower()
         tenant = hash(_header(request.headers, tenant_header)) if tenant_header else 0
         model = request.model if request.model in first.models else ""  # clients choose the other names
-        lane = model, min(each.context_tokens for each in engines.decoders), restriction
+        lane = model, min(each.context_tokens for each in decoders), self._selection.restriction, self._only
         try:
-            await queue.wait(self, Ticket(self._priority, tenant, first.base_model, lane, size_bytes))
+            await queue.wait(
+                self,
+                Ticket(self._priority, tenant, first.base_model, lane, size_bytes),
+                time.monotonic() - self._arrived_at,
+            )
         except Dropped as dropped:
             message = (
                 "the engines are busy and the router's queue is full (router.queue_size)"
@@ -91,7 +107,9 @@ class HeldRequest:
         placement = place_with_capacity(chooser.policy, eligible, free, request, match, deferred_s)
         if isinstance(placement, Endpoint):
             return placement
-        decision = chooser.decide(self._prepared, engines._replace(spare=eligible.spare), request, match, placement)
+        decision = chooser.decide(
+            self._prepared, engines._replace(spare=eligible.spare), request, match, placement, keep_first=True
+        )
         self._on_placed(decision._replace(held=(now - self._arrived_at, self._priority)))
         return Attempt.PLACED
 

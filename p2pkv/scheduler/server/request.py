@@ -22,12 +22,10 @@ from p2pkv.scheduler.routing.placement import ordered, place_prefill
 from p2pkv.scheduler.routing.ranking import RoutingDecision
 from p2pkv.scheduler.server.held import HeldRequest
 from p2pkv.scheduler.server.prefill import RemotePrefill
-from p2pkv.scheduler.server.retry import error_in_stream, is_failure
+from p2pkv.scheduler.server.retry import error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.selection import EngineSelection, unavailable
 from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Traffic
 
-MISSING_RANK_S: Final = 600.0
-"""Seconds for which a rank is the last choice after its engine has rejected its number, as after a scale-down."""
 AGENT_KNOWN_AFTER: Final = 10
 """Number of responses from an engine after which the router warns that it does not know the node id of the engine's
 agent. The warning is delayed because an engine reports this id only after it has served a request.
@@ -66,6 +64,7 @@ class RoutedRequest:
         self._path = ""
         self._chosen: RoutingDecision | None = None
         self._fallback: Fallback | None = None
+        self._held: HeldRequest | None = None
         self._has_sidecar = False
         self._expected_at: Endpoint | None = None  # the decoder, during a prefill
         self._streams = False
@@ -127,6 +126,7 @@ class RoutedRequest:
         """Free the buffered request body. The request cannot be retried afterwards."""
         self._traffic.body_bytes -= len(self._received) + len(self.body)
         self._received, self.body, self.fields = bytearray(), b"", _NO_FIELDS
+        self._held = None  # it refers to the body
 
     @property
     def memory_is_short(self) -> bool:
@@ -179,13 +179,30 @@ class RoutedRequest:
             self._start(self._within_queue_limit(chosen) if limited else chosen)
         else:
             prepared = await chooser.prepare(body, headers, engines, may_wait=True)
-            held = HeldRequest(traffic, prepared, lambda: prepared.fitting(selection.current()), self._start)
-            await held.wait(traffic.queue, prepared.fitting(engines), selection.restriction, len(self.body))
+            self._held = HeldRequest(traffic, prepared, selection, self._start)
+            await self._held.wait(len(self.body))
+
+    async def retry(self, options: Sequence[Candidate]) -> Candidate:
+        """Move the request to the first of ``options``, after :meth:`abandon`, and return that candidate. If the router
+        has a queue, wait there for any of them instead, so that a failing engine does not flood the others.
+
+        Raises:
+            Refused: the queue has rejected the request.
+        """
+        if self._held is None:
+            self.go_to(options[0])
+            return options[0]
+        await self._held.wait(len(self.body), (each.endpoint.engine for each in options))
+        assert self._current is not None
+        return self._current
 
     def _start(self, chosen: RoutingDecision) -> None:
         """Add the request to the load of the first engine in ``chosen``, or to that of its prefiller."""
-        self._chosen, self.order, handoff = chosen, chosen.order, chosen.handoff
-        self._fallback = chosen.prepared.fallback
+        if self._chosen is None:
+            self._chosen, self.order, self._fallback = chosen, chosen.order, chosen.prepared.fallback
+        else:  # a retry
+            self._chosen = self._chosen._replace(request=chosen.request, match=chosen.match, held=chosen.held)
+        handoff = chosen.handoff
         if handoff is None:
             self.go_to(chosen.order[0])
             return
@@ -286,7 +303,7 @@ class RoutedRequest:
         """Record that the engine does not have the current rank, and return a candidate that lets it choose one."""
         assert self._current is not None
         rank = self._current.endpoint
-        rank.failed(time.monotonic(), pause_s=MISSING_RANK_S)
+        rank.engine.reject_rank(rank, time.monotonic())
         text = f"engine {rank.url} reports data-parallel rank {rank.rank} in its metrics, but rejects requests for it"
         self._traffic.log.emit("rank", rank.url, text, logging.WARNING)
         return self._current._replace(endpoint=rank.engine)
@@ -377,7 +394,11 @@ class RoutedRequest:
     def on_chunk(self, chunk: bytes) -> None:
         """Inspect a chunk of the response body, to measure the TTFT and to find errors and the token usage."""
         at, chosen = self._current, self._chosen
-        if at is None or chosen is None or not self._succeeded or not chunk:
+        if at is None or chosen is None or not chunk:
+            return
+        if not self._succeeded:
+            if at.endpoint.rank is not None and is_rank_error(chunk):  # behind Envoy, it is too late for this request
+                self.without_rank()
             return
         if status := error_in_stream(chunk):
             self._succeeded = False

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.plugins import Candidate
 
 ATTEMPTS_MAX: Final = 3
@@ -64,6 +65,8 @@ class Retries:
         self._failures = 0
         self._outcomes: list[int] = []
         self._base_models: set[str] = set()
+        self.options: list[Candidate] = []
+        """The engines that may take the retry that :meth:`after` has last proposed, best first."""
 
     def after(self, outcome: int) -> Candidate | None:
         """Record the outcome of the latest attempt, and return the engine to retry on, or None if the request should
@@ -73,6 +76,7 @@ class Retries:
         self._outcomes.append(outcome)
         self._base_models.add(engine.base_model)
         if self._alone:  # it may have closed an idle connection just as the request was sent
+            self.options = [self._current]
             return self._current if self._outcomes == [BROKEN] else None
         if outcome == 404 and not self._stateful:
             # An engine of another or an unknown model may have the route or the adapter. Or a listing is outdated.
@@ -88,6 +92,14 @@ class Retries:
             return None
         if not untried:
             return None
-        self._current = untried[0]
+        self.options, self._current = list(untried), untried[0]
         self._untried.remove(self._current)
         return self._current
+
+    def take(self, engine: Endpoint) -> None:
+        """Record that the retry goes to this one of :attr:`options`, instead of the proposed one."""
+        taken = next((each for each in self._untried if each.endpoint.engine is engine), None)
+        if taken is not None:
+            self._untried.remove(taken)
+            self._untried.insert(0, self._current)
+            self._current = taken

@@ -22,6 +22,7 @@ class EngineSelection:
 
     Attributes:
         stateful: True if the request refers to a stored Responses API response, which exists on only one engine.
+        found: the result of :meth:`find`.
     """
 
     def __init__(self, traffic: Traffic, body: RequestBody, only: Collection[str] | None) -> None:
@@ -32,7 +33,7 @@ class EngineSelection:
         self._response_id = stored_response_id(body.path) or body.json.string("previous_response_id")
         self.stateful = bool(self._response_id)
         self._owner: Endpoint | None = None
-        self._found = Engines([])
+        self.found = Engines([])
         self._transfers: list[Transfer] | None = None
 
     @property
@@ -72,15 +73,15 @@ class EngineSelection:
             self._owner = await traffic.responses.owner(self._response_id, everywhere, authorization)
             if self._owner is not None:
                 engines = engines._replace(decoders=[self._owner], spare=())
-        self._found = engines
+        self.found = engines
         return engines
 
     def current(self) -> Engines:
         """Return the request's engines as they are now, after it has waited. There may be no decoder."""
         listed = self._fleet.usable(self._body.model) if self._body.model and self._owner is None else []
-        if (engines := self._narrow(listed, self._found.spare)).decoders and listed:
+        if (engines := self._narrow(listed, self.found.spare)).decoders and listed:
             return engines
-        return self._found._replace(decoders=[each for each in self._found.decoders if not each.load.asleep])
+        return self.found._replace(decoders=[each for each in self.found.decoders if not each.load.asleep])
 
     def _narrow(self, listed: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:
         engines = self._within_subset(by_role(listed, spare))

@@ -2,14 +2,14 @@
 
 import pytest
 
-from p2pkv.scheduler.engines.endpoint import WAITING_MAX, Endpoint, ServedModel
+from p2pkv.scheduler.engines.endpoint import RAMP_REQUESTS, WAITING_MAX, Endpoint, ServedModel
 from p2pkv.scheduler.engines.load import EngineLoad
 from p2pkv.scheduler.engines.read_rates import ReadRates, SourceSpeed
 from p2pkv.scheduler.plugins import Request
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.policy.profiles import Threshold
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
-from p2pkv.scheduler.routing.placement import Engines, place, place_with_capacity
+from p2pkv.scheduler.routing.placement import Engines, by_role, place, place_with_capacity
 from p2pkv.scheduler.routing.predict import PrefixMatch
 
 BLOCKS = 100
@@ -112,3 +112,43 @@ def test_full_engine_gets_one_request_for_each_that_ends():
     assert full.has_capacity(0.0)
     full.begin(0.0)
     assert not full.has_capacity(0.0)
+
+
+def test_stream_that_is_slow_to_start_does_not_close_its_engine():
+    slow = engine(1, backlog_s=1)
+    assert [slow.has_capacity(now) for now in (0.0, 0.9, 60.0)] == [False, True, True]
+
+
+def test_unstreamed_requests_count_only_until_the_next_scrape():
+    fast = engine(1)
+    fast.begin(0.0)
+    fast.pace.begin(0.0, 100.0, streams=False)
+    assert not fast.has_capacity(0.0)
+    fast.take(EngineLoad(running=1), 0.5)
+    assert fast.has_capacity(0.5)
+
+
+def test_load_ramps_up():
+    idle, loads = engine(1), []
+    for _ in range(3):
+        while idle.has_capacity(0.0):
+            idle.begin(0.0)
+        loads.append(idle.active)
+        idle.on_scrape()
+    assert loads == [RAMP_REQUESTS, 40, 76]
+
+
+def test_engine_on_probation_is_better_than_waiting():
+    full, recovered = engine(1, backlog_s=50), engine(2)
+    for now in -20.0, -10.0:
+        recovered.health.failed("status 503", now, widespread=False)
+    recovered.begin(0.0)
+    assert recovered.paused(0.0)
+    assert Engines([full, recovered]).eligible(RoutingPolicy(), REQUEST).with_capacity(0.0).decoders == [recovered]
+
+
+def test_request_waits_for_a_prefiller_that_stands_in_for_the_decoders():
+    dead, prefiller = engine(1), engine(2, backlog_s=50)
+    dead.failed(0.0)
+    prefiller.listed_as_prefiller = True
+    assert not by_role([dead, prefiller], []).eligible(RoutingPolicy(), REQUEST).with_capacity(0.0).decoders
