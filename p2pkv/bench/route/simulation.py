@@ -209,7 +209,7 @@ class _SimulatedRequest:
 
     def _begin(self, at: Candidate) -> None:
         now = self._fleet.cell.clock()
-        self._queue_number = at.endpoint.pace.begin(now, at.prefill_s)
+        self._queue_number = at.endpoint.pace.begin(now, at.prefill_s, read_s=at.read_s)
         at.endpoint.begin(now)
 
     async def serve(self) -> _Outcome:

@@ -53,6 +53,7 @@ class _QueuedRequest(NamedTuple):
     at: float
     expected_s: float
     expires_at: float  # when the request is assumed to have left the queue
+    read_s: float
 
 
 class PrefillEstimator:
@@ -107,7 +108,7 @@ class PrefillEstimator:
         return abs(oldest.expected_s - (now - begun)) + sum(each.expected_s for each in behind)
 
     def streamed_backlog_s(self, now: float) -> float:
-        """Return the predicted prefill time that remains of the streamed requests without a first token.
+        """Return the predicted prefill or read time that remains of the streamed requests without a first token.
 
         Unlike in :meth:`queue_s`, an overdue request adds nothing. It may wait for something else, such as a grammar.
         """
@@ -115,16 +116,18 @@ class PrefillEstimator:
         if not streamed:
             return 0.0
         elapsed_s = now - max(streamed[0].at, self._ended_at)
-        return max(0.0, sum(each.expected_s for each in streamed) - elapsed_s)
+        work_s = max(sum(each.expected_s for each in streamed), sum(each.read_s for each in streamed))
+        return max(0.0, work_s - elapsed_s)
 
-    def begin(self, now: float, expected_s: float, *, streams: bool = True) -> int:
+    def begin(self, now: float, expected_s: float, *, streams: bool = True, read_s: float = 0.0) -> int:
         """Add a request to the engine's estimated prefill queue, and return an id to pass to :meth:`end`.
 
-        ``streams`` is True if the router will observe the request's first token.
+        ``streams`` is True if the router will observe the request's first token. ``read_s`` is the time to read its
+        cached blocks, during which the engine prefills other requests.
         """
         number = next(self._numbers)
         expires_at = float("inf") if streams else now + self.queue_s(now) + expected_s
-        self._queue[number] = _QueuedRequest(now, expected_s, expires_at)
+        self._queue[number] = _QueuedRequest(now, expected_s, expires_at, read_s)
         self.sent = len(self._queue)
         self.unstreamed_s += 0.0 if streams else expected_s
         return number

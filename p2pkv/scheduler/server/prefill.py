@@ -53,7 +53,9 @@ class RemotePrefill:
         self._in_flight = traffic.chooser.picked(chosen, handoff.prefiller, prefill=True)
         if not chosen.indexed or not endpoint.has_agents:
             traffic.chooser.history.add(chosen.prepared.prefixes, endpoint, now)
-        self._queue_number: int | None = endpoint.pace.begin(now, handoff.prefiller.prefill_s, streams=not delegated)
+        self._queue_number: int | None = endpoint.pace.begin(
+            now, handoff.prefiller.prefill_s, streams=not delegated, read_s=handoff.prefiller.read_s
+        )
         if not delegated:
             endpoint.begin(now)
 

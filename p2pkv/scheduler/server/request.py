@@ -285,7 +285,9 @@ class RoutedRequest:
             self._history_keys = chooser.history.add(self._chosen.prepared.prefixes, engine, now)
         # A first token that depends on a running prefill says nothing about this engine's queue.
         alone = self.prefill is None or self.prefill.handoff.transfer is not Transfer.BOOTSTRAP
-        self._queue_number = engine.pace.begin(now, candidate.prefill_s, streams=self._streams and alone)
+        self._queue_number = engine.pace.begin(
+            now, candidate.prefill_s, streams=self._streams and alone, read_s=candidate.read_s
+        )
         engine.begin(now)
 
     def _stop_expecting(self) -> None:
