@@ -368,6 +368,8 @@ class Fleet:
                 fault = await self._probe_load(endpoint) or fault
                 endpoint.down = False
             except FAILURES as error:
+                for each in (endpoint, *endpoint.ranks):
+                    each.on_scrape()
                 endpoint.failed(
                     time.monotonic(), pause_s=max(PAUSE_S, 2 * self._scrape_interval_s)
                 )  # beyond the next try

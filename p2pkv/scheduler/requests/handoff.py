@@ -66,6 +66,9 @@ def can_prefill_ahead(body: RequestBody) -> bool:
         and body.prompt is not None
         and not body.prompt.batch
         and not any(_is_set(body.json, name) for name in ("previous_response_id", "prompt_embeds", "background"))
+        # Each engine would cut the prompt to its own context length, and the decoder would read other tokens' KV.
+        and not any(_is_set(each, "truncate_prompt_tokens") for each in (body.json, _sampling(body)))
+        and body.json.value("truncation") != "auto"
         and not _is_set(_sampling(body), "prompt_logprobs")
         and not (_is_set(body.json, "echo") and _is_set(body.json, "logprobs"))
     )

@@ -125,7 +125,7 @@ def place_prefill(
             each
             for each in engines.prefillers
             if engines.supports(each, transfer, match)
-            and _same_weights(each, decoder.endpoint, request.model)
+            and same_weights(each, decoder.endpoint, request.model)
             and (required or not each.paused(request.now))
         ]
         if usable and not decoder.endpoint.is_prefiller:
@@ -140,7 +140,7 @@ def place_prefill(
     return Placement(order, None, reason)
 
 
-def _same_weights(prefiller: Endpoint, decoder: Endpoint, model: str) -> bool:
+def same_weights(prefiller: Endpoint, decoder: Endpoint, model: str) -> bool:
     """Return whether two engines have loaded a model from the same paths. During a rollout, two versions may have the
     same name, and the engines' own transfer would not notice.
     """

@@ -26,6 +26,7 @@ from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.requests.handoff import PREFILLER_HEADERS, SIDECAR_HEADERS
+from p2pkv.scheduler.routing.placement import same_weights
 from p2pkv.scheduler.server.certificate import self_signed
 from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.grpc_health import add_health
@@ -211,6 +212,9 @@ class _Stream:
         first, *others = (each.endpoint for each in routed.order)
         others = [each for each in others if not first.rank or first.rank < len(each.engine.ranks)]
         others = [each for each in others if not each.is_prefiller]
+        if prefill is not None and prefill.delegated:  # a fallback's sidecar would use the same prefiller
+            prefiller, model = prefill.handoff.prefiller.endpoint, routed.fields.string("model")
+            others = [each for each in others if each.mode == first.mode and same_weights(prefiller, each, model)]
         names = ",".join(each.address for each in (first, *others[: self._traffic.settings.ext_proc_fallbacks]))
         headers = _set([(DESTINATION, names), *added])
         headers.remove_headers.extend(name for name in SIDECAR_HEADERS if name in self._headers.keys() - dict(added))

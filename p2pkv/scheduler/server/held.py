@@ -77,7 +77,7 @@ class HeldRequest:
         first = decoders[0]
         tenant_header = traffic.settings.tenant_header.lower()
         tenant = hash(_header(request.headers, tenant_header)) if tenant_header else 0
-        model = request.model if request.model in first.models else ""  # clients choose the other names
+        model = request.model if request.model in first.models else first.base_model  # clients choose the other names
         lane = model, min(each.context_tokens for each in decoders), self._selection.restriction, self._only
         try:
             await queue.wait(

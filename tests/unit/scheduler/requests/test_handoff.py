@@ -75,6 +75,8 @@ def test_clients_own_handshake_is_found(fields, found):
         ({"n": 1, "echo": True, "prompt_logprobs": None}, True, True),
         ({"prompt": ["a", "b"]}, False, True),
         ({"prompt_logprobs": 0}, False, True),
+        ({"truncate_prompt_tokens": -1}, False, True),
+        ({"truncation": "auto"}, False, True),
         ({"n": 2}, True, False),
         ({"n": "2"}, True, False),
         ({"use_beam_search": True}, True, False),
