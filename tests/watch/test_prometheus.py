@@ -76,7 +76,7 @@ def test_prometheus_scrapes_a_cell_and_an_alert_fires_when_an_agent_is_killed(cl
     first, second, third = agents
     with (
         Engine("a") as engine,
-        RouterProcess([engine.address]) as router,
+        RouterProcess([], f"router.prefill_endpoints={engine.address}", "router.queue_size=1") as router,
         Prometheus(tmp_path, [router.port, *(each.http_port for each in agents)]) as prometheus,
     ):
         eventually(lambda: len(prometheus.query("p2pkv_ready == 1")) == 3, 30)

@@ -12,7 +12,7 @@ from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, MESSAGES, RESPONS
 GENERATE: Final = "/inference/v1/generate"
 PARAMS: Final = "kv_transfer_params"
 PREFILLER_HEADERS: Final = ("x-llm-d-prefiller-host-port", "x-prefiller-host-port")
-"""The headers with which llm-d's sidecar is told a prefiller's address."""
+"""The headers that carry a prefiller's address to llm-d's sidecar."""
 SIDECAR_HEADERS: Final = (
     *PREFILLER_HEADERS,
     *(prefix + name for prefix in ("x-", "x-llm-d-") for name in ("encoder-hosts-ports", "kv-cache-source-host-port")),
