@@ -34,6 +34,8 @@ class Engine:
         self.holds: bool
         """If set, the engine never responds, and counts the clients that disconnect."""
         self.hung_up = 0
+        self.root = ""
+        """The path of the base model, if it is not its name."""
         self.dead: bool
         """If set, the engine accepts connections and drops them."""
         self.answers_probes = threading.Event()
@@ -68,7 +70,10 @@ class Engine:
                 if self.path == "/v1/models":
                     common = {"owned_by": engine.kind, "max_model_len": engine.context_tokens}
                     base, *adapters = engine.models
-                    listed = [{"id": base, "root": base} | common, *({"id": each, "parent": base} for each in adapters)]
+                    listed = [
+                        {"id": base, "root": engine.root or base} | common,
+                        *({"id": each, "parent": base} for each in adapters),
+                    ]
                     self.answer_guarded({"data": listed})
                 elif self.path.startswith("/v1/responses/"):
                     self.answer_guarded({"by": engine.name}, 200 if self.path.split("/")[3] in engine.stored else 404)

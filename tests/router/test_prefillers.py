@@ -6,6 +6,7 @@ from p2pkv.demo.measure import scrape, total
 from p2pkv.demo.processes import free_ports
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
+from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask, by
 
 LONG = {"model": "m", "prompt": list(range(30_000))}
@@ -92,6 +93,21 @@ def test_prompt_that_fits_only_the_prefiller_is_served_there_once():
         with RouterProcess([decoder.address], f"router.prefill_endpoints={prefiller.address}") as router:
             assert by(complete(router)) == "prefiller"
         assert (prefiller.asked, decoder.asked) == ([LONG], [])
+
+
+@pytest.mark.parametrize(("root", "status"), [("", 200), ("newer-weights", 429)])
+def test_envoy_falls_back_only_to_decoders_with_the_prefillers_weights(root, status):
+    with Engine("prefiller") as prefiller, Engine("first") as first, Engine("second") as second:
+        prefiller.metrics = first.metrics = second.metrics = NIXL
+        first.status, second.waiting, second.root = 429, 50, root
+        decoders = [first.address, second.address]
+        settings = f"router.prefill_endpoints={prefiller.address}", "router.ext_proc=127.0.0.1:0"
+        with (
+            RouterProcess(decoders, *settings, "router.ext_proc_fallbacks=2") as router,
+            EnvoyProcess([router.ext_proc], decoders) as envoy,
+        ):
+            assert complete(envoy)[0] == status
+        assert first.headers["x-prefiller-host-port"] == prefiller.address
 
 
 def test_missing_prefiller_is_visible():

@@ -104,13 +104,14 @@ def test_retry_waits_for_capacity_too(exits):
     assert json.load(retried.getresponse())["by"] == "a" and len(other.asked) == 1
 
 
-def test_another_model_does_not_wait_and_a_new_engine_takes_waiting_requests(exits):
+@pytest.mark.parametrize("model", ["m", "m:adapter"])
+def test_another_model_does_not_wait_and_a_new_engine_takes_waiting_requests(exits, model):
     other = exits.enter_context(Engine("b"))
     other.models = ["n"]
     fleet = Overloaded(exits, "router.queue_size=5", others=[other])
-    waiting = fleet.hold()
+    waiting = fleet.hold(SHORT | {"model": model})
     assert by(ask(f"{fleet.url}/v1/completions", SHORT | {"model": "n"})) == "b"
-    other.models = ["m"]
+    other.models, other.kind = ["m"], "sglang"
     assert json.load(waiting.getresponse())["by"] == "b"
 
 

@@ -108,7 +108,7 @@ class Endpoint:
         """Whether any of the engine's agents is draining."""
         self.active = 0
         """The number of this router's requests in flight at the engine."""
-        self._active_at_scrape = 0
+        self._active_at_scrape = self._assigned_at_scrape = 0
         self.expected = 0
         """The number of this router's requests that will come to the engine once a prefiller has computed them."""
         self.listed_as_prefiller = False
@@ -188,13 +188,15 @@ class Endpoint:
             return False
         if not self.active and not self.expected and not self.pace.queue_s(now):
             return True  # other clients of the engine must not starve this router
-        # At a full engine, each request sent since the scrape waits too, and each completed one lets another start.
-        room = WAITING_MAX - self.load.waiting if self.load.waiting else RAMP_REQUESTS + self._active_at_scrape / 2
-        return self.active - self._active_at_scrape < room
+        assigned = self.active + self.expected
+        if self.load.waiting:  # each request that the scrape did not see waits too, and each completed one frees a slot
+            return assigned - self._active_at_scrape < WAITING_MAX - self.load.waiting
+        return assigned - self._assigned_at_scrape < RAMP_REQUESTS + self._assigned_at_scrape / 2
 
     def on_scrape(self) -> None:
         """Record that a metrics scrape has ended, successfully or not."""
-        self._active_at_scrape, self.pace.unstreamed_s = self.active, 0.0
+        self._active_at_scrape, self._assigned_at_scrape = self.active, self.active + self.expected
+        self.pace.unstreamed_s = 0.0
 
     def paused(self, now: float) -> bool:
         """Return whether the engine is ranked last: it fails requests, is stalled, or answers probes slowly."""

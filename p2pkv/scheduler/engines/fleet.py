@@ -161,13 +161,16 @@ class Fleet:
 
     async def candidates(self, model: str | None) -> Candidates:
         """Return the engines to try for a request. ``model`` is "" if the request names no model, and None if the
-        request body cannot be read.
+        request body cannot be read. An unknown model causes a refresh of the engines' model lists.
         """
+        if model and not any(self._listing_with_adapter(model)) and model not in self._unlisted_served and self.models:
+            await self.list_models()
+        return self.known_candidates(model)
+
+    def known_candidates(self, model: str | None) -> Candidates:
+        """Return :meth:`candidates` from the model lists as they are now."""
         if model is not None:
             found = self._listing_with_adapter(model)
-            if model and not any(found) and model not in self._unlisted_served and self.models:
-                await self.list_models()
-                found = self._listing_with_adapter(model)
             if not any(found) and (base := model.partition(":")[0]):
                 found = self._listing(base)
             if any(found):

@@ -78,9 +78,10 @@ class EngineSelection:
 
     def current(self) -> Engines:
         """Return the request's engines as they are now, after it has waited. There may be no decoder."""
-        listed = self._fleet.usable(self._body.model) if self._body.model and self._owner is None else []
-        if (engines := self._narrow(listed, self.found.spare)).decoders and listed:
-            return engines
+        if self._body.model and self._owner is None:
+            listed, spare = self._fleet.known_candidates(self._body.model)
+            if listed and (engines := self._narrow(listed, spare)).decoders:
+                return engines
         return self.found._replace(decoders=[each for each in self.found.decoders if not each.load.asleep])
 
     def _narrow(self, listed: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:

@@ -118,3 +118,16 @@ async def test_fleet_follows_the_dns_records(monkeypatch: pytest.MonkeyPatch) ->
         there[:] = ["10.0.0.3"]
         await wait_for_engines("http://10.0.0.3:8000")
         await endpoints.stop()
+
+
+async def test_unreachable_engine_is_not_closed_by_unstreamed_requests():
+    fleet = Fleet(["http://engine:8000"], UnreachableClient())
+    [engine] = fleet.all
+    engine.begin(0.0)
+    engine.pace.begin(0.0, 100.0, streams=False)
+    assert not engine.has_capacity(0.0)
+    fleet.start()
+    while not engine.asked:
+        await asyncio.sleep(0)
+    await fleet.stop()
+    assert engine.has_capacity(0.0), "waiting requests must fail, instead of waiting until their timeout"

@@ -114,6 +114,20 @@ def test_full_engine_gets_one_request_for_each_that_ends():
     assert not full.has_capacity(0.0)
 
 
+def test_handoffs_on_their_way_count_toward_a_decoders_limits():
+    full, idle = engine(1), engine(2)
+    full.begin(0.0)
+    full.expected = WAITING_MAX - 2
+    full.take(EngineLoad(waiting=1, running=96), 0.0)
+    assert full.has_capacity(0.0)
+    full.expected += 1
+    assert not full.has_capacity(0.0)
+    idle.expected = RAMP_REQUESTS
+    assert not idle.has_capacity(0.0)
+    idle.on_scrape()
+    assert idle.has_capacity(0.0), "behind a sidecar, an unstreamed request stays expected until it ends"
+
+
 def test_stream_that_is_slow_to_start_does_not_close_its_engine():
     slow = engine(1, backlog_s=1)
     assert [slow.has_capacity(now) for now in (0.0, 0.9, 60.0)] == [False, True, True]
