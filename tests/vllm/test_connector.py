@@ -204,6 +204,26 @@ def test_late_read_quarantines_its_pages_without_blocking_resets(fleet, monkeypa
     assert b.pool.get_num_free_blocks() == 63
 
 
+def fail_first_loads(monkeypatch, count):
+    """Make the next loads report a failure, although their blocks have reached the arena."""
+    load, left = PageWorker.load, [False] * count
+    monkeypatch.setattr(PageWorker, "load", lambda *arguments: load(*arguments) and (left.pop() if left else True))
+
+
+@pytest.mark.parametrize("requests", [1, 2])
+def test_failed_loads_that_filled_the_kv_cache_are_retried(fleet, monkeypatch, requests):
+    a, b = fleet.start(A), fleet.start(B, {"direct": False}, blocks=2 + 11 * requests)
+    prompts = [fleet.computed_by(a) for _ in range(requests)]
+    fail_first_loads(monkeypatch, requests)
+    assert b.computes(*prompts) == 5 * requests
+
+
+def test_a_load_that_vllm_never_admits_is_recomputed(fleet, monkeypatch):
+    a, b = fleet.start(A), fleet.start(B)
+    monkeypatch.setattr(b.scheduler, "_inflight_prefill_reserved_blocks", lambda: 60)
+    assert b.computes(fleet.computed_by(a)) == 165
+
+
 def test_engines_share_while_they_have_the_same_weights(fleet):
     def update(engine):
         assert engine.scheduler.reset_prefix_cache(reset_connector=True)

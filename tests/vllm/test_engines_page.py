@@ -32,3 +32,6 @@ def test_vllm_accepts_every_documented_config(place: str, text: str) -> None:
     kinds = {kind: partial(kind, registry=registry) for kind in (Counter, Gauge, Histogram)}
     connector.build_prom_metrics(SimpleNamespace(kv_transfer_config=config), kinds, ["engine"], {0: ["0"]})
     assert "vllm:p2pkv_load_failures" in {metric.name for metric in registry.collect()}
+    if config.kv_connector.startswith("P2PKV"):
+        counters = [metric for metric in registry.collect() if metric.type == "counter" and "p2pkv" in metric.name]
+        assert [metric.name for metric in counters if not metric.samples] == [], "counters must start at 0"

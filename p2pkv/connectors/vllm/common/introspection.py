@@ -37,6 +37,11 @@ def find_executor() -> Any | None:
     return engine and engine.model_executor
 
 
+def find_scheduler(kv_cache_manager: Any) -> Any | None:
+    """Search the call stack for the vLLM scheduler that owns a ``KVCacheManager``. Return None if it is not found."""
+    return _find_in_callers("self", lambda it: getattr(it, "kv_cache_manager", None) is kv_cache_manager)
+
+
 def find_offloading_scheduler() -> Any | None:
     """Search the call stack for vLLM's ``OffloadingConnectorScheduler``. Return None if it is not found."""
     return _find_in_callers(

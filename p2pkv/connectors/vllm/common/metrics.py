@@ -35,7 +35,7 @@ AGENT_NODE = "vllm:p2pkv_agent_node"
 _SECONDS = (0.0001, 0.0005, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
 _UNREACHABLE = ("unavailable", "busy", "lost")
-_COUNTER_LABELS: dict[str, tuple[str, ...]] = {
+COUNTER_LABELS: dict[str, tuple[str, ...]] = {
     LOOKUP_BLOCKS: ("local", "peer", "miss", "recompute", "unused"),
     LOOKUP_FAILURES: ("timeout", *_UNREACHABLE),
     LOAD_BLOCKS: ("local", "peer"),
@@ -94,7 +94,7 @@ def zeroed_counters() -> OffloadingConnectorStats:
     vLLM creates a series at its first increment, and Prometheus cannot see an increase without an earlier sample.
     """
     stats = OffloadingConnectorStats()
-    for name, values in _COUNTER_LABELS.items():
+    for name, values in COUNTER_LABELS.items():
         for labels in [(value,) for value in values] if values else [()]:
             stats.increase_counter(name, 0, labels)
     return stats

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from p2pkv.client.connection import Connection
+from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.direct import PROBE_S
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
@@ -38,7 +39,12 @@ LOAD_S_MIN: Final = PROBE_S + 1.0
 """Minimum timeout for a KV load, in seconds. It leaves time to detect an unresponsive NIXL peer and fall back to
 fetching through the agents.
 """
+OFFERS_MAX: Final = 500
+"""Number of steps for which an idle engine may decline a load before the request tries to recompute instead.
 
+vLLM demands more free pages for a load than for a prefill, and serves no later request meanwhile. An idle step takes
+about a millisecond.
+"""
 
 _LOCAL_ONLY: Final = bytes.maketrans(bytes([BlockOrigin.PEER]), bytes([BlockOrigin.NONE]))
 
@@ -58,6 +64,7 @@ class _Lookup:
     in_flight: int = 0
     responses: deque[tuple[int, list[range], object]] = field(default_factory=deque)
     abandoned: bool = False
+    offers: int = 0  # consecutive steps in which an idle engine was offered the load
     stale_report: int | None = None  # the report in which a shard had no agent when the lookup completed
 
     @property
@@ -128,6 +135,7 @@ class Requests:
         after reading them.
         """
         self._new: list[Load] = []
+        self._engine_idle = False
         self._wait_left_s = options.lookup_wait_ms / 1000
         self._oldest_pending: tuple[int, _Lookup] | None = None  # with the id of its connection
 
@@ -170,7 +178,8 @@ class Requests:
             return 0
         if tokens and any(self._first_hash(request, have) == each.first_hash for each in self._loading.values()):
             return None  # another request is loading the same prefix, and this one will find it in those pages
-        return tokens
+        lookup.offers = lookup.offers % OFFERS_MAX + 1 if tokens and self._engine_idle else 0
+        return 0 if lookup.offers == OFFERS_MAX else tokens
 
     def branch_point(self, request: Any) -> int:
         """Return the position up to which a request's attention blocks are cached but cannot be used, because a window
@@ -191,7 +200,9 @@ class Requests:
         if (loaded := self._loaded.pop(request.request_id, None)) and loaded.tokens:  # the request now runs on its hit
             self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
         if not tokens:
-            self._lookups.pop(request.request_id, None)
+            if (unused := self._lookups.pop(request.request_id, None)) and unused.offers == OFFERS_MAX:
+                log.warning("p2pkv: vLLM allocated no pages for a load while it was idle, so the prompt is recomputed")
+                self.failed_blocks += (unused.search.end - unused.have) // unused.layouts[0].block_tokens
             return
         lookup, groups = self._lookups[request.request_id], []
         have = lookup.have
@@ -210,25 +221,29 @@ class Requests:
         prefill_total_s = max(LOAD_S_MIN, sum(each.prefill_s for each in self._loading.values()))
         self._new.append(Load(request.request_id, groups, min(self._options.load_deadline_ms / 1000, prefill_total_s)))
 
-    def take_loads(self) -> list[Load]:
+    def take_loads(self, *, computes: bool) -> list[Load]:
         """Return and clear the KV loads that were queued in this scheduler step. Also reset the time that a step may
-        spend blocked on cache lookups to ``lookup_wait_ms``.
+        spend blocked on cache lookups to ``lookup_wait_ms``. ``computes`` is whether the step computes any token.
         """
+        self._engine_idle = not computes and not self._loading
         self._wait_left_s = self._options.lookup_wait_ms / 1000
         new, self._new = self._new, []
         return new
 
-    def loaded(self, ended: Collection[str], failed: Collection[str]) -> None:
-        """Record that all workers have finished the KV loads of the requests in ``ended``. ``failed`` lists the
-        requests whose load failed. Loads started by other connectors are ignored.
+    def loaded(self, ended: Collection[str], failed: Collection[str]) -> list[Any]:
+        """Record that all workers have finished the KV loads of the requests in ``ended``, and return the requests that
+        ``failed`` names. Loads started by other connectors are ignored.
         """
+        failures = []
         for name in ended:
             if not ((load := self._loading.pop(name, None)) and self._lookups.pop(name, None)):
                 continue
             if name in failed:
                 self._failures[name] += 1
                 self.failed_blocks += load.blocks
+                failures.append(load.request)
             self._loaded[name] = load._replace(tokens=0) if name in failed else load
+        return failures
 
     def take_loaded(self) -> list[Any]:
         """Return and forget the requests whose loads have ended, but which vLLM has not scheduled since."""

@@ -15,6 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorProm
 from p2pkv.connectors.vllm.common.metrics import (
     AGENT_CONNECTED,
     AGENT_NODE,
+    COUNTER_LABELS,
     LOAD_FAILURES,
     LOOKUP_FAILURES,
     definitions,
@@ -83,6 +84,12 @@ class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
             labelnames=[*self._labelnames, "shard", "node"],
             multiprocess_mode="mostrecent",
         )
+        for labels in self.per_engine_labelvalues.values():  # Prometheus sees no increase without an earlier sample
+            self._failures.labels(*labels, "missing")
+            for reason in COUNTER_LABELS[LOOKUP_FAILURES]:
+                self._lookup_failures.labels(*labels, reason)
+            for reason in ("unregistered", "no_gather_kernel"):
+                self._slow_copies.labels(*labels, reason)
         self._shard_nodes: dict[tuple[int, int], str] = {}  # by engine and shard
         self._agents: dict[int, list[str]] = {}
 

@@ -11,7 +11,7 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.vllm.common.introspection import find_executor
+from p2pkv.connectors.vllm.common.introspection import find_executor, find_scheduler
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -99,7 +99,7 @@ class SchedulerSide:
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
         common = common_fields(config, options.model, options.revision, options.tenant)
         self.checkpoints = Checkpoints(manager.coordinator, common["hash_lookahead_tokens"])
-        self._manager = manager
+        self._manager, self._scheduler = manager, find_scheduler(manager)
         shards, shapes = _attach_workers(config, self._workers)
         dtype = config.cache_config.cache_dtype
         self._layouts = [
@@ -185,7 +185,8 @@ class SchedulerSide:
             position = sum((starts[name] + n / 2) * n for name, n in prompts.items()) / tokens
             self._prefills.append(_Prefill(self._step, tokens, position))
         tracked = self.watch.scheduled(self._step, planned.preempted_req_ids or ())
-        loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in self.requests.take_loads()]
+        new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
+        loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
         return Step(
             self._step,
             loads,
@@ -200,7 +201,8 @@ class SchedulerSide:
         """Process vLLM's ``KVConnectorOutput``: complete the finished loads, publish the newly written KV cache pages,
         and update the measured prefill rate.
         """
-        self.requests.loaded(output.finished_recving or (), output.failed_recving or ())
+        for failed in self.requests.loaded(output.finished_recving or (), output.failed_recving or ()):
+            self._cancel_reservation(failed)
         if output.invalid_block_ids:  # another connector's load failed, so the model ran on invalid KV
             self.watch.discard_unwritten()
         if not isinstance(report := output.kv_connector_worker_meta, WorkerReport):
@@ -236,6 +238,12 @@ class SchedulerSide:
             {"agent": agent, "shards": shards, "failed": failed, "unanswered": unanswered, "slow": slow}
         )
 
+    def _cancel_reservation(self, request: Any) -> None:
+        """Stop vLLM from reserving pages for a request that has lost its own. Otherwise the reservation counts against
+        the request's next load. Without this private attribute, that load may end in a recompute.
+        """
+        getattr(self._scheduler, "_inflight_prefills", set()).discard(request)
+
     def _take_pool_update(self) -> PoolUpdate | None:
         return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None
 
@@ -246,6 +254,7 @@ class SchedulerSide:
         for request in self.requests.take_loaded():
             request.num_computed_tokens = 0
             self._manager.free(request)
+            self._cancel_reservation(request)
         if not self._manager.usage:  # otherwise the reset will fail
             saved = self.pool.flush()
             self._workers.call(rpc.flush_saves)
