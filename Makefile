@@ -15,6 +15,8 @@ VENV_S3 ?= .venv-s3
 VENV_ENVOY ?= .venv-envoy
 ENGINES ?= .venv-engines
 VENV_SGLANG ?= .venv-sglang
+VENV_AIPERF ?= .venv-aiperf
+VENV_MOONCAKE ?= .venv-mooncake
 VENV_CUDA ?= .venv-cuda
 VLLM_PYTHON ?= .venv-vllm/bin/python
 CXX := $(if $(filter default undefined,$(origin CXX)),g++,$(CXX))
@@ -348,6 +350,25 @@ bench-rivals: rivals environments $(ENGINES)/.stamp ## compare reads with five o
 	@$(BIN)/python scripts/write_benchmarks.py
 	@sed -n '/^<!-- generated/,/^<!-- .generated/p' docs/comparison.md | grep -v '^<!--'
 
+.PHONY: bench-fleet
+bench-fleet: ## a fleet's throughput and TTFT beside other caches (needs root); BENCH_ARGS="--json"
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) environments aiperf $(ENGINES)/.stamp $(VENV_MOONCAKE)/.stamp >&2
+	@$(BIN)/p2pkv bench fleet $(BENCH_ARGS)
+
+.PHONY: aiperf
+aiperf: $(VENV_AIPERF)/.stamp ## install AIPerf, the client of `p2pkv bench fleet`
+
+$(VENV_AIPERF)/.stamp: requirements/aiperf.txt
+	@echo "setup: installing AIPerf (requirements/aiperf.txt)"
+	@PYTHON="$(PYTHON)" scripts/make_venv.sh $(VENV_AIPERF)
+	@$(VENV_AIPERF)/bin/python -m pip install --quiet --no-deps -r $<
+	@touch $@
+
+$(VENV_MOONCAKE)/.stamp: requirements/rivals.txt | environments
+	@echo "setup: installing Mooncake for vLLM (requirements/rivals.txt)"
+	@$(PIP) --python $(VLLM_PYTHON) install --no-deps --upgrade --target $(VENV_MOONCAKE) $$(grep ^mooncake $<)
+	@touch $@
+
 .PHONY: screenshots
 screenshots: setup ## save dashboard screenshots in results/screenshots for review (needs chromium)
 	@$(BIN)/python -m tests.watch.screenshots results/screenshots
@@ -381,7 +402,7 @@ lock: ## regenerate requirements/lock.txt from pyproject.toml and requirements/b
 
 .PHONY: clean
 clean: ## remove build outputs and environments
-	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
+	@rm -rf build dist site results $(VENV) $(VENV_LOCK) $(VENV_FUZZ) $(VENV_HELM) $(VENV_S3) $(VENV_ENVOY) $(ENGINES) $(VENV_SGLANG) $(VENV_CUDA) $(VENV_AIPERF) $(VENV_MOONCAKE) .venv-vllm* .vllm-sources .mypy_cache .ruff_cache .pytest_cache \
 	  .hypothesis .import_linter_cache p2pkv/*.so p2pkv/index/*.so p2pkv/gossip/*.so
 	@find p2pkv tests scripts -name __pycache__ -type d -prune -exec rm -rf {} +
 

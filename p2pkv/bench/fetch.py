@@ -245,6 +245,8 @@ def measure(pair: AgentPair, rounds: int, progress: Progress, baselines: Sequenc
             ways["raw_nixl"] = lambda: measure_cpu(lambda: nixl.read(case.blocks, case.block_bytes), nixl.cpu)
         else:
             tcp = exits.enter_context(RawTcp(case.read_bytes, pair.hosts))
+            tcp.tune(ring.buffers)
+            progress.say(f"fetch: raw TCP is fastest for {case.name} with {tcp.setup}")
             ways["raw_tcp"] = lambda: measure_cpu(lambda: tcp.read(ring.buffers), tcp.cpu)
         for baseline in (
             baseline for baseline in baselines if case.with_baselines and baseline.transport == case.transport

@@ -14,6 +14,7 @@ import typer
 from p2pkv.bench.harness.report import Report, write_tables
 from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
+from p2pkv.demo.cluster import Connector
 from p2pkv.errors import InvalidArgument
 
 app = application(
@@ -52,6 +53,80 @@ def interruptible() -> Iterator[None]:
         for number, handler in zip(numbers, before, strict=True):
             if handler is not None:  # None: the handler was not installed from Python
                 signal.signal(number, handler)
+
+
+@app.command()
+def fleet(
+    engines: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=URL,...",
+            help="Measure engines that you run, or their router; repeatable. The API key is $OPENAI_API_KEY.",
+        ),
+    ] = None,
+    model: Annotated[str, typer.Option(help="With --engines: the model to request; default: their first.")] = "",
+    system: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME,...",
+            help="Systems to start here: vllm, offload, mooncake, lmcache, p2pkv, p2pkv-router; default: all.",
+        ),
+    ] = "",
+    replicas: Annotated[int, typer.Option(min=2, max=16, help="Replicas to start here for each system.")] = 2,
+    connector: Annotated[
+        Connector, typer.Option(help="The connector of the p2pkv replicas that start here.")
+    ] = Connector.PAGES,
+    changes: Annotated[
+        bool, typer.Option(help="Also add, restart and kill parts of the systems that start here.")
+    ] = True,
+    cache_tokens: Annotated[
+        int | None, typer.Option(help="Tokens that all nodes' host memory caches hold together; default: 65,536.")
+    ] = None,
+    prompt_tokens: Annotated[int, typer.Option(help="Tokens of the longest prompt.")] = 3_072,
+    output_tokens: Annotated[int, typer.Option(min=1, help="Tokens of each response.")] = 8,
+    concurrency: Annotated[int, typer.Option(min=1, max=4_096, help="Requests in flight during a trace.")] = 4,
+    trace: Annotated[
+        list[Path] | None,
+        typer.Option(help="A trace to scale down and replay instead of the generated ones; repeatable."),
+    ] = None,
+    runs: Annotated[
+        int | None, typer.Option(min=1, help="Runs of each workload; default: 3, or 1 with --quick.")
+    ] = None,
+    seed: Annotated[int, typer.Option(help="The seed of the workloads.")] = 1,
+    out: Annotated[Path, typer.Option(help="The directory for plots, measurements and logs.")] = Path("results/fleet"),
+    add: Annotated[bool, typer.Option("--add", help="Compare with the measurements that --out has already.")] = False,
+    quick: Quick = False,
+    json: Json = False,
+    check: Check = False,
+) -> None:
+    """Compare a fleet's throughput, TTFT and computed prompt tokens with different KV caches, using AIPerf. Without
+    --engines, it needs root and `make bench-fleet`'s environments.
+    """
+    from p2pkv.bench.fleet import run as bench
+    from p2pkv.bench.fleet.aiperf import find_aiperf
+    from p2pkv.bench.fleet.results import ResultDirectory
+    from p2pkv.bench.fleet.workloads import Shape, phases
+    from p2pkv.bench.harness.progress import Progress
+    from p2pkv.cli import bench_fleet
+
+    if (engines and system) or (model and not engines):
+        raise InvalidArgument("--model requires --engines, and --system cannot be combined with it")
+    if cache_tokens is None:
+        cache_tokens = Shape.cache_tokens // 2 if quick else Shape.cache_tokens
+    traces = tuple(str(path.absolute()) for path in trace or ())
+    shape = Shape(cache_tokens, prompt_tokens, output_tokens, concurrency, runs or (1 if quick else 3), seed, traces)
+    find_aiperf()
+    workloads, directory = phases(shape), ResultDirectory(out, shape, add=add)
+    with interruptible():
+        if engines:
+            systems, note = bench_fleet.users_systems(engines, model), ""
+        else:
+            names, note = _names(system.lower()), bench.ON_CPUS
+            systems = bench_fleet.local_systems(
+                names, shape, out, replicas=replicas, connector=connector, changes=changes
+            )
+        measured = bench.run(systems, shape, workloads, directory, note=note, quick=quick, progress=Progress())
+    finish(measured, json=json, check=check)
 
 
 @app.command()
@@ -277,6 +352,33 @@ def ttft(
     progress, rates = Progress(), [rate * 1e6 for rate in mbit or ()]
     with interruptible(), throttled(model_dir=model, progress=progress.say) as scene:
         measured = bench.run(scene, lengths=tokens or (), rates=rates, quick=quick, progress=progress)
+    finish(measured, json=json, check=check)
+
+
+@app.command()
+def hit(
+    model: Annotated[
+        Path, typer.Option(help="A model's directory. If it does not exist, a small model is generated there.")
+    ] = Path(".cache/demo-model"),
+    tokens: Annotated[int, typer.Option(help="Tokens of the cached prefix.")] = 2_048,
+    connector: Annotated[list[Connector] | None, typer.Option(help="Repeatable; default: both.")] = None,
+    quick: Quick = False,
+    json: Json = False,
+    check: Check = False,
+) -> None:
+    """Compare the TTFT of hits from a peer and from the engine's own cache. Needs root and `make vllm`."""
+    from p2pkv.bench import hit as bench
+    from p2pkv.bench.harness.progress import Progress
+    from p2pkv.demo.cluster import find_vllm_python, make_model
+    from p2pkv.demo.hit import engine_pair, workload_of
+
+    progress, python = Progress(), find_vllm_python()
+    with interruptible():
+        workload = workload_of(make_model(python, model, progress.say), tokens)
+        engines = {
+            each.value: engine_pair(python, model, workload, each, progress.say) for each in connector or Connector
+        }
+        measured = bench.run(engines, workload, quick=quick, progress=progress)
     finish(measured, json=json, check=check)
 
 

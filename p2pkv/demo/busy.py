@@ -18,9 +18,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from p2pkv.bench.harness.processes import ProcessFailed, cpu_seconds
 from p2pkv.demo.cluster import CHUNK_TOKENS, AgentNode, Cluster, Replica, find_vllm_python, make_model
 from p2pkv.demo.measure import complete, prompt_of, wait_visible
-from p2pkv.demo.processes import ProcessFailed, cpu_seconds
 from p2pkv.demo.progress import Progress, working
 from p2pkv.demo.run import ANSWER_TOKENS, SUFFIX_TOKENS, measure_run, warm
 from p2pkv.errors import ConfigError

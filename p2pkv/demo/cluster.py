@@ -18,8 +18,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
+from p2pkv.bench.harness.processes import Child, ProcessFailed, free_ports, responds_ok
 from p2pkv.demo.measure import query_agent
-from p2pkv.demo.processes import Child, ProcessFailed, free_ports, responds_ok
 from p2pkv.demo.progress import Progress, working
 from p2pkv.errors import ConfigError
 
@@ -46,6 +46,10 @@ idle engine's CPU usage. The systemd equivalent is ``TimerSlackNSec``.
 
 The wakeups come from PyTorch's Gloo backend, which polls every 10 ms in each of vLLM's 13 process groups. This polling
 uses 1.7 to 2 % of a core, with or without p2pkv.
+"""
+IN_PROCESS_WORKER: Final = {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
+"""Makes a CPU engine run its only worker in the scheduler's process, as a GPU engine does. Otherwise each of the two
+processes busy-waits for the other, on cores that the cache needs.
 """
 KV_CACHE_BYTES_MIN: Final = 1 << 30
 GPU_FREE_SHARE_MIN: Final = 0.05
@@ -97,6 +101,7 @@ class Cluster:
         gpu: whether the engines run on GPUs. If None, GPUs are detected automatically.
         disk: capacity of each agent's disk tier, as a size string. An empty string disables the disk tier.
         cost_aware: whether CPU engines fetch blocks only if that is faster than recomputing them.
+        timer_slack_s: the engines' timer slack. It also delays their polling for loads, and so a hit's first token.
     """
 
     python: Path
@@ -110,6 +115,7 @@ class Cluster:
     progress: Progress = lambda _: None
     connector: Connector = Connector.TIER
     cost_aware: bool = True
+    timer_slack_s: float = ENGINE_TIMER_SLACK_S
     agents: list[AgentNode] = field(default_factory=list)
     replicas: list[Replica] = field(default_factory=list)
 
@@ -261,7 +267,7 @@ class Cluster:
             env |= cpu_environment(self.threads or min(THREADS_MAX, len(os.sched_getaffinity(0))))
         self._started += 1
         child = self._start(
-            name, [*command, *flags], env | dict(variables or {}), ENGINE_TIMER_SLACK_S, self.engines_may_be_stopped
+            name, [*command, *flags], env | dict(variables or {}), self.timer_slack_s, self.engines_may_be_stopped
         )
         replica = Replica(child, f"http://127.0.0.1:{port}", agent is not None)
         self.replicas.append(replica)
@@ -415,11 +421,15 @@ def kv_cache_bytes(model: Path) -> int:
     """Return a KV cache size in bytes that holds two maximum-length sequences of the model in float32. The result is at
     least 1 GiB.
     """
+    return max(KV_CACHE_BYTES_MIN, 2 * context_tokens(model) * token_bytes(model))
+
+
+def token_bytes(model: Path) -> int:
+    """Return the size of one token's KV in float32."""
     config = _text_config(model)
     heads = config.get("num_attention_heads") or 1
     head_size = config.get("head_dim") or config.get("hidden_size", 0) // heads
-    token_bytes: int = config.get("num_hidden_layers", 0) * (config.get("num_key_value_heads") or heads) * head_size * 8
-    return max(KV_CACHE_BYTES_MIN, 2 * context_tokens(model) * token_bytes)
+    return int(config.get("num_hidden_layers", 0) * (config.get("num_key_value_heads") or heads) * head_size * 8)
 
 
 def _text_config(model: Path) -> dict[str, Any]:
@@ -427,8 +437,11 @@ def _text_config(model: Path) -> dict[str, Any]:
     return {**config.get("text_config", {}), **config}
 
 
-def make_model(python: Path, directory: Path, progress: Progress = lambda _: None) -> Path:
+def make_model(
+    python: Path, directory: Path, progress: Progress = lambda _: None, arguments: Sequence[str] = ()
+) -> Path:
     """Return ``directory``, after atomically creating a small random-weight model there if it does not exist.
+    ``arguments`` are those of :mod:`p2pkv.demo.tiny_model`.
 
     Raises:
         ConfigError: ``directory`` exists but does not contain a model.
@@ -447,7 +460,7 @@ def make_model(python: Path, directory: Path, progress: Progress = lambda _: Non
     with tempfile.TemporaryDirectory(prefix=".model-", dir=directory.parent) as scratch:
         made = Path(scratch) / "model"
         log = Path(scratch) / "log"
-        child = Child("the model generator", [str(python), str(script), str(made)], log)
+        child = Child("the model generator", [str(python), str(script), str(made), *arguments], log)
         try:
             with working(progress, "generating a small random-weight model"):
                 code = child.wait(MODEL_S)

@@ -14,7 +14,7 @@ import urllib.request
 from dataclasses import dataclass
 from typing import Any, Final
 
-from p2pkv.demo.processes import ProcessFailed
+from p2pkv.bench.harness.processes import ProcessFailed
 
 REQUEST_S: Final = 300.0
 _SAMPLE: Final = re.compile(r"^([a-zA-Z_:][\w:]*)(\{[^}]*\})? ([0-9.eE+-]+|NaN)$")

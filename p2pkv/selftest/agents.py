@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from p2pkv.bench.harness.processes import Child
 from p2pkv.config import Config, Engine, Http, Peer, Store, Transport
-from p2pkv.demo.processes import Child
 
 START_S: Final = 600.0
 """Startup timeout in seconds for a temporary agent. Startup can be slow, because NIXL first registers the agent's whole

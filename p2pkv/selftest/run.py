@@ -18,13 +18,13 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from p2pkv.bench.harness.processes import ProcessFailed
 from p2pkv.client import AgentClient, Layout
 from p2pkv.client.cache import Cache
 from p2pkv.client.connection import Connection
 from p2pkv.config import Config, Store
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.demo.processes import ProcessFailed
 from p2pkv.demo.progress import EVERY_S, Progress, working
 from p2pkv.errors import P2PKVError
 from p2pkv.selftest import messages, traffic

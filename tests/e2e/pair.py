@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pkv.bench.harness.processes import running, shared_memory
 from p2pkv.client import AgentClient
 from p2pkv.demo.cluster import CHUNK_TOKENS, AgentNode, Cluster, Replica
 from p2pkv.demo.measure import Completion, complete, prompt_of, query_agent, scrape, total, wait_visible
-from p2pkv.demo.processes import running, shared_memory
 from p2pkv.demo.run import SUFFIX_TOKENS
 from p2pkv.types import Layout
 from tests.cluster.agents import eventually

@@ -2,8 +2,8 @@
 
 import pytest
 
+from p2pkv.bench.harness.processes import free_ports
 from p2pkv.demo.measure import scrape, total
-from p2pkv.demo.processes import free_ports
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess

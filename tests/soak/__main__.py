@@ -14,8 +14,8 @@ import time
 import traceback
 from pathlib import Path
 
+from p2pkv.bench.harness.processes import ProcessFailed
 from p2pkv.bench.harness.report import make_report, write_tables
-from p2pkv.demo.processes import ProcessFailed
 from p2pkv.errors import ConfigError
 from tests.soak.cell import ROOT, Cell, own_mounts
 from tests.soak.claims import Record, Snapshot, after_faults, claims_of, rows_of

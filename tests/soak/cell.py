@@ -20,8 +20,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from p2pkv.bench.harness.processes import Child, ProcessFailed, free_ports, responds_ok
 from p2pkv.demo.cluster import AGENT_S, Cluster, find_vllm_python, kv_transfer_config, make_model
-from p2pkv.demo.processes import Child, ProcessFailed, free_ports, responds_ok
 from p2pkv.demo.progress import Progress
 from p2pkv.demo.run import warm
 from tests.router.engines import Engine

@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from p2pkv.bench.harness.processes import ProcessFailed
 from p2pkv.demo.cluster import AgentNode
-from p2pkv.demo.processes import ProcessFailed
 from tests.soak.cell import MIB, Cell
 from tests.soak.client import continued_file, replace
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
+from p2pkv.bench.harness.processes import group_of, responds_ok, running
 from p2pkv.demo.measure import scrape, total
-from p2pkv.demo.processes import group_of, responds_ok, running
 from tests.soak.cell import Cell
 from tests.soak.claims import Log, ResourceUsage, Snapshot
 from tests.soak.client import ClientCounters, counters_file

@@ -44,5 +44,10 @@ def two_hosts() -> Iterator[Hosts]:
         yield Hosts(link=f"loopback ({why})")
         return
     with Network(2) as network:
-        owner, reader = (Host(network.address(i), network.prefix(i), network.names[i]) for i in range(2))
-        yield Hosts(owner, reader, "two network namespaces")
+        yield hosts_of(network)
+
+
+def hosts_of(network: Network) -> Hosts:
+    """Return a network's first two hosts as the owner and the reader."""
+    owner, reader = (Host(network.address(i), network.prefix(i), network.names[i]) for i in range(2))
+    return Hosts(owner, reader, "two network namespaces")

@@ -31,6 +31,11 @@ class Request(NamedTuple):
     output_tokens: int = 1
 
 
+def session_of(request: Request) -> int:
+    """Identify a request's conversation by its second block, because all prompts may share the first."""
+    return request.chain[:2][-1]
+
+
 class _Line(msgspec.Struct):
     timestamp: float
     hash_ids: list[int | str]

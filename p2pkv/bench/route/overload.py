@@ -9,9 +9,9 @@ from typing import Final
 
 from p2pkv.bench.harness import report
 from p2pkv.bench.harness.report import Row, Target, at_most, below
-from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.harness.trace import Request, session_of
 from p2pkv.bench.route.experiment import Experiment
-from p2pkv.bench.route.simulation import RouterOptions, SimulationResult, session_of
+from p2pkv.bench.route.simulation import RouterOptions, SimulationResult
 
 QUEUE_SIZE: Final = 4_096
 URGENT_ONE_IN: Final = 10

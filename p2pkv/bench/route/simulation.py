@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.harness.trace import Request, session_of
 from p2pkv.bench.route.engine_model import EngineModel, Job, SimulatedEngines
 from p2pkv.bench.route.policies import CHOOSERS, OURS_NO_PULLS
 from p2pkv.bench.sim import virtual_time
@@ -69,11 +69,6 @@ class SimulationResult(NamedTuple):
     requested: int
     rejected: int
     handoffs: int
-
-
-def session_of(request: Request) -> int:
-    """Identify a request's conversation by its second block, because all prompts may share the first."""
-    return request.chain[:2][-1]
 
 
 class _Fleet:

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import requests
 
+from p2pkv.bench.harness.processes import Child, free_ports
 from p2pkv.demo.cluster import Cluster, responds_ok
 from p2pkv.demo.measure import complete, prompt_of
-from p2pkv.demo.processes import Child, free_ports
 from p2pkv.scheduler.engines.load import read_load
 from p2pkv.testing.cell import metric, wait_until
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import os
 
 import pytest
 from click.testing import CliRunner
@@ -10,18 +12,28 @@ from click.testing import CliRunner
 from p2pkv.bench import fetch
 from p2pkv.bench.harness.child import Child, environment
 from p2pkv.bench.harness.hosts import Hosts
-from p2pkv.bench.harness.raw_tcp import RawTcp
+from p2pkv.bench.harness.raw_tcp import STREAMS, Placement, RawTcp, Setup
 from p2pkv.bench.harness.report import Report, at_most, make_report
 from p2pkv.cli.app import command
 from p2pkv.errors import Unavailable
 
 
-def test_raw_tcp_fills_the_callers_buffers() -> None:
-    buffers = [memoryview(bytearray(1 << 16)) for _ in range(3)]
+def test_raw_tcp_fills_the_callers_buffers_with_every_setup() -> None:
+    cpus = os.sched_getaffinity(0)
     with RawTcp(1 << 18, Hosts()) as tcp:
-        assert tcp.read(buffers) > 0
-        assert all(buffer == b"\x5a" * (1 << 16) for buffer in buffers)
-        assert tcp.read(buffers[:1]) > 0
+        for tcp.setup in itertools.starmap(Setup, itertools.product(STREAMS, Placement, (False, True))):
+            buffers = [memoryview(bytearray(size)) for size in (70_001, 5, 1 << 16)]
+            assert tcp.read(buffers) > 0
+            assert all(buffer == b"\x5a" * len(buffer) for buffer in buffers), tcp.setup
+            assert os.sched_getaffinity(0) == cpus
+
+
+def test_raw_tcp_keeps_the_fastest_setup(monkeypatch: pytest.MonkeyPatch) -> None:
+    fastest = Setup(2, Placement.TOGETHER, zero_copy=False)
+    with RawTcp(1, Hosts()) as tcp:
+        monkeypatch.setattr(tcp, "read", lambda _: 1.0 if tcp.setup == fastest else 2.0)
+        tcp.tune([memoryview(bytearray(8 << 20))])
+    assert tcp.setup == fastest
 
 
 def test_exited_child_raises_instead_of_hanging() -> None:

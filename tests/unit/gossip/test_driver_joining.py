@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pkv.demo.processes import free_ports
+from p2pkv.bench.harness.processes import free_ports
 from p2pkv.gossip import driver, joining
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import Key, Keyring

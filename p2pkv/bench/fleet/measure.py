@@ -1,0 +1,250 @@
+"""Measures one system: all workloads, and optionally its hit rate while the fleet changes."""
+
+from __future__ import annotations
+
+import bisect
+import random
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Sequence
+from http.client import HTTPException
+from pathlib import Path
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+
+from p2pkv.bench.fleet import workloads
+from p2pkv.bench.fleet.aiperf import REQUEST_S, Frontend, Record, Replay, request_body
+from p2pkv.bench.fleet.workloads import TOKEN_IDS, Phase, Shape
+from p2pkv.bench.harness.processes import ProcessFailed
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.errors import ConfigError, Unavailable
+
+POLL_S: Final = 0.2
+STALL_S: Final = 2 * REQUEST_S
+"""Time without a completed request after which a replay fails."""
+REPEATS_MAX: Final = 64
+"""Number of times that a prompt is sent until a hit must have been reported. A load balancer may spread them."""
+LISTING_S: Final = 10.0
+RESPONSE_BYTES_MAX: Final = 16 << 20
+HINTS: Final = {
+    400: "--prompt-tokens and --output-tokens together must fit the model's context.",
+    401: "Set OPENAI_API_KEY to the engines' API key.",
+}
+CHANGE_LENGTH: Final = 12
+JOIN: Final = "a replica joins"
+RESTART: Final = "the coordinator restarts"
+DEATH: Final = "a node dies"
+
+_DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # as AIPerf, ignore proxy settings
+_T = TypeVar("_T")
+
+
+class Sample(msgspec.Struct, frozen=True):
+    """One run of one workload. ``cpu_s`` is the CPU time of the engines and caches, or None if it is unknown."""
+
+    workload: str
+    records: list[Record]
+    cpu_s: float | None
+
+
+class Timeline(msgspec.Struct, frozen=True):
+    """The requests that were served while the fleet changed, and the time of each event."""
+
+    records: list[Record]
+    events: dict[str, float]
+    period_s: float
+
+
+class Measurement(msgspec.Struct, frozen=True):
+    """Everything that was measured for one system."""
+
+    system: str
+    shape: Shape
+    samples: list[Sample]
+    timeline: Timeline | None = None
+
+
+class Changes(Protocol):
+    """A fleet that can be changed while it serves requests."""
+
+    def balanced(self) -> Frontend:
+        """Return a load balancer that follows the changes."""
+
+    def start_replica(self) -> None:
+        """Start another node and its replica, without waiting for it."""
+
+    def replica_ready(self) -> bool:
+        """Return whether the new replica serves requests."""
+
+    def restart_coordinator(self) -> bool:
+        """Kill and restart the system's central service. Return False if it has none."""
+
+    def kill_node(self) -> None:
+        """Kill every process of the first node."""
+
+
+class _Usage(msgspec.Struct):
+    prompt_tokens_details: dict[str, object] | None = None
+
+
+class _Completion(msgspec.Struct):
+    usage: _Usage
+
+
+class _Model(msgspec.Struct):
+    id: str
+
+
+class _Models(msgspec.Struct):
+    data: list[_Model]
+
+
+def served_model(urls: Sequence[str], model: str, api_key: str) -> str:
+    """Return ``model``, or the first model of the first URL if it is "".
+
+    Raises:
+        Unavailable: an engine does not respond.
+        ConfigError: an engine does not list the model.
+    """
+    for url in urls:
+        names = [each.id for each in _ask(f"{url}/v1/models", None, api_key, _Models).data]
+        if (model := model or next(iter(names), "")) not in names:
+            raise ConfigError("the engine does not serve the model", url=url, model=model, served=names[:10])
+    return model
+
+
+def warm_up(frontend: Frontend, shape: Shape) -> None:
+    """Send each URL a prompt of the longest size, and check that the engines can be measured.
+
+    Raises:
+        Unavailable: an engine does not respond, or rejects the request.
+        ConfigError: an engine does not report cached tokens, or has this seed's prompts cached already.
+    """
+    for number, url in enumerate(frontend.urls):
+        prompt = random.Random(f"{shape.seed}/warm-up/{number}").choices(TOKEN_IDS, k=shape.prompt_tokens)
+        body = msgspec.json.encode(request_body(frontend.model, prompt, shape.output_tokens))
+        if _is_hit(url, body, frontend.api_key):
+            hint = "Restart the engines and their caches, or pass another --seed."
+            raise ConfigError("prompts of an earlier run are still cached", url=url, hint=hint)
+        if not any(_is_hit(url, body, frontend.api_key) for _ in range(REPEATS_MAX)):
+            hint = "Start vLLM with --enable-prompt-tokens-details, or SGLang with --enable-cache-report."
+            raise ConfigError("the engine reports no cached tokens for a repeated prompt", url=url, hint=hint)
+
+
+def _is_hit(url: str, body: bytes, api_key: str) -> bool:
+    usage = _ask(f"{url}/v1/completions", body, api_key, _Completion).usage
+    return bool((usage.prompt_tokens_details or {}).get("cached_tokens"))
+
+
+def _ask(url: str, body: bytes | None, api_key: str, kind: type[_T]) -> _T:
+    request = urllib.request.Request(url, body, {"content-type": "application/json"})
+    if api_key:
+        request.add_unredirected_header("authorization", f"Bearer {api_key}")
+    try:
+        with _DIRECT.open(request, timeout=REQUEST_S if body else LISTING_S) as response:
+            return msgspec.json.decode(response.read(RESPONSE_BYTES_MAX), type=kind)
+    except urllib.error.HTTPError as error:
+        with error:
+            reason = f"status {error.code}: {error.read(500).decode(errors='replace')!a}"
+        hint = HINTS.get(error.code, "")
+        raise Unavailable("the engine rejected a request", url=url, reason=reason, hint=hint) from error
+    except (OSError, HTTPException, ValueError) as error:
+        raise Unavailable("the engine did not complete a request", url=url, reason=error) from error
+
+
+def replay_workloads(
+    system: str,
+    frontend: Frontend,
+    shape: Shape,
+    phases: Sequence[Phase],
+    directory: Path,
+    progress: Progress,
+    cpu_seconds: Callable[[], float] | None = None,
+) -> list[Sample]:
+    """Send every run of every workload. ``cpu_seconds`` returns the CPU time that the system has used so far.
+
+    Raises:
+        ProcessFailed: AIPerf failed or stalled.
+    """
+    times, used = list[float](), list[float]()
+    total = sum(len(phase.chains) for phase in phases)
+    with Replay(frontend, phases, shape, directory) as replay:
+
+        def observe() -> bool:
+            progress.step(f"{system}: requests", len(replay.records), total)
+            times.append(time.time())
+            used.append(cpu_seconds() if cpu_seconds else 0.0)
+            return False
+
+        _follow(replay, observe)
+        records = replay.with_outputs()
+        if replay.first_error:
+            progress.say(f"warning: {system}: requests failed; the first error was: {replay.first_error[:500]!a}")
+    if [each.number for each in records] != list(range(total)):
+        raise ProcessFailed(f"AIPerf recorded {len(records)} of {total} requests", log=directory / "log")
+    samples = []
+    for phase in phases:
+        own, records = records[: len(phase.chains)], records[len(phase.chains) :]
+        start, end = min(each.sent_at for each in own), max(each.ended_at for each in own)
+        cpu_s = _interpolate(times, used, end) - _interpolate(times, used, start) if cpu_seconds else None
+        if phase.workload:
+            samples.append(Sample(phase.workload, own, cpu_s))
+    return samples
+
+
+def replay_changes(
+    system: str, fleet: Changes, shape: Shape, directory: Path, progress: Progress, period_s: float
+) -> Timeline:
+    """Send an agentic workload while a replica joins, the coordinator restarts and a node dies, ``period_s`` apart.
+
+    Raises:
+        ProcessFailed: AIPerf failed or stalled, or ran out of requests.
+    """
+    events = {}
+    with Replay(fleet.balanced(), [workloads.steady_agents(shape, CHANGE_LENGTH)], shape, directory) as replay:
+
+        def wait(until: Callable[[], bool]) -> None:
+            if not _follow(replay, until):
+                raise ProcessFailed("the workload ended before the last change", hint="Raise --cache-tokens.")
+
+        def wait_period(start: float) -> None:
+            wait(lambda: time.time() >= start + period_s)
+
+        wait(lambda: bool(replay.records))
+        progress.say(f"{system}: starting another replica under load")
+        fleet.start_replica()
+        wait(fleet.replica_ready)
+        events[JOIN] = joined_at = time.time()
+        progress.say(f"{system}: {JOIN}, {RESTART}, {DEATH}")
+        wait_period(joined_at)
+        if fleet.restart_coordinator():
+            events[RESTART] = joined_at + period_s
+        wait_period(joined_at + period_s)
+        fleet.kill_node()
+        events[DEATH] = joined_at + 2 * period_s
+        wait_period(events[DEATH] + 1.0)  # records are written in batches
+        return Timeline(replay.records, events, period_s)
+
+
+def _follow(replay: Replay, until: Callable[[], bool]) -> bool:
+    """Read records until ``until`` returns True. Return False if the replay ends first."""
+    count, counted_at = 0, time.monotonic()
+    while True:
+        running = replay.poll()
+        if until():
+            return True
+        if not running:
+            return False
+        if len(replay.records) > count:
+            count, counted_at = len(replay.records), time.monotonic()
+        elif time.monotonic() - counted_at > STALL_S:
+            raise ProcessFailed(f"AIPerf has not completed a request for {STALL_S:g} s")
+        time.sleep(POLL_S)
+
+
+def _interpolate(times: list[float], values: list[float], at: float) -> float:
+    right = min(max(bisect.bisect(times, at), 1), len(times) - 1)
+    share = (at - times[right - 1]) / (times[right] - times[right - 1])
+    return values[right - 1] + share * (values[right] - values[right - 1])

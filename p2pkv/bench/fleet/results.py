@@ -1,0 +1,180 @@
+"""Turns the measurements of several systems into a report, and keeps them in a directory with their plots."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from statistics import fmean, median
+from typing import Final
+
+import msgspec
+
+from p2pkv.bench.fleet.aiperf import Record
+from p2pkv.bench.fleet.measure import DEATH, JOIN, RESTART, Measurement, Sample, Timeline
+from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded
+from p2pkv.errors import InvalidArgument
+
+ALONE: Final = "vllm"
+P2PKV: Final = "p2pkv"
+ROUTED: Final = "p2pkv-router"
+PERIODS: Final = ("before", JOIN, RESTART, DEATH)
+NAME: Final = re.compile(r"\w[\w.+-]{0,39}", re.ASCII)
+
+
+class FleetRow(Row, frozen=True, kw_only=True):
+    """One system on one workload. ``requests`` and ``failed`` are totals, and the other figures medians of the runs.
+
+    Attributes:
+        computed_share: the share of prompt tokens that the engines did not report as cached.
+        cpu_s: the CPU time of the engines, caches, coordinator and router, without the client.
+        equal_share: the share of all outputs that equal those of the first system.
+    """
+
+    workload: str
+    system: str
+    runs: int
+    requests: int
+    failed: int
+    requests_per_s: float | None
+    ttft_mean_ms: float | None
+    ttft_p50_ms: float | None
+    ttft_p99_ms: float | None
+    computed_share: float | None
+    cpu_s: float | None
+    equal_share: float | None
+
+
+class ChangeRow(Row, frozen=True, kw_only=True):
+    """The requests that ended in the period after an event, or in the period before the first event."""
+
+    system: str
+    period: str
+    requests: int
+    failed: int
+    hit_rate: float | None
+    ttft_max_ms: float | None
+
+
+def served(records: Sequence[Record]) -> list[Record]:
+    """Return the records of the requests that did not fail."""
+    return [each for each in records if each.ttft_s is not None]
+
+
+def hit_rate(records: Sequence[Record]) -> float:
+    """Return the share of prompt tokens that were cached, or NaN if there were none."""
+    return ratio(sum(each.cached_tokens for each in records), sum(each.prompt_tokens for each in records))
+
+
+def fleet_rows(measurements: Sequence[Measurement]) -> list[FleetRow]:
+    """Return a row for each workload and system."""
+    first = measurements[0].samples
+    expected = {each.number: each.output for sample in first for each in served(sample.records)}
+    return [
+        _fleet_row(measurement.system, [each for each in measurement.samples if each.workload == workload], expected)
+        for workload in dict.fromkeys(sample.workload for sample in first)
+        for measurement in measurements
+    ]
+
+
+def _fleet_row(system: str, runs: Sequence[Sample], expected: dict[int, str]) -> FleetRow:
+    def typical(figure: Callable[[Sample], float]) -> float | None:
+        values = [figure(run) if served(run.records) else math.nan for run in runs]
+        return None if any(map(math.isnan, values)) else rounded(median(values))
+
+    def seconds(run: Sample) -> float:
+        return max(each.ended_at for each in run.records) - min(each.sent_at for each in run.records)
+
+    records = [each for run in runs for each in run.records]
+    equal = [each.output == expected[each.number] for each in served(records) if each.number in expected]
+    return FleetRow(
+        workload=runs[0].workload,
+        system=system,
+        runs=len(runs),
+        requests=len(records),
+        failed=len(records) - len(served(records)),
+        requests_per_s=typical(lambda run: len(served(run.records)) / seconds(run)),
+        ttft_mean_ms=typical(lambda run: fmean(_ttfts_ms(run.records))),
+        ttft_p50_ms=typical(lambda run: percentile(_ttfts_ms(run.records), 50)),
+        ttft_p99_ms=typical(lambda run: percentile(_ttfts_ms(run.records), 99)),
+        computed_share=typical(lambda run: 1 - hit_rate(run.records)),
+        cpu_s=typical(lambda run: math.nan if run.cpu_s is None else run.cpu_s),
+        equal_share=rounded(ratio(sum(equal), len(equal))),
+    )
+
+
+def _ttfts_ms(records: Sequence[Record]) -> list[float]:
+    return [each.ttft_s * 1e3 for each in records if each.ttft_s is not None]
+
+
+def change_rows(system: str, timeline: Timeline) -> Iterator[ChangeRow]:
+    """Yield a row for each period, including that of the restart for a system without a coordinator."""
+    for number, period in enumerate(PERIODS):
+        start = timeline.events[JOIN] + (number - 1) * timeline.period_s
+        records = [each for each in timeline.records if start <= each.ended_at < start + timeline.period_s]
+        yield ChangeRow(
+            system=system,
+            period=period if period != RESTART or RESTART in timeline.events else "no coordinator",
+            requests=len(records),
+            failed=len(records) - len(served(records)),
+            hit_rate=rounded(hit_rate(records)),
+            ttft_max_ms=rounded(percentile(_ttfts_ms(records), 100)),
+        )
+
+
+def targets(rows: Sequence[FleetRow]) -> Iterator[Target]:
+    """Yield the project's targets that can be checked with the systems that were measured."""
+    for workload in dict.fromkeys(row.workload for row in rows):
+        by_system = {row.system: row for row in rows if row.workload == workload}
+        own, routed, alone = (by_system.get(name) for name in (P2PKV, ROUTED, ALONE))
+        others = [row for name, row in by_system.items() if name not in (P2PKV, ROUTED)]
+        name = f"fleet.{workload}"
+        if own and others:
+            best = min(row.computed_share or math.inf for row in others)
+            what = "prompt tokens that p2pkv computes vs. the best other system"
+            yield at_most(f"{name}.computed_over_best", ratio(own.computed_share, best), 1.0, "x", what)
+        if routed and others and workload.startswith("agentic"):
+            best = min(row.ttft_mean_ms or math.inf for row in others)
+            what = "mean TTFT of p2pkv with its router vs. the best other system"
+            yield at_most(f"{name}.ttft_over_best", ratio(routed.ttft_mean_ms, best), 0.8, "x", what)
+        if own and alone and workload.startswith("long-"):
+            throughput, ttft = (
+                ratio(own.requests_per_s, alone.requests_per_s),
+                ratio(own.ttft_mean_ms, alone.ttft_mean_ms),
+            )
+            yield at_least(f"{name}.throughput_over_vllm", throughput, 6.4, "x", "throughput of p2pkv vs. vLLM alone")
+            yield at_most(f"{name}.ttft_over_vllm", ttft, 0.1, "x", "mean TTFT of p2pkv vs. vLLM alone")
+
+
+class ResultDirectory:
+    """The output directory. Each system's measurement is saved at once, so that a later failure does not lose it.
+
+    Args:
+        add: whether to keep the measurements that the directory has. Otherwise the first new one replaces them.
+
+    Raises:
+        InvalidArgument: the directory cannot be used, or its measurements are of other workloads.
+    """
+
+    def __init__(self, path: Path, shape: Shape, *, add: bool) -> None:
+        self.path, self._file = path, path / "measurements.json"
+        self.measurements: list[Measurement] = []
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+            if add and self._file.exists():
+                self.measurements = msgspec.json.decode(self._file.read_bytes(), type=list[Measurement])
+        except (OSError, msgspec.DecodeError) as error:
+            raise InvalidArgument("cannot use the output directory", path=path, reason=error) from error
+        if other := next((each.shape for each in self.measurements if each.shape != shape), None):
+            hint = "Pass the same workload options as before, or omit --add."
+            raise InvalidArgument("the saved measurements are of other workloads", saved=other, hint=hint)
+
+    def save(self, measurement: Measurement) -> None:
+        """Add a measurement, or replace that of the same system."""
+        by_system = {each.system: each for each in (*self.measurements, measurement)}
+        self.measurements = list(by_system.values())
+        partial = self._file.with_suffix(".part")
+        partial.write_bytes(msgspec.json.encode(self.measurements))
+        partial.replace(self._file)

@@ -1,0 +1,89 @@
+"""Tests for the fleet benchmark's tables, plots and saved measurements."""
+
+from xml.etree import ElementTree
+
+import pytest
+
+from p2pkv.bench.fleet import plot, results
+from p2pkv.bench.fleet.aiperf import Record
+from p2pkv.bench.fleet.measure import DEATH, JOIN, Measurement, Sample, Timeline
+from p2pkv.bench.fleet.results import ResultDirectory
+from p2pkv.bench.fleet.run import parse_engines
+from p2pkv.bench.fleet.workloads import Shape
+from p2pkv.errors import InvalidArgument
+
+
+def run_of(workload, ttft_s, cached, *, first=0, output="a"):
+    """Ten requests of 100 tokens, one after the other."""
+    records = [Record(first + n, n * ttft_s, (n + 1) * ttft_s, ttft_s, 100, cached, output) for n in range(10)]
+    return Sample(workload, records, cpu_s=ttft_s)
+
+
+def measured(system, *samples):
+    return Measurement(system, Shape(), list(samples))
+
+
+def test_a_row_has_the_medians_of_the_runs():
+    runs = [run_of("agentic", *each, first=10 * n) for n, each in enumerate([(0.1, 90), (5.0, 0), (0.2, 75)])]
+    [row] = results.fleet_rows([measured("p2pkv", *runs)])
+    assert (row.requests, row.requests_per_s, row.ttft_mean_ms, row.computed_share) == (30, 5.0, 200.0, 0.25)
+
+
+def test_failed_requests_add_no_throughput_and_different_outputs_are_counted():
+    other = run_of("agentic", 1.0, 50)
+    other.records[3] = Record(3, 3.0, 3.1, None, 0, 0)
+    other.records[4] = Record(4, 4.0, 5.0, 1.0, 100, 50, "b")
+    _, row = results.fleet_rows([measured("vllm", run_of("agentic", 1.0, 0)), measured("p2pkv", other)])
+    assert (row.failed, row.requests_per_s, row.equal_share) == (1, 0.9, 0.8889)
+
+
+def test_targets_compare_with_the_best_other_system():
+    systems = {"vllm": (1.0, 0), "mooncake": (0.2, 90), "p2pkv": (0.125, 80), "p2pkv-router": (0.1, 95)}
+    rows = results.fleet_rows(
+        [measured(name, run_of("agentic", *each), run_of("long-16", *each, first=10)) for name, each in systems.items()]
+    )
+    assert {each.id: (each.value, each.ok) for each in results.targets(rows)} == {
+        "fleet.agentic.computed_over_best": (2.0, False),
+        "fleet.agentic.ttft_over_best": (0.5, True),
+        "fleet.long-16.computed_over_best": (2.0, False),
+        "fleet.long-16.throughput_over_vllm": (8.0, True),
+        "fleet.long-16.ttft_over_vllm": (0.125, False),
+    }
+
+
+def test_each_period_counts_the_requests_that_ended_in_it():
+    records = [Record(n, at - 0.1, at, 0.1, 100, 10 * n) for n, at in enumerate([5, 15, 25, 35, 45])]
+    timeline = Timeline(records, {JOIN: 20.0, DEATH: 40.0}, 10.0)
+    assert [(row.period, row.hit_rate) for row in results.change_rows("p2pkv", timeline)] == [
+        ("before", 0.1), (JOIN, 0.2), ("no coordinator", 0.3), (DEATH, 0.4)
+    ]  # fmt: skip
+    assert len(ElementTree.fromstring(plot.hit_rates({"p2pkv": timeline}, ["p2pkv"])).findall("{*}polyline")) == 1
+
+
+def test_the_plot_shows_names_as_text_and_marks_a_failed_system():
+    failed = Sample("<b>&", [Record(0, 0.0, 1.0, None, 0, 0)], None)
+    rows = results.fleet_rows([measured("vllm", run_of("<b>&", 1.0, 0)), measured("p2pkv", failed)])
+    texts = [each.text for each in ElementTree.fromstring(plot.bars(rows, "a note")).findall("{*}text")]
+    assert {"<b>&", "failed", "1,000", "a note"} <= set(texts)
+
+
+def test_measurements_are_added_only_for_the_same_workload(tmp_path):
+    ResultDirectory(tmp_path, Shape(), add=False).save(first := measured("vllm", run_of("agentic", 1.0, 0)))
+    assert ResultDirectory(tmp_path, Shape(), add=True).measurements == [first]
+    assert ResultDirectory(tmp_path, Shape(seed=2), add=False).measurements == []
+    with pytest.raises(InvalidArgument, match="other workloads"):
+        ResultDirectory(tmp_path, Shape(seed=2), add=True)
+
+
+@pytest.mark.parametrize(
+    "text", ["a=http://h:1,http://i:2", " a = h:1/v1, i:2/ ", "a=http://h:1/v1/completions http://i:2/v1/,"]
+)
+def test_engines_are_accepted_as_people_type_them(text):
+    assert parse_engines([text]) == {"a": ["http://h:1", "http://i:2"]}
+
+
+@pytest.mark.parametrize("text", ["http://h:1", "a=", "../a=h:1", "a=ftp://h", "a=h:port", "a=http://me:secret@h"])
+def test_invalid_engines_are_rejected_without_repeating_them(text):
+    with pytest.raises(InvalidArgument, match="--engines") as raised:
+        parse_engines([text])
+    assert "secret" not in str(raised.value)
