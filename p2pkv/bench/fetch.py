@@ -31,7 +31,7 @@ from p2pkv.bench.baselines import registry
 from p2pkv.bench.baselines.child import BaselineWorkload
 from p2pkv.bench.baselines.pair import Baseline, BaselinePair
 from p2pkv.bench.baselines.registry import BASELINES
-from p2pkv.bench.harness import raw_nixl, report
+from p2pkv.bench.harness import iperf, raw_nixl, report
 from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote
 from p2pkv.bench.harness.child import process_seconds
 from p2pkv.bench.harness.hosts import Hosts, two_hosts
@@ -55,6 +55,7 @@ SPARE_BLOCKS: Final = 1_024
 """
 QUICK_BYTES: Final = 64 * MIB
 SMALL_BYTES: Final = 4 * MIB
+OVER_BASELINE_MAX: Final = 1.1
 
 
 class FetchCase(NamedTuple):
@@ -153,6 +154,8 @@ def run(
                 times = measure(AgentPair(agents, case, hosts), 5 if quick else 30, progress, baselines)
             rows += times
             targets += check_targets(case, times)
+            if case.transport == "tcp" and case.target == "share" and case.with_baselines:
+                targets += check_baseline(case, times, hosts, progress)
     return report.make_report("fetch", rows, targets, quick=quick)
 
 
@@ -189,6 +192,21 @@ def check_targets(case: FetchCase, rows: Sequence[Times]) -> list[Target]:
     return [
         at_most(f"{name}.over_{way}", ratio(p2pkv_us, medians[way]), limit, "x", f"median latency vs. {way}, {over}")
         for way, limit in limits.items()
+    ]
+
+
+def check_baseline(case: FetchCase, rows: Sequence[Times], hosts: Hosts, progress: Progress) -> list[Target]:
+    """Check that raw TCP is a true upper bound: neither p2pkv nor iperf3 may be much faster."""
+    gb_s = {row.way: row.gb_s for row in rows}
+    rivals = {case.way: gb_s[case.way]}
+    if iperf.installed():
+        rivals["iperf3"] = iperf.bytes_per_s(hosts) / 1e9
+    else:
+        progress.say("iperf3 is not installed, so the raw TCP baseline is not checked against it")
+    what = "throughput vs. raw_tcp, which is too slow a baseline above the limit"
+    return [
+        at_most(f"fetch.tcp.baseline.{way}", ratio(rate, gb_s["raw_tcp"]), OVER_BASELINE_MAX, "x", what)
+        for way, rate in rivals.items()
     ]
 
 

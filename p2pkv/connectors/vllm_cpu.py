@@ -33,6 +33,8 @@ from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
+from p2pkv.connectors.pages.device import copy_on_host
+
 # A child of the "vllm" logger, so that vLLM's logging configuration applies.
 logger = init_logger("vllm.p2pkv.cpu")
 
@@ -96,7 +98,7 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
     """An offloading worker that copies KV blocks between the engine's KV cache and the offload region on one background
     thread.
 
-    Copies run in submission order, because a load of a chunk may follow a store to that chunk. NumPy releases the GIL
+    Copies run in submission order, because a load of a chunk may follow a store to that chunk. The GIL is released
     while copying, so the model keeps running. The worker owns ``region`` and closes it in :meth:`shutdown`. Call the
     worker's methods from the engine thread.
     """
@@ -105,8 +107,6 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
         self._region = region
         self._blocks_per_chunk = blocks_per_chunk
         self._refs = kv_caches.group_data_refs
-        # Use NumPy views: copying torch tensors would start a second OpenMP thread pool, which would compete with the
-        # model's for the CPU.
         self._engine: list[Bytes] = []  # per tensor: (blocks, page bytes)
         self._host: list[Bytes] = []  # per tensor: (chunks, blocks per chunk, page bytes)
         for cache in kv_caches.tensors:
@@ -191,19 +191,29 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
                 self._changed.notify_all()
 
     def _copy(self, job: _Copy) -> int:
-        copied_bytes = 0
+        runs = [np.empty((0, 3), np.int64)]
         groups = placements(job.engine, job.chunk_ids, self._blocks_per_chunk)
         for refs, group in zip(self._refs, groups, strict=True):
+            places = np.array(group, np.int64).reshape(-1, 3)
             for ref in refs:
-                engine, host, size = self._engine[ref.tensor_idx], self._host[ref.tensor_idx], ref.page_size_bytes
-                for block, chunk, sub in group:
-                    engine_page, region_page = engine[block, :size], host[chunk, sub, :size]
-                    if job.is_store:
-                        np.copyto(region_page, engine_page)
-                    else:
-                        np.copyto(engine_page, region_page)
-                copied_bytes += size * len(group)
-        return copied_bytes
+                engine = _addresses(self._engine[ref.tensor_idx], places[:, :1], ref.page_size_bytes)
+                host = _addresses(self._host[ref.tensor_idx], places[:, 1:], ref.page_size_bytes)
+                ends = (host, engine) if job.is_store else (engine, host)
+                runs.append(np.column_stack((*ends, np.full(len(group), ref.page_size_bytes))))
+        copy_on_host(joined := np.concatenate(runs))
+        return int(joined[:, 2].sum())
+
+
+def _addresses(pages: Bytes, indices: npt.NDArray[np.int64], length: int) -> npt.NDArray[np.int64]:
+    """Return the address of the page that each row of ``indices`` selects.
+
+    Raises:
+        IndexError: a page does not exist, or is shorter than ``length``.
+    """
+    if length > pages.shape[-1] or ((indices < 0) | (indices >= pages.shape[:-1])).any():
+        raise IndexError("a transfer names a KV page that does not exist")
+    addresses: npt.NDArray[np.int64] = pages.ctypes.data + indices @ pages.strides[:-1]
+    return addresses
 
 
 class CpuTieringOffloadingSpec(TieringOffloadingSpec):  # type: ignore[misc]

@@ -7,6 +7,7 @@ import itertools
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 from p2pkv.bench.harness import netns
@@ -21,6 +22,7 @@ from p2pkv.demo.run import warm
 from p2pkv.demo.ttft import ANSWER_TOKENS, HOLDER, READER, SETTLE_S, THREADS, HostedCluster
 from p2pkv.errors import InvalidArgument, Unavailable
 
+RAW_READS: Final = 5
 SUFFIX_TOKENS: Final = 1
 """The tokens after the cached prefix. An engine always computes the last one."""
 
@@ -87,8 +89,8 @@ def engine_pair(
                 time.sleep(SETTLE_S)
                 hits.append(complete(reader.url, prompt, max_tokens=ANSWER_TOKENS))
             peer, own = hits
-            time.sleep(SETTLE_S)
+            raw_s = median(raw.read(buffers) for _ in range(RAW_READS))
             equal = computed.tokens == peer.tokens == own.tokens
-            return Sample(computed.ttft_s, peer.ttft_s, own.ttft_s, raw.read(buffers), peer.cached_tokens, equal)
+            return Sample(computed.ttft_s, peer.ttft_s, own.ttft_s, raw_s, peer.cached_tokens, equal)
 
         yield measure

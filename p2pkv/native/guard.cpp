@@ -14,7 +14,6 @@ namespace {
 
 // Half of a typical L2 cache, so that a chunk is still cached when it is hashed.
 constexpr size_t kChunkBytes = 256 << 10;
-constexpr size_t kBypassCacheBytes = 512 << 10;  // larger copies do not fit in a core's cache, so they bypass it
 
 // volatile: only the signal handler reads it, so the compiler would otherwise drop the stores.
 thread_local sigjmp_buf* volatile armed = nullptr;

@@ -13,6 +13,8 @@
 
 namespace p2pkv {
 
+constexpr size_t kBypassCacheBytes = 512 << 10;  // larger copies do not fit in a core's cache, so they bypass it
+
 using CopyDeadline = std::chrono::steady_clock::time_point;
 
 // Copy `length` bytes. Returns false, possibly after a partial copy, on SIGBUS or if the deadline passes.

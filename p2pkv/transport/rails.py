@@ -12,7 +12,7 @@ import ctypes
 import os
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -138,6 +138,15 @@ def ucx_settings(pci_address: str = "", root: Path = ROOT) -> dict[str, str]:
         return {}
     names = ",".join(port.name for port in ports)
     return {"UCX_NET_DEVICES": names, "UCX_MAX_RMA_RAILS": str(min(len(ports), RAILS_MAX))}
+
+
+def ucx_tcp_settings(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that speed up UCX's reads over TCP, unless ``environment`` sets a segment size.
+
+    Without RDMA, the holder answers a read in segments of 8 KiB. 64 KiB is the most that a peer accepts by default.
+    """
+    chosen = any(name.startswith("UCX_") and name.endswith("X_SEG_SIZE") for name in environment)
+    return {} if chosen else {"UCX_TCP_TX_SEG_SIZE": "64k"}
 
 
 def load_verbs() -> None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import itertools
 import logging
 import mmap
@@ -22,6 +23,8 @@ from p2pkv.wire.engine import MapRegion
 log = logging.getLogger(__name__)
 
 DESCRIPTORS_HINT: Final = "Raise the agent's open file limit: ulimit -n, or LimitNOFILE= for systemd."
+PREFAULT_BYTES: Final = 4 << 20
+"""Bytes to map at once. The kernel locks the agent's address space meanwhile, for about a millisecond."""
 
 
 class MappedRegion:
@@ -57,6 +60,24 @@ class MappedRegion:
         self._closing = False
         self._unmapping: asyncio.Future[None] | None = None
         self._failed = False
+        self._resident = all(map(_is_resident, fds))
+        self.prefaulting: asyncio.Task[None] | None = None
+
+    def prefault(self) -> None:
+        """Start mapping the region's pages in the background. Otherwise page faults slow an engine's first loads down
+        by a third. Pages that the engine has not allocated are left alone, because the agent would be charged for them.
+        """
+        if self._resident:
+            self.acquire()
+            self.prefaulting = asyncio.create_task(self._prefault())
+            self.prefaulting.add_done_callback(lambda _: self.release())
+
+    async def _prefault(self) -> None:
+        for address, length in [(_native.address_of(mapped), len(mapped)) for mapped in self._maps]:
+            for at in range(0, length, PREFAULT_BYTES):
+                error = await asyncio.to_thread(_native.populate, address + at, min(PREFAULT_BYTES, length - at))
+                if error or self._closing:
+                    return
 
     def addresses(self, slots: Sequence[int]) -> list[int]:
         """Return the start address of each slot.
@@ -114,6 +135,16 @@ class MappedRegion:
     def _unmap(self) -> None:
         while self._maps:
             self._maps.pop().close()
+
+
+def _is_resident(fd: int) -> bool:
+    """Return whether a file is in memory, and has all its pages allocated."""
+    try:
+        fcntl.fcntl(fd, fcntl.F_GET_SEALS)  # only tmpfs and hugetlbfs have seals
+    except OSError:
+        return False
+    status = os.fstat(fd)
+    return status.st_blocks * 512 >= status.st_size
 
 
 def _map(fd: int, offset: int, length: int) -> mmap.mmap:

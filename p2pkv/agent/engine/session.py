@@ -172,7 +172,8 @@ class EngineSession:
             )
         if len(self._regions) >= self._context.regions_max:
             raise Busy("the engine has mapped too many regions of shared memory", limit=self._context.regions_max)
-        self._regions[message.region] = MappedRegion(fds, message)
+        self._regions[message.region] = region = MappedRegion(fds, message)
+        region.prefault()
 
     def close_caches(self) -> None:
         """Cancel a disconnected engine's LOAD requests, and close the KV-cache layouts that it had opened."""

@@ -29,7 +29,7 @@ from p2pkv.transport.io_workers import IoWorkers, default_thread_count
 from p2pkv.transport.nixl.supervisor import NixlOptions
 from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.transport.nixl.worker import INSTALL_HINT, PACKAGES
-from p2pkv.transport.rails import ucx_settings, with_ports
+from p2pkv.transport.rails import ucx_settings, ucx_tcp_settings, with_ports
 from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Tier
 from p2pkv.wire.peer import Hello
@@ -128,7 +128,7 @@ class Transports:
             allow_bbr=settings.allow_bbr,
             lease_ttl_s=lease_ttl_s,
         )
-        self.ucx = ucx = dict[str, str]()
+        self.ucx = ucx = ucx_tcp_settings(os.environ)
         if settings.nixl_devices:
             ucx["UCX_NET_DEVICES"] = with_ports(settings.nixl_devices)
         elif is_loopback(host):

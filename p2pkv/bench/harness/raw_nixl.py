@@ -22,11 +22,12 @@ from p2pkv.bench.harness.child import Child, answer, process_seconds, requests
 from p2pkv.bench.harness.hosts import Hosts
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.transport.nixl.worker import PACKAGES, load_nixl
+from p2pkv.transport.rails import ucx_tcp_settings
 
 QUIET: Final = {"UCX_HANDLE_ERRORS": "none", "UCX_LOG_LEVEL": "error", "NIXL_LOG_LEVEL": "ERROR"}
-NETWORK: Final = QUIET | {"UCX_TLS": "tcp"}
-"""Environment variables that force UCX to use TCP. Otherwise UCX detects that both benchmark hosts are on one machine
-and copies memory directly.
+NETWORK: Final = QUIET | {"UCX_TLS": "tcp"} | ucx_tcp_settings({})
+"""Environment variables that force UCX to use TCP, tuned as in an agent. Otherwise UCX detects that both benchmark
+hosts are on one machine and copies memory directly.
 """
 REST_S: Final = 0.1
 READ_S: Final = 20.0

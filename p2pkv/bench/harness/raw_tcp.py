@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import enum
 import itertools
-import mmap
 import os
 import socket
 import struct
@@ -22,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from statistics import median
 from typing import Final, NamedTuple
 
+from p2pkv import _native
 from p2pkv.bench.harness.child import Child, answer, process_seconds, requests
 from p2pkv.bench.harness.hosts import Hosts
 from p2pkv.errors import Unavailable
@@ -33,7 +33,7 @@ ANY_CPU: Final = -1
 STREAMS: Final = (1, 2, 4, 8)
 STREAM_BYTES_MIN: Final = 1 << 20
 TIMEOUT_S: Final = 30
-TUNING_ROUNDS: Final = 3
+TUNING_ROUNDS: Final = 5
 TUNING_BYTES: Final = 64 << 20
 """Bytes to read with each setup, unless that takes more than ``TUNING_ROUNDS_MAX`` reads."""
 TUNING_ROUNDS_MAX: Final = 50
@@ -181,7 +181,9 @@ def main() -> None:
     """Run the sender. It takes a size and an address, prints its port, and serves until standard input closes."""
     size, fd = int(sys.argv[1]), os.memfd_create("p2pkv-raw-tcp")
     os.ftruncate(fd, size)
-    data = memoryview(mmap.mmap(fd, size))
+    memory = _native.Mapping(fd, size, True)
+    _native.collapse(memory.address, size)  # into huge pages, as an agent's arena
+    data = memoryview(memory)
     data[:] = b"\x5a" * size
     with socket.create_server((sys.argv[2], 0)) as listener:
         answer(str(listener.getsockname()[1]))

@@ -30,8 +30,8 @@ from p2pkv.errors import Unavailable
 ENGINE_PORT: Final = 8000
 ROUTER_PORT: Final = 8080
 MODEL_NAME: Final = "bench"
-MODEL_ARGUMENTS: Final = ("--layers=4", "--hidden=384", "--intermediate=1024", "--heads=6", "--kv-heads=2")
-"""The generated model: 7 million parameters, and 4 KiB of KV per token."""
+MODEL_ARGUMENTS: Final = ("--layers=3", "--hidden=384", "--intermediate=1024", "--heads=6", "--kv-heads=2")
+"""The generated model: 5 million parameters, and 3 KiB of KV per token."""
 STEP_TOKENS: Final = 1_024
 HOST_OVER_ENGINE: Final = 4
 """The size of a node's host memory cache, as a multiple of its engine's own KV cache."""

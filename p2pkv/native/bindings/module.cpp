@@ -51,8 +51,11 @@ bool copy_runs(nb::handle rows) {
     if (buffer.size() % sizeof(Run) != 0) throw nb::value_error("copy_runs: each row must be three 64-bit words");
     nb::gil_scoped_release release;
     const Run* const runs = static_cast<const Run*>(buffer.data());
-    for (size_t i = 0; i < buffer.size() / sizeof(Run); ++i) {
-        if (!guarded_copy(runs[i].to, runs[i].from, runs[i].length, CopyDeadline::max())) return false;
+    const size_t count = buffer.size() / sizeof(Run);
+    size_t total = 0;
+    for (size_t i = 0; i < count; ++i) total += runs[i].length;
+    for (size_t i = 0; i < count; ++i) {
+        if (!guarded_copy(runs[i].to, runs[i].from, runs[i].length, CopyDeadline::max(), total >= kBypassCacheBytes)) return false;
     }
     return true;
 }

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pkv.agent.peers.link_speed import rdma_bytes_per_s
-from p2pkv.transport.rails import ucx_settings, with_cuda_copy, with_ports
+from p2pkv.transport.rails import ucx_settings, ucx_tcp_settings, with_cuda_copy, with_ports
 
 PORTS = [  # place in the PCI tree, NUMA node, Gb/s, state, given to this container
     ("pci0/switch0/nic", 0, 400, "4: ACTIVE", True),
@@ -109,3 +109,8 @@ def test_a_storage_fabric_of_the_same_speed_is_left_out(tmp_path, gpus, subnets,
 )
 def test_transports_for_gpu_memory_include_cuda_copy(given, used):
     assert with_cuda_copy(given) == used
+
+
+def test_tcp_segments_are_enlarged_unless_the_operator_has_sized_them():
+    assert ucx_tcp_settings({"UCX_TLS": "tcp"}) == {"UCX_TCP_TX_SEG_SIZE": "64k"}
+    assert ucx_tcp_settings({"UCX_TCP_RX_SEG_SIZE": "16k"}) == {}, "UCX fails if it sends more than it can receive"

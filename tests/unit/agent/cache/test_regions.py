@@ -28,6 +28,27 @@ def memory() -> Iterator[int]:
     os.close(fd)
 
 
+def mapped_pages(address: int) -> int:
+    with open("/proc/self/pagemap", "rb") as pages:
+        entries = os.pread(pages.fileno(), 8 * SLOTS, address // SLOT * 8)
+    return sum(entry >> 63 for entry in memoryview(entries).cast("Q"))
+
+
+@pytest.mark.parametrize(("allocated", "mapped"), [(SLOTS, SLOTS), (SLOTS - 1, 0)])
+def test_only_a_fully_allocated_region_is_prefaulted(memory: int, allocated: int, mapped: int) -> None:
+    async def prefault() -> int:
+        region = MappedRegion([memory], MapRegion(1, 0, SLOT, SLOTS))
+        region.prefault()
+        await (region.prefaulting or asyncio.sleep(0))
+        count = mapped_pages(region.addresses([0])[0])
+        await region.close()
+        return count
+
+    os.pwrite(memory, bytes(allocated * SLOT), 0)
+    assert asyncio.run(prefault()) == mapped
+    assert os.fstat(memory).st_blocks * 512 == allocated * SLOT
+
+
 def test_slot_addresses(memory: int) -> None:
     region = MappedRegion([memory], MapRegion(1, SLOT, SLOT, SLOTS - 1))
     first, second = region.addresses([0, 1])
