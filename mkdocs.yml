@@ -56,6 +56,7 @@ nav:
   - Performance:
       - Results: performance.md
       - Comparison: comparison.md
+      - Benchmarking a fleet: fleet-benchmark.md
   - Internals:
       - Architecture: architecture.md
       - Fetch planning: pulls.md

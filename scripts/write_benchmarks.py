@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pkv.bench.fleet.plot import LABELS
 from p2pkv.bench.ttft_plot import svg
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -126,6 +128,48 @@ def baselines_table(report: Report) -> str:
     return table(["Transport", "Blocks", "System", "Its p50 (p90), ms", "p2pkv's p50 (p90), ms", "Time ratio"], rows)
 
 
+def fleet_table(report: Report) -> str:
+    """Return each system's results on each workload, and its hit rate while the fleet changes."""
+    head = ["Workload", "System", "Tokens computed, %", "Requests/s", "Mean TTFT, ms", "p50", "p99", "CPU, s"]
+    columns = ("requests_per_s", "ttft_mean_ms", "ttft_p50_ms", "ttft_p99_ms", "cpu_s")
+    steady = [row for row in report["rows"] if "workload" in row]
+    rows = [
+        [row["workload"], _label(row["system"]), 100 * row["computed_share"], *(row[name] for name in columns)]
+        for row in steady
+    ]
+    failed, equal = sum(row["failed"] for row in steady), 100 * min(row["equal_share"] for row in steady)
+    return (
+        f"{table(head, rows)}\n\n{failed} of {sum(row['requests'] for row in steady):,} requests failed. In each row, "
+        f"at least {equal:.4g} % of the outputs equal those of vLLM alone."
+    )
+
+
+def changes_table(report: Report) -> str:
+    """Return each system's hit rate in the period after each change of the fleet."""
+    head = ["System", "Before", "A replica joins", "The coordinator restarts", "A node dies", "Failed requests"]
+    periods: dict[str, list[Report]] = {}
+    for row in report["rows"]:
+        if "period" in row:
+            periods.setdefault(row["system"], []).append(row)
+    rows = [
+        [_label(system), *(f"{100 * (row['hit_rate'] or 0):.0f} %" for row in own), sum(row["failed"] for row in own)]
+        for system, own in periods.items()
+    ]
+    return table(head, rows)
+
+
+def _label(system: str) -> str:
+    return LABELS.get(system, system)
+
+
+def hit_table(report: Report) -> str:
+    """Return the TTFT of a hit by where its KV is, beside the raw transfer time."""
+    head = ["Connector", "Recomputed", "Own cache", "From a peer", "Raw TCP", "Extra TTFT in raw transfers"]
+    names = {"tier": "`P2PKVOffloadingConnector`", "pages": "`P2PKVConnector`"}
+    columns = ("computed_ms", "own_ms", "peer_ms", "raw_ms", "transfers")
+    return table(head, ([names[row["connector"]], *(row[name] for name in columns)] for row in report["rows"]))
+
+
 def targets_table(reports: dict[str, Report]) -> str:
     """Return how many targets were met, and a table of the others."""
     targets = [target for report in reports.values() for target in report["claims"]]
@@ -149,7 +193,11 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "index": index_table,
     "saves": saves_table,
     "rivals": baselines_table,
+    "hit": hit_table,
+    "fleet": fleet_table,
+    "fleet_changes": changes_table,
 }
+"""The generated sections by name. A name starts with that of its report."""
 
 
 def render(page: str, reports: dict[str, Report]) -> str:
@@ -158,7 +206,7 @@ def render(page: str, reports: dict[str, Report]) -> str:
     def section(match: re.Match[str]) -> str:
         if (name := match[2]) == "targets":
             text = targets_table(reports)
-        elif report := reports.get(name):
+        elif report := reports.get(name.partition("_")[0]):
             text = f"{TABLES[name](report)}\n\n*Measured on {report['when'][:10]}: {report['cpu']}.*"
         else:
             return match[0]
@@ -186,6 +234,9 @@ def main() -> int:
         (DOCS / name).write_text(render((DOCS / name).read_text(), reports))
     if "ttft" in reports:
         (DOCS / "ttft.svg").write_text(svg(reports["ttft"]["rows"]))
+    if "fleet" in new:
+        for plot in (RESULTS / "fleet").glob("*.svg"):
+            shutil.copy(plot, DOCS)
     print(f"published {len(new)} new result(s), and regenerated {' and '.join(PAGES)}")
     return 0
 

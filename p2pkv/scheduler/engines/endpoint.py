@@ -108,7 +108,7 @@ class Endpoint:
         """Whether any of the engine's agents is draining."""
         self.active = 0
         """The number of this router's requests in flight at the engine."""
-        self._active_at_scrape = self._assigned_at_scrape = 0
+        self._active_at_scrape = self._assigned_at_scrape = self._sent_at_scrape = 0
         self.expected = 0
         """The number of this router's requests that will come to the engine once a prefiller has computed them."""
         self.listed_as_prefiller = False
@@ -150,6 +150,11 @@ class Endpoint:
         engine's metrics and the router's own count.
         """
         return max(self.load.waiting, self.pace.sent)
+
+    @property
+    def foreign_waiting(self) -> float:
+        """The number of waiting requests in the engine's last metrics that cannot have been this router's own."""
+        return max(0.0, self.load.waiting - self._sent_at_scrape)
 
     @property
     def running(self) -> float:
@@ -196,6 +201,7 @@ class Endpoint:
     def on_scrape(self) -> None:
         """Record that a metrics scrape has ended, successfully or not."""
         self._active_at_scrape, self._assigned_at_scrape = self.active, self.active + self.expected
+        self._sent_at_scrape, self.pace.sent_peak = self.pace.sent_peak, self.pace.sent
         self.pace.unstreamed_s = 0.0
 
     def paused(self, now: float) -> bool:

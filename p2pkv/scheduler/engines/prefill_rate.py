@@ -64,6 +64,8 @@ class PrefillEstimator:
         """The average prefill time per token, in seconds; 0 if it has not been measured."""
         self.sent = 0
         """The number of this router's requests at the engine that have no first token yet."""
+        self.sent_peak = 0
+        """The highest value of ``sent`` since the last metrics scrape."""
         self.unstreamed_s = 0.0
         """The predicted prefill time of the unstreamed requests that were sent since the last metrics scrape."""
         self._queue: dict[int, _QueuedRequest] = {}
@@ -129,6 +131,7 @@ class PrefillEstimator:
         expires_at = float("inf") if streams else now + self.queue_s(now) + expected_s
         self._queue[number] = _QueuedRequest(now, expected_s, expires_at, read_s)
         self.sent = len(self._queue)
+        self.sent_peak = max(self.sent_peak, self.sent)
         self.unstreamed_s += 0.0 if streams else expected_s
         return number
 

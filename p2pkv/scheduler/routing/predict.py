@@ -138,10 +138,7 @@ def _candidate(endpoint: Endpoint, request: Request, match: PrefixMatch, token_s
         reloaded = min(behind * request.tokens, local + pulled)
         read_s += behind * HOST_TO_GPU.first_byte_s + reloaded * match.token_bytes / HOST_TO_GPU.bytes_per_s
     queue_s = endpoint.pace.queue_s(request.now)
-    if (
-        foreign_requests := endpoint.load.waiting - endpoint.pace.sent
-    ) > 0:  # assume that they are as long as this request
-        queue_s += foreign_requests * max(request.tokens, REST_TOKENS) * token_s
+    queue_s += endpoint.foreign_waiting * max(request.tokens, REST_TOKENS) * token_s  # as if as long as this request
     prefill_s = max(request.tokens - local - pulled, REST_TOKENS) * token_s
     return Candidate(endpoint, local, by_tier, pulled, read_s, queue_s, prefill_s, token_s)
 

@@ -77,6 +77,21 @@ def test_request_moves_when_the_queue_is_longer_than_a_pull() -> None:
     assert order(RoutingPolicy(), [engine(2), engine(3)], {3: 4096}, token_bytes=1e4) == [3, 2]
 
 
+@pytest.mark.parametrize("foreign", [0, 1])
+@pytest.mark.parametrize("end_before_the_scrape_does", [False, True])
+def test_own_requests_in_stale_metrics_are_not_a_queue(foreign: int, end_before_the_scrape_does: bool) -> None:
+    idle = engine(2)
+    own = [idle.pace.begin(0.0, 0.1) for _ in range(3)]
+    steps = [
+        lambda: idle.take(EngineLoad(waiting=3 + foreign), 0.0),
+        lambda: [idle.pace.end(each, 0.0, 0) for each in own],
+    ]
+    for step in reversed(steps) if end_before_the_scrape_does else steps:
+        step()
+    [found] = predict([idle], Request("m", TOKENS, BLOCKS), PrefixMatch(0, KEYS, 16, 1e5, {}))
+    assert found.queue_s == pytest.approx(foreign * found.prefill_s)
+
+
 def test_blocks_are_not_pulled_when_recomputing_is_faster() -> None:
     match = PrefixMatch(256, KEYS, 16, 1e6, {3: (256, (0, 256, 0, 0))})
     [found] = predict([engine(2)], Request("m", TOKENS, BLOCKS), match)
