@@ -32,7 +32,7 @@ from p2pkv.wire.pages import AttachPool, PagePart, WorkerPages
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.test_peer_faults import Read, put
-from tests.pages.engine import LAYOUT, PATIENCE_S
+from tests.pages.engine import LAYOUT, PATIENCE_S, block_of
 
 pytestmark = pytest.mark.cluster
 SMALL = Model("small", layers=2, block_bytes=16 << 10, ranks=2, gpu_pages=2_000)
@@ -269,3 +269,23 @@ def test_the_benchmark_measures_a_full_arena(case, monkeypatch):
     assert row.blocks == row.evicted == 512
     assert row.loop_us_per_block > 0
     assert [claim.value for claim in saves.check_targets([row])] == [row.loop_share]
+
+
+def test_a_borrowed_prompt_is_not_saved_from_the_pages_that_it_was_loaded_into(cluster, start):
+    (home,), (reader,) = cluster.start(), cluster.start(capacity="8MiB")
+    cluster.connected()
+    at_home, at_reader, engine = home.open(LAYOUT), reader.open(LAYOUT), start(reader, save=True)
+
+    def compute(cache, blocks):
+        cache.match(keys := new_keys(blocks))
+        cache.put(keys, [block_of(key).tobytes() for key in keys])
+        return keys
+
+    borrowed = compute(at_home, 20)
+    for _ in range(12):  # fills the arena
+        compute(at_reader, 20)
+    eventually(lambda: at_reader.match(borrowed).anywhere == 20 and reader.metric("p2pkv_pool_borrowed_prompts_total"))
+    engine.compute([*borrowed, own := new_keys(1)[0]], range(21))
+    eventually(lambda: reader.metric(saves.SAVED) and not reader.metric(BACKLOG), PATIENCE_S)
+    assert reader.metric(saves.SAVED) == 1
+    assert at_reader.match([own]).local == 1

@@ -113,19 +113,22 @@ class SaveQueue:
         """Queue consecutive KV blocks for saving from GPU memory. Do nothing if all of them are already in the arena,
         or if the node is draining.
         """
-        if self._needs_saving(namespace, keys):
+        if keys := self._to_save(namespace, keys):
             self._enqueue(namespace, keys)
 
     def add_hit(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue the KV blocks of a prompt prefix to be saved to the arena, after the prefix hit in the engine's own GPU
         prefix cache. Blocks that the engine has not yet reported to the agent are skipped.
         """
-        if self._needs_saving(namespace, keys):
+        if keys := self._to_save(namespace, keys):
             self._service.store.touch(namespace, keys, time.monotonic())  # or saving the tail would evict the head
             self._enqueue(namespace, self._pool.holding(namespace, keys))
 
-    def _needs_saving(self, namespace: int, keys: Sequence[bytes]) -> bool:
-        return not self._service.state.draining and 0 in self._service.store.present(namespace, keys)
+    def _to_save(self, namespace: int, keys: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the blocks that are not borrowed from a peer, or none if the arena has all of those."""
+        if self._service.loans is not None:
+            keys = self._service.loans.not_at_home(namespace, keys)
+        return keys if not self._service.state.draining and 0 in self._service.store.present(namespace, keys) else ()
 
     def _enqueue(self, namespace: int, keys: Sequence[bytes]) -> None:
         self._waiting.setdefault(namespace, {}).update(dict.fromkeys(keys))
@@ -198,6 +201,8 @@ class SaveQueue:
                 await asyncio.sleep(BATCH_S)  # a full batch of requeued blocks would be retried without a pause
         self._in_progress = 0
         service.store.touch(namespace, keys, time.monotonic())  # so that the tail of a chain is evicted first
+        if service.loans is not None and service.loans.active:  # a home may have responded meanwhile
+            service.loans.on_delivered(namespace, keys)
 
     def _on_failed(self, namespace: int, failed: dict[Status, list[bytes]], *, progress: bool) -> None:
         """Handle the KV blocks that a background save failed to copy.

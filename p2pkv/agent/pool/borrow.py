@@ -105,6 +105,17 @@ class Borrower:
         live, free, _ = self._store.core.room(namespace)
         return max(WINDOW_BLOCKS_MIN, int(WINDOW_FRACTION * (live + free)))
 
+    def not_at_home(self, namespace: int, hashes: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the blocks without those that a peer has promised to keep, and that this node need not store."""
+        if not self._loan_of or (advisor := self._eviction.pooled(namespace)) is None:
+            return hashes
+        keys, kept = unpack_keys(index_keys(namespace, hashes)), advisor.tracks(namespace, hashes)
+        return [
+            block
+            for key, block, own in zip(keys, hashes, kept, strict=True)
+            if own or (loan := self._loan_of.get(key)) is None or key not in loan.at_home
+        ]
+
     def on_delivered(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Mark blocks that an engine has read as borrowed, if their home has confirmed them."""
         spare = []
