@@ -272,7 +272,7 @@ def test_the_benchmark_measures_a_full_arena(case, monkeypatch):
 
 
 def test_a_borrowed_prompt_is_not_saved_from_the_pages_that_it_was_loaded_into(cluster, start):
-    (home,), (reader,) = cluster.start(), cluster.start(capacity="8MiB")
+    home, reader = cluster.start(2, capacity="8MiB")
     cluster.connected()
     at_home, at_reader, engine = home.open(LAYOUT), reader.open(LAYOUT), start(reader, save=True)
 
@@ -281,11 +281,14 @@ def test_a_borrowed_prompt_is_not_saved_from_the_pages_that_it_was_loaded_into(c
         cache.put(keys, [block_of(key).tobytes() for key in keys])
         return keys
 
-    borrowed = compute(at_home, 20)
     for _ in range(12):  # fills the arena
         compute(at_reader, 20)
-    eventually(lambda: at_reader.match(borrowed).anywhere == 20 and reader.metric("p2pkv_pool_borrowed_prompts_total"))
+    borrowed = compute(at_home, 20)
+    visible(at_reader, compute(at_home, 1))  # an early lookup of the prompt itself would make the reader its home
+    assert at_reader.match(borrowed).anywhere == 20
+    eventually(lambda: reader.metric("p2pkv_pool_borrowed_prompts_total"))
+    before = reader.metric(saves.SAVED)
     engine.compute([*borrowed, own := new_keys(1)[0]], range(21))
-    eventually(lambda: reader.metric(saves.SAVED) and not reader.metric(BACKLOG), PATIENCE_S)
-    assert reader.metric(saves.SAVED) == 1
+    eventually(lambda: reader.metric(saves.SAVED) > before and not reader.metric(BACKLOG), PATIENCE_S)
+    assert reader.metric(saves.SAVED) == before + 1
     assert at_reader.match([own]).local == 1
