@@ -145,16 +145,16 @@ def fleet_table(report: Report) -> str:
 
 
 def changes_table(report: Report) -> str:
-    """Return each system's hit rate in the period after each change of the fleet."""
+    """Return each system's hit rate and served requests in the period after each change of the fleet."""
     head = ["System", "Before", "A replica joins", "The coordinator restarts", "A node dies", "Failed requests"]
     periods: dict[str, list[Report]] = {}
     for row in report["rows"]:
         if "period" in row:
             periods.setdefault(row["system"], []).append(row)
-    rows = [
-        [_label(system), *(f"{100 * (row['hit_rate'] or 0):.0f} %" for row in own), sum(row["failed"] for row in own)]
-        for system, own in periods.items()
-    ]
+    rows = []
+    for system, own in periods.items():
+        cells = (f"{100 * (row['hit_rate'] or 0):.0f} % ({row['requests'] - row['failed']})" for row in own)
+        rows.append([_label(system), *cells, sum(row["failed"] for row in own)])
     return table(head, rows)
 
 
