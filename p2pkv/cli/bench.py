@@ -83,7 +83,7 @@ def fleet(
         int | None, typer.Option(help="Tokens that all nodes' host memory caches hold together; default: 65,536.")
     ] = None,
     prompt_tokens: Annotated[int, typer.Option(help="Tokens of the longest prompt.")] = 3_072,
-    output_tokens: Annotated[int, typer.Option(min=1, help="Tokens of each response.")] = 8,
+    output_tokens: Annotated[int, typer.Option(min=4, help="Tokens of each response.")] = 8,
     concurrency: Annotated[int, typer.Option(min=1, max=4_096, help="Requests in flight during a trace.")] = 4,
     trace: Annotated[
         list[Path] | None,
@@ -104,7 +104,7 @@ def fleet(
     """
     from p2pkv.bench.fleet import run as bench
     from p2pkv.bench.fleet.aiperf import find_aiperf
-    from p2pkv.bench.fleet.results import ResultDirectory
+    from p2pkv.bench.fleet.results import FleetRow, ResultDirectory
     from p2pkv.bench.fleet.workloads import Shape, phases
     from p2pkv.bench.harness.progress import Progress
     from p2pkv.cli import bench_fleet
@@ -126,7 +126,8 @@ def fleet(
                 names, shape, out, replicas=replicas, connector=connector, changes=changes
             )
         measured = bench.run(systems, shape, workloads, directory, note=note, quick=quick, progress=Progress())
-    finish(measured, json=json, check=check)
+    unmeasured = any(isinstance(row, FleetRow) and row.requests_per_s is None for row in measured.rows)
+    finish(measured, json=json, check=check or unmeasured)
 
 
 @app.command()

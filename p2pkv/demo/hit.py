@@ -34,7 +34,8 @@ def workload_of(model: Path, tokens: int) -> Workload:
         InvalidArgument: the prefix is shorter than a chunk, or does not fit the model's context.
     """
     tokens -= tokens % CHUNK_TOKENS
-    if not 0 < tokens <= (limit := context_tokens(model) - SUFFIX_TOKENS - ANSWER_TOKENS):
+    limit = context_tokens(model) - SUFFIX_TOKENS - ANSWER_TOKENS
+    if not 0 < tokens <= limit:
         raise InvalidArgument(f"--tokens must be between {CHUNK_TOKENS} and {limit} for this model")
     return Workload(model.resolve().name, tokens, tokens * token_bytes(model))
 

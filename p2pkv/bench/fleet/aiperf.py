@@ -84,7 +84,7 @@ class Replay:
         (directory / "config.json").write_text(json.dumps(_config(frontend, phases, directory), indent=1))
         self.records: list[Record] = []
         self.first_error = ""
-        self._read_bytes = 0
+        self._read_bytes, self._output_tokens = 0, shape.output_tokens
         command = [str(find_aiperf()), "profile", "--config", str(directory / "config.json")]
         variables = {
             "AIPERF_RECORD_EXPORT_BATCH_SIZE": "4",
@@ -116,8 +116,9 @@ class Replay:
                 lines, newline, _ = file.read().rpartition(b"\n")
             self._read_bytes += len(lines) + len(newline)
             for line in map(json.loads, lines.splitlines()):
-                self.records.append(_record(line))
-                self.first_error = self.first_error or (line.get("error") or {}).get("message", "")
+                record, error = parse_record(line, self._output_tokens)
+                self.records.append(record)
+                self.first_error = self.first_error or error
         if not running and self._child.wait(0):
             raise ProcessFailed(f"AIPerf failed:\n{self.first_error or self._child.tail()}")
         return running
@@ -179,10 +180,17 @@ def _config(frontend: Frontend, phases: Sequence[Phase], directory: Path) -> dic
     return {"schemaVersion": "2.0", "benchmark": benchmark}
 
 
-def _record(line: dict[str, Any]) -> Record:
+def parse_record(line: dict[str, Any], output_tokens: int) -> tuple[Record, str]:
+    """Return a line of AIPerf's export as a record, and the reason if the request failed.
+
+    AIPerf counts a stream as a success once it has any text, even if it breaks off or ends with an error event.
+    """
     metadata, metrics = line["metadata"], {name: each["value"] for name, each in (line.get("metrics") or {}).items()}
-    ttft_ms = None if line.get("error") else metrics.get("time_to_first_token")
-    return Record(
+    error = (line["error"].get("message") or "unknown error") if line.get("error") else ""
+    if not error and (tokens := int(metrics.get("usage_completion_tokens", 0))) < output_tokens:
+        error = f"a stream ended with a usage of {tokens} of {output_tokens} output tokens"
+    ttft_ms = None if error else metrics.get("time_to_first_token")
+    record = Record(
         number=int(metadata["conversation_id"]),
         sent_at=metadata["request_start_ns"] / 1e9,
         ended_at=metadata["request_end_ns"] / 1e9,
@@ -190,3 +198,4 @@ def _record(line: dict[str, Any]) -> Record:
         prompt_tokens=int(metrics.get("usage_prompt_tokens", 0)),
         cached_tokens=int(metrics.get("usage_prompt_cache_read_tokens", 0)),
     )
+    return record, error

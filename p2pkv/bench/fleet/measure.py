@@ -7,6 +7,7 @@ import random
 import time
 import urllib.error
 import urllib.request
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from http.client import HTTPException
 from pathlib import Path
@@ -32,6 +33,9 @@ HINTS: Final = {
     400: "--prompt-tokens and --output-tokens together must fit the model's context.",
     401: "Set OPENAI_API_KEY to the engines' API key.",
 }
+STALE_HINT: Final = "Restart the engines and their caches, or start a new table with another --seed."
+UNEXPLAINED_SHARE_MAX: Final = 0.02
+"""Share of a workload's distinct tokens that may be hits without having been computed, as random tokens coincide."""
 CHANGE_LENGTH: Final = 12
 JOIN: Final = "a replica joins"
 RESTART: Final = "the coordinator restarts"
@@ -64,6 +68,7 @@ class Measurement(msgspec.Struct, frozen=True):
     shape: Shape
     samples: list[Sample]
     timeline: Timeline | None = None
+    model: str = ""
 
 
 class Changes(Protocol):
@@ -126,8 +131,7 @@ def warm_up(frontend: Frontend, shape: Shape) -> None:
         prompt = random.Random(f"{shape.seed}/warm-up/{number}").choices(TOKEN_IDS, k=shape.prompt_tokens)
         body = msgspec.json.encode(request_body(frontend.model, prompt, shape.output_tokens))
         if _is_hit(url, body, frontend.api_key):
-            hint = "Restart the engines and their caches, or pass another --seed."
-            raise ConfigError("prompts of an earlier run are still cached", url=url, hint=hint)
+            raise ConfigError("prompts of an earlier run are still cached", url=url, hint=STALE_HINT)
         if not any(_is_hit(url, body, frontend.api_key) for _ in range(REPEATS_MAX)):
             hint = "Start vLLM with --enable-prompt-tokens-details, or SGLang with --enable-cache-report."
             raise ConfigError("the engine reports no cached tokens for a repeated prompt", url=url, hint=hint)
@@ -167,6 +171,7 @@ def replay_workloads(
 
     Raises:
         ProcessFailed: AIPerf failed or stalled.
+        ConfigError: the caches had prompts of an earlier run.
     """
     times, used = list[float](), list[float]()
     total = sum(len(phase.chains) for phase in phases)
@@ -184,6 +189,7 @@ def replay_workloads(
             progress.say(f"warning: {system}: requests failed; the first error was: {replay.first_error[:500]!a}")
     if [each.number for each in records] != list(range(total)):
         raise ProcessFailed(f"AIPerf recorded {len(records)} of {total} requests", log=directory / "log")
+    require_cold_start(phases, records, shape)
     samples = []
     for phase in phases:
         own, records = records[: len(phase.chains)], records[len(phase.chains) :]
@@ -192,6 +198,23 @@ def replay_workloads(
         if phase.workload:
             samples.append(Sample(phase.workload, own, cpu_s))
     return samples
+
+
+def require_cold_start(phases: Sequence[Phase], records: Sequence[Record], shape: Shape) -> None:
+    """Check that some request has computed each part of the prompts. A failed request may have computed all of its own.
+
+    Raises:
+        ConfigError: parts were hits for every request.
+    """
+    sent, computed, remaining = defaultdict[str, set[int]](set), defaultdict[str, set[int]](set), iter(records)
+    for phase in phases:
+        for chain, record in zip(phase.chains, remaining, strict=False):
+            sent[phase.content].update(chain)
+            cached = 0 if record.ttft_s is None else record.cached_tokens
+            computed[phase.content].update(chain[cached // shape.segment_tokens :])
+    if any(len(computed[content]) < (1 - UNEXPLAINED_SHARE_MAX) * len(sent[content]) for content in sent):
+        hint = f"{STALE_HINT} Decoders that report their prefillers' tokens as cached cannot be measured."
+        raise ConfigError("the engines report hits for prompts that this run has not computed", hint=hint)
 
 
 def replay_changes(

@@ -126,6 +126,7 @@ def change_rows(system: str, timeline: Timeline) -> Iterator[ChangeRow]:
 
 def targets(rows: Sequence[FleetRow]) -> Iterator[Target]:
     """Yield the project's targets that can be checked with the systems that were measured."""
+    yield at_most("fleet.failed", sum(row.failed for row in rows), 0, "requests", "failed requests of all systems")
     for workload in dict.fromkeys(row.workload for row in rows):
         by_system = {row.system: row for row in rows if row.workload == workload}
         own, routed, alone = (by_system.get(name) for name in (P2PKV, ROUTED, ALONE))
@@ -152,7 +153,8 @@ class ResultDirectory:
     """The output directory. Each system's measurement is saved at once, so that a later failure does not lose it.
 
     Args:
-        add: whether to keep the measurements that the directory has. Otherwise the first new one replaces them.
+        add: whether to keep the measurements that the directory has. Otherwise the first new one replaces them, and
+            they are kept as ``measurements.previous.json``.
 
     Raises:
         InvalidArgument: the directory cannot be used, or its measurements are of other workloads.
@@ -167,12 +169,17 @@ class ResultDirectory:
                 self.measurements = msgspec.json.decode(self._file.read_bytes(), type=list[Measurement])
         except (OSError, msgspec.DecodeError) as error:
             raise InvalidArgument("cannot use the output directory", path=path, reason=error) from error
+        if add and not self.measurements:
+            raise InvalidArgument("there are no measurements to add to", path=path, hint="Check --out, or omit --add.")
         if other := next((each.shape for each in self.measurements if each.shape != shape), None):
-            hint = "Pass the same workload options as before, or omit --add."
-            raise InvalidArgument("the saved measurements are of other workloads", saved=other, hint=hint)
+            saved = {name: value for name, value in vars(other).items() if value != getattr(shape, name)}
+            hint = "Pass these values as before, or omit --add."
+            raise InvalidArgument("the saved measurements are of other workloads", **saved, hint=hint)
 
     def save(self, measurement: Measurement) -> None:
         """Add a measurement, or replace that of the same system."""
+        if not self.measurements and self._file.exists():
+            self._file.replace(self._file.with_suffix(".previous.json"))
         by_system = {each.system: each for each in (*self.measurements, measurement)}
         self.measurements = list(by_system.values())
         partial = self._file.with_suffix(".part")

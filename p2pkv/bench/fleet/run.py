@@ -54,15 +54,17 @@ def run(
     for number, (name, start) in enumerate(systems.items(), start=1):
         progress.say(f"{name} ({number} of {len(systems)}): starting")
         with start() as system:
+            if others := {each.model for each in out.measurements} - {"", (model := system.frontend.model)}:
+                progress.say(f"warning: {name} serves {model!a}, but is compared with {min(others)!a}")
             measure.warm_up(system.engines, shape)
             samples = measure.replay_workloads(
                 name, system.frontend, shape, phases, out.path / name / "workloads", progress, system.cpu_seconds
             )
-            out.save(Measurement(name, shape, samples))
+            out.save(Measurement(name, shape, samples, None, model))
             if system.changes is not None:
                 period_s, directory = QUICK_PERIOD_S if quick else PERIOD_S, out.path / name / "changes"
                 timeline = measure.replay_changes(name, system.changes, shape, directory, progress, period_s)
-                out.save(Measurement(name, shape, samples, timeline))
+                out.save(Measurement(name, shape, samples, timeline, model))
     rows = results.fleet_rows(out.measurements)
     timelines = {each.system: each.timeline for each in out.measurements if each.timeline}
     plots = {

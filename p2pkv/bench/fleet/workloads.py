@@ -94,8 +94,8 @@ def phases(shape: Shape) -> list[Phase]:
     """
     recorded = {path: _sessions_of(trace.read(Path(path))) for path in shape.traces}
     names = [Path(path).name.partition(".")[0] for path in recorded]
-    if len(set(names)) < len(names):
-        raise InvalidArgument("two traces have the same name", hint="Rename one of the files.")
+    if len(set(names) - {"", *(f"long-{each}" for each in LONG_CONCURRENCY)}) < len(names):
+        raise InvalidArgument("a trace has no name, or that of another workload", hint="Rename the file.")
     found = []
     for run in range(shape.runs):
         rng = random.Random(f"{shape.seed}/{run}")

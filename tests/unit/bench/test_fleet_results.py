@@ -5,12 +5,12 @@ from xml.etree import ElementTree
 import pytest
 
 from p2pkv.bench.fleet import plot, results
-from p2pkv.bench.fleet.aiperf import Record
-from p2pkv.bench.fleet.measure import DEATH, JOIN, Measurement, Sample, Timeline
+from p2pkv.bench.fleet.aiperf import Record, parse_record
+from p2pkv.bench.fleet.measure import DEATH, JOIN, Measurement, Sample, Timeline, require_cold_start
 from p2pkv.bench.fleet.results import ResultDirectory
 from p2pkv.bench.fleet.run import parse_engines
-from p2pkv.bench.fleet.workloads import Shape
-from p2pkv.errors import InvalidArgument
+from p2pkv.bench.fleet.workloads import Phase, Shape
+from p2pkv.errors import ConfigError, InvalidArgument
 
 
 def run_of(workload, ttft_s, cached, *, first=0, output="a"):
@@ -43,6 +43,7 @@ def test_targets_compare_with_the_best_other_system():
         [measured(name, run_of("agentic", *each), run_of("long-16", *each, first=10)) for name, each in systems.items()]
     )
     assert {each.id: (each.value, each.ok) for each in results.targets(rows)} == {
+        "fleet.failed": (0.0, True),
         "fleet.agentic.computed_over_best": (2.0, False),
         "fleet.agentic.ttft_over_best": (0.5, True),
         "fleet.long-16.computed_over_best": (2.0, False),
@@ -71,8 +72,41 @@ def test_measurements_are_added_only_for_the_same_workload(tmp_path):
     ResultDirectory(tmp_path, Shape(), add=False).save(first := measured("vllm", run_of("agentic", 1.0, 0)))
     assert ResultDirectory(tmp_path, Shape(), add=True).measurements == [first]
     assert ResultDirectory(tmp_path, Shape(seed=2), add=False).measurements == []
-    with pytest.raises(InvalidArgument, match="other workloads"):
+    with pytest.raises(InvalidArgument, match=r"other workloads.*seed=1"):
         ResultDirectory(tmp_path, Shape(seed=2), add=True)
+    with pytest.raises(InvalidArgument, match="no measurements"):
+        ResultDirectory(tmp_path / "typo", Shape(), add=True)
+
+
+def test_replaced_measurements_are_kept(tmp_path):
+    ResultDirectory(tmp_path, Shape(), add=False).save(measured("baseline"))
+    directory = ResultDirectory(tmp_path, Shape(), add=False)
+    directory.save(measured("first"))
+    directory.save(measured("second"))
+    assert "baseline" in (tmp_path / "measurements.previous.json").read_text()
+
+
+@pytest.mark.parametrize(
+    ("usage", "error", "failed"), [(8, None, False), (2, None, True), (None, None, True), (8, {"code": 503}, True)]
+)
+def test_a_stream_that_breaks_off_is_a_failure(usage, error, failed):
+    metrics = {"time_to_first_token": {"value": 5.0}} | ({"usage_completion_tokens": {"value": usage}} if usage else {})
+    metadata = {"conversation_id": "0", "request_start_ns": 0, "request_end_ns": 1}
+    record, reason = parse_record({"metadata": metadata, "metrics": metrics, "error": error}, 8)
+    assert (record.ttft_s is None, bool(reason)) == (failed, failed)
+
+
+def test_hits_that_no_request_has_computed_are_rejected():
+    def check(first_ttft_s, *cached):
+        phases = [Phase("", "c", 1, [[1, 2]]), Phase("long", "c", 1, [[1, 2, 3], [1, 2, 4]])]
+        records = [Record(n, 0.0, 1.0, 0.1 if n else first_ttft_s, 48, each) for n, each in enumerate(cached)]
+        require_cold_start(phases, records, Shape())
+
+    check(0.1, 0, 32, 32)
+    check(0.1, 16, 32, 0)  # a later request was served first
+    check(None, 0, 32, 32)
+    with pytest.raises(ConfigError, match="has not computed"):
+        check(0.1, 16, 32, 32)
 
 
 @pytest.mark.parametrize(

@@ -62,6 +62,12 @@ def test_a_trace_keeps_its_shared_prefixes_and_is_cut_to_the_longest_prompt(tmp_
     assert len(longest) == SEGMENTS_MAX * shape.segment_tokens
 
 
+def test_a_trace_cannot_take_the_name_of_a_generated_workload(tmp_path):
+    (path := tmp_path / "long-16.jsonl").write_text('{"timestamp": 0, "hash_ids": [1]}\n')
+    with pytest.raises(InvalidArgument, match="another workload"):
+        phases(Shape(traces=(str(path),)))
+
+
 def test_the_workload_under_change_is_longer():
     assert len(workloads.steady_agents(SMALL, 8).chains) > 6 * len(phases(SMALL)[0].chains)
 

@@ -2,9 +2,13 @@
 
 import contextlib
 
+import pytest
+
 from p2pkv.bench import hit
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.hit import Sample, Workload
+from p2pkv.demo.hit import workload_of
+from p2pkv.errors import InvalidArgument
 
 
 def report_of(*samples):
@@ -23,3 +27,10 @@ def test_a_recomputed_prefix_or_a_different_output_misses_a_target():
     good = Sample(1.0, 0.08, 0.05, 0.02, 256, True)
     report = report_of(good, good._replace(cached_tokens=128), good._replace(equal=False))
     assert [each.id for each in report.claims if not each.ok] == ["hit.pages.fetched", "hit.pages.wrong_outputs"]
+
+
+@pytest.mark.parametrize("tokens", [-5, 8, 1_024])
+def test_a_prefix_must_be_a_chunk_long_and_fit_the_context(tmp_path, tokens):
+    (tmp_path / "config.json").write_text('{"max_position_embeddings": 1024}')
+    with pytest.raises(InvalidArgument, match="between 256 and 1019"):
+        workload_of(tmp_path, tokens)
