@@ -16,7 +16,9 @@ def child_modules() -> list[str]:
     """Return the baselines' modules, and every literal module name that a benchmark passes to ``Child``."""
     names = {f"baselines.{name}" for name in BASELINES}
     for path in Path(p2pkv.bench.__file__).parent.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        if "harness.processes import Child" in (source := path.read_text()):
+            continue  # that class runs programs, not modules
+        for node in ast.walk(ast.parse(source)):
             match node:
                 case ast.Call(func=ast.Name(id="Child"), args=[ast.Constant(value=str(name)), *_]):
                     names.add(name)
