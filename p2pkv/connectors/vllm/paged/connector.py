@@ -124,6 +124,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
         The count is None if it is not known yet, in which case vLLM retries in a later step.
         """
+        self._scheduler.cancel_reservation(request)
         if not _may_load(request) or not self._scheduler.sync_weights():
             return 0, False
         tokens = self._scheduler.requests.loadable(request, num_computed_tokens)

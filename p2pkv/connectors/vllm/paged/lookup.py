@@ -230,20 +230,17 @@ class Requests:
         new, self._new = self._new, []
         return new
 
-    def loaded(self, ended: Collection[str], failed: Collection[str]) -> list[Any]:
-        """Record that all workers have finished the KV loads of the requests in ``ended``, and return the requests that
-        ``failed`` names. Loads started by other connectors are ignored.
+    def loaded(self, ended: Collection[str], failed: Collection[str]) -> None:
+        """Record that all workers have finished the KV loads of the requests in ``ended``. ``failed`` lists the
+        requests whose load failed. Loads started by other connectors are ignored.
         """
-        failures = []
         for name in ended:
             if not ((load := self._loading.pop(name, None)) and self._lookups.pop(name, None)):
                 continue
             if name in failed:
                 self._failures[name] += 1
                 self.failed_blocks += load.blocks
-                failures.append(load.request)
             self._loaded[name] = load._replace(tokens=0) if name in failed else load
-        return failures
 
     def take_loaded(self) -> list[Any]:
         """Return and forget the requests whose loads have ended, but which vLLM has not scheduled since."""

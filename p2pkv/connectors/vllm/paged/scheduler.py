@@ -158,6 +158,16 @@ class SchedulerSide:
             self.pool.rename([with_weights(layout, name) if name else layout for layout in self._layouts])
         return name is not None
 
+    def cancel_reservation(self, request: Any) -> None:
+        """Stop vLLM from reserving pages for a request that holds none.
+
+        vLLM keeps the reservation of a failed load, and counts it against the retry. If these private attributes are
+        missing, the retry may end in a recompute.
+        """
+        getattr(self._scheduler, "_inflight_prefills", set()).discard(request)
+        if release := getattr(self._scheduler, "_unreserve_parked", None):  # vLLM 0.35
+            release(request)
+
     def on_new_request(self, request: Any) -> None:
         """Apply a request's retention hints."""
         self.retention.on_new_request(request.request_id, request.kv_hints, lambda: self._chains(request))
@@ -201,8 +211,7 @@ class SchedulerSide:
         """Process vLLM's ``KVConnectorOutput``: complete the finished loads, publish the newly written KV cache pages,
         and update the measured prefill rate.
         """
-        for failed in self.requests.loaded(output.finished_recving or (), output.failed_recving or ()):
-            self._cancel_reservation(failed)
+        self.requests.loaded(output.finished_recving or (), output.failed_recving or ())
         if output.invalid_block_ids:  # another connector's load failed, so the model ran on invalid KV
             self.watch.discard_unwritten()
         if not isinstance(report := output.kv_connector_worker_meta, WorkerReport):
@@ -238,12 +247,6 @@ class SchedulerSide:
             {"agent": agent, "shards": shards, "failed": failed, "unanswered": unanswered, "slow": slow}
         )
 
-    def _cancel_reservation(self, request: Any) -> None:
-        """Stop vLLM from reserving pages for a request that has lost its own. Otherwise the reservation counts against
-        the request's next load. Without this private attribute, that load may end in a recompute.
-        """
-        getattr(self._scheduler, "_inflight_prefills", set()).discard(request)
-
     def _take_pool_update(self) -> PoolUpdate | None:
         return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None
 
@@ -254,7 +257,7 @@ class SchedulerSide:
         for request in self.requests.take_loaded():
             request.num_computed_tokens = 0
             self._manager.free(request)
-            self._cancel_reservation(request)
+            self.cancel_reservation(request)
         if not self._manager.usage:  # otherwise the reset will fail
             saved = self.pool.flush()
             self._workers.call(rpc.flush_saves)
