@@ -1,6 +1,6 @@
 # Image with the agent and the package that engines import. Build it from the root of a checkout:
 #
-#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.0.0 .
+#   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.1.0 .
 #
 # BASE is a Debian image with the same Python minor version as your engines (3.12 in vLLM's image). To pin it, add its digest:
 # --build-arg BASE=python:3.12-slim-bookworm@sha256:...

@@ -21,7 +21,7 @@ spec:
           supplementalGroups: [7841] # the chart's engines.group, which grants access to the agent's socket
         initContainers:
           - name: p2pkv # copies in the p2pkv package, so that the stock vLLM image can be used
-            image: p2pkv:1.0.0
+            image: p2pkv:1.1.0
             command: [cp, -r, /opt/p2pkv/engine/., /p2pkv]
             volumeMounts:
               - {name: package, mountPath: /p2pkv}
@@ -75,7 +75,7 @@ spec:
           supplementalGroups: [7841] # the chart's engines.group, which grants access to the agent's socket
         initContainers:
           - name: p2pkv # copies in the p2pkv package, so that the stock vLLM image can be used
-            image: p2pkv:1.0.0
+            image: p2pkv:1.1.0
             command: [cp, -r, /opt/p2pkv/engine/., /p2pkv]
             volumeMounts:
               - {name: package, mountPath: /p2pkv}
