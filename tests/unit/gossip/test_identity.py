@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -46,8 +45,8 @@ def test_node_id_is_kept_when_machine_id_is_unknown(tmp_path: Path, monkeypatch:
     assert len({node_on(each, tmp_path / "state", monkeypatch) for each in (None, "a", "", None, "a")}) == 1
 
 
-def test_in_memory_identity_is_not_persisted(tmp_path: Path) -> None:
-    os.chdir(tmp_path)
+def test_in_memory_identity_is_not_persisted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
     nodes = {Identity.load(":memory:").node for _ in range(50)}
     assert len(nodes) == 50 and 0 not in nodes
     assert list(tmp_path.iterdir()) == []
