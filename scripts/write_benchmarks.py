@@ -171,8 +171,12 @@ def hit_table(report: Report) -> str:
 
 
 def targets_table(reports: dict[str, Report]) -> str:
-    """Return how many targets were met, and a table of the others."""
-    targets = [target for report in reports.values() for target in report["claims"]]
+    """Return how many targets were met, and a table of the others. If two reports check a target, the first counts."""
+    first: dict[str, Report] = {}
+    for report in reports.values():
+        for target in report["claims"]:
+            first.setdefault(target["id"], target)
+    targets = list(first.values())
     missed = [
         [f"`{each['id']}`", each["value"], f"{each['relation']} {figure(each['limit'])}", each["unit"]]
         for each in targets
