@@ -329,7 +329,7 @@ bench: setup nixl-if-there ## run every benchmark that this machine supports; BE
 	for name in $(BENCHES); do \
 	  why=""; \
 	  case $$name in faults|ttft) \
-	    why=$$($(BIN)/python -c "from p2pkv.bench.harness import netns; print(netns.missing(rates=True))");; esac; \
+	    why=$$($(BIN)/python -c "from p2pkv.bench.harness import netns; print(netns.unavailable_reason(rates=True))");; esac; \
 	  case $$name in ttft|busy) \
 	    [ -x "$${P2PKV_VLLM_PYTHON:-$(VLLM_PYTHON)}" ] || why="$${why:+$$why, }no vLLM here (make vllm)";; esac; \
 	  if [ -n "$$why" ]; then \

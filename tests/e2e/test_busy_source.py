@@ -41,7 +41,7 @@ def test_a_pull_does_not_wait_for_a_busy_source(source: BusySource, pair: Pair) 
     ratio = median(pull.ttft_s for pull in busy) / median(pull.ttft_s for pull in idle)
     shown = {"idle": [round(pull.ttft_s, 3) for pull in idle], "busy": [round(pull.ttft_s, 3) for pull in busy]}
     say(f"busy source over {pair.transport}: TTFT in seconds {shown}, busy / idle = {ratio:.2f}")
-    assert all(pull.right and pull.from_peer_tokens == PROMPT_TOKENS for pull in idle + busy), idle + busy
+    assert all(pull.tokens_match and pull.from_peer_tokens == PROMPT_TOKENS for pull in idle + busy), idle + busy
     assert ratio <= RATIO_MAX
 
 
@@ -52,4 +52,4 @@ def test_pull_succeeds_when_source_engine_is_stopped_or_dead(source: BusySource,
     dead = source.pull()
     say(f"A's engine stopped: TTFT {stopped.ttft_s:.3f} s; killed: {dead.ttft_s:.3f} s")
     for pull in (stopped, dead):
-        assert pull.right and pull.from_peer_tokens == PROMPT_TOKENS, pull
+        assert pull.tokens_match and pull.from_peer_tokens == PROMPT_TOKENS, pull
