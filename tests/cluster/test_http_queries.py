@@ -137,6 +137,14 @@ def test_fast_path_and_framework_route_agree(pair: list[AgentProcess]) -> None:
     assert short[0] == 200 and len(json.loads(short[1])["default"]) == 2
 
 
+def test_openapi_says_that_operator_routes_reject_unknown_fields(pair: list[AgentProcess]) -> None:
+    api = json.loads(pair[0].http("/openapi.json")[1])
+    posts = [path["post"] for path in api["paths"].values() if "security" in path.get("post", {})]
+    names = [post["requestBody"]["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2] for post in posts]
+    assert "RetainRequest" in names
+    assert [name for name in names if api["components"]["schemas"][name].get("additionalProperties", True)] == []
+
+
 def test_openapi_lists_every_query_endpoint(pair: list[AgentProcess]) -> None:
     status, answer = pair[0].http("/openapi.json")
     described = json.loads(answer)

@@ -8,13 +8,15 @@ import msgspec
 from fastapi import FastAPI
 
 from p2pkv.agent.http.errors import REASONS
-from p2pkv.agent.ops.types import DrainRequest, EvictRequest, RecordRequest
+from p2pkv.agent.ops.types import DrainRequest, EvictRequest, RecordRequest, ReleaseRequest, RetainRequest
 from p2pkv.query.types import PlanRequest, ScoreRequest
 from p2pkv.web.problem import Problem
 
 TOKENS: Final = {"token": {"type": "http", "scheme": "bearer", "description": "One of the agent's http.tokens."}}
 """The OpenAPI security scheme of the operator routes."""
-STRICT: Final = frozenset(kind.__name__ for kind in (DrainRequest, EvictRequest, RecordRequest))
+STRICT: Final = frozenset(
+    kind.__name__ for kind in (DrainRequest, EvictRequest, RecordRequest, ReleaseRequest, RetainRequest)
+)
 """Names of the schemas of state-changing requests. These schemas reject unknown fields."""
 _COMPONENTS: Final[dict[str, Any]] = {}
 """JSON schemas of all structs that the routes refer to, by name."""
@@ -55,7 +57,7 @@ def add_schemas(app: FastAPI) -> None:
 
 def _complete(schemas: dict[str, Any]) -> None:
     """Add the schema constraints that type annotations cannot express."""
-    for name in (ScoreRequest.__name__, PlanRequest.__name__):
+    for name in (ScoreRequest.__name__, PlanRequest.__name__, RetainRequest.__name__):
         schemas[name]["oneOf"] = [
             {"required": [field], "properties": {field: {"type": "array"}}} for field in ("token_ids", "hashes")
         ]
