@@ -1,0 +1,58 @@
+"""Real vLLM replicas with the connectors of a released version and of this one, as during a rolling upgrade."""
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from p2pkv.demo.cluster import Cluster, Connector
+from p2pkv.demo.measure import complete, prompt_of, wait_visible
+from tests.upgrade.conftest import since_1_0
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
+
+TOKENS = 1024
+
+
+def released_config(cluster, socket):
+    """Return the ``--kv-transfer-config`` that 1.0.0 documents, with the offloading spec for CPUs."""
+    common = {"kv_role": "kv_both", "engine_id": f"{cluster.directory.name}-released"}
+    if cluster.connector is Connector.PAGES:
+        return common | {
+            "kv_connector": "P2PKVConnector",
+            "kv_connector_module_path": "p2pkv.connectors.vllm",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": {"socket": socket, "cost_aware": False},
+        }
+    tier = {"type": "P2PKVTier", "module_path": "p2pkv.connectors.vllm", "socket": socket, "cost_aware": False}
+    options = {
+        "spec_name": "CpuTieringOffloadingSpec",
+        "spec_module_path": "p2pkv.connectors.vllm_cpu",
+        "cpu_bytes_to_use": 512 << 20,
+        "block_size": 256,
+        "offload_prompt_only": False,
+        "secondary_tiers": [tier],
+    }
+    return common | {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": options}
+
+
+@since_1_0
+@pytest.mark.parametrize("connector", Connector)
+def test_replicas_of_both_versions_load_each_others_prefixes(released, vllm_python, model, connector):
+    variables = {"PYTHONPATH": str(released), "PYTHONSAFEPATH": "1"}
+    imported = [vllm_python, "-c", "import p2pkv; print(p2pkv.__file__)"]
+    assert subprocess.check_output(imported, env=os.environ | variables, text=True).startswith(str(released))
+    with Cluster(vllm_python, model, "tcp", threads=1, gpu=False, connector=connector, cost_aware=False) as cluster:
+        cluster.start_agents(2)
+        flags = ["--kv-transfer-config", json.dumps(released_config(cluster, cluster.agents[0].socket))]
+        old = cluster.start_replica(None, name="released", flags=flags, variables=variables)
+        new = cluster.start_replica(cluster.agents[1], name="current")
+        cluster.wait_for(old, new)
+        for seed, (writer, reader) in enumerate([(old, new), (new, old)]):
+            computed = complete(writer.url, prompt := prompt_of(seed, TOKENS + 8))
+            for agent in cluster.agents:
+                wait_visible(agent.http, model.name, prompt, TOKENS)
+            loaded = complete(reader.url, prompt)
+            assert (computed.cached_tokens, loaded.cached_tokens) == (0, TOKENS)
+            assert loaded.tokens == computed.tokens
