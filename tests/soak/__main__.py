@@ -19,6 +19,7 @@ from p2pkv.bench.harness.report import make_report, write_tables
 from p2pkv.errors import ConfigError
 from tests.soak.cell import ROOT, Cell, own_mounts
 from tests.soak.claims import Record, Snapshot, after_faults, claims_of, rows_of
+from tests.soak.client import WORKLOADS
 from tests.soak.faults import Faults
 from tests.soak.prompts import Prompts
 from tests.soak.watch import Watch
@@ -119,7 +120,8 @@ def progress_of(snapshot: Snapshot) -> str:
     memory = ", ".join(f"{name} {held.memory_mib:.0f}/{held.descriptors}" for name, held in snapshot.held.items())
     return (
         f"{blocks} blocks and {answers} answers compared; {', '.join(f'{n} {what}' for what, n in bad.items())}\n"
-        f"    hits: {hits}, by engines {snapshot.total('replica', 'engine_loads')}\n    MiB/descriptors: {memory}"
+        f"    hits: {hits}, by engines {snapshot.total('replica', 'engine_loads')}\n"
+        f"    evictions by agent 0: {snapshot.total('agent 0', 'evictions')}; MiB/descriptors: {memory}"
     )
 
 
@@ -137,6 +139,7 @@ def main() -> int:
     )
     parser.add_argument("--no-engines", action="store_true", help="use mock engines instead of vLLM")
     parser.add_argument("--transport", choices=("tcp", "nixl"), default="tcp")
+    parser.add_argument("--workload", choices=WORKLOADS, default="mixed", help="churn: many small blocks")
     parser.add_argument("--seed", type=int, default=0, help="random seed for faults, blocks and prompts")
     parser.add_argument("--logs", type=Path, default=ROOT / ".cache" / "soak", help="directory for the processes' logs")
     parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
@@ -155,7 +158,7 @@ def main() -> int:
     with contextlib.suppress(KeyboardInterrupt), cell:
         say(f"starting; logs are in {options.logs}")
         try:
-            cell.start(options.seed)
+            cell.start(options.seed, options.workload)
             Soak(cell, record, options.seed, options.every).run()
         except Exception:  # still report the results so far
             say(f"the soak test aborted:\n{traceback.format_exc()}")

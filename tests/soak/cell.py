@@ -89,7 +89,7 @@ class Cell(Cluster):
         """The names of the processes that no fault terminates."""
         return [name for name in self.running if name in ("agent 0", "router 0", "replica A") or "client" in name]
 
-    def start(self, seed: int) -> None:
+    def start(self, seed: int, workload: str) -> None:
         """Start the agents, engines and routers, wait until they are ready, and then start the clients."""
         self.log_directory.mkdir(parents=True, exist_ok=True)
         self._make_volume(self.disk_volume, self.sizes.disk + SPARE_BYTES)
@@ -107,7 +107,7 @@ class Cell(Cluster):
             self.wait_for_router(name)
         began = time.monotonic()
         for i in range(len(self.agents)):
-            arguments = [self.directory, i, len(self.agents), seed, began]
+            arguments = [self.directory, i, len(self.agents), seed, began, workload]
             command = [sys.executable, "-m", "tests.soak.client", *map(str, arguments)]
             self._start(f"client {i}", command, {"PYTHONPATH": str(ROOT)})
 

@@ -28,10 +28,27 @@ from p2pkv.errors import AgentUnavailable, Busy, DeadlineExceeded
 from tests.cluster.agents import make_layout
 from tests.cluster.blocks import block_of, blocks_of
 
-SHAPES = ((20_000, 8), (128 << 10, 4), (1 << 20, 1))
-"""Pairs of block size in bytes and blocks per chain."""
-CHAINS_PER_S = 2
-AGES_S = (0.5, 240.0)
+
+class Workload(NamedTuple):
+    """What a client writes and reads.
+
+    Attributes:
+        shapes: pairs of block size in bytes and blocks per chain.
+        ages_s: the range of the ages of the chains that are read.
+    """
+
+    shapes: Sequence[tuple[int, int]]
+    chains_per_s: int
+    ages_s: tuple[float, float]
+
+
+WORKLOADS = {
+    "mixed": Workload(((20_000, 8), (128 << 10, 4), (1 << 20, 1)), 2, (0.5, 240.0)),
+    "churn": Workload(((3_800, 256), (7_900, 128), (3_800, 192)), 12, (0.5, 30.0)),
+}
+"""With ``churn``, an agent's tables of evicted blocks reach their limits within minutes instead of days. Its blocks
+nearly fill whole pages, because ``shared.capacity`` does not count a file system's padding.
+"""
 PAUSE_S = 0.06
 """Mean pause in seconds between a thread's calls, which leaves CPU time for the engines."""
 NEW_CONNECTION_SHARE = 0.02
@@ -159,12 +176,13 @@ class Client:
         began: the monotonic time at which chain 0 of every client was due.
     """
 
-    def __init__(self, directory: Path, number: int, clients: int, seed: int, began: float) -> None:
+    def __init__(self, directory: Path, number: int, clients: int, seed: int, began: float, workload: Workload) -> None:
+        self._workload = workload
         self._directory, self._number, self._clients, self._seed, self._began = directory, number, clients, seed, began
         self._socket = directory / f"agent{number}.sock"
         self._judge = Judge(continued_file(directory, number))
         self._client = AgentClient(self._socket, name=f"soak {number}")
-        self._shapes = [Shape(self._client, *shape) for shape in SHAPES]
+        self._shapes = [Shape(self._client, *shape) for shape in workload.shapes]
         self._stopping = False
 
     def run(self) -> int:
@@ -192,13 +210,13 @@ class Client:
     def _work(self, parity: int, write: Callable[[Chain], None], read: Callable[[Chain, random.Random], None]) -> None:
         """Write every second chain when it is due, and read in between."""
         rng = random.Random(f"{self._seed} {self._number} {parity}")
-        written = -1
+        written, (_, chains_per_s, ages_s) = -1, self._workload
         while not self._stopping:
-            due = int((time.monotonic() - self._began) * CHAINS_PER_S)
+            due = int((time.monotonic() - self._began) * chains_per_s)
             if (mine := due - (due - parity) % 2) > written:
                 write(self._chain(self._number, mine))
                 written = mine
-            youngest, oldest = AGES_S[0] * CHAINS_PER_S, min(AGES_S[1] * CHAINS_PER_S, due + 1)
+            youngest, oldest = ages_s[0] * chains_per_s, min(ages_s[1] * chains_per_s, due + 1)
             age = int(youngest * (oldest / youngest) ** rng.random())  # log-uniform distribution
             read(self._chain(rng.randrange(self._clients), due - age), rng)
             time.sleep(rng.uniform(0.0, 2 * PAUSE_S))
@@ -262,4 +280,4 @@ class Client:
 
 
 if __name__ == "__main__":
-    sys.exit(Client(Path(sys.argv[1]), *map(int, sys.argv[2:5]), float(sys.argv[5])).run())
+    sys.exit(Client(Path(sys.argv[1]), *map(int, sys.argv[2:5]), float(sys.argv[5]), WORKLOADS[sys.argv[6]]).run())
