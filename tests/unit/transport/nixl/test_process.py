@@ -26,6 +26,7 @@ from p2pkv.transport.nixl.reads import NixlReads, ReadRange
 from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess, spawn
 from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import NixlEndpoint
+from tests.cluster.agents import eventually, state_of
 
 HAVE_NIXL = any(importlib.util.find_spec(name) for name in ("nixl_cu12", "nixl_cu13"))
 needs_nixl = pytest.mark.skipif(not HAVE_NIXL, reason="NIXL IS NOT INSTALLED (make nixl): its process is not tested")
@@ -274,8 +275,9 @@ async def test_when_the_process_dies_reads_fail_at_once_and_a_new_incarnation_ta
 @pytest.mark.parametrize("ucx", [{}, TCP], ids=["default", "tcp"])
 async def test_a_restarted_owner_is_read_again_under_its_new_name(ucx: dict[str, str]) -> None:
     async with nodes(owner={"ucx": ucx}, reader={"ucx": ucx}) as (owning, reading):
-        old = owning.endpoint
-        os.kill(owning.pid, signal.SIGKILL)
+        old, pid = owning.endpoint, owning.pid
+        os.kill(pid, signal.SIGKILL)
+        eventually(lambda: state_of(pid) == "Z", why="the owner exits")  # until then, its memory can still be read
         outcome = await reading.read(old, [ReadRange(0, 0, 8 * MIB)], 600)
         assert isinstance(outcome.error, PeerUnavailable)
         new = await connect(owning, reading)
