@@ -33,6 +33,7 @@ class EnvoyProcess:
     Args:
         pickers: the ports of the routers' external processors.
         engines: the engines' addresses, as ``host:port``.
+        retries: how often Envoy retries after status 429.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class EnvoyProcess:
         tls: bool = False,
         fail_open: bool = False,
         original_dst: bool = False,
+        retries: int = 1,
     ) -> None:
         if not ENVOY.exists():
             pytest.skip(f"NOT TESTED: no {ENVOY} here (make test)")
@@ -51,7 +53,7 @@ class EnvoyProcess:
         self.url, self.plain = (f"http://127.0.0.1:{port}" for port in ports)
         self._directory = tempfile.TemporaryDirectory(prefix="p2pkv-test-")
         path = Path(self._directory.name) / "envoy.yaml"
-        config: Any = configuration(pickers, engines, ports, body_mode, tls, fail_open)
+        config: Any = configuration(pickers, engines, ports, body_mode, tls, fail_open, retries)
         if original_dst:
             config["static_resources"]["clusters"][-1] = ORIGINAL_DST
         path.write_text(yaml.safe_dump(config))
@@ -93,8 +95,8 @@ def cluster(name: str, *addresses: str, **more: object) -> dict[str, object]:
     }  # fmt: skip
 
 
-def listener(port: int, *filters: dict[str, object]) -> dict[str, object]:
-    again = {"retry_on": "retriable-status-codes", "retriable_status_codes": [429]}
+def listener(port: int, retries: int, *filters: dict[str, object]) -> dict[str, object]:
+    again = {"retry_on": "retriable-status-codes", "retriable_status_codes": [429], "num_retries": retries}
     route = {"match": {"prefix": "/"}, "route": {"cluster": "engines", "timeout": "0s", "retry_policy": again}}
     router = {"@type": f"{TYPE}.extensions.filters.http.router.v3.Router"}
     manager = {
@@ -115,7 +117,13 @@ def listener(port: int, *filters: dict[str, object]) -> dict[str, object]:
 
 
 def configuration(
-    pickers: Sequence[int], engines: Sequence[str], ports: Sequence[int], body_mode: str, tls: bool, fail_open: bool
+    pickers: Sequence[int],
+    engines: Sequence[str],
+    ports: Sequence[int],
+    body_mode: str,
+    tls: bool,
+    fail_open: bool,
+    retries: int,
 ) -> dict[str, object]:
     duplex = body_mode == "FULL_DUPLEX_STREAMED"
     ext_proc = {
@@ -152,7 +160,7 @@ def configuration(
         "healthy_threshold": 1, "grpc_health_check": {},
     }  # fmt: skip
     return {"static_resources": {
-        "listeners": [listener(ports[0], asks), listener(ports[1])],
+        "listeners": [listener(ports[0], retries, asks), listener(ports[1], retries)],
         "clusters": [
             cluster(
                 "picker", *(f"127.0.0.1:{port}" for port in pickers), typed_extension_protocol_options=http2,

@@ -1,5 +1,7 @@
 """Faults of disaggregated prefill and decode, with stand-ins for the engines. ``tests/e2e`` has real ones."""
 
+import contextlib
+
 import pytest
 
 from p2pkv.bench.harness.processes import free_ports
@@ -13,6 +15,17 @@ LONG = {"model": "m", "prompt": list(range(30_000))}
 NIXL = "vllm:nixl_num_failed_transfers_total 0"
 
 
+def as_vllm(prefillers, decoders):
+    for each in *prefillers, *decoders:
+        each.metrics = NIXL
+
+
+def as_sglang(prefillers, decoders):
+    for each in *prefillers, *decoders:
+        mode = "prefill" if each in prefillers else "decode"
+        each.kind, each.metrics = "sglang", f'sglang:num_running_reqs{{engine_type="{mode}"}} 0'
+
+
 @pytest.fixture
 def vllm():
     with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
@@ -24,8 +37,7 @@ def vllm():
 @pytest.fixture
 def sglang():
     with Engine("p1") as first, Engine("p2") as second, Engine("decoder") as decoder:
-        for each, mode in (first, "prefill"), (second, "prefill"), (decoder, "decode"):
-            each.kind, each.metrics = "sglang", f'sglang:num_running_reqs{{engine_type="{mode}"}} 0'
+        as_sglang([first, second], [decoder])
         second.waiting = 5
         with RouterProcess([first.address, second.address, decoder.address]) as router:
             yield router, first, second, decoder
@@ -95,19 +107,66 @@ def test_prompt_that_fits_only_the_prefiller_is_served_there_once():
         assert (prefiller.asked, decoder.asked) == ([LONG], [])
 
 
-@pytest.mark.parametrize(("root", "status"), [("", 200), ("newer-weights", 429)])
-def test_envoy_falls_back_only_to_decoders_with_the_prefillers_weights(root, status):
+@contextlib.contextmanager
+def envoy_retrying_on_second(set_kind, root, *, known=True):
+    """The router lists only the first decoder, which answers 429. Envoy then tries both decoders in turn."""
     with Engine("prefiller") as prefiller, Engine("first") as first, Engine("second") as second:
-        prefiller.metrics = first.metrics = second.metrics = NIXL
+        set_kind([prefiller], [first, second])
         first.status, second.waiting, second.root = 429, 50, root
         decoders = [first.address, second.address]
         settings = f"router.prefill_endpoints={prefiller.address}", "router.ext_proc=127.0.0.1:0"
         with (
-            RouterProcess(decoders, *settings, "router.ext_proc_fallbacks=2") as router,
+            RouterProcess(decoders if known else decoders[:1], *settings) as router,
+            EnvoyProcess([router.ext_proc], decoders, retries=2) as envoy,
+        ):
+            yield envoy, prefiller, second
+        assert first.asked
+
+
+@pytest.mark.parametrize("root", ["", "newer-weights"])
+def test_decoder_that_envoy_chooses_gets_no_nixl_handoff_from_other_weights(root):
+    with envoy_retrying_on_second(as_vllm, root) as (envoy, prefiller, second):
+        assert by(complete(envoy)) == "second"
+        assert second.headers["x-prefiller-host-port"] == (None if root else prefiller.address)
+
+
+@pytest.mark.parametrize(
+    ("set_kind", "root", "known", "status"),
+    [(as_sglang, "", True, 200), (as_sglang, "newer-weights", True, 503), (as_vllm, "newer-weights", False, 503)],
+    ids=["same weights", "other weights", "unknown decoder"],
+)
+def test_response_is_withheld_if_envoy_chooses_a_decoder_with_other_weights(set_kind, root, known, status):
+    with envoy_retrying_on_second(set_kind, root, known=known) as (envoy, _, second):
+        answer = complete(envoy)
+        assert len(second.asked) == 1
+        assert (answer[0], b"second" in answer[1]) == (status, status == 200)
+
+
+def test_envoy_is_given_only_fallbacks_with_the_prefillers_weights():
+    with Engine("p1") as p1, Engine("p2") as p2, Engine("first") as first, Engine("new") as new, Engine("old") as old:
+        as_sglang([p1, p2], [first, new, old])
+        first.status, new.waiting, old.waiting = 429, 20, 50
+        p2.root = new.root = "newer-weights"
+        decoders = [first.address, new.address, old.address]
+        settings = "router.ext_proc=127.0.0.1:0", "router.ext_proc_fallbacks=2"
+        with (
+            RouterProcess([p1.address, p2.address, *decoders], *settings) as router,
             EnvoyProcess([router.ext_proc], decoders) as envoy,
         ):
-            assert complete(envoy)[0] == status
-        assert first.headers["x-prefiller-host-port"] == prefiller.address
+            assert by(complete(envoy)) == "old"
+        assert (len(first.asked), new.asked) == (1, [])
+
+
+def test_sglang_decoder_without_a_prefiller_of_its_weights_is_not_chosen():
+    with Engine("prefiller") as prefiller, Engine("new") as new, Engine("old") as old:
+        as_sglang([prefiller], [new, old])
+        new.root, old.waiting = "newer-weights", 50
+        with (
+            RouterProcess([prefiller.address, new.address, old.address], "router.ext_proc=127.0.0.1:0") as router,
+            EnvoyProcess([router.ext_proc], [new.address, old.address]) as envoy,
+        ):
+            assert by(complete(router)) == by(complete(envoy)) == "old"
+        assert old.headers["x-prefiller-host-port"] == prefiller.address
 
 
 def test_missing_prefiller_is_visible():

@@ -53,6 +53,16 @@ class Engines(NamedTuple):
             return endpoint.mode == "nixl" or (self.assume_nixl and endpoint.kind != "sglang")
         return endpoint.needs_prefiller(prefillers_exist=True) or endpoint.mode == "prefill"
 
+    def pairable(self, model: str) -> Engines:
+        """Return the engines without the decoders that need a prefiller but have none with their weights, unless no
+        decoder would be left. Such decoders fail every request, and so look idle.
+        """
+        dependent = [each for each in self.decoders if each.needs_prefiller(prefillers_exist=True)]
+        if not dependent or same_weights([*self.prefillers, *dependent], model):
+            return self
+        unpaired = {d for d in dependent if not any(same_weights((p, d), model) for p in self.prefillers)}
+        return self._replace(decoders=[each for each in self.decoders if each not in unpaired] or self.decoders)
+
     def eligible(self, policy: RoutingPolicy, request: Request) -> Engines:
         """Return the engines that a request may wait for: those that pass the policy's filters and may be healthy. If
         there are none, the spare engines count, and then the unhealthy ones.
@@ -125,7 +135,7 @@ def place_prefill(
             each
             for each in engines.prefillers
             if engines.supports(each, transfer, match)
-            and same_weights(each, decoder.endpoint, request.model)
+            and same_weights((each, decoder.endpoint), request.model)
             and (required or not each.paused(request.now))
         ]
         if usable and not decoder.endpoint.is_prefiller:
@@ -140,15 +150,14 @@ def place_prefill(
     return Placement(order, None, reason)
 
 
-def same_weights(prefiller: Endpoint, decoder: Endpoint, model: str) -> bool:
-    """Return whether two engines have loaded a model from the same paths. During a rollout, two versions may have the
-    same name, and the engines' own transfer would not notice.
+def same_weights(engines: Sequence[Endpoint], model: str) -> bool:
+    """Return whether one or more engines have all loaded a model from the same paths. During a rollout, two versions
+    may have the same name, and the engines' own transfer would not notice.
     """
-    caches = {prefiller.load.cache, decoder.load.cache} - {""}
+    caches = {each.load.cache for each in engines} - {""}
     return len(caches) <= 1 and all(
-        (name in prefiller.models) == (name in decoder.models)
-        and (name not in decoder.models or prefiller.models[name].root == decoder.models[name].root)
-        for name in (model, decoder.base_model)
+        len({each.models[name].root if name in each.models else None for each in engines}) == 1
+        for name in {model, engines[-1].base_model}
     )
 
 

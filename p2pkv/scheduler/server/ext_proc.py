@@ -24,6 +24,7 @@ from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
 )
 
 from p2pkv.errors import ConfigError
+from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.requests.handoff import PREFILLER_HEADERS, SIDECAR_HEADERS
 from p2pkv.scheduler.routing.placement import same_weights
@@ -109,6 +110,7 @@ class _Stream:
         self._headers: dict[str, str] = {}
         self._subset: frozenset[str] | None = None
         self._tunnel = False
+        self._model = ""  # set if a sidecar runs the handoff
         # The protocol's default, for gateways that do not send their body modes.
         self._request_mode = self._response_mode = DUPLEX
 
@@ -214,7 +216,8 @@ class _Stream:
         others = [each for each in others if not each.is_prefiller]
         if prefill is not None and prefill.delegated:  # a fallback's sidecar would use the same prefiller
             prefiller, model = prefill.handoff.prefiller.endpoint, routed.fields.string("model")
-            others = [each for each in others if each.mode == first.mode and same_weights(prefiller, each, model)]
+            others = [each for each in others if each.mode == first.mode and same_weights((prefiller, each), model)]
+            self._model = model
         names = ",".join(each.address for each in (first, *others[: self._traffic.settings.ext_proc_fallbacks]))
         headers = _set([(DESTINATION, names), *added])
         headers.remove_headers.extend(name for name in SIDECAR_HEADERS if name in self._headers.keys() - dict(added))
@@ -225,20 +228,35 @@ class _Stream:
 
     def _response_headers(self, message: ext.ProcessingRequest) -> ext.HeadersResponse:
         routed = self._routed
-        if routed.prefill is not None:  # the sidecar has called the prefiller, and then the decoder
-            routed.go_to(routed.prefill.handoff.decoder)
-            routed.end_prefill()
         served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
+        status = _headers(message.response_headers).get(":status", "")
+        if routed.prefill is not None:  # the sidecar has called the prefiller, and then the decoder
+            handoff = routed.prefill.handoff
+            if served and served != handoff.decoder.endpoint.address and status.startswith("2"):
+                self._check_weights(handoff.prefiller.endpoint, served)
+            routed.go_to(handoff.decoder)
+            routed.end_prefill()
         for fallback in routed.order[1:]:
             if fallback.endpoint.address == served:
                 routed.on_failure(Failure.GATEWAY_RETRY, "the gateway retried it on another engine")
                 routed.abandon()
                 routed.go_to(fallback)
-        status = _headers(message.response_headers).get(":status", "")
         added = routed.on_response(int(status) if status.isdecimal() else 0)
         if message.response_headers.end_of_stream or self._response_mode == ProcessingMode.NONE:
             routed.on_end()
         return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=_set(added)))
+
+    def _check_weights(self, prefiller: Endpoint, served: str) -> None:
+        """Check a decoder that the gateway has used instead of the router's choice.
+
+        Raises:
+            Refused: it may have other weights than the prefiller, so its response may come from wrong KV.
+        """
+        decoder = next((each for each in self._traffic.chooser.fleet.all if each.address == served), None)
+        if decoder is None or not same_weights((prefiller, decoder), self._model):
+            problem = f"the gateway chose decoder {served}, which is not known to have the weights of {prefiller.url}"
+            self._traffic.report("retry", problem)
+            raise self._traffic.refuse(503, "the gateway chose a decoder whose weights may differ from the prefiller's")
 
 
 def _headers(of: ext.HttpHeaders) -> dict[str, str]:

@@ -164,7 +164,7 @@ class RoutedRequest:
         large = len(self.body) > THREAD_BYTES
         body = await asyncio.to_thread(RequestBody, *arguments) if large else RequestBody(*arguments)
         await chooser.wait_informed()
-        selection = EngineSelection(traffic, body, only)
+        selection = EngineSelection(traffic, body, only, has_sidecar)
         engines = await selection.find(headers.get("authorization", ""))
         self.fields, self.stateful = body.json, selection.stateful
         self._has_sidecar = has_sidecar

@@ -10,7 +10,8 @@ from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.requests.handoff import can_prefill_ahead, is_one_sequence, own_handshake
 from p2pkv.scheduler.requests.routes import RESUME, WAKE_UP, stored_response_id
 from p2pkv.scheduler.routing.disaggregation import Transfer
-from p2pkv.scheduler.routing.placement import Engines, by_role
+from p2pkv.scheduler.routing.placement import Engines, by_role, same_weights
+from p2pkv.scheduler.routing.predict import NO_MATCH
 from p2pkv.scheduler.server.traffic import Refused, Traffic
 
 NAME_MAX: Final = 200
@@ -18,18 +19,23 @@ UNREADABLE: Final = "send uncompressed UTF-8 JSON"
 
 
 class EngineSelection:
-    """The engines that may serve one request. ``only`` has the addresses that a gateway allows, or is None.
+    """The engines that may serve one request.
+
+    Args:
+        only: the addresses that a gateway allows, or None.
+        has_sidecar: True if a gateway forwards the request, and llm-d's sidecar runs the engines' handshake.
 
     Attributes:
         stateful: True if the request refers to a stored Responses API response, which exists on only one engine.
         found: the result of :meth:`find`.
     """
 
-    def __init__(self, traffic: Traffic, body: RequestBody, only: Collection[str] | None) -> None:
+    def __init__(self, traffic: Traffic, body: RequestBody, only: Collection[str] | None, has_sidecar: bool) -> None:
         self._traffic = traffic
         self._fleet = traffic.chooser.fleet
         self._body = body
         self._only = None if only is None else frozenset(only)
+        self._has_sidecar = has_sidecar
         self._response_id = stored_response_id(body.path) or body.json.string("previous_response_id")
         self.stateful = bool(self._response_id)
         self._owner: Endpoint | None = None
@@ -90,7 +96,25 @@ class EngineSelection:
             return engines
         if self._transfers is None:
             self._transfers = _transfers(self._body, self._traffic.settings.handoff)
-        return engines._replace(transfers=self._transfers, assume_nixl=self._traffic.settings.handoff == "nixl")
+        engines = engines._replace(transfers=self._transfers, assume_nixl=self._traffic.settings.handoff == "nixl")
+        engines = engines.pairable(self._body.model)
+        return self._safe_to_delegate(engines) if self._has_sidecar else engines
+
+    def _safe_to_delegate(self, engines: Engines) -> Engines:
+        """Rule out NIXL's handshake while the model has several versions. A gateway may retry on any engine, even one
+        that the router did not list, and that engine's sidecar would load and cache the same prefiller's KV.
+        """
+        if Transfer.NIXL not in engines.transfers:
+            return engines
+        if not any(engines.supports(each, Transfer.NIXL, NO_MATCH) for each in engines.prefillers):
+            return engines
+        model = self._body.model
+        serving = [each for each in self._fleet.all if model in each.models]
+        if not serving or same_weights(serving, model):
+            return engines
+        message = f"NIXL handoffs behind the gateway are paused: the engines of {_name(model)} have different weights"
+        self._traffic.report("weights", message)
+        return engines._replace(transfers=[each for each in engines.transfers if each is not Transfer.NIXL])
 
     def _lacks_prefillers(self) -> bool:
         """Return whether the model should have prefillers, unlike a flat pool that shares the router with others."""
