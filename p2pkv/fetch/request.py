@@ -489,6 +489,9 @@ class FetchRequest(Generic[P]):
         sample = RateSample(waited_s, transfer_s, pull.received_bytes, pull.received_bytes)
         if pull.cancel.cancelled:
             self._fetcher.stats.pulls_taken_over += not (self._recompute or self._cancelled or pull.lost)
+            if pull.lost and missing:
+                counts = PullCounts(len(batch.positions) - len(missing), len(missing), 0, 0)
+                self._fetcher.count_failures(node, counts, "the transfer stalled")
             if not pull.received_bytes:  # the only information is that no block arrived in this time
                 estimate, assumed_bytes = peers.estimate(batch.source), self._block_bytes // 2
                 slower = transfer_s > estimate.first_byte_s + assumed_bytes / estimate.bytes_per_s

@@ -11,9 +11,10 @@ from tests.cluster.transports import NIXL, NIXL_TCP, TCP, options
 
 pytestmark = [pytest.mark.cluster]
 
-FLAPS = 6
+FLAPS = 3
 RESTARTS = 2
 BATCH = 4
+FAILED = ('p2pkv_pulls_total{result="incomplete"}', "p2pkv_pull_failed_blocks_total")
 UNREACHABLE_AFTER_MS = 1_500
 """Milliseconds without a heartbeat before the source is marked unreachable and pending reads from it fail."""
 
@@ -24,7 +25,7 @@ def test_repeatedly_paused_source_times_out_once_per_pause(cluster: Cluster, kin
     owner, reader = owner_and_reader(
         cluster, kind, **{"peer.silence_ms": UNREACHABLE_AFTER_MS, "peer.heartbeat_ms": UNREACHABLE_AFTER_MS // 15}
     )
-    all_keys = put(owner, SMALL, (3 * FLAPS + 2) * BATCH)
+    all_keys = put(owner, SMALL, (3 * FLAPS + 1) * BATCH)
     keys = iter(all_keys)
     cache = reader.open(SMALL)
 
@@ -35,18 +36,19 @@ def test_repeatedly_paused_source_times_out_once_per_pause(cluster: Cluster, kin
     warm = read()
     assert warm.end() == BATCH
     for flap in range(FLAPS):
+        failed = [reader.metric(name) for name in FAILED]
         owner.stop_tree()
         assert read().end() == 0
         pulls = reader.pulls()
+        assert all(reader.metric(name) > before for name, before in zip(FAILED, failed, strict=True))
         assert read().end() == 0
         assert reader.pulls() == pulls, f"the unresponsive source was contacted again in flap {flap}"
         owner.continue_tree()
-        read().end()  # the reader may not have noticed the recovery yet
         assert Read(cache, warm.keys, 5_000).end() == BATCH, "fetched blocks remain local"
-    eventually(lambda: owner.node in alive_peers(reader), 20.0, why="the source is alive again")
-    last = [next(keys) for _ in range(BATCH)]
-    visible(cache, last)
-    eventually(lambda: Read(cache, last, 5_000).end() == BATCH, 30.0, why="the source serves reads again")
+        eventually(lambda: owner.node in alive_peers(reader), 20.0, why="the source is alive again")
+        visible(cache, all_keys)
+        batch = [next(keys) for _ in range(BATCH)]
+        eventually(lambda k=batch: Read(cache, k, 5_000).end() == BATCH, 30.0, why="the source serves reads again")
     assert reader.metric("p2pkv_rejected_blocks_total") == 0
 
 
