@@ -143,7 +143,9 @@ def test_chat_is_handed_off(fleet):
 
 
 def test_picker_names_the_prefiller_for_a_sidecar(fleet):
-    """Envoy has only a stand-in for the decoder's sidecar, which records the headers."""
+    """Envoy has only a stand-in for the decoder's sidecar, which records the headers. It is not at the decoder's
+    address, so the picker withholds its response to a handoff.
+    """
     prompt, forged = prompt_of(next(seeds), LONG_TOKENS), {"x-prefiller-host-port": "192.0.2.1:80"}
     with (
         Engine("sidecar") as sidecar,
@@ -151,8 +153,9 @@ def test_picker_names_the_prefiller_for_a_sidecar(fleet):
         EnvoyProcess([router.ext_proc], [sidecar.address]) as envoy,
     ):
         sidecar.models = ["demo"]
-        for size, prefiller in (LONG_TOKENS, [fleet.prefiller.url.removeprefix("http://")]), (50, None):
-            assert ask(f"{envoy.url}/v1/completions", {"model": "demo", "prompt": prompt[:size]}, forged)[0] == 200
+        named = [fleet.prefiller.url.removeprefix("http://")]
+        for size, prefiller, status in (LONG_TOKENS, named, 503), (50, None, 200):
+            assert ask(f"{envoy.url}/v1/completions", {"model": "demo", "prompt": prompt[:size]}, forged)[0] == status
             assert f"http://{sidecar.headers['x-gateway-destination-endpoint']}" == fleet.decoder.url
             assert sidecar.headers.get_all("x-prefiller-host-port") == prefiller
             assert sidecar.headers.get_all("x-llm-d-prefiller-host-port") == prefiller
