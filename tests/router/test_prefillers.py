@@ -157,7 +157,7 @@ def test_envoy_is_given_only_fallbacks_with_the_prefillers_weights():
         assert (len(first.asked), new.asked) == (1, [])
 
 
-def test_sglang_decoder_without_a_prefiller_of_its_weights_is_not_chosen():
+def test_sglang_decoder_without_a_prefiller_of_its_weights_is_not_chosen(capfd):
     with Engine("prefiller") as prefiller, Engine("new") as new, Engine("old") as old:
         as_sglang([prefiller], [new, old])
         new.root, old.waiting = "newer-weights", 50
@@ -167,6 +167,7 @@ def test_sglang_decoder_without_a_prefiller_of_its_weights_is_not_chosen():
         ):
             assert by(complete(router)) == by(complete(envoy)) == "old"
         assert old.headers["x-prefiller-host-port"] == prefiller.address
+        assert f"{new.address} gets no requests" in capfd.readouterr().err
 
 
 def test_missing_prefiller_is_visible():

@@ -97,10 +97,13 @@ class EngineSelection:
         if self._transfers is None:
             self._transfers = _transfers(self._body, self._traffic.settings.handoff)
         engines = engines._replace(transfers=self._transfers, assume_nixl=self._traffic.settings.handoff == "nixl")
-        engines = engines.pairable(self._body.model)
-        return self._safe_to_delegate(engines) if self._has_sidecar else engines
+        pairable = engines.pairable(self._body.model)
+        if len(pairable.decoders) < len(engines.decoders):
+            unused = next(each for each in engines.decoders if each not in pairable.decoders)
+            self._traffic.report("unpaired", f"decoder {unused.url} gets no requests: no prefiller has its weights")
+        return self._without_unsafe_nixl(pairable) if self._has_sidecar else pairable
 
-    def _safe_to_delegate(self, engines: Engines) -> Engines:
+    def _without_unsafe_nixl(self, engines: Engines) -> Engines:
         """Rule out NIXL's handshake while the model has several versions. A gateway may retry on any engine, even one
         that the router did not list, and that engine's sidecar would load and cache the same prefiller's KV.
         """
