@@ -26,6 +26,14 @@ Slots = Annotated[list[U32], Meta(max_length=KEYS_MAX)]
 PerKey = Annotated[bytes, Meta(max_length=KEYS_MAX)]
 
 
+class FailedCheck(msgspec.Struct, frozen=True, array_like=True):
+    """The reason why an engine serves without sharing: the name of a connector's check, and what it observed."""
+
+    engine: Name
+    check: Name
+    detail: Text
+
+
 class Attach(msgspec.Struct, frozen=True, array_like=True):
     """The first request on an engine's connection, which negotiates the protocol version. The response is READY."""
 
@@ -33,6 +41,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True):
     protocol_max: U32
     name: Name
     pid: U32
+    failed_check: FailedCheck | None = None  # the agent reports it for as long as the connection lasts
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True):

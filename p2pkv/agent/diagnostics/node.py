@@ -104,6 +104,12 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
 
 
 def _engines(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
+    failed = plane.engines.failed_checks()
+    for check in list(dict.fromkeys(each.check for each in failed))[:NAMED_MAX]:
+        same = [each for each in failed if each.check == check]
+        engines = abbreviate([each.engine for each in same])
+        text = f"sharing is disabled in {engines}, because the check {check} failed: {same[0].detail}"
+        yield Finding("sharing-disabled", ERROR, text, "Search the engine's log for p2pkv.")
     if last_hour["refused caches"]:
         refused = plane.engines.context.open_errors
         text = f"{refused.problem} (refusals in the last hour: {last_hour['refused caches']})"

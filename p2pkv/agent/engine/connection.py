@@ -40,6 +40,7 @@ from p2pkv.wire.engine import (
     Attach,
     Done,
     EngineError,
+    FailedCheck,
     Get,
     Got,
     Keep,
@@ -107,6 +108,11 @@ class EngineConnection:
     def name(self) -> str:
         """The name that the engine sent in its handshake."""
         return self._attached.name if self._attached else "?"
+
+    @property
+    def failed_check(self) -> FailedCheck | None:
+        """The reason why the engine serves without sharing, if its handshake gave one."""
+        return self._attached.failed_check if self._attached else None
 
     @property
     def in_flight(self) -> int:

@@ -15,7 +15,7 @@ from typing import Final
 from p2pkv.agent.engine.connection import EngineConnection
 from p2pkv.agent.engine.session import EngineContext
 from p2pkv.errors import ConfigError
-from p2pkv.wire.engine import CODEC, EngineError
+from p2pkv.wire.engine import CODEC, EngineError, FailedCheck
 
 log = logging.getLogger(__name__)
 
@@ -205,6 +205,10 @@ class EngineServer:
         for connection in connections:
             connection.close()
         await asyncio.gather(*(connection.closed() for connection in connections))
+
+    def failed_checks(self) -> list[FailedCheck]:
+        """Return the reasons of the connected engines that serve without sharing, oldest first."""
+        return [each.failed_check for each in sorted(self.connections, key=lambda each: each.id) if each.failed_check]
 
     @property
     def in_flight(self) -> int:

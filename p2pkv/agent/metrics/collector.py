@@ -86,6 +86,8 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     yield counter("p2pkv_engines_refused", "Engine connections rejected at the limit.", engines.refused)
     text = "Failed attempts of engines to open a cache. Such an engine shares no blocks."
     yield counter("p2pkv_engine_caches_refused", text, engines.context.open_errors.count)
+    text = "Engines that serve without sharing, because a check of their connector failed."
+    yield gauge("p2pkv_engines_not_sharing", text, len(engines.failed_checks()))
     text = "Pairs of layouts of one model in the cell that cannot share blocks."
     yield gauge("p2pkv_layout_mismatches", text, len(layouts.mismatches))
     yield counter("p2pkv_engine_protocol_errors", "Malformed frames from engines.", engines.protocol_errors)
