@@ -157,7 +157,16 @@ def make_kv_cache(windows: Sequence[int | None] = (None,), *, blocks: int = 64) 
         )
         for group in groups
     ]
-    return kv_cache.KVCacheConfig(num_blocks=blocks, kv_cache_tensors=tensors, kv_cache_groups=groups)
+    return plan_kv_cache(blocks, tensors, groups)
+
+
+def plan_kv_cache(blocks: int, tensors: list[Any], groups: list[Any], **fields: Any) -> kv_cache.KVCacheConfig:
+    """Return the KV cache of one pipeline stage, with the fields that vLLM's planning derives."""
+    if hasattr(kv_cache, "KVCacheStage"):  # 0.36
+        layers = frozenset(name for group in groups for name in group.layer_names)
+        stage = kv_cache.KVCacheStage(max((tensor.size for tensor in tensors), default=0) // blocks, layers)
+        fields = {"global_kv_cache_groups": tuple(groups), "pipeline_stages": (stage,)} | fields
+    return kv_cache.KVCacheConfig(blocks, tensors, groups, **fields)
 
 
 class Engine:
@@ -185,14 +194,18 @@ class Engine:
     def request(self, name: str, keys: Sequence[bytes], **fields: Any) -> ReqContext:
         """Create a request whose chunks have these keys."""
         context = ReqContext(req_id=name, **fields)
-        for number, key in enumerate(keys):
-            context.set_offload_key_position(key, CHUNK_TOKENS * (number + 1))
+        context._offload_key_positions.update({key: CHUNK_TOKENS * (number + 1) for number, key in enumerate(keys)})
         self.manager.on_new_request(context)
         return context
 
     def found(self, request: ReqContext, keys: Sequence[bytes]) -> list[LookupResult]:
         """Look up chunks without ending the step."""
-        return [self.manager.lookup(key, request) for key in keys]
+        found = [self.manager.lookup(key, request) for key in keys]
+        if hasattr(self.manager, "commit_hits") and LookupResult.RETRY not in found:  # from 0.36 on, this starts loads
+            hits = [key for key, result in zip(keys, found, strict=True) if result is not LookupResult.MISS]
+            if self.manager.commit_hits(hits, request) is None:
+                return [LookupResult.MISS] * len(keys)
+        return found
 
     def lookup(self, request: ReqContext, keys: Sequence[bytes]) -> list[LookupResult]:
         """Look up chunks in one complete step."""
@@ -202,7 +215,8 @@ class Engine:
 
     def step(self, *, new: Iterable[str] = (), preempted: Iterable[str] = ()) -> None:
         """End the current step."""
-        self.manager.on_schedule_end(ScheduleEndContext(list(new), list(preempted)))
+        live = {"live_plan_req_ids": ()} if "live_plan_req_ids" in ScheduleEndContext._fields else {}
+        self.manager.on_schedule_end(ScheduleEndContext(list(new), list(preempted), **live))
 
     def settled(self, request: ReqContext, keys: Sequence[bytes]) -> list[LookupResult]:
         """Step until every chunk is either in the primary tier or missing."""

@@ -11,6 +11,7 @@ import copy
 import itertools
 import time
 import zlib
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
@@ -32,6 +33,9 @@ from tests.cuda import standin
 from tests.cuda.gpu_cache import GpuCache
 from tests.vllm.engine import BLOCK_TOKENS, HEAD_SIZE, KV_HEADS, LAYERS, PATIENCE_MS, make_config, make_kv_cache
 
+PREEMPTS_FIRST = hasattr(ActiveKVConnector, "handle_preemptions")
+"""From 0.36 on, the GPU model runner calls ``handle_preemptions`` first in a step, and no longer in ``pre_forward``."""
+
 _names = (f"request {n}" for n in itertools.count())
 
 
@@ -44,6 +48,19 @@ def connector(socket, **options):
         "kv_connector_extra_config": {"socket": socket, "lookup_deadline_ms": PATIENCE_MS, "cost_aware": False}
         | options,
     }
+
+
+def make_runner(config, cache, layers):
+    """Return the object through which vLLM's GPU model runner calls the worker's connector."""
+    if PREEMPTS_FIRST:
+        return ActiveKVConnector(config, cache, layers, output_copy_stream=None)
+    return ActiveKVConnector(config, layers)
+
+
+def make_process(runner):
+    """Return a stand-in for vLLM's worker object. Its model runner stops before the first write to a page."""
+    enter = runner.handle_preemptions if PREEMPTS_FIRST else lambda planned: None
+    return SimpleNamespace(model_runner=SimpleNamespace(execute_model=enter, kv_connector=runner))
 
 
 class HostCache:
@@ -77,14 +94,14 @@ class Executor:
         shape = (ranks, LAYERS, cache.num_blocks, KV_HEADS // ranks, BLOCK_TOKENS, 2 * HEAD_SIZE)
         self.kv = (GpuCache if standin.ACTIVE else HostCache)(shape, by_heads)
         self.workers, self.runners, self._aggregator = [], [], KVOutputAggregator(ranks)
-        self.processes = [None] * ranks  # vLLM's worker objects, which only engines with several shards need
         for rank, own in enumerate(self.kv.ranks):
             config.parallel_config.rank = rank
             layers = {name: own[n] for group in cache.kv_cache_groups for n, name in enumerate(group.layer_names)}
             with self.kv.on(rank):
                 self.workers.append(KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache))
                 with patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", self.workers[-1]):
-                    self.runners.append(ActiveKVConnector(config, layers))
+                    self.runners.append(make_runner(config, cache, layers))
+        self.processes = [make_process(runner) for runner in self.runners]
 
     def collective_rpc(self, method, args=()):
         if method is inspect_worker or isinstance(method, str):
@@ -95,8 +112,18 @@ class Executor:
                 answers.append(method(self.processes[rank], *args))
         return answers
 
+    def enter_step(self, rank, planned):
+        """Start a step on one worker, which may then overwrite the step's pages. Return the worker's copy of it."""
+        received = _as_sent(planned)
+        with self.kv.on(rank):
+            self.processes[rank].model_runner.execute_model(received)
+        return received
+
     def execute_model(self, planned, scheduler, wait):
-        self.on_each_rank(lambda runner: runner.pre_forward(_as_sent(planned)))
+        received = {runner: self.enter_step(rank, planned) for rank, runner in enumerate(self.runners)}
+        for source, destination in planned.kv_cache_block_copies or ():
+            self.kv.ranks[:, :, destination] = self.kv.ranks[:, :, source]
+        self.on_each_rank(lambda runner: runner.pre_forward(received[runner]))
         names = list(planned.num_scheduled_tokens)
         sampled = [
             self._forward(scheduler.requests[name], new, scheduler.kv_cache_manager.get_block_ids(name))
@@ -168,9 +195,11 @@ class PagedEngine:
         kv_cache_utils.init_none_hash(algorithm := get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo))
         self._hasher = kv_cache_utils.get_request_block_hasher(hash_tokens, algorithm)
 
-    def add(self, prompt, max_tokens=1, kv_hints=None, **sampling):
+    def add(self, prompt, max_tokens=1, kv_hints=None, priority=0, lora_request=None, **sampling):
         params = SamplingParams(max_tokens=max_tokens, ignore_eos=True, **sampling)
-        request = Request(next(_names), prompt, params, None, block_hasher=self._hasher)
+        request = Request(
+            next(_names), prompt, params, None, block_hasher=self._hasher, priority=priority, lora_request=lora_request
+        )
         request.kv_hints = kv_hints
         self.scheduler.add_request(request)
         return request

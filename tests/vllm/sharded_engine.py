@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import zlib
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
@@ -19,11 +18,10 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core import single_type_kv_cache_manager as managers
-from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
 
 from p2pkv.connectors.vllm.paged import worker as paged_worker
-from tests.vllm.engine import BLOCK_TOKENS, make_config
-from tests.vllm.paged_engine import Executor, HostCache, PagedEngine
+from tests.vllm.engine import BLOCK_TOKENS, make_config, plan_kv_cache
+from tests.vllm.paged_engine import Executor, HostCache, PagedEngine, make_process, make_runner
 
 HAS_LAYER_CONFIGS = hasattr(kv, "KVCacheLayerConfig")  # 0.35
 WINDOW_TOKENS = 32
@@ -57,7 +55,7 @@ def _group(kind, names):
 
 def _cache(kinds, layers, blocks, retention):
     groups = [_group(kind, [name for name, group in layers.items() if group == n]) for n, kind in enumerate(kinds)]
-    return kv.KVCacheConfig(blocks, [], groups, prefix_cache_retention_interval=retention)
+    return plan_kv_cache(blocks, [], groups, prefix_cache_retention_interval=retention)
 
 
 class ShardedExecutor(Executor):
@@ -81,20 +79,11 @@ class ShardedExecutor(Executor):
                 patch.object(kv_transfer_state, "_KV_CONNECTOR_AGENT", self.workers[-1]),
                 patch.object(paged_worker, "host_id", return_value=host),
             ):
-                self.runners.append(ActiveKVConnector(own, dict.fromkeys(layers, self.kv.ranks[rank, 0])))
-            self.processes.append(SimpleNamespace(model_runner=SimpleNamespace(execute_model=lambda planned: None)))
-
-    def enter_step(self, rank, planned):
-        """Call a worker's model runner. From then on, it may overwrite the step's pages."""
-        metadata = copy.deepcopy(planned.kv_connector_metadata)
-        self.processes[rank].model_runner.execute_model(SimpleNamespace(kv_connector_metadata=metadata))
+                self.runners.append(make_runner(own, cache, dict.fromkeys(layers, self.kv.ranks[rank, 0])))
+            self.processes.append(make_process(self.runners[-1]))
 
     def execute_model(self, planned, scheduler, wait):
         self._managers = scheduler.kv_cache_manager.coordinator.single_type_managers
-        for rank in range(len(self.workers)):
-            self.enter_step(rank, planned)
-        for source, destination in planned.kv_cache_block_copies or ():
-            self.kv.ranks[:, :, destination] = self.kv.ranks[:, :, source]
         return super().execute_model(planned, scheduler, wait)
 
     def _forward(self, request, new, pages):

@@ -38,7 +38,7 @@ DRAFTS: Final = "affects which tokens are proposed, but not the draft model's KV
 FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
     "VllmConfig": {
         AFFECTS_KV: "additional_config diffusion_config",
-        WEIGHTS: "load_config",
+        WEIGHTS: "load_config model_share_config",
         LAYOUT: """model_config cache_config parallel_config lora_config speculative_config attention_config
             mamba_config quant_config num_hash_lookahead_tokens""",
         INPUT: "ec_transfer_config ec_manager_config ec_events_config",
@@ -72,12 +72,12 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
         RUNNING: """mm_device_do_normalize mm_processor_cache_gb mm_processor_cache_type mm_shm_cache_buffer_name
             mm_shm_cache_max_object_size_mb mm_encoder_only mm_encoder_tp_mode mm_encoder_attn_backend
             mm_encoder_fp8_scale_save_path mm_encoder_fp8_scale_save_margin skip_mm_profiling mm_tensor_ipc
-            mm_ipc_gpu_memory_gb mm_processor_device""",
+            mm_ipc_gpu_memory_gb mm_processor_device mm_encoder_fp8_scale_save_every_wrap""",
     },
     "CacheConfig": {
         AFFECTS_KV: """cache_dtype kv_cache_dtype_skip_layers sliding_window mamba_cache_dtype mamba_ssm_cache_dtype
             mamba_cache_mode use_replayssm replayssm_buffer_len use_kda_recoverssm kv_sharing_fast_prefill
-            swa_bounded_replay""",
+            swa_bounded_replay sliding_window_cache_dtype""",
         LAYOUT: """block_size user_specified_block_size kv_cache_layout prefix_match_unit hash_block_size
             prefix_caching_hash_algo mamba_block_size mamba_page_size_padded skip_page_size_padded is_attention_free
             _block_size_resolved""",
@@ -108,7 +108,7 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
             _numa_bind_auto numa_bind_nodes numa_bind_cpus assigned_physical_gpu_ids distributed_timeout_seconds
             cpu_distributed_timeout_seconds rank _data_parallel_master_port_list _coord_store_port dcp_comm_backend
             dcp_q_replicate _allow_auto_resolve_cp_interleave_size _api_process_count _api_process_rank
-            enable_fault_tolerance fault_tolerance_config""",
+            enable_fault_tolerance fault_tolerance_config all2all_timeout_seconds""",
     },
     "LoRAConfig": {  # block hashes cover the adapter itself, by name and path
         AFFECTS_KV: """lora_dtype target_modules enable_embedding_modules enable_tower_connector_lora
@@ -128,7 +128,8 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
             suffix_decoding_max_tree_depth suffix_decoding_max_cached_requests suffix_decoding_corpus_tokens
             suffix_decoding_max_spec_factor suffix_decoding_min_token_prob rejection_sample_method
             synthetic_acceptance_rates synthetic_acceptance_length enable_adaptive_verification draft_sample_method
-            dspark_draft_topk xpress_topc fly_window_size fly_entropy_threshold fly_entropy_top_k""",
+            dspark_draft_topk xpress_topc fly_window_size fly_entropy_threshold fly_entropy_top_k
+            draft_temperature_scale prefill_skip_draft_verification""",
         RUNNING: """enforce_eager tensor_parallel_size moe_backend attention_backend max_model_len
             disable_padded_drafter_batch draft_enable_eplb resolved_draft_num_redundant_experts""",
     },
@@ -140,7 +141,7 @@ FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
             trtllm_ragged_backend indexer_decode_cp indexer_logits_dtype indexer_tp_shard_min_rows minimax_m3_indexer_cp
             sparse_mla_shard_q sparse_mla_shard_q_mode sparse_mla_shard_q_min_tokens sparse_mla_force_mqa
             sparse_mla_prefill_workspace_factor flex_attn_block_m flex_attn_block_n flex_attn_q_block_size
-            flex_attn_kv_block_size""",
+            flex_attn_kv_block_size flashinfer_paged_backend""",
     },
 }
 
