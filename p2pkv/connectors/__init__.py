@@ -12,6 +12,7 @@ The remaining modules are shared between connectors:
 * ``store`` stores and loads KV blocks for all connectors except vLLM's.
 * ``options`` parses connector options.
 * ``identity`` and ``weights`` identify the model.
+* ``adapter_files`` identifies a LoRA adapter, and ``adapter_publisher`` tells routers the result.
 * ``agent_metric`` tells routers which agent an engine uses.
 * ``pages`` shares GPU KV pages directly with peers.
 * ``cuda_runtime`` makes CUDA calls from background threads.

@@ -54,8 +54,10 @@ def model_fields_from_engine(options: StoreOptions, library: str, model: str = "
     if "vllm.config" in sys.modules:
         from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
         from p2pkv.connectors.vllm.common.introspection import find_vllm_config
+        from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 
         if (config := find_vllm_config()) is not None:
+            require_prefix_reuse(config)
             _check_keys(config, library)
             fields = model_fields_from_files(
                 options, config.model_config.model, config.model_config.revision, config.load_config

@@ -53,6 +53,9 @@ READERS: Final = 16
 """The number of weight files read concurrently, to hide the latency of network file systems."""
 HEADER_BYTES_MAX: Final = 100 << 20  # the limit of the safetensors library
 
+REMOTE_LOAD_FORMATS: Final = ("ipc_cache", "model_share", "modelexpress")
+"""Load formats that take the weights from another process, without comparing their values with the model's files."""
+
 COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 HUB_SNAPSHOT: Final = re.compile(r"/models--([^/]+)/snapshots/[^/]+/?$")
 
@@ -93,9 +96,9 @@ def weights_identity(model_config: Any, load_config: Any, *, need_revision: bool
         model_name = name
     if not need_revision:
         return model_name, ""
-    if str(getattr(load_config, "load_format", "auto")) == "dummy":
+    if (source := str(getattr(load_config, "load_format", "auto"))) in ("dummy", *REMOTE_LOAD_FORMATS):
         raise ConfigError(
-            "cannot identify the weights: with load_format=dummy they are random",
+            f"cannot identify the weights: with load_format={source} they do not come from the model's files",
             hint='Set "revision" in the connector\'s options if all replicas are known to have the same weights.',
         )
     if path.exists():
@@ -132,7 +135,7 @@ def hub_snapshot(name: str, revision: str, cache: str | None) -> Path | None:
 
 
 def weights_fingerprint(path: Path) -> str:
-    """Return a fingerprint of the weights in a model directory, LoRA adapter directory or single weight file. The
+    """Return a fingerprint of the weights in a model directory or single weight file. The
     fingerprint is a hash of the configuration file and of bytes sampled from every tensor.
 
     For safetensors, the result does not depend on how the tensors are split into files.

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from p2pkv.index.adapter_keys import is_adapter_version
 from p2pkv.index.key_recipe import decode_recipe, is_recipe
 from p2pkv.types import Layout
 
@@ -69,6 +70,8 @@ def mismatches(layouts: Mapping[str, Sequence[Layout]]) -> list[Mismatch]:
     caches: dict[tuple[object, ...], dict[Layout, set[str]]] = {}
     for each, names in nodes_by_layouts.items():
         for layout in each:
+            if is_adapter_version(layout):
+                continue  # versions differ during every update of an adapter, and all other blocks are still shared
             if is_recipe(layout) and decode_recipe(layout)[1].problem:
                 continue  # the key recipe is incomplete, so the keys may still be equal
             cache = tuple(getattr(layout, name) for name in INTENTIONAL_FIELDS)

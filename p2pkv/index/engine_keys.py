@@ -45,17 +45,24 @@ def in_namespace(hashes: bytes, namespace: int) -> bytes:
 
 
 def sglang_hashes(
-    recipe: KeyRecipe, tokens: bytes, *, extra_key: str = "", cache_salt: str = "", lora: LoraAdapter | None = None
+    recipe: KeyRecipe,
+    tokens: bytes,
+    *,
+    extra_key: str = "",
+    cache_salt: str = "",
+    lora: LoraAdapter | None = None,
+    content: str = "",
 ) -> EngineKeys:
     """Compute a prompt's block hashes as SGLang's storage interface does. All of SGLang's memory pools and ranks use
     the same hashes.
 
     SGLang derives a LoRA adapter's id from its name and path only if the adapter is listed in ``--lora-paths``. An
-    adapter that is loaded later gets a random id, so its blocks cannot be found.
+    adapter that is loaded later gets a random id, so its blocks cannot be found. The connector appends ``content``, the
+    digest of the adapter's files, to the id.
     """
     if lora is not None:
         name = _utf8(f"{lora.name}\0{lora.path}").decode(errors="replace")
-        extra_key += uuid.uuid5(uuid.NAMESPACE_URL, name).hex
+        extra_key += uuid.uuid5(uuid.NAMESPACE_URL, name).hex + content
     root = b""
     if extra_key or cache_salt:
         parts = [_utf8(extra_key), _utf8(cache_salt)]

@@ -23,7 +23,7 @@ SGLANG_TOKENS: Final = "sha256_u32"
 SGLANG_BIGRAMS: Final = "sha256_bigram"
 """SGLang's two hash algorithms. SGLang hashes pairs of tokens (bigrams) when it runs an EAGLE drafter."""
 
-_ENGINE: Final = "key-recipe/"
+ENGINE_PREFIX: Final = "key-recipe/"
 
 
 class KeyRecipe(NamedTuple):
@@ -52,7 +52,7 @@ class KeyRecipe(NamedTuple):
         # client whose layout is rejected cannot reconnect.
         digest = hashlib.blake2b(repr(tuple(self)).encode(), digest_size=8).hexdigest()
         return Layout(
-            engine=_ENGINE + digest,
+            engine=ENGINE_PREFIX + digest,
             cache_salt=reference_to(described.namespace),
             revision=described.revision,
             tenant=described.tenant,
@@ -72,7 +72,7 @@ def is_recipe(layout: Layout) -> bool:
     """Return whether a KV cache layout is a placeholder that only carries an engine's hashing settings (a key recipe)
     and holds no KV blocks.
     """
-    return layout.engine.startswith(_ENGINE)
+    return layout.engine.startswith(ENGINE_PREFIX)
 
 
 def reference_to(namespace: int) -> str:

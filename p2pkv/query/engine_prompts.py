@@ -108,6 +108,7 @@ def matched_groups(groups: Groups) -> Groups:
 class _Chain(NamedTuple):
     recipe: KeyRecipe
     adapter: LoraAdapter | None = None
+    content: str = ""
     rank: int = 0
 
 
@@ -116,12 +117,12 @@ class EnginePrompts:
     are reused across KV caches with the same hashing settings.
 
     Args:
-        adapters: a callback that takes a KV cache layout and returns the LoRA adapters that the request may refer to.
-            It returns ``[None]`` if the request uses no adapter.
+        adapters: a callback that takes a KV cache and returns the LoRA adapters that the request may refer to, each
+            with a content digest. It returns ``[(None, "")]`` if the request uses no adapter.
     """
 
     def __init__(
-        self, tokens: bytes, query: PromptQuery, adapters: Callable[[Layout], Sequence[LoraAdapter | None]]
+        self, tokens: bytes, query: PromptQuery, adapters: Callable[[Groups], Sequence[tuple[LoraAdapter | None, str]]]
     ) -> None:
         self._tokens, self._query, self._adapters = tokens, query, adapters
         self._chains: dict[_Chain, EngineKeys] = {}
@@ -168,8 +169,8 @@ class EnginePrompts:
             raise InvalidArgument("the engine's hash algorithm is unknown", hint="Upgrade the agents and routers.")
         matched = matched_groups(groups)
         chains = [
-            self._hashes(_Chain(KeyRecipe(SGLANG, "", lead.block_tokens, algorithm), adapter))
-            for adapter in self._adapters(lead)
+            self._hashes(_Chain(KeyRecipe(SGLANG, "", lead.block_tokens, algorithm), adapter, content))
+            for adapter, content in self._adapters(groups)
             for algorithm in algorithms
         ]
         return [
@@ -212,7 +213,9 @@ class EnginePrompts:
             tokens, salt = self._bounded(recipe.block_tokens), query.cache_salt or ""
             if recipe.scheme == SGLANG:
                 extra_key = query.extra_key or ""
-                hashes = sglang_hashes(recipe, tokens, extra_key=extra_key, cache_salt=salt, lora=chain.adapter)
+                hashes = sglang_hashes(
+                    recipe, tokens, extra_key=extra_key, cache_salt=salt, lora=chain.adapter, content=chain.content
+                )
             elif recipe.scheme == LMCACHE:
                 hashes = lmcache_hashes(recipe, tokens, tags=query.lmcache_tags or {}, rank=chain.rank)
             elif recipe.scheme == LMCACHE_SERVER:

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Protocol
 
 from p2pkv.errors import InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.adapter_keys import contents_of, is_adapter_version, mask_of, masked
 from p2pkv.index.hashing import parse_hashes, salted
 from p2pkv.index.key_recipe import KeyRecipe, decode_recipe, is_recipe, reference_to
 from p2pkv.index.prefix import PrefixIndex
@@ -44,6 +45,7 @@ class CacheWithRecipes(Groups):
     """
 
     recipes: tuple[KeyRecipe, ...] = ()
+    adapter_versions: Sequence[Layout] = ()
 
 
 class ResolvedQuery(NamedTuple):
@@ -109,14 +111,14 @@ def _by_cache(layouts: Iterable[Layout]) -> Iterable[list[Layout]]:
 
 def _caches(known: Layouts, model: str) -> Sequence[Groups]:
     """Return the distinct caches that exist for a model."""
-    of_model = (tuple(each for each in layouts if each.model == model) for layouts in known)
+    of_model = (tuple(each for each in layouts if each.model == model and not is_recipe(each)) for layouts in known)
     return _assemble(tuple(filter(None, of_model)))
 
 
 @functools.lru_cache(maxsize=64)
 def _assemble(known: tuple[Groups, ...]) -> Sequence[Groups]:
     """Group the nodes' layouts of one model into caches. The result is memoized, because every query needs it."""
-    parts = (part for layouts in known for part in _by_engine([each for each in layouts if not is_recipe(each)]))
+    parts = (part for layouts in known for part in _by_engine(list(layouts)))
     found: list[Groups] = []
     sharded: dict[tuple[object, ...], list[Groups]] = {}
     for part in dict.fromkeys(parts):
@@ -161,7 +163,8 @@ def _recipes(known: Layouts) -> dict[str, dict[KeyRecipe, None]]:
     """
     found: dict[str, dict[KeyRecipe, None]] = {}
     for layouts in known:
-        for reference, recipe in map(decode_recipe, filter(is_recipe, layouts)):
+        recipes = (each for each in layouts if is_recipe(each) and not is_adapter_version(each))
+        for reference, recipe in map(decode_recipe, recipes):
             found.setdefault(reference, {})[recipe] = None
     return found
 
@@ -178,11 +181,13 @@ def _caches_served_as(known: Layouts, name: str) -> list[Groups]:
     return [groups for groups in caches if reference_to(namespace_of(groups[0])) in served]
 
 
-def _with_recipes(caches: list[Groups], known: Layouts) -> list[Groups]:
-    if not any(has_engine_keys(groups[0]) for groups in caches):
+def _with_recipes(caches: list[Groups], known: Layouts, query: PromptQuery) -> list[Groups]:
+    if not query.lora_name and not any(has_engine_keys(groups[0]) for groups in caches):
         return caches
     recipes, described = _recipes(known), list(map(CacheWithRecipes, caches))
+    versions = [each for layouts in known for each in layouts if is_adapter_version(each)] if query.lora_name else []
     for cache in described:
+        cache.adapter_versions = versions
         cache.recipes = tuple(recipes.get(reference_to(namespace_of(cache[0])), ()))
     return [*described]
 
@@ -208,7 +213,7 @@ def select(known: Layouts, query: PromptQuery) -> tuple[list[Groups], list[str]]
         and groups[0].cache_salt in ("", query.cache_salt or "")
     ]
     if chosen:
-        return _with_recipes(chosen, known), []
+        return _with_recipes(chosen, known, query), []
     if of_model:
         return [], [f"no engine keeps a cache of {query.model!r} for this tenant, adapter and salt"]
     models = sorted({layout.model for layouts in known for layout in layouts if not is_recipe(layout)})
@@ -248,16 +253,19 @@ def resolve_tokens(
         tuple[object, ...], PackedHashes
     ] = {}  # the engines of a fleet usually share one hash recipe
 
-    def hashed(layout: Layout, adapter: LoraAdapter | None) -> PackedHashes:
+    def hashed(layout: Layout, adapter: LoraAdapter | None, content: str) -> PackedHashes:
         unit = layout.hash_block_tokens or _block_size_if_divisor(query.block_size, layout) or layout.block_tokens
         recipe = (layout.hash_algo, layout.hash_seed, layout.hash_lookahead_tokens, unit, adapter)
         if recipe not in hashes_by_recipe:
             hashes_by_recipe[recipe] = _hasher(layout).packed_hashes(
                 tokens, unit, lora=adapter, cache_salt=query.cache_salt
             )
-        return hashes_by_recipe[recipe].every(layout.block_tokens // unit)
+        hashes = hashes_by_recipe[recipe]
+        if adapter and content:
+            hashes = hashes._replace(packed=masked(hashes.packed, hashes.hash_bytes, mask_of(*adapter, content)))
+        return hashes.every(layout.block_tokens // unit)
 
-    others = EnginePrompts(tokens, query, lambda layout: _adapters(layout, query, paths))
+    others = EnginePrompts(tokens, query, lambda groups: _versions(groups, query, paths))
     hint = ""
     for groups in caches:
         try:
@@ -266,8 +274,8 @@ def resolve_tokens(
                 if len(tokens) > BLOCKS_MAX * prompts[-1].groups[0].block_tokens * TOKEN_BYTES:
                     notes.append(f"in {_describe_cache(groups[0])} only the first {BLOCKS_MAX} blocks are looked up")
                 continue
-            for adapter in _adapters(groups[0], query, paths):
-                chains = [hashed(layout, adapter) for layout in groups]
+            for adapter, content in _versions(groups, query, paths):
+                chains = [hashed(layout, adapter, content) for layout in groups]
                 keys = tuple(
                     packed_index_keys(namespace_of(each), chain) for each, chain in zip(groups, chains, strict=True)
                 )
@@ -309,6 +317,21 @@ def _hasher(layout: Layout) -> VllmHasher:
             hint="Query with the engine's own block hashes.",
         ) from None  # fmt: skip
     return VllmHasher(layout.hash_algo, none_hash=none_hash, lookahead_tokens=layout.hash_lookahead_tokens)
+
+
+def _versions(
+    cache: Groups, query: PromptQuery, paths: Mapping[str, Sequence[str]]
+) -> list[tuple[LoraAdapter | None, str]]:
+    """Return each adapter that a query may mean, with each content digest that engines have published for it.
+
+    The empty digest is always included, because the connectors of p2pkv 1.1.0 and other clients use none.
+    """
+    published = cache.adapter_versions if isinstance(cache, CacheWithRecipes) else ()
+    return [
+        (adapter, content)
+        for adapter in _adapters(cache[0], query, paths)
+        for content in [*(contents_of(published, cache[0], *adapter) if adapter else ()), ""]
+    ]
 
 
 def _adapters(layout: Layout, query: PromptQuery, paths: Mapping[str, Sequence[str]]) -> list[LoraAdapter | None]:

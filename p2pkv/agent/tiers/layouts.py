@@ -6,7 +6,8 @@ conflicts with the layout of another running engine. If no engine is using the c
 dropped together with its blocks.
 
 The number of layouts is limited. When an engine opens a layout beyond the limit, the least recently used layout is
-dropped, preferring layouts that no engine has open.
+dropped, preferring layouts that no engine has open. The placeholders that publish versions of LoRA adapters never
+displace other layouts, and a version is dropped once this node's engines have replaced it.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch
+from p2pkv.index.adapter_keys import PUBLISHED_MAX, adapter_of, is_adapter_version
 from p2pkv.store.dram import NAMESPACES_MAX, DramStore
 from p2pkv.types import Layout
 
@@ -48,8 +50,10 @@ class Layouts:
 
     @property
     def advertised(self) -> list[Layout]:
-        """The KV-cache layouts to advertise to peers, ordered from least to most recently used."""
-        return list(self._registered.values())[-ADVERTISED_MAX:]
+        """The KV-cache layouts to advertise to peers: adapter versions, then the others, most recently used last."""
+        layouts = list(self._registered.values())
+        others = [each for each in layouts if not is_adapter_version(each)]
+        return [*filter(is_adapter_version, layouts), *others[-ADVERTISED_MAX:]]
 
     @property
     def in_use(self) -> Collection[Layout]:
@@ -78,6 +82,7 @@ class Layouts:
         namespace = self._register(layout, for_engine=True)
         self._open[layout] += 1
         self._identities[layout.identity] = layout
+        self._prune_versions(layout)
         return namespace
 
     def use(self, namespace: int, layout: Layout) -> None:
@@ -93,6 +98,21 @@ class Layouts:
         self._open[layout] -= 1
         if self._open[layout] <= 0:
             del self._open[layout], self._identities[layout.identity]
+            self._prune_versions(layout)
+
+    def _prune_versions(self, changed: Layout) -> None:
+        """After an adapter version was opened or closed, drop the replaced versions and any beyond the limit."""
+        if not is_adapter_version(changed):
+            return
+        versions = [each for each in self._registered.values() if is_adapter_version(each)]
+        same = [each for each in versions if adapter_of(each) == adapter_of(changed)]
+        dropped = [each for each in same if each not in self._open] if any(map(self._open.get, same)) else []
+        if not dropped and len(versions) > PUBLISHED_MAX:
+            dropped = [min(versions, key=self._open.__contains__)]
+        for each in dropped:
+            self._drop(each.namespace)
+        if dropped:
+            self._on_change()
 
     def adopt(self, layout: Layout) -> int:
         """Register a KV-cache layout that was learned from a peer, without waiting for a local engine to open the

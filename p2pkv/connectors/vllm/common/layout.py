@@ -24,10 +24,12 @@ from vllm.v1.core import kv_cache_utils
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import OffloadingSpec
 
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.config_fields import kv_affecting_settings
+from p2pkv.connectors.vllm.common.prefix_reuse import require_prefix_reuse
 from p2pkv.connectors.vllm.common.sizes import require_chunk_fits
 from p2pkv.connectors.vllm.common.workers import EngineWorkers
-from p2pkv.connectors.weights import model_identity, weights_identity
+from p2pkv.connectors.weights import REMOTE_LOAD_FORMATS, model_identity, weights_identity
 from p2pkv.errors import ConfigError
 from p2pkv.index.vllm_hashes import VllmHasher
 from p2pkv.types import Layout
@@ -81,6 +83,7 @@ def build_layouts(
             "p2pkv's offloading tier cannot find vLLM's configuration at startup",
             hint="This vLLM constructs tiers in an unknown way. Run a version that p2pkv supports.",
         )
+    require_shareable(vllm_config, kv_cache_config)
     config = spec.config
     require_chunk_fits(block_bytes_of(config), config.cache.blocks_per_chunk)
     require_one_node(vllm_config)
@@ -113,10 +116,17 @@ def block_bytes_of(config: Any) -> int:
 def common_fields(vllm_config: VllmConfig, model: str | None, revision: str | None, tenant: str) -> dict[str, Any]:
     """Return the KV cache layout fields that identify an engine's KV values and block hashes. The ordering of data
     within a block is not included.
+
+    Raises:
+        CheckFailed: the weights come from another process, and ``revision`` does not identify them.
     """
+    if revision is None and (source := str(vllm_config.load_config.load_format)) in REMOTE_LOAD_FORMATS:
+        raise CheckFailed(
+            "weights_unknown",
+            f'with load_format={source}, the weights may differ from the model\'s files. Set the option "revision".',
+        )
     own_model, own_revision = model_identity(vllm_config, need_revision=revision is None)
     algorithm, seed = hash_identity(vllm_config)
-    require_shareable(vllm_config)
     values = kv_affecting_settings(vllm_config)
     # Replicas beside one agent may differ in max_model_len. Where that affects KV values, they get separate caches.
     positions = values.pop("max_model_len", "")
@@ -179,12 +189,13 @@ def require_one_host(vllm_config: VllmConfig, workers: EngineWorkers | None) -> 
         )
 
 
-def require_shareable(vllm_config: VllmConfig) -> None:
-    """Check that vLLM derives image IDs from image content, because block hashes include these IDs.
+def require_shareable(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig | None = None) -> None:
+    """Check that the model permits prefix reuse, and that vLLM derives the image IDs in block hashes from content.
 
     Raises:
-        ConfigError: vLLM numbers images with a counter, so different images could get the same block hash.
+        ConfigError: a cached prefix could give wrong results. The error gives the reason.
     """
+    require_prefix_reuse(vllm_config, kv_cache_config)
     media = vllm_config.model_config.multimodal_config
     if media is None or media.language_model_only:
         return

@@ -20,22 +20,23 @@ import logging
 import os
 import sys
 import threading
+import traceback
 import uuid
 import weakref
 from collections.abc import Callable, Collection
-from pathlib import Path
 from typing import Any, Final
 
 import cloudpickle
 
-from p2pkv.connectors.weights import weights_fingerprint
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.weights import model_identity
 from p2pkv.errors import ConfigError
 
 logger = logging.getLogger("vllm.p2pkv")
 
 WEIGHT_PRESERVING_CALLS: Final = """
-    check_health checkpoint_prepare checkpoint_restore compute_weight_checksums discard execute_dummy_batch
-    execute_model handle_ft_command has_incomplete_weight_update init_weight_transfer_engine list_loras
+    add_lora check_health checkpoint_prepare checkpoint_restore compute_weight_checksums discard execute_dummy_batch
+    execute_model flush_aux_output handle_ft_command has_incomplete_weight_update init_weight_transfer_engine list_loras
     notify_kv_cache_ready pin_lora probe_forward profile remove_lora reset_encoder_cache reset_mm_cache sample_tokens
     save_sharded_state set_kv_cache_reclaimable shutdown shutdown_weight_transfer_engine supports_draft_weight_updates
     synchronize_device take_draft_token_ids update_max_model_len
@@ -110,6 +111,10 @@ def inspect_worker(worker: Any, with_checksum: bool = True) -> tuple[str, str | 
 
         models = [worker.get_model(), getattr(worker, "get_draft_model", lambda: None)()]
         weights = [pair for model in models if model is not None for pair in _weights(model)]
+        for model in (model for model in models if model is not None):
+            listed = {id(tensor) for _, tensor in _weights(model)}
+            if not listed or any(type(it) is torch.nn.Parameter and id(it) not in listed for it in model.parameters()):
+                raise LookupError("vLLM's list of weights omits parameters")
         if any(tensor.numel() == 0 and "weight" in name.rpartition(".")[2] for name, tensor in weights):
             return host, None  # CPU kernels repack weights into buffers that are not visible here
         with torch.inference_mode():
@@ -134,9 +139,19 @@ class WeightsWatch:
         loaded: checksum of the weights at startup.
         notified: whether the caller reports every possible weight change to this object. If false, every cache reset is
             treated as a possible weight change.
+        version: callback that returns the label that the engine's user has given to the weights. A new label reveals
+            an update that has bypassed the caller.
     """
 
-    def __init__(self, read: Callable[[], str | None], loaded: str | None = None, *, notified: bool = True) -> None:
+    def __init__(
+        self,
+        read: Callable[[], str | None],
+        loaded: str | None = None,
+        *,
+        notified: bool = True,
+        version: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._read_version, self._version = version, version()
         self.engine_thread = threading.get_ident()
         self._read = read
         self._notified = notified
@@ -145,8 +160,32 @@ class WeightsWatch:
         self._used = False  # whether the engine has cached blocks since the last reset
         self._unknown = False  # whether the weights have changed and cannot be checksummed
         self._mixed = False  # whether the caches hold blocks computed with earlier weights
-        self._adapters_replaced = False
+        self._failure: CheckFailed | None = None
         self._private_name = ""
+        self._on_emptied: list[Callable[[], None]] = []
+
+    @property
+    def problem(self) -> CheckFailed | None:
+        """The reason why the engine currently shares no blocks with other engines, or None if it shares."""
+        if self._failure is not None:
+            return self._failure
+        if self._unknown:
+            return CheckFailed(
+                "weights_unknown",
+                "the weights may have changed, and the workers cannot checksum them. Restart the engine. If its "
+                "weights never change, set new_weights_on_reset=false in the connector's options.",
+            )
+        if self._mixed:
+            return CheckFailed(
+                "weights_mixed",
+                "the weights changed while vLLM's caches held blocks of the old weights. Pause with clear_cache, or "
+                "call reset_prefix_cache with reset_connector=True.",
+            )
+        return None
+
+    def on_emptied(self, callback: Callable[[], None]) -> None:
+        """Register a callback for each reset that empties vLLM's caches."""
+        self._on_emptied.append(callback)
 
     def mark_unverified(self) -> None:
         """Record that the weights may have changed, so that they are verified before their next use."""
@@ -161,18 +200,10 @@ class WeightsWatch:
         """
         self._unverified |= self._loaded is not None or not self._notified
 
-    def replace_adapter(self) -> None:
-        """Disable KV cache sharing after a LoRA adapter was replaced by another with the same name and path.
-
-        Block hashes include only an adapter's name and path, so they cannot distinguish the two adapters.
-        """
-        if not self._adapters_replaced:
-            logger.warning(
-                "p2pkv: a LoRA adapter was replaced by another with the same name and path. KV cache sharing is off "
-                "until this engine restarts; use a separate path for each version of an adapter."
-            )
-        self._adapters_replaced = True
-        self._private_name = _new_private_name()
+    def fail(self, failure: CheckFailed) -> None:
+        """Stop sharing until the engine restarts, because changes can no longer be observed."""
+        if self._failure is None:
+            self._private_name, self._failure = _new_private_name(), failure
 
     def reset(self, *, emptied: bool) -> None:
         """Handle a vLLM cache reset by rechecking the weights.
@@ -186,6 +217,8 @@ class WeightsWatch:
             if self._mixed:
                 self._mixed = False
                 self._private_name = _new_private_name()
+            for callback in self._on_emptied:
+                callback()
         self.recheck()
         self._verify()  # checksum now, while no request is waiting
 
@@ -200,11 +233,13 @@ class WeightsWatch:
         if self._unverified:
             return None
         self._used = True
-        if self._mixed or self._unknown or self._adapters_replaced:
+        if self._mixed or self._unknown or self._failure:
             return self._private_name
         return "" if self._current == self._loaded else f"memory-{self._current}"
 
     def _verify(self) -> None:
+        if (version := self._read_version()) != self._version:
+            self._unverified, self._version = True, version
         if not self._unverified or threading.get_ident() != self.engine_thread:
             return
         current = self._read()
@@ -217,19 +252,7 @@ class WeightsWatch:
         self._unknown = current is None
         self._mixed |= self._used
         self._private_name = _new_private_name()
-        if self._mixed:
-            logger.warning(
-                "p2pkv: the weights changed while vLLM's caches held blocks of the old weights. KV cache sharing is "
-                "off until the caches are reset: pause with clear_cache, or call reset_prefix_cache "
-                "with reset_connector=True."
-            )
-        elif self._unknown:
-            logger.warning(
-                "p2pkv: the weights may have changed, and this engine's workers cannot checksum them. KV cache sharing "
-                "is off until the engine restarts. If its weights never change, "
-                "set new_weights_on_reset=false in the connector's options."
-            )
-        else:
+        if self.problem is None:
             logger.info("p2pkv: the weights changed; the KV cache is now shared with engines that have the new weights")
 
 
@@ -238,20 +261,66 @@ class EngineWorkers:
 
     Args:
         executor: the engine's model executor.
-        weights_change: whether the weights may change in place. If false, they are never checksummed.
+        weights_change: matters only if the weights cannot be checksummed. If true, every call that may have changed
+            them ends sharing. If false, only an evident update does.
+
+    Raises:
+        CheckFailed: vLLM's calls to its workers cannot be intercepted.
     """
 
     def __init__(self, executor: Any, *, weights_change: bool = True) -> None:
         self._executor = weakref.ref(executor)
         self._weights_change = weights_change
-        self._adapters: dict[tuple[str, str], str] = {}  # (name, path) -> fingerprint; kept, as one may be reloaded
         self.running: Collection[str] = ()  # the requests scheduled in the last step
         self._updated = False  # whether any call may have changed the weights
-        reports = self._query_workers()
-        self.hosts = [host for host, _ in reports]
-        self.weights = WeightsWatch(self._checksum, self._checksum_of(reports))
-        _hook(executor, "collective_rpc", self._on_call)
-        _hook(executor, "execute_model", self._on_step)
+        self._stepped = False
+        self._last_call: tuple[Any, ...] = ()
+        self._after_call: Callable[[Any], None] = lambda method: None
+        self._before_step: Callable[[Any], None] = lambda planned: None
+        engine = _engine_of(executor)
+        with checking("executor_hooks"):
+            reports = self._query_workers()
+            self.hosts = [host for host, _ in reports]
+            self._files = "" if weights_change else self._weight_files()
+            with checking("weight_version"):
+                version = self._version_reader(engine)
+                self.weights = WeightsWatch(self._checksum, self._checksum_of(reports), version=version)
+            self._hook(executor, "collective_rpc", self._on_call, lambda method, *_, **__: self._after_call(method))
+            self._hook(executor, "execute_model", self._on_step)
+            if engine is not None:
+                self._check_hooks(engine)
+
+    def observe(self, *, after_call: Callable[[Any], None], before_step: Callable[[Any], None]) -> None:
+        """Set callbacks for the method of each RPC (None if it has failed), and for each ``SchedulerOutput``. If a
+        callback raises, sharing ends.
+        """
+        self._after_call, self._before_step = after_call, before_step
+
+    def _check_hooks(self, engine: Any) -> None:
+        """Send harmless calls along the two paths on which weight updates, sleep and adapters reach the workers."""
+        engine.model_executor.reset_mm_cache()
+        seen = self._last_call[:1] == ("reset_mm_cache",)
+        engine.collective_rpc(inspect_worker, kwargs={"with_checksum": False})
+        if not seen or self._last_call != (inspect_worker, ["with_checksum"]):
+            raise CheckFailed("executor_hooks", "vLLM's calls to its workers bypass the executor's collective_rpc")
+
+    def _version_reader(self, engine: Any) -> Callable[[], object]:
+        """Return a function that reads the engine's weight version, after checking that it shows a change."""
+        if engine is None:
+            return lambda: None
+        initial, reference = engine.get_weight_version(), weakref.ref(engine)
+        engine.set_weight_version("p2pkv-check")
+        shown = engine.get_weight_version()
+        engine.set_weight_version(initial)
+        if shown == initial:
+            raise CheckFailed("weight_version", "get_weight_version does not reflect set_weight_version")
+
+        def read() -> object:
+            version = initial if (alive := reference()) is None else alive.get_weight_version()
+            self._updated |= version != initial
+            return version
+
+        return read
 
     def all_on_this_host(self, count: int) -> bool | None:
         """Return whether there are ``count`` workers that all share this process's ``/dev/shm``, or None if unknown."""
@@ -271,7 +340,7 @@ class EngineWorkers:
         if executor is None or executor.is_sleeping:  # a sleeping worker's memory must not be accessed
             return []
         try:
-            return self.call(inspect_worker, self._weights_change)
+            return self.call(inspect_worker, True)
         except Exception as error:  # vLLM may raise any type
             logger.warning("p2pkv: cannot query vLLM's workers for their hosts and weight checksums: %s", error)
             return []
@@ -292,53 +361,84 @@ class EngineWorkers:
         self, method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None, *_: Any, **__: Any
     ) -> None:
         self.weights.engine_thread = threading.get_ident()
-        if method == "wake_up" or (method == "sleep" and (kwargs or {}).get("level", 1) < 2):
-            self.weights.recheck()  # level 1 keeps the weights
-        elif method == "add_lora":
-            if self._replaces_adapter(args[0]):
-                self.weights.replace_adapter()
-        elif self._weights_change and not (
+        kwargs = kwargs or {}
+        self._last_call = method, list(kwargs)
+        if method == "execute_model" and not self._stepped:
+            raise CheckFailed("executor_hooks", "vLLM runs steps without calling the executor's execute_model")
+        if method is inspect_worker or (
             isinstance(method, str) and (method in WEIGHT_PRESERVING_CALLS or method.startswith("get_"))
         ):
+            return
+        keeps_weights = method == "wake_up" or (method == "sleep" and kwargs.get("level", 1) < 2)
+        if not keeps_weights and (self._weights_change or self._is_update(method, bool(args or kwargs))):
             self._updated = True
             self.weights.mark_unverified()
+        else:
+            self.weights.recheck()
 
-    def _replaces_adapter(self, adapter: Any) -> bool:
-        """Return whether a LoRA adapter that is being loaded replaces a different adapter with the same name
-        and path.
-        """
-        replaced = bool(adapter.load_inplace)
-        with contextlib.suppress(ConfigError, OSError):  # it is on the Hub, or vLLM cannot load it either
-            current = weights_fingerprint(Path(adapter.lora_path))
-            replaced |= self._adapters.setdefault((adapter.lora_name, adapter.lora_path), current) != current
-        return replaced
+    def _is_update(self, method: Any, has_arguments: bool) -> bool:
+        """Return whether a call evidently gives the workers other weights than those that they started with."""
+        if method == "reload_weights" and not has_arguments:
+            return self._weight_files() != self._files
+        name = method if isinstance(method, str) else getattr(method, "__name__", "")
+        return "weight" in name and any(verb in name for verb in ("update", "load"))
+
+    def _weight_files(self) -> str:
+        with contextlib.suppress(ConfigError, OSError):  # then the option "revision" identifies the weights
+            if (config := getattr(self._executor(), "vllm_config", None)) is not None:
+                return model_identity(config)[1]
+        return ""
 
     def _on_step(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> None:
-        self.weights.engine_thread = threading.get_ident()
+        self.weights.engine_thread, self._stepped = threading.get_ident(), True
         self.running = scheduler_output.num_scheduled_tokens
         if self.running:
             self.weights.use()
+            self._before_step(scheduler_output)
+
+    def _hook(
+        self, executor: Any, name: str, before: Callable[..., None], after: Callable[..., None] | None = None
+    ) -> None:
+        """Patch an executor method to invoke callbacks with its arguments. If one raises, the call still proceeds, but
+        sharing ends.
+        """
+        original = getattr(executor, name)  # a plain function if other code has already wrapped it
+        method = weakref.WeakMethod(original) if inspect.ismethod(original) else None
+        wrapper = None if method else original
+
+        def notify(callback: Callable[..., None], args: Any, kwargs: Any) -> None:
+            try:
+                callback(*args, **kwargs)
+            except CheckFailed as failure:
+                self.weights.fail(CheckFailed(failure.check, failure.detail))  # without the traceback's frames
+            except Exception as error:  # a changed vLLM may raise any type
+                self.weights.fail(CheckFailed("executor_hooks", f"the hook on {name} raised {error!r}"))
+
+        def hooked(*args: Any, **kwargs: Any) -> Any:
+            notify(before, args, kwargs)
+            inner = method() if method else wrapper
+            assert inner is not None  # the executor is alive, since it made this call
+            try:
+                result = inner(*args, **kwargs)
+            except Exception:
+                if after is not None:
+                    notify(after, (None,), {})  # some workers may have made the call, but none may be asked now
+                raise
+            if after is not None:
+                notify(after, args, kwargs)
+            return result
+
+        setattr(executor, name, hooked)
 
 
-def _hook(executor: Any, name: str, call: Callable[..., None]) -> None:
-    """Patch a vLLM executor method to invoke ``call`` first, with the same arguments.
-
-    Exceptions raised by ``call`` are logged and suppressed.
-    """
-    original = getattr(executor, name)  # a plain function if other code has already wrapped it
-    method = weakref.WeakMethod(original) if inspect.ismethod(original) else None
-    wrapper = None if method else original
-
-    def hooked(*args: Any, **kwargs: Any) -> Any:
-        try:
-            call(*args, **kwargs)
-        except Exception:
-            logger.exception("p2pkv: the hook on vLLM's executor method %s failed", name)
-        inner = method() if method else wrapper
-        assert inner is not None  # the executor is alive, since it made this call
-        return inner(*args, **kwargs)
-
-    setattr(executor, name, hooked)
+def _engine_of(executor: Any) -> Any | None:
+    """Search the call stack for the vLLM ``EngineCore`` that owns an executor. Return None if there is none."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        owner = frame.f_locals.get("self")
+        from_vllm = any(cls.__module__.startswith("vllm.") for cls in type(owner).__mro__)
+        if from_vllm and getattr(owner, "model_executor", None) is executor:
+            return owner
+    return None
 
 
 def _new_private_name() -> str:
