@@ -2,13 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+import logging
 import os
+from typing import Final
+
+CONNECTORS: Final = ("P2PKVConnector", "P2PKVOffloadingConnector")
 
 
 def register() -> None:
-    """Register p2pkv as an L2 cache backend of AIBrix if ``AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND`` is set
-    to ``P2PKV``.
+    """Register p2pkv's connectors with vLLM. Also register p2pkv as an L2 cache backend of AIBrix if
+    ``AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND`` is set to ``P2PKV``.
     """
+    register_connectors()
     if os.environ.get("AIBRIX_KV_CACHE_OL_L2_CACHE_BACKEND", "").strip().upper() == "P2PKV":
         importlib.import_module("p2pkv.connectors.aibrix")
+
+
+def register_connectors() -> None:
+    """Make the connectors' names valid in ``kv_connector``, without importing the connectors. Idempotent."""
+    try:
+        from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+        for name in CONNECTORS:
+            with contextlib.suppress(ValueError):  # it is registered already
+                KVConnectorFactory.register_connector(name, "p2pkv.connectors.vllm", name)
+    except (ImportError, AttributeError, TypeError) as error:  # engines that do not use p2pkv run this too
+        logging.getLogger("vllm.p2pkv").warning(
+            "p2pkv: cannot register its connectors with this vLLM (%s). To use one, add "
+            '"kv_connector_module_path": "p2pkv.connectors.vllm" to --kv-transfer-config.',
+            error,
+        )

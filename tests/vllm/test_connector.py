@@ -218,6 +218,26 @@ def test_failed_loads_that_filled_the_kv_cache_are_retried(fleet, monkeypatch, r
     assert b.computes(*prompts) == 5 * requests
 
 
+def test_a_second_failed_load_is_recomputed_with_the_short_line(fleet, monkeypatch):
+    def short(transfer):
+        return {name: transfer[name] for name in ("kv_connector", "kv_role", "kv_connector_extra_config")}
+
+    a, b = fleet.start(A, around=short), fleet.start(B, {"direct": False}, around=short)
+    assert b.computes(fleet.computed_by(a)) == 5
+    fail_first_loads(monkeypatch, 2)
+    assert b.computes(fleet.computed_by(a)) == 165
+
+
+def test_a_failed_load_keeps_the_prefix_that_arrived(fleet, monkeypatch):
+    a, b, load = fleet.start(A), fleet.start(B, {"direct": False}), PageWorker.load
+
+    def first_six(self, layout, keys, pages, deadline):
+        return load(self, layout, keys[:6], pages[:6], deadline) and len(keys) == 6
+
+    monkeypatch.setattr(PageWorker, "load", first_six)
+    assert b.computes(fleet.computed_by(a)) == 165 - 96
+
+
 def test_a_load_that_vllm_never_admits_is_recomputed(fleet, monkeypatch):
     a, b = fleet.start(A), fleet.start(B)
     monkeypatch.setattr(b.scheduler, "_inflight_prefill_reserved_blocks", lambda: 60)
@@ -259,17 +279,20 @@ def test_memory_pressure_gives_correct_kv_and_leaks_no_pages(fleet):
     assert sum(agent.metric("p2pkv_saved_prefill_tokens_total") for agent in fleet.agents) > before
 
 
-def test_multi_connector_child_skips_remotely_prefilled_requests(fleet):
-    def multi(transfer):
-        return transfer | {
-            "kv_connector": "MultiConnector",
-            "kv_connector_module_path": None,
-            "kv_connector_extra_config": {"connectors": [transfer | {"kv_load_failure_policy": "fail"}]},
-        }
+def multi(transfer):
+    return transfer | {
+        "kv_connector": "MultiConnector",
+        "kv_connector_module_path": None,
+        "kv_connector_extra_config": {"connectors": [transfer | {"kv_load_failure_policy": "fail"}]},
+    }
 
+
+def test_multi_connector_child_skips_remotely_prefilled_requests(fleet):
     a, b = fleet.start(A, around=multi), fleet.start(B, around=multi, ranks=2)
     assert b.computes(fleet.computed_by(a)) == 5
-    assert b.scheduler.connector.build_kv_connector_stats({"P2PKVConnector": {"agent": [], "failed": 1}}).reduce()
+    assert b.scheduler.connector.build_kv_connector_stats(
+        {"P2PKVConnector": {"agent": [], "lost": {"missing": 1}}}
+    ).reduce()
     b.add(fleet.computed_by(a), extra_args={"kv_transfer_params": {"do_remote_prefill": True}})
     assert b.computes() == 165
 
@@ -288,7 +311,7 @@ def test_an_engine_works_without_its_agent(fleet):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"around": lambda transfer: transfer | {"kv_load_failure_policy": "fail"}}, '"recompute"'),
+        ({"around": lambda transfer: multi(transfer) | {"kv_load_failure_policy": "fail"}}, '"recompute"'),
         ({"options": {"sokcet": "x"}}, "Did you mean socket"),
         ({"enable_prefix_caching": False}, "--no-enable-prefix-caching"),
     ],

@@ -130,10 +130,14 @@ def test_branching_prompt_retains_both_its_branch_point_and_its_end(fleet):
     fleet.wait_seen(branching, 160)
 
 
-def test_vllm_that_may_mislabel_states_is_refused():
+def test_vllm_that_may_mislabel_states_is_refused(monkeypatch):
     state = SimpleNamespace(cache_hit_alignment_tokens=16, has_prefill_checkpoint_blocks=True)
+    coordinator = SimpleNamespace(single_type_managers=[state], scheduler_block_size=64)
+    monkeypatch.setattr("vllm.__version__", "0.36.0")
+    Checkpoints(coordinator, 0)
+    monkeypatch.setattr("vllm.__version__", "0.34.1")
     with pytest.raises(ConfigError, match="prefix-match-unit"):
-        Checkpoints(SimpleNamespace(single_type_managers=[state], scheduler_block_size=64), 0)
+        Checkpoints(coordinator, 0)
 
 
 def test_pages_are_shared_although_a_pipeline_stage_never_finalizes_its_steps(fleet, monkeypatch):

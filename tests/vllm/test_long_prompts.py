@@ -19,7 +19,8 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 
-    from p2pkv.connectors.vllm.paged.lookup import Requests, keys_of
+    from p2pkv.connectors.vllm.paged.limits import Limits
+    from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
     from tests.vllm.engine import CHUNK_BYTES, PATIENCE_MS, Engine, make_config, make_model
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -61,10 +62,10 @@ def test_the_connector_offers_all_of_a_long_prompt(cluster, groups, tokens, stor
         put(agent, layout, keys_of(request, layout)[(stored - window) // size if window else 0 : stored // size])
     pool = SharedPool(agent.socket, "scheduler", layouts, ["worker"], pages=8, save=False)
     skipped = [lambda end, window=window: max(0, end - window + 1) if window else 0 for _, window in groups]
-    requests = Requests(pool, ConnectorOptions(lookup_deadline_ms=PATIENCE_MS), PrefillPace(), skipped)
+    lookups = Lookups(pool, ConnectorOptions(lookup_deadline_ms=PATIENCE_MS), PrefillPace(), skipped)
     try:
-        assert eventually(lambda: (offer := requests.loadable(request, 0)) is not None and [offer]) == [stored]
-        assert not requests.unanswered_blocks
+        assert eventually(lambda: (offer := lookups.find(request, 0, Limits())) is not None and [offer]) == [stored]
+        assert not lookups.unanswered_blocks
     finally:
         pool.close()
 
@@ -74,13 +75,13 @@ def test_connector_counts_unanswered_lookups(cluster):
     pool = SharedPool(
         agent.socket, "scheduler", [make_layout(64, block_tokens=16, hash_block_tokens=16)], ["w"], pages=8, save=False
     )
-    requests = Requests(pool, ConnectorOptions(lookup_deadline_ms=20), PrefillPace(), [lambda end: 0])
+    lookups = Lookups(pool, ConnectorOptions(lookup_deadline_ms=20), PrefillPace(), [lambda end: 0])
     request = SimpleNamespace(request_id="r", num_tokens=161, block_hashes=hashes(10))
     agent.stop_tree()
     try:
-        assert eventually(lambda: (offer := requests.loadable(request, 0)) is not None and [offer]) == [0]
-        assert requests.loadable(request, 0) == 0
-        assert requests.unanswered_blocks == {"timeout": 10}
+        assert eventually(lambda: (offer := lookups.find(request, 0, Limits())) is not None and [offer]) == [0]
+        assert lookups.find(request, 0, Limits()) == 0
+        assert lookups.unanswered_blocks == {"timeout": 10}
     finally:
         agent.continue_tree()
         pool.close()

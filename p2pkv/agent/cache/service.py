@@ -127,7 +127,7 @@ class CacheService:
                 del self.prefill_rates[next(iter(self.prefill_rates))]
         statuses = b""
         if prefill is not None and BlockOrigin.PEER in present:
-            offered = self._drop_recomputed(namespace, hashes, present, prefill)
+            offered = self._drop_recomputed(namespace, hashes, present, prefill, counted=counted)
             if offered != present:
                 statuses = bytes(
                     Status.OK if now else Status.RECOMPUTE if before else Status.MISS
@@ -143,14 +143,18 @@ class CacheService:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
         return Matched(present, _prefix_length(local), _prefix_length(present), nodes, statuses)
 
-    def _drop_recomputed(self, namespace: int, hashes: Sequence[bytes], present: bytes, prefill: Prefill) -> bytes:
+    def _drop_recomputed(
+        self, namespace: int, hashes: Sequence[bytes], present: bytes, prefill: Prefill, *, counted: bool
+    ) -> bytes:
         """Return a copy of the per-block lookup results in which remote KV blocks are marked as absent if recomputing
         them is faster than fetching them.
         """
         sources, block_bytes = self.holders.anywhere(namespace, hashes), self.store.block_bytes(namespace)
         planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         self.cost_model.preconnect(planned)
-        if probe := self.cost_model.record_recompute(planned, namespace, hashes, sources, block_bytes=block_bytes):
+        if counted and (
+            probe := self.cost_model.record_recompute(planned, namespace, hashes, sources, block_bytes=block_bytes)
+        ):
             self.fetcher.fetch(namespace, probe, PROBE_DEADLINE_S, lambda fetched: None, background=True)
         tail = present[planned.stop :].replace(bytes([BlockOrigin.PEER]), bytes([BlockOrigin.NONE]))
         return present[: planned.stop] + tail

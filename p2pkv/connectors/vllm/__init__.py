@@ -1,7 +1,6 @@
-"""p2pkv's connectors for vLLM 0.32 to 0.35.
+"""p2pkv's connectors for vLLM 0.32 to 0.36.
 
-    --kv-transfer-config '{"kv_connector": "P2PKVOffloadingConnector", "kv_role": "kv_both",
-        "kv_connector_module_path": "p2pkv.connectors.vllm"}'
+    --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
 
 ``tier`` defines ``P2PKVOffloadingConnector`` and ``P2PKVTier``, ``paged`` defines ``P2PKVConnector``, and ``common``
 contains their shared code. The classes are imported lazily, because other connectors import :mod:`.common` under vLLM
@@ -11,6 +10,7 @@ versions that lack tiered offloading.
 from __future__ import annotations
 
 import importlib
+import platform
 from typing import TYPE_CHECKING, Final
 
 from p2pkv.errors import ConfigError
@@ -35,7 +35,12 @@ def __getattr__(name: str) -> type:
     try:
         exported: type = getattr(importlib.import_module(_MODULES[name], __name__), name)
     except ImportError as error:
+        if (error.name or "").partition(".")[0] == "vllm":
+            raise ConfigError(
+                f"cannot load {name} with the installed vLLM: {error}", hint="Run vLLM 0.32 to 0.36, or a newer p2pkv."
+            ) from error
         raise ConfigError(
-            f"cannot load {name} with the installed vLLM: {error}", hint="Run vLLM 0.32 to 0.35, or a newer p2pkv."
+            f"cannot load {name}, because p2pkv's installation is incomplete or built for another Python: {error}",
+            hint=f"Install p2pkv's wheel for Python {platform.python_version()} in vLLM's environment.",
         ) from error
     return exported

@@ -43,8 +43,8 @@ class CommonOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Whether to fetch blocks from peers only when that is measured to be faster than recomputing them. If false,
     every block that a peer has is fetched, subject to the timeout."""
     new_weights_on_reset: bool = True
-    """Whether the model weights may change in place, through weight updates or level-2 sleep. If true, the workers
-    checksum the weights after every possible change. If false, the weights are assumed to stay as loaded at startup.
+    """Whether an engine whose weights cannot be checksummed stops sharing after any call that may have changed them,
+    such as level-2 sleep. If false, it stops only after an evident update.
     """
 
     @property

@@ -2,9 +2,13 @@
 as a host cache (``docs/hbm.md``).
 
 * ``connector`` implements vLLM's connector interface, and ``support`` rejects unsupported engine configurations.
-* ``scheduler`` is the scheduler side. It uses ``block_pool`` to track vLLM's block pool, and ``lookup`` and ``search``
-  to decide which KV blocks to load. ``checkpoints`` chooses where vLLM retains recurrent state.
-* ``worker`` is the worker side. It uses ``tensors`` to locate KV pages and ``cuda`` to copy them.
+* ``internals`` has every use of vLLM beyond that interface. ``startup_checks`` and ``copy_check`` test the connector's
+  assumptions in the running engine.
+* ``scheduler`` is the scheduler side. It uses ``block_pool`` to track vLLM's block pool, ``lookup`` and ``search`` to
+  find cached prefixes, and ``requests`` and ``limits`` to decide what to load. ``checkpoints`` chooses where vLLM
+  retains recurrent state.
+* ``worker`` is the worker side. It uses ``load_queue`` to order loads, ``tensors`` to locate KV pages and ``cuda`` to
+  copy them.
 * ``metadata`` and ``rpc`` define the messages and calls between the scheduler and the workers.
 * ``shards`` and ``relay`` serve engines with several hosts or pipeline stages.
 """

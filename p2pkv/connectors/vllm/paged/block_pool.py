@@ -10,22 +10,21 @@
   timed-out transfer that may still write to it.
 * vLLM may free a page that an in-flight step is still reading. A KV load into such a page waits for that step to
   finish.
+* The pages of a request that opts out of sharing are withheld until another request hits them.
 """
 
 from __future__ import annotations
 
-import inspect
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 
 from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.paged.metadata import WorkerReport
-from p2pkv.errors import ConfigError
 
 
 class _Hashed(NamedTuple):
@@ -45,17 +44,14 @@ class GroupRules(NamedTuple):
 
 
 class PoolWatch:
-    """Patches the methods of vLLM's block pool to track which GPU pages are cached, freed and reallocated.
-
-    vLLM's KV events are not used, because they arrive one step late and lack page IDs.
+    """A ``PoolListener`` that tracks which GPU pages are cached, freed and reallocated.
 
     Args:
         groups: the rules for sharing the pages of each KV cache group, by group ID.
+        share_tokens: returns the number of a request's leading tokens that may be shared.
         before_reset: called before vLLM tries to reset its prefix cache.
         on_reset: called after the reset has succeeded.
-
-    Raises:
-        ConfigError: the block pool of this vLLM version lacks the expected methods.
+        on_failure: called if vLLM has changed a page without the listener's knowledge.
     """
 
     def __init__(
@@ -63,36 +59,26 @@ class PoolWatch:
         pool: BlockPool,
         shared: SharedPool,
         groups: Mapping[int, GroupRules],
+        *,
+        share_tokens: Callable[[Any], int],
         before_reset: Callable[[], None],
         on_reset: Callable[[], None],
+        on_failure: Callable[[CheckFailed], None],
     ) -> None:
         self._groups = groups
         self._pool = pool
         self._shared = shared
-        self._before_reset, self._on_reset = before_reset, on_reset
+        self._share_tokens = share_tokens
+        self._before_reset, self._on_reset, self._on_failure = before_reset, on_reset, on_failure
         self._new: list[_Hashed] = []  # since the last step
         self._due: defaultdict[int, list[_Hashed]] = defaultdict(list)  # by the step that must finish first
         self._unwritten: dict[int, _Hashed] = {}  # by page: hashed, not withdrawn, and not yet written
+        self._written: dict[int, bytes] = {}  # the keys of the pages that are written and not withdrawn
+        self._withheld: set[int] = set()  # the pages of either kind whose requests opted out of sharing
         self._unsafe: Counter[int] = Counter()
         self._scheduled = self._done = 0  # step numbers
         self._idle_after = [0] * len(pool.blocks)  # by page: the first step scheduled after it was freed
         self._last_idle_after = 0
-        try:
-            queue = pool.free_block_queue
-            append, prepend = queue.append_n, queue.prepend_n
-            self._cache, self._unhash = pool.cache_full_blocks, pool._remove_cached_block_hashes
-            self._take, self._reset = pool.get_new_blocks, pool.reset_prefix_cache
-            self._cache_partial = pool.cache_partial_block
-            inspect.signature(self._cache_partial).bind_partial(request=0, block=0)
-            inspect.signature(self._cache).bind_partial(request=0, blocks=0, num_cached_blocks=0, num_full_blocks=0)
-        except (AttributeError, TypeError) as error:
-            raise ConfigError(
-                f"p2pkv does not support this vLLM's block pool: {error}", hint="Use P2PKVOffloadingConnector."
-            ) from error
-        pool.cache_full_blocks, pool._remove_cached_block_hashes = self._on_cache, self._on_unhash
-        pool.get_new_blocks, pool.reset_prefix_cache = self._on_take, self._on_reset_prefix_cache
-        pool.cache_partial_block = self._on_cache_partial
-        queue.append_n, queue.prepend_n = partial(self._on_free, append), partial(self._on_free, prepend)
 
     @property
     def has_unwritten_pages(self) -> bool:
@@ -108,6 +94,7 @@ class PoolWatch:
         for each in new:
             if each.request_id in preempted and self._unwritten.get(each.page) is each:
                 del self._unwritten[each.page]
+                self._withheld.discard(each.page)
             self._due[step + self._groups[get_group_id(each.key)].delay_steps].append(each)
         return step in self._due or self._last_idle_after == step
 
@@ -126,14 +113,31 @@ class PoolWatch:
         filled = []
         for step in sorted(step for step in self._due if step <= done):
             for each in self._due.pop(step):
-                if self._unwritten.get(each.page) is each:
-                    del self._unwritten[each.page]
+                if self._unwritten.get(each.page) is not each:
+                    continue
+                if self._pool.blocks[each.page].block_hash != each.key:
+                    self._fail()
+                    return []
+                self._written[each.page] = self._unwritten.pop(each.page).key
+                if each.page not in self._withheld:
                     filled.append((each.page, get_group_id(each.key), bytes(get_block_hash(each.key))))
         return filled
 
     def discard_unwritten(self) -> None:
         """Exclude from sharing all GPU pages that in-flight steps are still computing."""
+        self._withheld.difference_update(self._unwritten)
         self._unwritten.clear()
+
+    def on_admitted(self, request: Any, groups: Sequence[Sequence[Any]]) -> None:
+        """Share the withheld pages that a request has hit. Peers could not use its later blocks without them."""
+        if not self._withheld:
+            return
+        share_tokens = self._share_tokens(request)
+        for block in (block for blocks in groups for block in blocks if block.block_id in self._withheld):
+            if block.block_hash_num_tokens <= share_tokens:
+                self._withheld.remove(block.block_id)
+                if self._written.pop(block.block_id, None):
+                    self.on_hashed(request, [block])
 
     def quarantine(self, report: WorkerReport) -> None:
         """Pin GPU pages that a timed-out NIXL read may still write to, so that vLLM cannot reuse them.
@@ -145,55 +149,59 @@ class PoolWatch:
             self._pool.free_blocks([self._pool.blocks[page] for page in report.safe])
             self._unsafe = self._unsafe + Counter(report.unsafe) - Counter(report.safe)
 
-    def _on_cache(
-        self, request: Any, blocks: list[Any], num_cached_blocks: int, num_full_blocks: int, *more: Any, **kwargs: Any
-    ) -> None:
-        self._cache(request, blocks, num_cached_blocks, num_full_blocks, *more, **kwargs)
-        for block in blocks[num_cached_blocks:num_full_blocks]:
-            self._track(request, block)
+    def on_allocated(self, blocks: Sequence[Any]) -> None:
+        """Stop sharing pages that are about to be overwritten."""
+        for block in blocks:
+            self.on_unhashed(block)
 
-    def _on_cache_partial(self, request: Any, block: Any, *more: Any, **kwargs: Any) -> Any:
-        """Track a state checkpoint that a kernel takes inside a step, which may lie on a block boundary too."""
-        key = self._cache_partial(request, block, *more, **kwargs)
-        if key == block.block_hash:
-            self._track(request, block)
-        return key
+    def on_hashed(self, request: Any, blocks: Sequence[Any]) -> None:
+        """Queue a request's newly full pages, to be shared once they are written. Repeated pages are ignored."""
+        share_tokens = self._share_tokens(request)
+        for block in blocks:
+            if (key := block.block_hash) is None:
+                continue
+            page = block.block_id
+            if known := self._unwritten[page].key if page in self._unwritten else self._written.get(page):
+                if known != key:
+                    self._fail()
+                continue
+            rules, end = self._groups[get_group_id(key)], block.block_hash_num_tokens
+            if end % rules.block_tokens == 0 and not (rules.prompt_only and end > request.num_prompt_tokens):
+                self._new.append(_Hashed(request.request_id, page, key))
+                self._unwritten[page] = self._new[-1]
+                if end > share_tokens:
+                    self._withheld.add(page)
 
-    def _track(self, request: Any, block: Any) -> None:
-        if block.block_hash is None:
-            return
-        rules, end = self._groups[get_group_id(block.block_hash)], block.block_hash_num_tokens
-        if end % rules.block_tokens == 0 and not (rules.prompt_only and end > request.num_prompt_tokens):
-            self._new.append(_Hashed(request.request_id, block.block_id, block.block_hash))
-            self._unwritten[block.block_id] = self._new[-1]
+    def on_unhashed(self, block: Any) -> None:
+        """Stop sharing a page."""
+        self._unwritten.pop(block.block_id, None)
+        self._withheld.discard(block.block_id)
+        if self._written.pop(block.block_id, None):
+            self._shared.empty(block.block_id)
 
-    def _on_free(self, enqueue: Callable[[list[Any]], None], blocks: list[Any]) -> None:
+    def on_freed(self, blocks: Sequence[Any]) -> None:
+        """Record which step must finish before a load may write to these pages."""
         for block in blocks:
             self._idle_after[block.block_id] = self._last_idle_after = self._scheduled + 1
-        enqueue(blocks)
 
-    def _withdraw(self, block: Any) -> None:
-        self._unwritten.pop(block.block_id, None)
-        self._shared.empty(block.block_id)
-
-    def _on_unhash(self, block: Any) -> Any:
-        self._withdraw(block)
-        return self._unhash(block)
-
-    def _on_take(self, *arguments: Any, **kwargs: Any) -> Any:
-        blocks = self._take(*arguments, **kwargs)
-        for block in blocks:
-            self._withdraw(block)
-        return blocks
-
-    def _on_reset_prefix_cache(self) -> bool:
+    def on_reset(self, reset: Callable[[], bool]) -> bool:
+        """Reset vLLM's prefix cache, and stop sharing all pages if that succeeds."""
         self._before_reset()
         unsafe = [self._pool.blocks[page] for page in self._unsafe.elements()]
         self._pool.free_blocks(unsafe)  # vLLM resets the pool only if no page is in use
-        emptied: bool = self._reset()
+        emptied = reset()
         self._pool.touch(unsafe)
         if emptied:
-            self.discard_unwritten()
-            self._shared.clear()
+            self.clear()
             self._on_reset()
         return emptied
+
+    def clear(self) -> None:
+        """Stop sharing all pages."""
+        self._unwritten.clear()
+        self._written.clear()
+        self._withheld.clear()
+        self._shared.clear()
+
+    def _fail(self) -> None:
+        self._on_failure(CheckFailed("block_pool", "vLLM changed the hash of a page without calling the pool's hooks"))

@@ -7,9 +7,14 @@ prompts in its own cache. This module moves that boundary.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
+
+import vllm
 
 from p2pkv.errors import ConfigError
+
+MISLABELING_VERSIONS: Final = ("0.32.", "0.33.", "0.34.")
+"""The vLLM versions that take checkpoints inside a step without tracking their positions."""
 
 
 class Checkpoints:
@@ -24,10 +29,11 @@ class Checkpoints:
         self._alignment_tokens: int = coordinator.scheduler_block_size
         self._lookahead_tokens = lookahead_tokens
         partial_hits = any(group.cache_hit_alignment_tokens < self._alignment_tokens for group in groups)
-        if partial_hits and any(map(_mislabels_states, groups)):
+        inside_steps = any(getattr(group, "has_prefill_checkpoint_blocks", False) for group in groups)
+        if partial_hits and inside_steps and vllm.__version__.startswith(MISLABELING_VERSIONS):
             raise ConfigError(
                 "this vLLM can cache a recurrent state under the wrong position after a hit inside a block",
-                hint="Remove --prefix-match-unit and --decode-context-parallel-size, or run vLLM 0.35.",
+                hint="Remove --prefix-match-unit and --decode-context-parallel-size, or run vLLM 0.35 or later.",
             )
         # In these cases, what vLLM retains at a prompt's end does not lie on a block boundary.
         self._ends_unaligned = partial_hits or any(type(each).__name__.startswith("DFlash") for each in groups)
@@ -58,8 +64,3 @@ class Checkpoints:
     def _move_to_end(self, request: Any) -> None:
         reusable = max(0, request.num_prompt_tokens - max(1, self._lookahead_tokens))
         request.shared_prefix_boundary = reusable - reusable % self._alignment_tokens
-
-
-def _mislabels_states(group: Any) -> bool:
-    """Return whether a KV cache manager takes checkpoints inside a step without tracking their positions."""
-    return getattr(group, "has_prefill_checkpoint_blocks", False) and not hasattr(group, "_record_mid_block_states")

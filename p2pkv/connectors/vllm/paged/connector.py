@@ -1,46 +1,46 @@
-"""``P2PKVConnector``, which implements vLLM's KV connector interface in the scheduler and in each worker."""
+"""``P2PKVConnector``, which implements vLLM's KV connector interface in the scheduler and in each worker.
+
+This module imports only that interface. The two sides use more of vLLM, so they are imported under a check, and every
+hook also works without them.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 import torch
 from vllm.config import VllmConfig, kv_transfer
-from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
-from vllm.distributed.kv_transfer.kv_connector.v1.base import (
-    KVConnectorBase_V1,
-    KVConnectorRole,
-    KVConnectorTransferResults,
-    SupportsHMA,
-)
-from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole, SupportsHMA
 
+from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.plugin import register_connectors
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.versions import check_version
 from p2pkv.connectors.vllm.paged.metadata import Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorMetrics, ConnectorStats
-from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
-from p2pkv.connectors.vllm.paged.support import require_supported
-from p2pkv.connectors.vllm.paged.worker import WorkerSide
 
+if TYPE_CHECKING:
+    from vllm.v1.kv_cache_interface import KVCacheConfig
 
-def _may_load(request: Any) -> bool:
-    """Return whether a request may load KV blocks from p2pkv. Requests that are prefilled remotely may not, because the
-    prefill/decode disaggregation connector loads their KV cache.
-    """
-    prefilled = (request.kv_transfer_params or {}).get("do_remote_prefill")
-    renamed = hasattr(request, "skip_reading_external_kv")  # 0.34
-    return not (prefilled or (request.skip_reading_external_kv if renamed else request.skip_reading_prefix_cache))
+    from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
+    from p2pkv.connectors.vllm.paged.worker import WorkerSide
+
+REQUIRED_HOOKS: Final = (
+    "bind_kv_cache_manager", "on_new_request", "update_connector_output", "has_pending_push_work",
+    "register_kv_caches", "handle_preemptions", "wait_for_save", "get_transfer_results", "build_connector_worker_meta",
+)  # fmt: skip
+"""The hooks that the connector cannot do without. If vLLM renamed one, it would silently call its own default."""
 
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     """A vLLM KV connector that shares the engine's GPU KV pages with peer engines. See ``ConnectorOptions`` for its
-    options.
+    options. If one of its startup checks fails, the engine serves without sharing.
 
     Raises:
         ConfigError: an option is invalid, or this engine's KV pages cannot be shared.
@@ -48,17 +48,51 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     requires_kv_delivery = False
     supports_transfer_polling = True  # vLLM 0.35 then collects finished loads during a step, not only after it
-    p2pkv_worker: WorkerSide
-    _scheduler: SchedulerSide
+    p2pkv_worker: WorkerSide | None = None
+    p2pkv_failure: CheckFailed | None = None
+    _scheduler: SchedulerSide | None = None
+
+    def __new__(cls, *arguments: Any, **named: Any) -> Self:
+        cls.__abstractmethods__ = frozenset[str]()  # a new abstract method must fail a check, not the engine
+        return object.__new__(cls)
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        check_version(type(self))
+        check_version()
+        # vLLM's default would fail a request because a peer evicted a block. Its scheduler reads the policy next.
+        self._kv_transfer_config.kv_load_failure_policy = "recompute"
         self._options = parse_options(ConnectorOptions, self._kv_transfer_config.kv_connector_extra_config, "connector")
+        self._notice = SharingNotice(self._options.socket, f"vllm {self._kv_transfer_config.engine_id}")
+        self._has_stepped = self._failure_exported = False
+        with self._startup_check("connector_interface"):
+            self._check_interface()
+            self._configure(vllm_config, kv_cache_config)
+
+    @contextlib.contextmanager
+    def _startup_check(self, name: str) -> Iterator[None]:
+        """Record a failed check of the block, and continue. The scheduler also reports the workers' failures."""
+        try:
+            with checking(name):
+                yield
+        except CheckFailed as failure:
+            self.p2pkv_failure = failure
+            if self.role == KVConnectorRole.SCHEDULER:
+                self._notice.disable(failure.check, failure.detail)
+
+    def _check_interface(self) -> None:
+        own = type(self)
+        if added := [name for name in dir(own) if getattr(getattr(own, name, None), "__isabstractmethod__", False)]:
+            raise CheckFailed("connector_interface", f"p2pkv does not implement vLLM's {', '.join(added)}")
+        if removed := [name for name in REQUIRED_HOOKS if not hasattr(KVConnectorBase_V1, name)]:
+            raise CheckFailed("connector_interface", f"vLLM has no hook {', '.join(removed)}")
+
+    def _configure(self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> None:
+        with checking("imports"):
+            from p2pkv.connectors.vllm.paged.support import require_supported
         if self._options.direct and vllm_config.model_config.enable_sleep_mode:
             # Memory that is registered with a NIC is not freed by sleep, and peers would keep reading it afterwards.
             self._options = msgspec.structs.replace(self._options, direct=False)
-            if role == KVConnectorRole.SCHEDULER:
+            if self.role == KVConnectorRole.SCHEDULER:
                 log.info("p2pkv: sleep mode is enabled, so blocks go through the arena instead of GPU to GPU")
         require_supported(vllm_config, kv_cache_config, self._options)
 
@@ -89,14 +123,20 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     def get_kv_connector_stats(self) -> ConnectorStats | None:
         """Return the statistics that changed since the last call, if any. vLLM calls this after every step."""
-        return self._scheduler.take_stats() if hasattr(self, "_scheduler") else None
+        if self._scheduler is not None:
+            return self._scheduler.take_stats()
+        if not self._notice.check or self._failure_exported:
+            return None
+        self._failure_exported = True
+        return ConnectorStats({"agent": [], "disabled": self._notice.check})
 
     def shutdown(self) -> None:
         """Disconnect from the agent."""
-        if hasattr(self, "p2pkv_worker"):
+        if self.p2pkv_worker is not None:
             self.p2pkv_worker.close()
-        if hasattr(self, "_scheduler"):
-            self._scheduler.pool.close()
+        if self._scheduler is not None:
+            self._scheduler.close()
+        self._notice.close()
 
     # --- in the scheduler
 
@@ -104,19 +144,27 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         """Set up the scheduler side of the connector. vLLM calls this after the workers have registered their KV
         caches.
         """
-        super().bind_kv_cache_manager(kv_cache_manager)
-        self._scheduler = SchedulerSide(self._vllm_config, self._kv_cache_config, self._options, kv_cache_manager)
+        if self.p2pkv_failure is not None:
+            return
+        with self._startup_check("engine_core"):
+            with checking("imports"):
+                from p2pkv.connectors.vllm.paged.scheduler import SchedulerSide
+            super().bind_kv_cache_manager(kv_cache_manager)
+            self._scheduler = SchedulerSide(
+                self._vllm_config, self._kv_cache_config, self._options, kv_cache_manager, self._notice
+            )
 
     def on_new_request(self, request: Any) -> None:
-        """Apply the retention hints of a request that the scheduler has just received."""
-        self._scheduler.on_new_request(request)
+        """Start tracking a request that the scheduler has just received."""
+        if self._scheduler is not None:
+            self._scheduler.on_new_request(request)
 
     def may_load_async(self, request: Any) -> bool:
         """Return whether the request may load its prefix asynchronously.
 
         vLLM 0.35 uses this to start loads even while the running batch is full.
         """
-        return _may_load(request) and self._scheduler.pool.connection is not None
+        return self._scheduler is not None and self._scheduler.may_load(request)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         """Return the number of tokens that can be loaded beyond ``num_computed_tokens``, and whether the load is
@@ -124,45 +172,39 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
         The count is None if it is not known yet, in which case vLLM retries in a later step.
         """
-        self._scheduler.cancel_reservation(request)
-        if not _may_load(request) or not self._scheduler.sync_weights():
-            return 0, False
-        tokens = self._scheduler.requests.loadable(request, num_computed_tokens)
-        if tokens is not None:
-            branch_point = self._scheduler.requests.branch_point(request)
-            self._scheduler.checkpoints.plan(request, num_computed_tokens + tokens, branch_point)
+        tokens = 0 if self._scheduler is None else self._scheduler.loadable(request, num_computed_tokens)
         return tokens, bool(tokens)
 
-    def get_external_cache_hit_sources(self, request: Any, num_external_tokens: int) -> dict[CacheHitSource, int]:
+    def get_external_cache_hit_sources(self, request: Any, num_external_tokens: int) -> dict[Any, int]:
         """Return the number of loaded tokens by source (host or peer), for vLLM's cache hit metrics."""
-        pulled = num_external_tokens and self._scheduler.requests.from_peers(request, num_external_tokens)
-        sources = {CacheHitSource.P2P: pulled, CacheHitSource.HOST: num_external_tokens - pulled}
-        return {source: tokens for source, tokens in sources.items() if tokens}
+        return {} if self._scheduler is None else self._scheduler.hit_sources(request, num_external_tokens)
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         """Queue a request's KV load after vLLM has allocated its GPU pages. The workers start the load in the next
         step.
         """
-        self._scheduler.requests.allocated(request, blocks.blocks, num_external_tokens)
+        if self._scheduler is not None:
+            self._scheduler.allocated(request, blocks.blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> Step:
         """Build the connector metadata that the scheduler sends to the workers for this step."""
-        return self._scheduler.step(scheduler_output)
+        self._has_stepped = True
+        return Step(0, [], False) if self._scheduler is None else self._scheduler.step(scheduler_output)
 
     def update_connector_output(self, connector_output: Any) -> None:
         """Process the connector output that the workers returned for a scheduler step."""
-        self._scheduler.stepped(connector_output)
+        if self._scheduler is not None:
+            self._scheduler.stepped(connector_output)
 
     def has_pending_push_work(self) -> bool:
         """Return whether an idle or paused engine must keep stepping, to finish loads or to share its pages."""
+        if self._scheduler is None:
+            return not self._has_stepped  # vLLM exports the failed check only after a step
         return self._scheduler.has_pending_work
 
-    def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, None]:
+    def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
         """Discard the state of a finished request, and let vLLM free its KV pages immediately."""
-        self._scheduler.retention.on_finished(request.request_id)
-        self._scheduler.requests.finished(request.request_id)
-        self._scheduler.checkpoints.finished(request.request_id)
-        return False, None
+        return False, None if self._scheduler is None else self._scheduler.finished(request)
 
     request_finished_all_groups = request_finished
 
@@ -176,22 +218,29 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Set up the worker side of the connector. It connects to its agent once the scheduler has started."""
-        self.p2pkv_worker = WorkerSide(self._vllm_config, self._kv_cache_config, self._options, kv_caches)
+        if self.p2pkv_failure is not None:
+            return
+        with self._startup_check("kv_tensors"):
+            with checking("imports"):
+                from p2pkv.connectors.vllm.paged.worker import WorkerSide
+            self.p2pkv_worker = WorkerSide(self._vllm_config, self._kv_cache_config, self._options, kv_caches)
 
     def unregister_kv_caches(self) -> None:
         """Deregister the KV cache before vLLM releases its memory, for example to lend it to a weight update."""
-        if hasattr(self, "p2pkv_worker"):
+        if self.p2pkv_worker is not None:
             self.p2pkv_worker.unregister_pages()
 
     def handle_preemptions(self, kv_connector_metadata: Step) -> None:
         """Start the KV loads of the current step. vLLM calls this hook at the very beginning of a step, so the loads
         overlap with the forward pass.
         """
-        self.p2pkv_worker.begin(kv_connector_metadata)
+        if self.p2pkv_worker is not None:
+            self.p2pkv_worker.prepare(kv_connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         """Start this step's loads, unless :meth:`handle_preemptions` has already started them."""
-        self.p2pkv_worker.begin(self._get_connector_metadata())
+        if self.p2pkv_worker is not None:
+            self.p2pkv_worker.begin(self._get_connector_metadata())
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Do nothing: a request is scheduled only after all its layers are loaded and verified."""
@@ -203,17 +252,19 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
         """Mark the end of this step's forward pass on the model's CUDA stream, so that its completion can be detected.
         Never blocks.
         """
-        self.p2pkv_worker.launched()
+        if self.p2pkv_worker is not None:
+            self.p2pkv_worker.launched()
 
-    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
+    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         """Return the loads that have finished since the last call."""
+        if self.p2pkv_worker is None:
+            return super().get_transfer_results(finished_req_ids)
         return self.p2pkv_worker.results()
 
-    def build_connector_worker_meta(self) -> WorkerReport:
+    def build_connector_worker_meta(self) -> WorkerReport | None:
         """Return this worker's progress report for the scheduler."""
-        return self.p2pkv_worker.report()
+        return None if self.p2pkv_worker is None else self.p2pkv_worker.report()
 
 
-# MultiConnector looks up a child's class by name to build its metrics, and the server exits if that fails.
-with contextlib.suppress(ValueError):  # it is registered already
-    KVConnectorFactory.register_connector(P2PKVConnector.__name__, __name__, P2PKVConnector.__name__)
+# MultiConnector looks up a child's class by name to build its metrics, also where vLLM has not loaded the plugin.
+register_connectors()

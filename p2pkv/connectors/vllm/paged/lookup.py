@@ -1,56 +1,46 @@
-"""Queries the agent for the cached prefixes of waiting requests, and prepares their KV loads. Runs on vLLM's scheduler
-thread.
+"""Queries the agent for the cached prefixes of waiting requests. Runs on vLLM's scheduler thread.
 
 The scheduler's agent indexes the whole cell, so it answers for all shards of the engine. A prefix is loaded only if
 every KV cache group of every shard has it.
 
-After a request's first failed load, the request may load only blocks that are cached on this node. After a second
-failed load, its prefix is recomputed.
+The cell changes while a request waits for pages, so its lookup is repeated. vLLM lets later requests overtake one whose
+result is unknown, so the previous result stands in while the new one is pending.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.pages.attached import log
-from p2pkv.connectors.pages.direct import PROBE_S
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
-from p2pkv.connectors.vllm.paged.metadata import Blocks, Load
+from p2pkv.connectors.vllm.paged.limits import Limits
 from p2pkv.connectors.vllm.paged.relay import ShardAgents
 from p2pkv.connectors.vllm.paged.search import GroupBlocks, PrefixSearch
 from p2pkv.errors import Busy, P2PKVError
-from p2pkv.types import Layout
+from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.engine_types import BlockOrigin, PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
 
-LOAD_S_MIN: Final = PROBE_S + 1.0
-"""Minimum timeout for a KV load, in seconds. It leaves time to detect an unresponsive NIXL peer and fall back to
-fetching through the agents.
-"""
-OFFERS_MAX: Final = 500
-"""Number of steps for which an idle engine may decline a load before the request tries to recompute instead.
-
-vLLM demands more free pages for a load than for a prefill, and serves no later request meanwhile. An idle step takes
-about a millisecond.
-"""
+REFRESH_S: Final = 0.25
+"""The age at which a waiting request's lookup is repeated. Gossip takes about as long to announce a new block."""
 
 _LOCAL_ONLY: Final = bytes.maketrans(bytes([BlockOrigin.PEER]), bytes([BlockOrigin.NONE]))
 
 
 @dataclass
-class _Lookup:
+class Lookup:
     """The state of one request's prefix lookup, including its pending queries to the agent. Responses may arrive on any
     thread.
     """
@@ -58,14 +48,17 @@ class _Lookup:
     layouts: Sequence[Layout]
     search: PrefixSearch
     timeout_s: float  # per response
+    arena_only: bool
+    repeated: bool  # statistics and the eviction policy see only a request's first lookup
+    refresh_at: float
     until: float = 0.0
     have: int = -1  # tokens that the engine had when the search was last advanced
     unsent: dict[int, list[range]] = field(default_factory=dict)
     in_flight: int = 0
     responses: deque[tuple[int, list[range], object]] = field(default_factory=deque)
-    abandoned: bool = False
-    offers: int = 0  # consecutive steps in which an idle engine was offered the load
-    stale_report: int | None = None  # the report in which a shard had no agent when the lookup completed
+    abandoned: str = ""  # the reason
+    complete: bool = False
+    reported: set[int] = field(default_factory=set)  # the groups whose hit in the engine's own cache the agent knows
 
     @property
     def pending(self) -> bool:
@@ -75,12 +68,16 @@ class _Lookup:
         self.responses.append((group, runs, response))
 
 
-class _Loading(NamedTuple):
-    request: Any
-    first_hash: bytes
-    blocks: int
-    tokens: int
-    prefill_s: float
+@dataclass
+class _Waiting:
+    """The lookups of one waiting request."""
+
+    lookup: Lookup
+    step: int  # the last one in which vLLM asked for the result
+    refresh: Lookup | None = None
+    awaited: Lookup | None = None  # the only refresh for which the request is deferred, so that it cannot starve
+    stale_report: int | None = None  # the report in which a shard had no agent when the lookup completed
+    counted_as_failed: bool = False
 
 
 def keys_of(request: Any, layout: Layout, blocks: range | None = None) -> list[bytes]:
@@ -100,8 +97,8 @@ def _loadable_blocks(request: Any, layout: Layout) -> int:
     return int(min(hashed_tokens, request.num_tokens - 1) // layout.block_tokens)
 
 
-class Requests:
-    """Tracks the cache lookups and KV loads of the scheduler's waiting requests.
+class Lookups:
+    """Tracks the cache lookups of the scheduler's waiting requests.
 
     Args:
         unneeded: one function per KV cache group, by group ID. It takes a prefix length in tokens, and returns the
@@ -125,142 +122,129 @@ class Requests:
         self._options = options
         self._pace = pace
         self._unneeded = unneeded
-        self._lookups: dict[str, _Lookup] = {}
-        self._failures: Counter[str] = Counter()
-        self._loading: dict[str, _Loading] = {}
-        self._loaded: dict[str, _Loading] = {}  # the load has ended, and the request is waiting to run
-        self.failed_blocks = 0
+        self._waiting: dict[str, _Waiting] = {}
+        self.answered_blocks: Counter[str] = Counter()
+        """Number of blocks in requests' first lookups, keyed by result. The caller resets the counts."""
         self.unanswered_blocks: Counter[str] = Counter()
         """Number of blocks treated as misses because their lookup failed, keyed by reason. The caller resets the counts
         after reading them.
         """
-        self._new: list[Load] = []
-        self._engine_idle = False
+        self._step = 0
         self._wait_left_s = options.lookup_wait_ms / 1000
-        self._oldest_pending: tuple[int, _Lookup] | None = None  # with the id of its connection
+        self._oldest_pending: tuple[int, Lookup] | None = None  # with the id of its connection
 
-    @property
-    def loading(self) -> bool:
-        """Whether any KV load is in flight."""
-        return bool(self._loading)
-
-    def loadable(self, request: Any, have: int) -> int | None:
-        """Return the number of tokens that a request can load from the cache beyond its first ``have`` tokens.
-
-        Returns None if the result is not known yet, in which case the caller should retry in the next step.
+    def find(self, request: Any, have: int, limits: Limits) -> int | None:
+        """Return the number of tokens that the cache has for a request beyond its first ``have`` tokens, or None if
+        that is not known yet.
         """
-        name, layouts = request.request_id, self._pool.layouts
-        self._loaded.pop(name, None)  # vLLM repeats a lookup only after it has freed the loaded pages
-        if self._failures[name] > 1:
-            return 0
-        lookup = self._lookups.get(name)
-        if lookup is None or lookup.layouts is not layouts:
-            groups = [
-                GroupBlocks(
-                    _loadable_blocks(request, layout),
-                    layout.block_tokens,
-                    bool(layout.window_tokens),
-                    self._unneeded[layout.group],
-                )
-                for layout in layouts
-            ]
-            timeout_s = min(self._options.lookup_deadline_ms / 1000, self._prefill_s(have, request.num_tokens))
-            lookup = self._lookups[name] = _Lookup(layouts, PrefixSearch(groups, self._alignment_tokens), timeout_s)
-        if not self._resolve(request, lookup, have):
-            return 0 if lookup.abandoned else None
-        tokens = lookup.search.end - have
+        waiting = self._waiting.get(request.request_id)
+        if waiting is None or waiting.lookup.layouts is not self._pool.layouts:
+            waiting = _Waiting(self._new_lookup(request, have, limits, repeated=False), self._step)
+            self._waiting[request.request_id] = waiting
+        polled, waiting.step = waiting.step >= self._step - 1, self._step
+        waiting.lookup.complete = self._resolve(request, waiting.lookup, have)
+        if not (waiting.lookup.complete or waiting.lookup.abandoned):
+            return None
+        if waiting.lookup.complete and have and not waiting.lookup.repeated:
+            self._report_own_hit(request, waiting.lookup)
+        if not self._refresh(request, waiting, have, limits, polled=polled):
+            return None
+        tokens = waiting.lookup.search.end - have if waiting.lookup.complete else 0
         if tokens and self._agents is not None and not all(self._agents.nodes):
-            if lookup.stale_report in (None, self._agents.reports):
-                lookup.stale_report = self._agents.reports
+            if waiting.stale_report in (None, self._agents.reports):
+                waiting.stale_report = self._agents.reports
                 return None  # the agent may have returned since the last step
-            if not lookup.abandoned:
-                self._abandon(lookup, "unavailable")
+            self._count_failure(waiting, "unavailable")
             return 0
-        if tokens and any(self._first_hash(request, have) == each.first_hash for each in self._loading.values()):
-            return None  # another request is loading the same prefix, and this one will find it in those pages
-        lookup.offers = lookup.offers % OFFERS_MAX + 1 if tokens and self._engine_idle else 0
-        return 0 if lookup.offers == OFFERS_MAX else tokens
+        if waiting.lookup.abandoned:
+            self._count_failure(waiting, waiting.lookup.abandoned)
+        return tokens
 
-    def branch_point(self, request: Any) -> int:
+    def result(self, name: str) -> Lookup:
+        """Return the lookup from which :meth:`find` last answered for a request."""
+        return self._waiting[name].lookup
+
+    def branch_point(self, name: str) -> int:
         """Return the position up to which a request's attention blocks are cached but cannot be used, because a window
         or a recurrent state is missing there. Return 0 if there is none.
         """
-        if (lookup := self._lookups.get(request.request_id)) is None:
+        if name not in self._waiting:
             return 0
-        return end if (end := lookup.search.attention_end()) > lookup.search.end else 0
+        search = self.result(name).search
+        return end if (end := search.attention_end()) > search.end else 0
 
-    def from_peers(self, request: Any, tokens: int) -> int:
+    def tokens_at_peers(self, name: str, tokens: int) -> int:
         """Return how many of the tokens that a request loads come from peers rather than from the local arena."""
-        return min(tokens, self._lookups[request.request_id].search.tokens_at_peers())
+        return min(tokens, self.result(name).search.tokens_at_peers())
 
-    def allocated(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
-        """Queue the KV load of ``tokens`` tokens into a request's newly allocated GPU pages. ``blocks`` lists the
-        allocated pages of each KV cache group.
-        """
-        if (loaded := self._loaded.pop(request.request_id, None)) and loaded.tokens:  # the request now runs on its hit
-            self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
-        if not tokens:
-            if (unused := self._lookups.pop(request.request_id, None)) and unused.offers == OFFERS_MAX:
-                log.warning("p2pkv: vLLM allocated no pages for a load while it was idle, so the prompt is recomputed")
-                self.failed_blocks += (unused.search.end - unused.have) // unused.layouts[0].block_tokens
-            return
-        lookup, groups = self._lookups[request.request_id], []
-        have = lookup.have
-        for layout in lookup.layouts:
-            keys, size, group_blocks = keys_of(request, layout), layout.block_tokens, blocks[layout.group]
-            needed = [at for at in range(have // size, (have + tokens) // size) if not group_blocks[at].is_null]
-            groups.append(Blocks(layout, [keys[at] for at in needed], [group_blocks[at].block_id for at in needed]))
-        self._loading[request.request_id] = _Loading(
-            request,
-            self._first_hash(request, have),
-            sum(len(group.keys) for group in groups),
-            tokens,
-            self._prefill_s(have, have + tokens),
-        )
-        # The engine would prefill these requests one after another, so the timeout is the sum of their prefill times.
-        prefill_total_s = max(LOAD_S_MIN, sum(each.prefill_s for each in self._loading.values()))
-        self._new.append(Load(request.request_id, groups, min(self._options.load_deadline_ms / 1000, prefill_total_s)))
-
-    def take_loads(self, *, computes: bool) -> list[Load]:
-        """Return and clear the KV loads that were queued in this scheduler step. Also reset the time that a step may
-        spend blocked on cache lookups to ``lookup_wait_ms``. ``computes`` is whether the step computes any token.
-        """
-        self._engine_idle = not computes and not self._loading
-        self._wait_left_s = self._options.lookup_wait_ms / 1000
-        new, self._new = self._new, []
-        return new
-
-    def loaded(self, ended: Collection[str], failed: Collection[str]) -> None:
-        """Record that all workers have finished the KV loads of the requests in ``ended``. ``failed`` lists the
-        requests whose load failed. Loads started by other connectors are ignored.
-        """
-        for name in ended:
-            if not ((load := self._loading.pop(name, None)) and self._lookups.pop(name, None)):
-                continue
-            if name in failed:
-                self._failures[name] += 1
-                self.failed_blocks += load.blocks
-            self._loaded[name] = load._replace(tokens=0) if name in failed else load
-
-    def take_loaded(self) -> list[Any]:
-        """Return and forget the requests whose loads have ended, but which vLLM has not scheduled since."""
-        loaded, self._loaded = self._loaded, {}
-        return [load.request for load in loaded.values()]
-
-    def finished(self, name: str) -> None:
-        """Discard the lookup state of a finished request. An in-flight KV load is not cancelled."""
-        self._lookups.pop(name, None)
-        self._failures.pop(name, None)
-        self._loaded.pop(name, None)
-
-    def _first_hash(self, request: Any, have: int) -> bytes:
-        return bytes(request.block_hashes[have // self._pool.layouts[0].hash_block_tokens])
-
-    def _prefill_s(self, first: int, last: int) -> float:
+    def prefill_s(self, first: int, last: int) -> float:
+        """Return the estimated time to compute the tokens between two positions, or infinity if it is not used."""
         size = self._pool.layouts[0].hash_block_tokens
         return self._pace.seconds(first // size, (last - first) // size) if self._options.cost_aware else math.inf
 
-    def _resolve(self, request: Any, lookup: _Lookup, have: int) -> bool:
+    def discard(self, name: str) -> None:
+        """Discard a request's lookups, if it has any."""
+        self._waiting.pop(name, None)
+
+    def end_step(self) -> None:
+        """Let the next scheduler step block on lookups for ``lookup_wait_ms`` again."""
+        self._step += 1
+        self._wait_left_s = self._options.lookup_wait_ms / 1000
+
+    def _new_lookup(self, request: Any, have: int, limits: Limits, *, repeated: bool) -> Lookup:
+        layouts = self._pool.layouts
+        groups = [
+            GroupBlocks(
+                _loadable_blocks(request, each), each.block_tokens, bool(each.window_tokens), self._unneeded[each.group]
+            )
+            for each in layouts
+        ]
+        search = PrefixSearch(groups, self._alignment_tokens, limits.load_tokens)
+        timeout_s = min(self._options.lookup_deadline_ms / 1000, self.prefill_s(have, request.num_tokens))
+        return Lookup(layouts, search, timeout_s, limits.arena_only, repeated, time.monotonic() + REFRESH_S)
+
+    def _refresh(self, request: Any, waiting: _Waiting, have: int, limits: Limits, *, polled: bool) -> bool:
+        """Repeat a lookup that has become old. Return False if the request must wait for the new result.
+
+        ``polled`` is whether vLLM also asked in the previous step. If it did not, the result may have any age.
+        """
+        if (waiting.refresh is None or not polled) and time.monotonic() >= waiting.lookup.refresh_at:
+            waiting.refresh = self._new_lookup(request, have, limits, repeated=True)
+            if not polled and waiting.awaited is None:
+                waiting.awaited = waiting.refresh
+        if (refresh := waiting.refresh) is None:
+            return True
+        refresh.complete = self._resolve(request, refresh, have)
+        if refresh.complete:
+            waiting.lookup, waiting.refresh = refresh, None
+        elif refresh.abandoned:
+            waiting.lookup.refresh_at, waiting.refresh = time.monotonic() + REFRESH_S, None
+        return waiting.refresh is None or refresh is not waiting.awaited
+
+    def _report_own_hit(self, request: Any, lookup: Lookup) -> None:
+        """Send the agent the blocks that hit in the engine's own cache, unless a query has named them. The agent saves
+        them again if its arena has evicted them.
+        """
+        for group, layout in enumerate(lookup.layouts):
+            if group in lookup.reported or (connection := self._pool.connection) is None:
+                continue
+            lookup.reported.add(group)
+            size = layout.block_tokens
+            blocks = range(self._unneeded[layout.group](lookup.have) // size, lookup.have // size)[:KEYS_MAX]
+            report = MatchKeys(layout.namespace, [], False, before=keys_of(request, layout, blocks), for_peer=True)
+            if layout.rank and self._agents is not None:
+                self._agents.lookups.append((layout.rank, report))
+            else:
+                with contextlib.suppress(P2PKVError):  # the blocks stay shared from their pages
+                    connection.submit(report, lambda response: None)
+
+    def _count_failure(self, waiting: _Waiting, reason: str) -> None:
+        if not waiting.counted_as_failed:
+            waiting.counted_as_failed, lookup = True, waiting.lookup
+            block_tokens = max(layout.block_tokens for layout in lookup.layouts)
+            self.unanswered_blocks[reason] += (lookup.search.end - lookup.have) // block_tokens
+
+    def _resolve(self, request: Any, lookup: Lookup, have: int) -> bool:
         """Advance a request's prefix lookup by processing responses and sending queries. Return True if the lookup has
         completed, and False if it is pending or was abandoned.
 
@@ -270,7 +254,7 @@ class Requests:
         if connection is not None:
             connection.pump()
         while True:
-            self._record_responses(request, lookup)
+            self._record_responses(lookup)
             if not lookup.unsent and not lookup.in_flight:
                 lookup.have, lookup.unsent = have, lookup.search.advance(have)
                 lookup.until = time.monotonic() + lookup.timeout_s
@@ -278,32 +262,32 @@ class Requests:
                     return True
             if lookup.abandoned:
                 return False
-            if connection is None:
-                return self._abandon(lookup, "unavailable")
-            if reason := self._send(connection, request, lookup):
-                return self._abandon(lookup, reason)
+            lookup.abandoned = "unavailable" if connection is None else self._send(connection, request, lookup)
+            if connection is None or lookup.abandoned:
+                return False
             if not self._await_responses(connection, lookup):
-                return self._abandon(lookup, "timeout") if time.monotonic() >= lookup.until else False
+                lookup.abandoned = "timeout" if time.monotonic() >= lookup.until else ""
+                return False
 
-    def _abandon(self, lookup: _Lookup, reason: str) -> bool:
-        lookup.abandoned = True
-        block_tokens = max(layout.block_tokens for layout in lookup.layouts)
-        self.unanswered_blocks[reason] += (lookup.search.end - lookup.have) // block_tokens
-        return False
-
-    def _record_responses(self, request: Any, lookup: _Lookup) -> None:
+    def _record_responses(self, lookup: Lookup) -> None:
         while lookup.responses:
             group, runs, response = lookup.responses.popleft()
             lookup.in_flight -= 1
             lookup.until = time.monotonic() + lookup.timeout_s
             sources = response.present if isinstance(response, Matched) else b""
-            if not sources:
-                self.unanswered_blocks["lost"] += sum(map(len, runs))
-            lookup.search.record(
-                group, runs, sources.translate(_LOCAL_ONLY if self._failures[request.request_id] else None)
-            )
+            if not lookup.repeated:
+                self._count_response(response, sum(map(len, runs)))
+            lookup.search.record(group, runs, sources.translate(_LOCAL_ONLY if lookup.arena_only else None))
 
-    def _send(self, connection: Connection, request: Any, lookup: _Lookup) -> str:
+    def _count_response(self, response: object, blocks: int) -> None:
+        if not isinstance(response, Matched):
+            self.unanswered_blocks["lost"] += blocks
+            return
+        local, peer = response.present.count(BlockOrigin.LOCAL), response.present.count(BlockOrigin.PEER)
+        recompute = response.statuses.count(Status.RECOMPUTE)
+        self.answered_blocks.update(local=local, peer=peer, recompute=recompute, miss=blocks - local - peer - recompute)
+
+    def _send(self, connection: Connection, request: Any, lookup: Lookup) -> str:
         """Send a prefix lookup's unsent queries to the agent, stopping early if the socket is full.
 
         Returns the failure reason if the lookup must be abandoned, and an empty string otherwise. A lookup is abandoned
@@ -321,13 +305,15 @@ class Requests:
                 connection.submit(sent, partial(lookup.deliver, group, runs))
             except P2PKVError as error:
                 return "" if isinstance(error, Busy) else "unavailable"
-            if shard and self._agents is not None:
+            if shard and self._agents is not None and not lookup.repeated:
                 self._agents.lookups.append((shard, query))
+            if query.before:
+                lookup.reported.add(group)
             del lookup.unsent[group]
             lookup.in_flight += 1
         return ""
 
-    def _await_responses(self, connection: Connection, lookup: _Lookup) -> bool:
+    def _await_responses(self, connection: Connection, lookup: Lookup) -> bool:
         """Wait for the agent to answer a prefix lookup's in-flight queries, and return whether any response has
         arrived.
 
@@ -339,13 +325,13 @@ class Requests:
             self._wait_left_s -= time.monotonic() - now
         return bool(lookup.responses)
 
-    def _build_query(self, request: Any, lookup: _Lookup, group: int, runs: list[range]) -> MatchKeys:
+    def _build_query(self, request: Any, lookup: Lookup, group: int, runs: list[range]) -> MatchKeys:
         layout, first, pace, before = lookup.layouts[group], runs[0].start, PrefillRate(), []
         if not layout.window_tokens:  # the blocks of a windowed group do not form a prefix chain
             hashes_per_block = layout.block_tokens // layout.hash_block_tokens
             if self._options.cost_aware and not layout.rank:  # shards load in parallel, so the first stands for all
                 pace = self._pace.of(first * hashes_per_block, hashes_per_block)
-            if first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
+            if not lookup.repeated and first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
                 before = keys_of(request, layout, range(first))
         keys = [key for run in runs for key in keys_of(request, layout, run)]
-        return MatchKeys(layout.namespace, keys, False, *pace, first, before)
+        return MatchKeys(layout.namespace, keys, False, *pace, first, before, for_peer=lookup.repeated)

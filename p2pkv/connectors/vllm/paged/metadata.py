@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.types import Layout
 from p2pkv.wire.engine import MatchKeys
 
@@ -37,6 +38,10 @@ class Load(NamedTuple):
     """Destination GPU pages of a KV load that an earlier scheduler step may still be using. These pages are written
     last, after the earlier step has finished. None means that any destination page may be in use.
     """
+    priority: int = 0
+    """The request's priority. Lower is more urgent."""
+    rejected: bool = False
+    """Whether the workers must report a failure instead of loading. vLLM accepts failures only from them."""
 
     @property
     def pages(self) -> list[int]:
@@ -97,6 +102,8 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
     """Number of copies since the previous report that fell back to a slower method, keyed by reason."""
     node_by_rank: dict[int, int]
     """Maps each rank to the node ID of its agent, or to 0 if it has no responsive agent."""
+    failure: CheckFailed | None = None
+    """Set if a worker has found that the engine must stop sharing."""
 
     @property
     def done(self) -> int:
@@ -112,4 +119,5 @@ class WorkerReport(KVConnectorWorkerMetadata):  # type: ignore[misc]
             self.safe + other.safe,
             self.slow_copies + other.slow_copies,
             self.node_by_rank | other.node_by_rank,
+            self.failure or other.failure,
         )

@@ -1,5 +1,5 @@
 """The metrics that ``P2PKVConnector`` exports in vLLM's ``/metrics`` endpoint. They have the same names as the metrics
-of p2pkv's offloading tier.
+of p2pkv's offloading tier, but are defined here because they must work when vLLM's offloading modules have changed.
 
 The connector's scheduler side reports its statistics whenever they change, and vLLM forwards them to its front-end
 process. The p2pkv router reads these metrics to determine which node an engine runs on.
@@ -7,19 +7,50 @@ process. The p2pkv router reads these metrics to determine which node an engine 
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
-from typing import Any
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
-from p2pkv.connectors.vllm.common.metrics import (
-    AGENT_CONNECTED,
-    AGENT_NODE,
-    COUNTER_LABELS,
-    LOAD_FAILURES,
-    LOOKUP_FAILURES,
-    definitions,
-)
+
+class _Counter(NamedTuple):
+    name: str
+    documentation: str
+    label: str
+    values: tuple[str, ...]
+
+
+COUNTERS: Final = {
+    "found": _Counter(
+        "lookup_blocks",
+        "KV blocks looked up at the p2pkv agent, by result: local, peer, miss, or recompute (a peer has the block, but "
+        "recomputing it is faster).",
+        "result",
+        ("local", "peer", "miss", "recompute"),
+    ),
+    "loaded": _Counter("load_blocks", "KV blocks that were loaded and used, by source.", "source", ("local", "peer")),
+    "lost": _Counter(
+        "load_failures",
+        "KV blocks that were reported as hits but not used, by reason: missing (the load failed) or evicted (their "
+        "pages were freed before the request ran).",
+        "reason",
+        ("missing", "evicted"),
+    ),
+    "unanswered": _Counter(
+        "lookup_failures",
+        "KV blocks treated as misses because their lookup failed, by reason.",
+        "reason",
+        ("timeout", "unavailable", "busy", "lost"),
+    ),
+    "slow": _Counter(
+        "slow_copies",
+        "Copies between the arena and a GPU that took a slower path, by reason.",
+        "reason",
+        ("unregistered", "no_gather_kernel"),
+    ),
+}
 
 
 class ConnectorStats(KVConnectorStats):  # type: ignore[misc]
@@ -29,9 +60,8 @@ class ConnectorStats(KVConnectorStats):  # type: ignore[misc]
 
     * ``agent``: the agent's node ID, the cache name and the tenant. Empty while disconnected.
     * ``shards``: the node ID of each shard's agent, or "" if it has none. Empty for an engine with one shard.
-    * ``failed``: number of blocks that failed to load.
-    * ``unanswered``: number of blocks whose lookup failed, keyed by reason.
-    * ``slow``: number of copies that fell back to a slower method, keyed by reason.
+    * ``disabled``: the failed check because of which the engine does not share, or "".
+    * Each key of :data:`COUNTERS`: the counter's increments, by label value.
     """
 
     data: dict[str, Any]
@@ -42,16 +72,13 @@ class ConnectorStats(KVConnectorStats):  # type: ignore[misc]
 
     def aggregate(self, other: ConnectorStats) -> ConnectorStats:
         """Return the result of merging these connector statistics with the more recent statistics ``other``."""
-        failed = self.data.get("failed", 0) + other.data.get("failed", 0)
-        by_reason = {
-            name: dict(Counter[str](self.data.get(name)) + Counter[str](other.data.get(name)))
-            for name in ("unanswered", "slow")
-        }
-        return ConnectorStats(self.data | other.data | by_reason | {"failed": failed})
+        counts = {key: dict(Counter[str](self.data.get(key)) + Counter[str](other.data.get(key))) for key in COUNTERS}
+        return ConnectorStats(self.data | other.data | counts)
 
     def reduce(self) -> dict[str, int]:
         """Return a summary for vLLM's periodic log line."""
-        return {"p2pkv agent connected": bool(self.data.get("agent")), "blocks not loaded": self.data.get("failed", 0)}
+        lost = sum(self.data.get("lost", {}).values())
+        return {"p2pkv agent connected": bool(self.data.get("agent")), "blocks not loaded": lost}
 
     def is_empty(self) -> bool:
         """Return whether there are no statistics to report."""
@@ -64,32 +91,25 @@ class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
 
-        def make(kind: Any, name: str, **more: str) -> Any:
-            definition = definitions()[name]
-            labels = [*self._labelnames, *definition.labelnames]
-            return kind(name=name, documentation=definition.documentation, labelnames=labels, **more)
+        def make(kind: Any, name: str, documentation: str, *labels: str, **more: str) -> Any:
+            labelnames = [*self._labelnames, *labels]
+            return kind(name=f"vllm:p2pkv_{name}", documentation=documentation, labelnames=labelnames, **more)
 
-        self._connected = make(self._gauge_cls, AGENT_CONNECTED, multiprocess_mode="mostrecent")
-        self._node = make(self._gauge_cls, AGENT_NODE, multiprocess_mode="mostrecent")
-        self._failures = make(self._counter_cls, LOAD_FAILURES)
-        self._lookup_failures = make(self._counter_cls, LOOKUP_FAILURES)
-        self._slow_copies = self._counter_cls(
-            name="vllm:p2pkv_slow_copies",
-            documentation="Copies between the arena and a GPU that took a slower path, by reason.",
-            labelnames=[*self._labelnames, "reason"],
+        gauge = partial(make, self._gauge_cls, multiprocess_mode="mostrecent")
+        self._connected = gauge("agent_connected", "1 while the p2pkv agent is responding, otherwise 0.")
+        self._node = gauge(
+            "agent_node", "1 for the node of the p2pkv agent in use, 0 for previous ones.", "node", "cache", "tenant"
         )
-        self._shard_node = self._gauge_cls(
-            name="vllm:p2pkv_shard_node",
-            documentation="1 for the node of the p2pkv agent that a shard of the KV cache uses, 0 for previous ones.",
-            labelnames=[*self._labelnames, "shard", "node"],
-            multiprocess_mode="mostrecent",
+        self._shard_node = gauge(
+            "shard_node", "1 for the node of the p2pkv agent that a shard uses, 0 for previous ones.", "shard", "node"
         )
-        for labels in self.per_engine_labelvalues.values():  # Prometheus sees no increase without an earlier sample
-            self._failures.labels(*labels, "missing")
-            for reason in COUNTER_LABELS[LOOKUP_FAILURES]:
-                self._lookup_failures.labels(*labels, reason)
-            for reason in ("unregistered", "no_gather_kernel"):
-                self._slow_copies.labels(*labels, reason)
+        self._disabled = gauge("sharing_disabled", "1 while a failed check keeps the engine from sharing.", "check")
+        self._counters = {}
+        for key, each in COUNTERS.items():
+            self._counters[key] = make(self._counter_cls, each.name, each.documentation, each.label)
+            for labels, value in itertools.product(self.per_engine_labelvalues.values(), each.values):
+                self._counters[key].labels(*labels, value)  # Prometheus sees no increase without an earlier sample
+        self._failed_checks: dict[int, str] = {}  # by engine
         self._shard_nodes: dict[tuple[int, int], str] = {}  # by engine and shard
         self._agents: dict[int, list[str]] = {}
 
@@ -104,11 +124,13 @@ class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
             if node:
                 self._shard_node.labels(*labels, shard, node).set(1)
                 self._shard_nodes[engine_idx, shard] = node
-        self._failures.labels(*labels, "missing").inc(transfer_stats_data["failed"])
-        for reason, blocks in transfer_stats_data.get("unanswered", {}).items():
-            self._lookup_failures.labels(*labels, reason).inc(blocks)
-        for reason, copies in transfer_stats_data.get("slow", {}).items():
-            self._slow_copies.labels(*labels, reason).inc(copies)
+        for key, counter in self._counters.items():
+            for value, count in transfer_stats_data.get(key, {}).items():
+                counter.labels(*labels, value).inc(count)
+        check = transfer_stats_data.get("disabled", "")
+        for each in {check, self._failed_checks.get(engine_idx, "")} - {""}:
+            self._disabled.labels(*labels, each).set(each == check)
+        self._failed_checks[engine_idx] = check
         if agent:
             self._node.labels(*labels, *self._agents.get(engine_idx, agent)).set(0)
             self._node.labels(*labels, *agent).set(1)

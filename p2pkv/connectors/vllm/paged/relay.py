@@ -176,6 +176,10 @@ class PoolMirror:
             if self._publisher is not None:
                 self._publish(self._publisher, update)
 
+    def has_applied(self, update: PoolUpdate) -> bool:
+        """Return whether :meth:`apply` has been called with this update or a later one."""
+        return update.number <= self._last_update
+
     def flush(self) -> None:
         """Wait briefly until this shard's agent has saved the published pages."""
         if self._publisher is not None:

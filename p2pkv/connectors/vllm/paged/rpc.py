@@ -6,18 +6,30 @@ function is vLLM's worker object.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, Step
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.paged.metadata import PoolUpdate
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
 from p2pkv.connectors.vllm.paged.tensors import BlockShape
 from p2pkv.connectors.vllm.paged.worker import WorkerSide
-from p2pkv.errors import ConfigError
+from p2pkv.errors import P2PKVError
 from p2pkv.types import Layout
+
+
+def checked(worker: Any, function: Callable[..., Any], *arguments: Any) -> tuple[Any, P2PKVError | None]:
+    """Call another function of this module, and return its result and its error, of which one is None.
+
+    If a worker raised the error, vLLM would discard its type, and leave the other workers' responses unread.
+    """
+    try:
+        with checking("kv_tensors"):
+            return function(worker, *arguments), None
+    except P2PKVError as error:
+        return None, error
 
 
 def describe(worker: Any) -> WorkerInfo:
@@ -32,22 +44,15 @@ def attach(worker: Any, shards: Sequence[Shard]) -> tuple[int, dict[int, BlockSh
 
 
 def mirror_pool(worker: Any, layouts: Sequence[Layout]) -> None:
-    """Make the worker apply each step's pool update before it runs the step.
+    """Make the worker apply each step's pool update before it runs the step."""
+    _worker_side().start_mirror(worker, layouts)
 
-    The model runner zeroes and copies pages before it calls any connector hook, so its entry point is wrapped.
-    """
-    if (mirror := _worker_side().start_mirror(layouts)) is None:
-        return
-    execute_model = worker.model_runner.execute_model
 
-    @functools.wraps(execute_model)
-    def update_and_execute(scheduler_output: Any, *arguments: Any, **named: Any) -> Any:
-        for step in _with_children(scheduler_output.kv_connector_metadata, "metadata"):
-            if isinstance(step, Step) and step.pool_update is not None:
-                mirror.apply(step.pool_update)
-        return execute_model(scheduler_output, *arguments, **named)
-
-    worker.model_runner.execute_model = update_and_execute
+def detach(worker: Any) -> None:
+    """Disconnect the worker from its agent, because the engine does not share."""
+    side = _worker_side()
+    side.unregister_pages()
+    side.close()
 
 
 def flush_saves(worker: Any) -> None:
@@ -61,15 +66,16 @@ def release_pages(worker: Any, update: PoolUpdate | None) -> None:
 
 
 def _worker_side() -> WorkerSide:
-    for connector in _with_children(get_kv_transfer_group(), "_connectors"):
+    for connector in _with_children(get_kv_transfer_group()):
         if isinstance(side := getattr(connector, "p2pkv_worker", None), WorkerSide):
             return side
-    raise ConfigError("a vLLM worker has not registered its KV cache with P2PKVConnector")
+        if isinstance(failure := getattr(connector, "p2pkv_failure", None), CheckFailed):
+            raise failure
+    raise CheckFailed("workers", "a vLLM worker has not registered its KV cache with P2PKVConnector")
 
 
-def _with_children(parent: object, attribute: str) -> Iterator[object]:
-    """Yield a connector or its metadata, followed by those that a ``MultiConnector`` nests in ``attribute``."""
-    yield parent
-    if isinstance(children := getattr(parent, attribute, None), list | tuple):
-        for child in children:
-            yield from _with_children(child, attribute)
+def _with_children(connector: object) -> Iterator[object]:
+    """Yield a connector, followed by its children if it is a ``MultiConnector``."""
+    yield connector
+    for child in getattr(connector, "sub_connectors", ()):
+        yield from _with_children(child)

@@ -5,13 +5,18 @@ workers.
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
+from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.connectors.vllm.common.introspection import find_executor, find_scheduler
+from p2pkv.connectors.verify_reports import VerifyReports
+from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
@@ -20,11 +25,15 @@ from p2pkv.connectors.vllm.common.workers import EngineWorkers
 from p2pkv.connectors.vllm.paged import rpc
 from p2pkv.connectors.vllm.paged.block_pool import GroupRules, PoolWatch
 from p2pkv.connectors.vllm.paged.checkpoints import Checkpoints
-from p2pkv.connectors.vllm.paged.lookup import Requests, keys_of
+from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, skips_loads
+from p2pkv.connectors.vllm.paged.limits import Limits, limits_of
+from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, ShardAgents
+from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
+from p2pkv.connectors.vllm.paged.startup_checks import check_scheduler
 from p2pkv.connectors.vllm.paged.support import (
     USE_OFFLOADING,
     parallelism_of,
@@ -54,9 +63,17 @@ class _Prefill(NamedTuple):
     position: float
 
 
+def _call_checked(workers: EngineWorkers, function: Callable[..., Any], *arguments: Any) -> list[Any]:
+    """Run a function of :mod:`.rpc` in every worker and return the results, or raise a worker's error."""
+    results, failures = zip(*workers.call(rpc.checked, function, *arguments), strict=True)
+    for failure in filter(None, failures):
+        raise failure
+    return list(results)
+
+
 def _attach_workers(config: VllmConfig, workers: EngineWorkers) -> tuple[list[Shard], list[dict[int, BlockShape]]]:
     """Connect each worker to its node's agent. Return the shards, and each one's block shapes by KV cache group."""
-    described = workers.call(rpc.describe)
+    described = _call_checked(workers, rpc.describe)
     if sorted(each.rank for each in described) != list(range(config.parallel_config.world_size)):
         raise ConfigError("P2PKVConnector cannot reach all of this engine's workers", hint=USE_OFFLOADING)
     shards = shards_of(described, parallelism_of(config))
@@ -65,7 +82,7 @@ def _attach_workers(config: VllmConfig, workers: EngineWorkers) -> tuple[list[Sh
             "P2PKVConnector requires vLLM's scheduler and its first worker to run in the same container",
             hint="Start the server on the node that has the first GPU.",
         )
-    shapes = dict(workers.call(rpc.attach, shards))
+    shapes = dict(_call_checked(workers, rpc.attach, shards))
     if any(shapes[rank] != shapes[shard.ranks[0]] for shard in shards for rank in shard.ranks):
         raise ConfigError(
             "P2PKVConnector requires the same KV page shapes in all workers of a pipeline stage", hint=USE_OFFLOADING
@@ -88,18 +105,40 @@ class SchedulerSide:
 
     Raises:
         ConfigError, LayoutMismatch, InvalidArgument: the engine's KV cache cannot be shared.
+        CheckFailed: vLLM or a device does not behave as the connector assumes.
     """
 
-    def __init__(self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, manager: Any) -> None:
-        executor, groups, pool = find_executor(), manager.coordinator.single_type_managers, manager.block_pool
-        if executor is None:
-            raise ConfigError("P2PKVConnector cannot find this engine's workers", hint=USE_OFFLOADING)
+    def __init__(
+        self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions, manager: Any, notice: SharingNotice
+    ) -> None:
+        self._core, self._manager, self._notice = EngineCore(manager), manager, notice
+        executor = self._core.executor
         require_recompute_policy(executor.vllm_config)  # a child of MultiConnector gets only its own configuration
         require_reports_from_all_stages(config, executor)
+        check_scheduler(self._core, manager)
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
+        try:
+            self._start_sharing(config, cache, options)
+        except BaseException:
+            self._workers.call(rpc.checked, rpc.detach)
+            raise
+        self.retention = RetentionHints(self._agent_session)
+        self._unfinished: dict[str, Any] = {}  # requests by ID
+        self._verify_reports = VerifyReports()
+        self._failed = False
+        self._reported: object = None
+        self._step = 0
+        self._done_by_rank = dict.fromkeys(range(config.parallel_config.world_size), 0)
+        self._slow_copies: Counter[str] = Counter()
+        self._prefills: deque[_Prefill] = deque(maxlen=STEPS_MAX)
+
+    def _start_sharing(self, config: VllmConfig, cache: KVCacheConfig, options: ConnectorOptions) -> None:
+        """Connect the workers and the block pool to their agents."""
+        coordinator, pool = self._manager.coordinator, self._manager.block_pool
+        groups = coordinator.single_type_managers
+        unneeded = [group.get_num_skipped_tokens for group in groups]
         common = common_fields(config, options.model, options.revision, options.tenant)
-        self.checkpoints = Checkpoints(manager.coordinator, common["hash_lookahead_tokens"])
-        self._manager, self._scheduler = manager, find_scheduler(manager)
+        self.checkpoints = Checkpoints(coordinator, common["hash_lookahead_tokens"])
         shards, shapes = _attach_workers(config, self._workers)
         dtype = config.cache_config.cache_dtype
         self._layouts = [
@@ -121,26 +160,28 @@ class SchedulerSide:
             for shard in shards
             for number, shape in shapes[shard.number].items()
         ]
+        rules = {layout.group: _group_rules(config, layout) for layout in self._layouts}
+        self._identity = BlockIdentity(config, self._workers, self._layouts[0], options.socket)
         self._weights_name = ""  # identifies the weights after an in-place update
         name = f"vllm {config.kv_transfer_config.engine_id}"
         self._agents = ShardAgents(shards) if len(shards) > 1 else None
-        self._workers.call(rpc.mirror_pool, self._layouts)
+        _call_checked(self._workers, rpc.mirror_pool, self._layouts)
         self.pool = (SharedPool if self._agents is None else RelayedPool)(
             options.socket, name, self._layouts, shards[0].names, pages=cache.num_blocks, save=options.save
         )
-        rules = {layout.group: _group_rules(config, layout) for layout in self._layouts}
-        self.watch = PoolWatch(pool, self.pool, rules, self._before_reset, self._on_reset)
-        self._pace = PrefillPace()
-        unneeded = [group.get_num_skipped_tokens for group in groups]
-        self.requests = Requests(
-            self.pool, options, self._pace, unneeded, self._agents, manager.coordinator.scheduler_block_size
+        self.watch = PoolWatch(
+            pool,
+            self.pool,
+            rules,
+            share_tokens=lambda request: self._limits(request).share_tokens,
+            before_reset=self._before_reset,
+            on_reset=self._on_reset,
+            on_failure=self._stop_sharing,
         )
-        self.retention = RetentionHints(self._agent_session)
-        self._reported_nodes: list[int] = []
-        self._step = 0
-        self._done_by_rank = dict.fromkeys(range(config.parallel_config.world_size), 0)
-        self._slow_copies: Counter[str] = Counter()
-        self._prefills: deque[_Prefill] = deque(maxlen=STEPS_MAX)
+        hook_block_pool(pool, self.watch)
+        self._pace = PrefillPace()
+        self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
+        self.requests = Requests(self.pool, options, self.lookups)
 
     @property
     def has_pending_work(self) -> bool:
@@ -153,24 +194,72 @@ class SchedulerSide:
         not been verified yet.
         """
         name = self._workers.weights.use()
-        if name is not None and name != self._weights_name:
+        if name is not None and name != self._weights_name and not self._failed:
             self._weights_name = name
             self.pool.rename([with_weights(layout, name) if name else layout for layout in self._layouts])
+            if problem := self._workers.weights.problem:
+                self._notice.disable(problem.check, problem.detail)
+            else:
+                self._notice.clear()
         return name is not None
 
-    def cancel_reservation(self, request: Any) -> None:
-        """Stop vLLM from reserving pages for a request that holds none.
-
-        vLLM keeps the reservation of a failed load, and counts it against the retry. If these private attributes are
-        missing, the retry may end in a recompute.
-        """
-        getattr(self._scheduler, "_inflight_prefills", set()).discard(request)
-        if release := getattr(self._scheduler, "_unreserve_parked", None):  # vLLM 0.35
-            release(request)
+    def close(self) -> None:
+        """Disconnect from the agent."""
+        self._identity.close()
+        self.pool.close()
 
     def on_new_request(self, request: Any) -> None:
-        """Apply a request's retention hints."""
+        """Start tracking a request, and apply its retention hints."""
+        self._identity.on_new_request(request)
+        self._unfinished[request.request_id] = request
         self.retention.on_new_request(request.request_id, request.kv_hints, lambda: self._chains(request))
+
+    def may_load(self, request: Any) -> bool:
+        """Return whether a lookup could give the request a prefix to load."""
+        return self.pool.connection is not None and self._limits(request).load_tokens > 0
+
+    def loadable(self, request: Any, have: int) -> int | None:
+        """Return the number of tokens that a request loads beyond its first ``have``, or None if it must wait."""
+        self._core.cancel_reservation(request)
+        limits = self._limits(request) if self.sync_weights() else Limits(0, 0)
+        tokens = self.requests.loadable(request, have, limits)
+        if tokens is not None and limits.load_tokens:
+            self.checkpoints.plan(request, have + tokens, self.lookups.branch_point(request.request_id))
+        return tokens
+
+    def hit_sources(self, request: Any, tokens: int) -> dict[CacheHitSource, int]:
+        """Split the tokens that a request loads by their source."""
+        pulled = tokens and self.lookups.tokens_at_peers(request.request_id, tokens)
+        sources = {CacheHitSource.P2P: pulled, CacheHitSource.HOST: tokens - pulled}
+        return {source: count for source, count in sources.items() if count}
+
+    def allocated(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
+        """Handle a request's admission, with its pages by KV cache group and the number of tokens to load."""
+        self._verify_reports.allocated(request)
+        self.watch.on_admitted(request, blocks)
+        self.requests.allocated(request, blocks, tokens)
+
+    def finished(self, request: Any) -> dict[str, Any] | None:
+        """Discard the state of a finished request, and return the ``kv_transfer_params`` of its response, if any."""
+        name = request.request_id
+        self._unfinished.pop(name, None)
+        self.retention.on_finished(name)
+        self.requests.finished(name)
+        self.checkpoints.finished(name)
+        return self._verify_reports.finished(request, self.pool.layouts)
+
+    def _limits(self, request: Any) -> Limits:
+        if self._failed or (request.block_hashes and not self._identity.shares(request.block_hashes[0])):
+            return Limits(0, 0)
+        limits = limits_of(request)
+        return limits._replace(load_tokens=0) if skips_loads(request) else limits
+
+    def _stop_sharing(self, failure: CheckFailed) -> None:
+        """Withdraw all pages for good. Loads in flight still end normally."""
+        if not self._failed:
+            self._failed = True
+            self.watch.clear()
+            self._notice.disable(failure.check, failure.detail)
 
     def _chains(self, request: Any) -> Chains:
         tokens = len(request.block_hashes) * self._layouts[0].hash_block_tokens
@@ -194,6 +283,11 @@ class SchedulerSide:
             starts |= {new.req_id: new.num_computed_tokens for new in planned.scheduled_new_reqs}
             position = sum((starts[name] + n / 2) * n for name, n in prompts.items()) / tokens
             self._prefills.append(_Prefill(self._step, tokens, position))
+        # These include the states that a kernel checkpoints inside a step, which the pool's hooks do not report.
+        for name, states in planned.kv_connector_block_state.boundary_state_offloads.items():
+            if name in self._unfinished:
+                blocks = [self._manager.block_pool.blocks[page] for _, page, _ in states]
+                self.watch.on_hashed(self._unfinished[name], blocks)
         tracked = self.watch.scheduled(self._step, planned.preempted_req_ids or ())
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
@@ -216,13 +310,15 @@ class SchedulerSide:
             self.watch.discard_unwritten()
         if not isinstance(report := output.kv_connector_worker_meta, WorkerReport):
             return
+        if report.failure is not None:
+            self._stop_sharing(report.failure)
         self.watch.quarantine(report)
         if self._agents is not None:
             self._agents.record(report.node_by_rank)
         self._slow_copies += report.slow_copies
         report.done_by_rank = self._done_by_rank = self._done_by_rank | report.done_by_rank
-        if (filled := self.watch.written(report.done)) and self.sync_weights():
-            self.pool.fill(filled)
+        if (filled := self.watch.written(report.done)) and self.sync_weights() and not self._failed:
+            self.pool.fill(each for each in filled if self._identity.shares(each[2]))
         size = self._layouts[0].hash_block_tokens
         while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
             step, tokens, position = self._prefills.popleft()
@@ -233,19 +329,24 @@ class SchedulerSide:
         """Return the statistics for metrics if anything has changed since the last call, and None otherwise."""
         connection, layout = self.pool.connection, self._layouts[0]
         node = 0 if connection is None else connection.ready.node
-        failed, self.requests.failed_blocks = self.requests.failed_blocks, 0
-        unanswered = dict(+self.requests.unanswered_blocks)
-        self.requests.unanswered_blocks.clear()
-        slow, self._slow_copies = dict(self._slow_copies), Counter()
+        counters = {
+            "found": self.lookups.answered_blocks,
+            "loaded": self.requests.loaded_blocks,
+            "lost": self.requests.lost_blocks,
+            "unanswered": self.lookups.unanswered_blocks,
+            "slow": self._slow_copies,
+        }
         shard_nodes = [] if self._agents is None else self._agents.nodes
-        if [node, *shard_nodes] == self._reported_nodes and not (failed or unanswered or slow):
+        state = (node, *shard_nodes, self._notice.check)
+        if state == self._reported and not any(counters.values()):
             return None
-        self._reported_nodes = [node, *shard_nodes]
+        self._reported = state
+        counts = {key: dict(+counter) for key, counter in counters.items()}
+        for counter in counters.values():
+            counter.clear()
         agent = [f"{node:016x}", layout.model, layout.tenant] if node else []
         shards = [f"{each:016x}" if each else "" for each in shard_nodes]
-        return ConnectorStats(
-            {"agent": agent, "shards": shards, "failed": failed, "unanswered": unanswered, "slow": slow}
-        )
+        return ConnectorStats({"agent": agent, "shards": shards, "disabled": self._notice.check, **counts})
 
     def _take_pool_update(self) -> PoolUpdate | None:
         return self.pool.take_update() if isinstance(self.pool, RelayedPool) else None
@@ -255,9 +356,7 @@ class SchedulerSide:
         # vLLM preempts only running requests. Those that have loaded a prefix and are still waiting would make a pause
         # that keeps its requests fail, so their pages are freed as after a failed load.
         for request in self.requests.take_loaded():
-            request.num_computed_tokens = 0
-            self._manager.free(request)
-            self.cancel_reservation(request)
+            self._core.free_waiting(request)
         if not self._manager.usage:  # otherwise the reset will fail
             saved = self.pool.flush()
             self._workers.call(rpc.flush_saves)

@@ -12,6 +12,7 @@ prompt length. An uncached prompt takes one round.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -43,10 +44,14 @@ class GroupBlocks(NamedTuple):
 class PrefixSearch:
     """Searches for the longest prefix of one request whose KV blocks can be loaded.
 
-    The prefix ends on a block boundary of every group, and on a multiple of ``alignment_tokens``.
+    The prefix ends on a block boundary of every group, and on a multiple of ``alignment_tokens``. It is at most
+    ``load_tokens`` longer than the prefix that the engine has.
     """
 
-    def __init__(self, groups: Sequence[GroupBlocks], alignment_tokens: int = 1) -> None:
+    def __init__(
+        self, groups: Sequence[GroupBlocks], alignment_tokens: int = 1, load_tokens: int = sys.maxsize
+    ) -> None:
+        self._load_tokens = load_tokens
         self._groups = groups
         self._sources = [bytearray([_UNKNOWN]) * group.blocks for group in groups]
         self._step = math.lcm(alignment_tokens, *(group.block_tokens for group in groups))
@@ -62,7 +67,8 @@ class PrefixSearch:
         that the engine has already cached.
         """
         if have != self._have:
-            self._have, self.end = have, min(group.blocks * group.block_tokens for group in self._groups)
+            self._have = have
+            self.end = min(have + self._load_tokens, *(group.blocks * group.block_tokens for group in self._groups))
         numbers = range(len(self._groups))
         while True:
             self.end = max(have, self.end - self.end % self._step)

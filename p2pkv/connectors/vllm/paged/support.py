@@ -10,6 +10,7 @@ from typing import Any, Final
 from vllm.config import VllmConfig, get_current_vllm_config_or_none
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.layout import require_shareable
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.paged.shards import Parallelism
@@ -27,6 +28,7 @@ KINDS: Final = {
     "CrossAttentionManager": "cross-attention",
     "RSWAManager": "reference sliding-window attention",
     **dict.fromkeys(("HiSparseSourceManager", "HiSparseHotManager", "HiSparseResidentManager"), "HiSparse"),
+    **dict.fromkeys(("HiSparseHostManager", "HiSparseDeviceManager"), "HiSparse"),  # from vLLM 0.36 on
 }
 
 
@@ -43,18 +45,16 @@ def require_supported(config: VllmConfig, cache: KVCacheConfig, options: Connect
 
     Raises:
         ConfigError: the engine's KV cache cannot be shared. The error gives the reason and suggests an alternative.
+        CheckFailed: the model uses a KV cache manager that p2pkv does not know.
     """
-    require_shareable(config)
+    require_shareable(config, cache)
     if (whole := get_current_vllm_config_or_none()) is not None and whole.kv_transfer_config is not None:
         require_recompute_policy(whole)  # in a worker; the scheduler checks it once it has found its executor
     groups = cache.kv_cache_groups
     if not cache.prefix_cacheable_group_ids:
         raise ConfigError("this model has no KV cache to share", hint="Run it without p2pkv.")
-    kinds = {
-        KINDS.get(name, name)
-        for name in (_manager_name(each) for each in groups if each.layer_names)
-        if name not in MANAGERS
-    }
+    unknown = {_manager_name(each) for each in groups if each.layer_names} - set(MANAGERS)
+    kinds = {KINDS[name] for name in unknown if name in KINDS}
     if len(cache.transfer_group_ids) < len(groups) and not kinds:
         kinds = {"layers that vLLM excludes from KV transfers"}
     if kinds:
@@ -68,18 +68,23 @@ def require_supported(config: VllmConfig, cache: KVCacheConfig, options: Connect
         raise ConfigError(
             f"P2PKVConnector does not work with {flags}", hint="Remove that, or use P2PKVOffloadingConnector."
         )
+    if unknown:
+        raise CheckFailed("cache_managers", f"p2pkv does not know when {' and '.join(sorted(unknown))} rewrites a page")
 
 
 def require_recompute_policy(config: VllmConfig) -> None:
-    """Check that vLLM is configured to recompute the blocks that fail to load.
+    """Check that a ``MultiConnector`` is configured to recompute the blocks that fail to load.
+
+    On its own, the connector selects that policy itself. Here the policy also governs the other connectors' loads.
 
     Raises:
         ConfigError: vLLM would fail a request when its load fails.
     """
-    if config.kv_transfer_config.kv_load_failure_policy != "recompute":
+    transfer = config.kv_transfer_config
+    if "connectors" in transfer.kv_connector_extra_config and transfer.kv_load_failure_policy != "recompute":
         raise ConfigError(
-            "P2PKVConnector requires kv_load_failure_policy=recompute; otherwise a block evicted during a load "
-            "fails its request",
+            "in a MultiConnector, P2PKVConnector requires kv_load_failure_policy=recompute; otherwise a block evicted "
+            "during a load fails its request",
             hint='Add "kv_load_failure_policy": "recompute" at the top level of --kv-transfer-config.',
         )
 

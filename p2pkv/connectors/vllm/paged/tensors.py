@@ -30,12 +30,14 @@ class GroupParts(NamedTuple):
     """The byte ranges of a KV block that one worker holds, for one KV cache group.
 
     ``parts`` lists all of the worker's ranges. ``saved`` lists only the ranges that this worker copies to the host
-    cache. A range that is replicated on several ranks is saved only by the lowest of those ranks.
+    cache. A range that is replicated on several ranks is saved only by the lowest of those ranks. ``layers`` has the
+    tensor of each of ``parts``, indexed by page.
     """
 
     shape: BlockShape
     parts: list[PagePart]
     saved: list[PagePart]
+    layers: list[torch.Tensor]
 
 
 def group_of(
@@ -57,7 +59,7 @@ def group_of(
     """
     parts: dict[int, PagePart] = {}
     layers: list[object] = []
-    saved, offset, any_ranks = [], 0, True
+    saved, views, offset, any_ranks = [], [], 0, True
     for name in group.layer_names:
         tensor, spec = tensors[name], _spec(group, name)
         if tensor.data_ptr() in parts:  # this layer shares an earlier layer's cache
@@ -74,6 +76,7 @@ def group_of(
         start, layer_bytes = offset + list(first_holders).index(own) * page.nbytes, len(first_holders) * page.nbytes
         part = PagePart(start, page.nbytes, tensor.data_ptr(), paged.stride(0) * tensor.itemsize)
         parts[part.address] = part
+        views.append(paged)
         if first_holders[own] == rank:
             saved.append(part)
         offset += layer_bytes
@@ -84,7 +87,7 @@ def group_of(
         else:
             any_ranks &= head_slices == 1 or _by_heads(page, spec)
     order = f"{_slicing(ranks, parallelism, any_ranks=any_ranks)}/layers:{_digest(layers)}"
-    return GroupParts(BlockShape(offset, order), [*parts.values()], saved)
+    return GroupParts(BlockShape(offset, order), [*parts.values()], saved, views)
 
 
 def _slicing(ranks: Sequence[int], parallelism: Parallelism, *, any_ranks: bool) -> str:

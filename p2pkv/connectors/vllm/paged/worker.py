@@ -11,7 +11,8 @@ import uuid
 from collections import deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from vllm.config import VllmConfig
@@ -24,9 +25,13 @@ from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.pages.pool import PoolPublisher
 from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.workers import inspect_worker
+from p2pkv.connectors.vllm.paged.copy_check import check_copies
 from p2pkv.connectors.vllm.paged.cuda import Cuda
+from p2pkv.connectors.vllm.paged.internals import call_before_steps
+from p2pkv.connectors.vllm.paged.load_queue import THREADS, LoadQueue
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.relay import PoolMirror
 from p2pkv.connectors.vllm.paged.shards import Shard, WorkerInfo
@@ -35,11 +40,6 @@ from p2pkv.connectors.vllm.paged.tensors import BlockShape, group_of
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 from p2pkv.wire.pages import WorkerPages
-
-LOADS: Final = 4
-"""Maximum number of concurrent KV loads per worker. A single load can saturate a network link. Running several hides
-latency, and keeps a load from a slow source from blocking the others.
-"""
 
 
 class _HostEvent:
@@ -102,10 +102,13 @@ class WorkerSide:
         self._shard: Shard | None = None
         self._pages: PageWorker | None = None
         self._mirror: PoolMirror | None = None
+        self._runner_patched = False
+        self._failure: CheckFailed | None = None
         # A new thread is on GPU 0, where its first CUDA call, even a wait for an event, would create a context.
-        self._threads = ThreadPoolExecutor(LOADS, thread_name_prefix="p2pkv-load", initializer=device.enter)
+        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="p2pkv-load", initializer=device.enter)
         if isinstance(device, Cuda):
             self._threads.submit(device.warm_up).result()
+        self._queue = LoadQueue(self._threads)
         self._loads: dict[Future[bool], Load] = {}
         self._step = Step(0, [], False)
         self._step_start: Any = None
@@ -116,7 +119,11 @@ class WorkerSide:
         self._late: dict[threading.Event, list[int]] = {}
 
     def attach(self, shards: Sequence[Shard]) -> dict[int, BlockShape]:
-        """Register this worker's pages with its node's agent, and return its shard's block shapes by KV cache group."""
+        """Register this worker's pages with its node's agent, and return its shard's block shapes by KV cache group.
+
+        Raises:
+            CheckFailed: the pages cannot be copied correctly.
+        """
         self._shard = shard = next((each for each in shards if self._rank in each.ranks), None)
         if shard is None:
             return {}
@@ -127,6 +134,9 @@ class WorkerSide:
             )
             for number, each in self._groups.items()
         }
+        self._record_event().synchronize()  # vLLM's warm-up may still be writing to the pages
+        for group in groups.values():
+            self._threads.submit(check_copies, device, group).result()
         parts = [group.parts for group in groups.values()]
         storages = [tensor.untyped_storage() for tensor in self._tensors.values()]
         self._pages = PageWorker(
@@ -142,10 +152,13 @@ class WorkerSide:
         )
         return {number: group.shape for number, group in groups.items()}
 
-    def start_mirror(self, layouts: Sequence[Layout]) -> PoolMirror | None:
-        """Start mirroring the scheduler's pool. Return None in the first shard, which the scheduler publishes."""
+    def start_mirror(self, worker: Any, layouts: Sequence[Layout]) -> None:
+        """Start mirroring the scheduler's pool, unless this is the first shard, which the scheduler publishes.
+        ``worker`` is vLLM's worker object.
+        """
         if (shard := self._shard) is None or shard.number == 0:
-            return None
+            return
+        self._runner_patched = call_before_steps(worker, self._update_mirror)
         options, publisher = self._options, None
         generations = Generations.open(shard.workers[0].generations_path)
         if self._rank == shard.ranks[0]:
@@ -154,7 +167,6 @@ class WorkerSide:
                 options.socket, self._client_name, own, shard.names, generations, save=options.save
             )
         self._mirror = PoolMirror(shard.number, generations, publisher, options.lookup_deadline_ms / 1000)
-        return self._mirror
 
     def flush_saves(self) -> None:
         """Wait briefly for the pending saves of a shard that this worker publishes."""
@@ -173,6 +185,12 @@ class WorkerSide:
         if self._pages is not None:
             self._pages.stop_direct_reads()
 
+    def prepare(self, step: Step) -> None:
+        """Begin a step from the earliest hook that vLLM gives a connector."""
+        if not self._runner_patched:
+            self._update_mirror(step)
+        self.begin(step)
+
     def begin(self, step: Step) -> None:
         """Start the KV loads of a scheduler step before the forward pass. Repeated calls for one step have no
         effect."""
@@ -186,11 +204,17 @@ class WorkerSide:
             self._pages.resume_saves()
         if self._mirror is not None:
             self._mirror.relay(step.lookups)
+            if step.pool_update is not None and not self._mirror.has_applied(step.pool_update):
+                self._failure = CheckFailed(
+                    "step_order", "vLLM began a step before the connector could withdraw its pages"
+                )
+                self._mirror.close()
+                self._mirror = None
         shard = None if self._shard is None else self._shard.number
-        for whole in step.loads:
+        for whole in sorted(step.loads, key=lambda load: load.priority):
             load = whole._replace(groups=[group for group in whole.groups if group.layout.rank == shard])
             deadline = time.monotonic() + load.timeout_s
-            self._loads[self._threads.submit(self._load, load, self._step_start, deadline)] = load
+            self._loads[self._queue.submit(load.priority, partial(self._load, load, self._step_start, deadline))] = load
 
     def launched(self) -> None:
         """Record a CUDA event that marks the end of the current step's GPU work, including the work of a speculative
@@ -232,14 +256,21 @@ class WorkerSide:
         unsafe, self._unsafe = self._unsafe, []
         node = 0 if self._pages is None or (self._mirror and self._mirror.agent_hangs()) else self._pages.node
         slow_copies = self._device.take_slow_copies()
-        return WorkerReport({self._rank: self._done}, step_s, unsafe, safe, slow_copies, {self._rank: node})
+        return WorkerReport(
+            {self._rank: self._done}, step_s, unsafe, safe, slow_copies, {self._rank: node}, self._failure
+        )
 
     def close(self) -> None:
         """Disconnect from the agent, and wait until no background thread accesses the KV cache."""
         for part in (self._mirror, self._pages, self._generations):
             if part is not None:
                 part.close()
-        self._threads.shutdown(cancel_futures=True)
+        self._mirror = None
+        self._queue.close()
+
+    def _update_mirror(self, step: Step) -> None:
+        if self._mirror is not None and step.pool_update is not None:
+            self._mirror.apply(step.pool_update)
 
     def _record_event(self) -> Any:
         """Return an event that completes after all work queued on the model's stream so far."""
@@ -249,6 +280,8 @@ class WorkerSide:
         return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True, blocking=True))
 
     def _load(self, load: Load, step_start: Any, deadline: float) -> bool:
+        if load.rejected:
+            return False
         busy = frozenset(load.pages) if load.busy_pages is None else load.busy_pages
         if not busy or step_start.query():
             return self._load_groups(load.groups, deadline)

@@ -1,0 +1,165 @@
+"""Everything that ``P2PKVConnector`` patches or reads in vLLM beyond its connector interface.
+
+:mod:`.startup_checks` tests these uses in the running engine. The executor's hooks, which both connectors need, are in
+``common.workers``.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Protocol
+
+from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiKVConnectorMetadata
+
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.introspection import find_executor, find_scheduler
+from p2pkv.connectors.vllm.paged.metadata import Step
+
+
+class PoolListener(Protocol):
+    """Receives the changes of vLLM's block pool. vLLM's KV events arrive one step late, and lack page IDs."""
+
+    def on_allocated(self, blocks: Sequence[Any]) -> None:
+        """Handle pages that are about to be overwritten."""
+
+    def on_hashed(self, request: Any, blocks: Sequence[Any]) -> None:
+        """Handle a request's newly full pages. vLLM may have left some of them without a hash."""
+
+    def on_unhashed(self, block: Any) -> None:
+        """Handle a page that is about to lose its hash."""
+
+    def on_freed(self, blocks: Sequence[Any]) -> None:
+        """Handle pages that have lost their last reference."""
+
+    def on_reset(self, reset: Callable[[], bool]) -> bool:
+        """Call ``reset`` to reset the prefix cache, and return its result."""
+
+
+def hook_block_pool(pool: Any, listener: PoolListener) -> Callable[[], None]:
+    """Patch vLLM's block pool to call ``listener``, and return a function that removes the patches."""
+
+    def allocate(original: Any, *arguments: Any, **named: Any) -> Any:
+        listener.on_allocated(blocks := original(*arguments, **named))
+        return blocks
+
+    def cache(
+        original: Any, request: Any, blocks: Any, num_cached_blocks: int, num_full_blocks: int, *more: Any, **named: Any
+    ) -> Any:
+        result = original(request, blocks, num_cached_blocks, num_full_blocks, *more, **named)
+        listener.on_hashed(request, blocks[num_cached_blocks:num_full_blocks])
+        return result
+
+    def unhash(original: Any, block: Any, *more: Any, **named: Any) -> Any:
+        listener.on_unhashed(block)
+        return original(block, *more, **named)
+
+    def free(original: Any, blocks: Any, *more: Any, **named: Any) -> Any:
+        listener.on_freed(blocks)
+        return original(blocks, *more, **named)
+
+    def reset(original: Any, *arguments: Any, **named: Any) -> bool:
+        return listener.on_reset(functools.partial(original, *arguments, **named))
+
+    hooks: list[tuple[object, str, Callable[..., Any]]] = [
+        (pool, "get_new_blocks", allocate),
+        (pool, "cache_full_blocks", cache),
+        (pool, "_remove_cached_block_hashes", unhash),
+        (pool, "reset_prefix_cache", reset),
+        (pool.free_block_queue, "append_n", free),
+        (pool.free_block_queue, "prepend_n", free),
+    ]
+    found = [(owner, name, hook, getattr(owner, name)) for owner, name, hook in hooks]  # patch all or none
+    for owner, name, hook, original in found:
+        setattr(owner, name, functools.partial(hook, original))
+
+    def remove() -> None:
+        for owner, name, _, original in found:
+            setattr(owner, name, original)
+
+    return remove
+
+
+class EngineCore:
+    """The scheduler and the executor of the engine that is being constructed further up the call stack.
+
+    Raises:
+        CheckFailed: they are not on the stack.
+    """
+
+    def __init__(self, manager: Any) -> None:
+        self.executor: Any = find_executor()
+        self._scheduler: Any = find_scheduler(manager)
+        self._manager = manager
+        if self.executor is None or self._scheduler is None:
+            raise CheckFailed("engine_core", "vLLM's scheduler or executor is not among the connector's callers")
+
+    @property
+    def recomputes_failed_loads(self) -> bool:
+        """Whether the scheduler recomputes a prefix that failed to load, instead of failing its request."""
+        return getattr(self._scheduler, "recompute_kv_load_failures", None) is True
+
+    def free_waiting(self, request: Any) -> None:
+        """Free the pages of a waiting request whose load has ended, as vLLM does after a failed load."""
+        request.num_computed_tokens = 0
+        self._manager.free(request)
+        self.cancel_reservation(request)
+
+    def cancel_reservation(self, request: Any) -> None:
+        """Stop vLLM from reserving pages for a request that holds none.
+
+        vLLM keeps the reservation of a failed load, and counts it against the retry. If these attributes are missing,
+        the retry may end in a recompute, which is logged and counted.
+        """
+        getattr(self._scheduler, "_inflight_prefills", set()).discard(request)
+        if release := getattr(self._scheduler, "_unreserve_parked", None):  # from vLLM 0.35 on
+            release(request)
+
+
+def skips_loads(request: Any) -> bool:
+    """Return whether vLLM must compute a request's prompt, for example to return its log probabilities."""
+    renamed = hasattr(request, "skip_reading_external_kv")  # from vLLM 0.34 on
+    return bool(request.skip_reading_external_kv if renamed else request.skip_reading_prefix_cache)
+
+
+def allow_second_load(request: Any) -> None:
+    """Let a request load again after a failure, which vLLM 0.36 forbids so that connectors cannot retry forever.
+
+    A retry inside the worker could not shorten the prefix, so one lost block would cost the whole hit.
+    """
+    if getattr(request, "has_failed_kv_load", False):
+        request.has_failed_kv_load = False
+
+
+def call_before_steps(worker: Any, call: Callable[[Step], None]) -> bool:
+    """Make a worker's model runner pass each step to ``call`` before it zeroes or copies any page.
+
+    Returns False, and patches nothing, if the runner calls the connector's ``handle_preemptions`` that early.
+
+    Raises:
+        CheckFailed: the runner or ``MultiConnector`` has an unknown interface.
+    """
+    with checking("step_order"):
+        runner = worker.model_runner
+        if hasattr(getattr(runner, "kv_connector", None), "handle_preemptions"):  # the GPU runner of vLLM 0.36
+            return False
+        execute_model, probe = runner.execute_model, Step(0, [], False)
+        if list(_steps_in(MultiKVConnectorMetadata((probe,)))) != [probe]:
+            raise CheckFailed("step_order", "the connector cannot find its metadata inside that of a MultiConnector")
+
+    @functools.wraps(execute_model)
+    def call_and_execute(scheduler_output: Any, *arguments: Any, **named: Any) -> Any:
+        for step in _steps_in(scheduler_output.kv_connector_metadata):
+            call(step)
+        return execute_model(scheduler_output, *arguments, **named)
+
+    runner.execute_model = call_and_execute
+    return True
+
+
+def _steps_in(metadata: object) -> Iterator[Step]:
+    if isinstance(metadata, Step):
+        yield metadata
+    elif isinstance(metadata, MultiKVConnectorMetadata):
+        for child in metadata.metadata:
+            yield from _steps_in(child)

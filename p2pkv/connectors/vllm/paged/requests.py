@@ -1,0 +1,203 @@
+"""Decides what the waiting requests load, and tracks their loads until they run. Runs on vLLM's scheduler thread.
+
+After a request's first failed load, the request may load only blocks that are cached on this node. After a second
+failed load, its prefix is recomputed.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from p2pkv.connectors.pages.attached import log
+from p2pkv.connectors.pages.direct import PROBE_S
+from p2pkv.connectors.pages.pool import SharedPool
+from p2pkv.connectors.vllm.common.options import ConnectorOptions
+from p2pkv.connectors.vllm.paged.internals import allow_second_load
+from p2pkv.connectors.vllm.paged.limits import Limits
+from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
+from p2pkv.connectors.vllm.paged.metadata import Blocks, Load
+
+LOAD_S_MIN: Final = PROBE_S + 1.0
+"""Minimum timeout for a KV load, in seconds. It leaves time to detect an unresponsive NIXL peer and fall back to
+fetching through the agents.
+"""
+OFFERS_MAX: Final = 500
+"""Number of steps for which an idle engine may decline a load before the request tries to recompute instead.
+
+vLLM demands more free pages for a load than for a prefill, and serves no later request meanwhile. An idle step takes
+about a millisecond.
+"""
+YIELD_S: Final = 0.25
+"""Maximum time for which a request leaves the free pages to more urgent requests whose lookups are pending."""
+
+
+@dataclass
+class _Attempts:
+    """One request's attempts to start and finish a load."""
+
+    failures: int = 0
+    offers: int = 0  # consecutive steps in which an idle engine was offered the load
+    yield_until: float | None = None
+
+
+class _Loading(NamedTuple):
+    request: Any
+    first_hash: bytes
+    blocks: int
+    peer_blocks: int
+    tokens: int
+    prefill_s: float
+
+
+class Requests:
+    """Tracks the KV loads of the scheduler's waiting requests.
+
+    Every block of a load ends up in one of :attr:`loaded_blocks` and :attr:`lost_blocks`. The caller resets both after
+    reading them.
+    """
+
+    def __init__(self, pool: SharedPool, options: ConnectorOptions, lookups: Lookups) -> None:
+        self._pool = pool
+        self._options = options
+        self._lookups = lookups
+        self._attempts: defaultdict[str, _Attempts] = defaultdict(_Attempts)
+        self._loading: dict[str, _Loading] = {}
+        self._loaded: dict[str, _Loading] = {}  # the load has ended, and the request is waiting to run
+        self._new: list[Load] = []
+        self._engine_idle = False
+        self._pending_priority = math.inf  # of the most urgent request whose lookup is pending in this step
+        self.loaded_blocks: Counter[str] = Counter()
+        """Number of loaded blocks on which a request ran, by source."""
+        self.lost_blocks: Counter[str] = Counter()
+        """Number of blocks that were hits, but failed to load (``missing``) or were freed unused (``evicted``)."""
+
+    @property
+    def loading(self) -> bool:
+        """Whether any KV load is in flight."""
+        return bool(self._loading)
+
+    def loadable(self, request: Any, have: int, limits: Limits) -> int | None:
+        """Return the number of tokens that a request can load from the cache beyond its first ``have`` tokens.
+
+        Returns None if the request must wait, in which case the caller should retry in the next step.
+        """
+        self._discard_loaded(request.request_id)  # vLLM repeats a lookup only after it has freed the loaded pages
+        attempts = self._attempts[request.request_id]
+        tokens: int | None = 0
+        if limits.load_tokens and attempts.failures < 2:
+            tokens = self._lookups.find(
+                request, have, limits._replace(arena_only=True) if attempts.failures else limits
+            )
+        if tokens is None:
+            self._pending_priority = min(self._pending_priority, request.priority)
+            return None
+        if self._yields(request, attempts) or (tokens and self._prefix_is_loading(request, have)):
+            return None
+        attempts.offers = attempts.offers % OFFERS_MAX + 1 if tokens and self._engine_idle else 0
+        return 0 if attempts.offers == OFFERS_MAX else tokens
+
+    def allocated(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
+        """Queue the KV load of ``tokens`` tokens into a request's newly allocated GPU pages. ``blocks`` lists the
+        allocated pages of each KV cache group.
+        """
+        name = request.request_id
+        if (loaded := self._loaded.pop(name, None)) and loaded.blocks:  # the request now runs on its hit
+            self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
+            self.loaded_blocks.update(local=loaded.blocks - loaded.peer_blocks, peer=loaded.peer_blocks)
+        if tokens:
+            self._queue_load(request, blocks, tokens)
+            return
+        if self._attempts.pop(name, _Attempts()).offers == OFFERS_MAX:
+            log.warning("p2pkv: vLLM allocated no pages for a load while it was idle, so the prompt is recomputed")
+            unused = self._lookups.result(name)
+            self.lost_blocks["missing"] += (unused.search.end - unused.have) // unused.layouts[0].block_tokens
+        self._lookups.discard(name)
+
+    def take_loads(self, *, computes: bool) -> list[Load]:
+        """End the scheduler step, and return the KV loads that it queued. ``computes`` is whether it computes any
+        token.
+        """
+        self._engine_idle = not computes and not self._loading
+        self._pending_priority = math.inf
+        self._lookups.end_step()
+        new, self._new = self._new, []
+        return new
+
+    def loaded(self, ended: Collection[str], failed: Collection[str]) -> None:
+        """Record that all workers have finished the KV loads of the requests in ``ended``. ``failed`` lists the
+        requests whose load failed. Loads started by other connectors are ignored.
+        """
+        for name in ended:
+            if (load := self._loading.pop(name, None)) is None:
+                continue
+            self._lookups.discard(name)
+            if name in failed:
+                self.lost_blocks["missing"] += load.blocks
+            self._loaded[name] = load._replace(blocks=0) if name in failed else load
+            if (attempts := self._attempts.get(name)) is None:  # the request was aborted
+                self._discard_loaded(name)
+            elif name in failed:
+                attempts.failures += 1
+                if attempts.failures == 1:
+                    allow_second_load(load.request)
+
+    def take_loaded(self) -> list[Any]:
+        """Return and forget the requests whose loads have ended, but which vLLM has not scheduled since."""
+        requests = [load.request for load in self._loaded.values()]
+        for request in requests:
+            self._discard_loaded(request.request_id)
+        return requests
+
+    def finished(self, name: str) -> None:
+        """Discard the state of a finished request. An in-flight KV load is not cancelled."""
+        self._lookups.discard(name)
+        self._attempts.pop(name, None)
+        self._discard_loaded(name)
+
+    def _discard_loaded(self, name: str) -> None:
+        if load := self._loaded.pop(name, None):
+            self.lost_blocks["evicted"] += load.blocks
+
+    def _yields(self, request: Any, attempts: _Attempts) -> bool:
+        """Return whether a request must wait, because vLLM has skipped a more urgent one only for its lookup."""
+        if request.priority <= self._pending_priority:
+            attempts.yield_until = None
+            return False
+        attempts.yield_until = attempts.yield_until or time.monotonic() + YIELD_S
+        return time.monotonic() < attempts.yield_until
+
+    def _prefix_is_loading(self, request: Any, have: int) -> bool:
+        """Return whether a request will find its prefix in the pages of another, which is at least as urgent."""
+        first = self._first_hash(request, have)
+        loads = self._loading.values()
+        return any(each.first_hash == first and each.request.priority <= request.priority for each in loads)
+
+    def _first_hash(self, request: Any, have: int) -> bytes:
+        return bytes(request.block_hashes[have // self._pool.layouts[0].hash_block_tokens])
+
+    def _queue_load(self, request: Any, blocks: Sequence[Sequence[Any]], tokens: int) -> None:
+        name, groups = request.request_id, []
+        lookup = self._lookups.result(name)
+        have, end = lookup.have, lookup.have + tokens
+        for layout in lookup.layouts:
+            keys, size, group_blocks = keys_of(request, layout), layout.block_tokens, blocks[layout.group]
+            needed = [at for at in range(have // size, end // size) if not group_blocks[at].is_null]
+            groups.append(Blocks(layout, [keys[at] for at in needed], [group_blocks[at].block_id for at in needed]))
+        count = sum(len(group.keys) for group in groups)
+        peer_blocks = count * self._lookups.tokens_at_peers(name, tokens) // tokens
+        self._loading[name] = _Loading(
+            request, self._first_hash(request, have), count, peer_blocks, tokens, self._lookups.prefill_s(have, end)
+        )
+        # vLLM would count the tokens of a partial block as loaded, but only whole blocks are.
+        if unaligned := any(end % layout.block_tokens for layout in lookup.layouts):
+            log.warning("p2pkv: vLLM shortened a hit to the middle of a block, so the prompt is recomputed")
+            self._attempts[name].failures += 1  # a retry would end in the same way
+        # The engine would prefill these requests one after another, so the timeout is the sum of their prefill times.
+        prefill_total_s = max(LOAD_S_MIN, sum(each.prefill_s for each in self._loading.values()))
+        timeout_s = min(self._options.load_deadline_ms / 1000, prefill_total_s)
+        self._new.append(Load(name, groups, timeout_s, priority=request.priority, rejected=unaligned))

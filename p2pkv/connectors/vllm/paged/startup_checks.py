@@ -1,0 +1,152 @@
+"""The startup checks of ``P2PKVConnector`` that run in the scheduler's process, before the first request."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import os
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from vllm import SamplingParams
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
+from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
+from vllm.v1.core.sched.output import CachedRequestData, KVConnectorBlockState, NewRequestData, SchedulerOutput
+from vllm.v1.outputs import KVConnectorOutput
+from vllm.v1.request import Request
+
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.paged.internals import EngineCore, hook_block_pool, skips_loads
+
+FIELDS: Final = {
+    SchedulerOutput: "scheduled_new_reqs scheduled_cached_reqs num_scheduled_tokens preempted_req_ids "
+    "kv_connector_metadata kv_connector_block_state",
+    NewRequestData: "req_id num_computed_tokens",
+    CachedRequestData: "req_ids num_computed_tokens",
+    KVConnectorBlockState: "boundary_state_offloads",
+    KVConnectorOutput: "finished_recving failed_recving invalid_block_ids kv_connector_worker_meta",
+    KVConnectorTransferResults: "finished_recving failed_recving",
+}
+"""The fields of vLLM's messages that the connector uses in every step."""
+REQUEST_FIELDS: Final = (
+    "request_id", "block_hashes", "num_tokens", "num_prompt_tokens", "num_computed_tokens", "priority",
+    "kv_transfer_params", "kv_hints", "shared_prefix_boundary",
+)  # fmt: skip
+
+
+def check_scheduler(core: EngineCore, manager: Any) -> None:
+    """Check the connector's assumptions about vLLM's scheduler and its ``KVCacheManager``.
+
+    Raises:
+        CheckFailed: one of them does not hold.
+    """
+    if not core.recomputes_failed_loads:
+        raise CheckFailed("failure_policy", "vLLM's scheduler would fail a request whose load fails")
+    with checking("scheduler_fields"):
+        _check_fields()
+    with checking("block_pool"):
+        _check_block_pool(manager)
+
+
+def _request(tokens: int, **sampling: Any) -> Request:
+    params = SamplingParams(max_tokens=1, **sampling)
+    return Request(request_id="p2pkv-check", prompt_token_ids=[0] * tokens, sampling_params=params, pooling_params=None)
+
+
+def _check_fields() -> None:
+    request = _request(2)
+    missing = [f"Request.{name}" for name in REQUEST_FIELDS if not hasattr(request, name)]
+    for kind, names in FIELDS.items():
+        present = {*dir(kind), *(each.name for each in dataclasses.fields(kind))}
+        missing += [f"{kind.__name__}.{name}" for name in names.split() if name not in present]
+    if missing:
+        raise CheckFailed("scheduler_fields", f"vLLM has no {', '.join(missing)}")
+    if skips_loads(request) or not skips_loads(_request(2, prompt_logprobs=1)):
+        raise CheckFailed("scheduler_fields", "the connector cannot tell which requests must compute their prompt")
+
+
+class _Recorder:
+    """A ``PoolListener`` that records the IDs of the pages that it is given."""
+
+    def __init__(self) -> None:
+        self.allocated: set[int] = set()
+        self.hashed: set[int] = set()
+        self.unhashed: set[int] = set()
+        self.freed: set[int] = set()
+        self.was_reset = False
+
+    def on_allocated(self, blocks: Sequence[Any]) -> None:
+        self.allocated |= _ids(blocks)
+
+    def on_hashed(self, request: Any, blocks: Sequence[Any]) -> None:
+        self.hashed |= _ids(blocks)
+
+    def on_unhashed(self, block: Any) -> None:
+        self.unhashed.add(block.block_id)
+
+    def on_freed(self, blocks: Sequence[Any]) -> None:
+        self.freed |= _ids(blocks)
+
+    def on_reset(self, reset: Callable[[], bool]) -> bool:
+        self.was_reset = True
+        return reset()
+
+
+def _ids(blocks: Iterable[Any]) -> set[int]:
+    return {block.block_id for block in blocks}
+
+
+def _expect(holds: object, otherwise: str) -> None:
+    if not holds:
+        raise CheckFailed("block_pool", f"vLLM {otherwise}")
+
+
+def _check_block_pool(manager: Any) -> None:
+    """Take a request's pages through their whole life in the engine's own pool, and compare what the hooks report with
+    what happened. No worker sees the request, and its hashes are random, so no real request can hit its pages.
+    """
+    pool, recorder = manager.block_pool, _Recorder()
+    request = _request(min(manager.coordinator.scheduler_block_size + 1, manager.max_model_len))
+    request.block_hashes = [os.urandom(32) for _ in range(request.num_tokens // pool.hash_block_size)]
+    remove_hooks = hook_block_pool(pool, recorder)
+    try:
+        _check_page_life(manager, request, recorder)
+    finally:
+        remove_hooks()
+        manager.free(request)
+        pool.take_events()  # subscribers must not learn of these blocks
+
+
+def _check_page_life(manager: Any, request: Request, recorder: _Recorder) -> None:
+    pool = manager.block_pool
+    free_pages = pool.get_num_free_blocks()
+    _expect(manager.allocate_slots(request, request.num_tokens) is not None, "has no pages for a prompt of one block")
+    groups = [[each for each in own if not each.is_null] for own in manager.get_blocks(request.request_id).blocks]
+    blocks = list(itertools.chain(*groups))
+    _expect(_ids(blocks) <= recorder.allocated, "allocated a page without calling get_new_blocks")
+    _expect(all(pool.blocks[each.block_id] is each for each in blocks), "does not index its pages by their IDs")
+
+    hashed = [each for each in blocks if each.block_hash is not None]
+    states = {page for offers in manager.take_boundary_state_offloads().values() for _, page, _ in offers}
+    for number, (own, group) in enumerate(zip(groups, manager.coordinator.single_type_managers, strict=True)):
+        for block in own:
+            if block.block_hash is None or block.block_hash_num_tokens % group.block_size:
+                continue
+            _expect(block.block_id in recorder.hashed | states, "cached a page without calling cache_full_blocks")
+            key = request.block_hashes[block.block_hash_num_tokens // pool.hash_block_size - 1]
+            labeled = (get_group_id(block.block_hash), get_block_hash(block.block_hash))
+            _expect(labeled == (number, key), "does not label a page with its group and the hash of its last token")
+
+    pool.touch(blocks)  # as for the destination of a stalled read
+    manager.free(request)
+    pinned = pool.get_num_free_blocks() <= free_pages - len(blocks)
+    _expect(pinned, "freed a page that the connector had pinned")
+    pool.free_blocks(blocks)
+    _expect(_ids(blocks) <= recorder.freed, "freed a page without calling append_n or prepend_n")
+
+    recorder.unhashed.clear()
+    hashed = [each for each in hashed if each.block_hash is not None]
+    pool.evict_blocks(_ids(hashed))
+    _expect(_ids(hashed) <= recorder.unhashed, "evicted a page without calling _remove_cached_block_hashes")
+    manager.reset_prefix_cache()
+    _expect(recorder.was_reset, "reset its prefix cache without calling the pool's reset_prefix_cache")
