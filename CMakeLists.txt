@@ -1,6 +1,6 @@
 # Three extensions: p2pkv._native (block store, checksums, socket I/O without the GIL), p2pkv.index._core (prefix index)
 # and p2pkv.gossip._gossip (membership and block ownership gossip, and its simulator).
-cmake_minimum_required(VERSION 3.20)
+cmake_minimum_required(VERSION 3.26)
 project(p2pkv LANGUAGES CXX)
 
 set(CMAKE_CXX_STANDARD 20)
@@ -10,7 +10,7 @@ if(NOT CMAKE_BUILD_TYPE)
 endif()
 option(P2PKV_SANITIZE "Build with AddressSanitizer and UBSan" OFF)
 
-find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.Module)
+find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.Module Development.SABIModule)
 find_package(Threads REQUIRED)
 execute_process(COMMAND "${Python_EXECUTABLE}" -m nanobind --cmake_dir
                 OUTPUT_STRIP_TRAILING_WHITESPACE OUTPUT_VARIABLE nanobind_ROOT)
@@ -20,11 +20,31 @@ add_compile_options(-Wall -Wextra -fvisibility=hidden)
 if(P2PKV_SANITIZE)
   add_compile_options(-fsanitize=address,undefined -fno-omit-frame-pointer -g)
   add_link_options(-fsanitize=address,undefined)
+else()
+  # The extensions run in engines' images, whose libstdc++ may be older than the compiler's. libgcc_s stays shared,
+  # because a process needs a single unwinder.
+  add_link_options(-static-libstdc++)
 endif()
+
+# Export only the entry point, so that the copy of libstdc++ and PyTorch's never bind to each other's symbols.
+file(CONFIGURE OUTPUT exports.map CONTENT "{ global: PyInit_*; local: *; };\n")
+add_link_options("LINKER:--version-script=${CMAKE_CURRENT_BINARY_DIR}/exports.map")
+
+# add_extension(NAME PACKAGE_DIRECTORY SOURCE...)
+# Python 3.12 and later get the stable ABI. Each extension has its own nanobind domain, because the extensions of one
+# domain handle each other's exceptions, which requires a shared C++ runtime.
+function(add_extension name directory)
+  nanobind_add_module(${name} STABLE_ABI NOMINSIZE NB_DOMAIN p2pkv${name} ${ARGN})
+  if(Python_VERSION VERSION_GREATER_EQUAL 3.12)
+    # Python would prefer an earlier build for its own version to one for the stable ABI.
+    install(CODE "file(REMOVE \"\$ENV{DESTDIR}\${CMAKE_INSTALL_PREFIX}/${directory}/${name}.${Python_SOABI}.so\")")
+  endif()
+  install(TARGETS ${name} LIBRARY DESTINATION ${directory})
+endfunction()
 
 file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/native/bindings/*.cpp p2pkv/store/core/*.cpp)
 list(APPEND NATIVE_SOURCES p2pkv/index/core/index_key.cpp)
-nanobind_add_module(_native NOMINSIZE ${NATIVE_SOURCES})
+add_extension(_native p2pkv ${NATIVE_SOURCES})
 target_include_directories(_native SYSTEM PRIVATE third_party/xxhash)
 target_include_directories(_native PRIVATE p2pkv/native p2pkv/store/core)
 target_link_libraries(_native PRIVATE Threads::Threads)
@@ -34,18 +54,15 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   set_source_files_properties(p2pkv/native/hash_avx512.cpp PROPERTIES COMPILE_OPTIONS
     "-mavx512f;-mavx2;-Wno-maybe-uninitialized;-Wno-uninitialized")  # false positives of gcc 12 in avx512fintrin.h
 endif()
-install(TARGETS _native LIBRARY DESTINATION p2pkv)
 
 file(GLOB INDEX_SOURCES CONFIGURE_DEPENDS p2pkv/index/core/*.cpp)
 if(INDEX_SOURCES)
-  nanobind_add_module(_core NOMINSIZE ${INDEX_SOURCES})
+  add_extension(_core p2pkv/index ${INDEX_SOURCES})
   target_include_directories(_core SYSTEM PRIVATE third_party/xxhash)
   target_include_directories(_core PRIVATE p2pkv/index/core)
   target_link_libraries(_core PRIVATE Threads::Threads)
-  install(TARGETS _core LIBRARY DESTINATION p2pkv/index)
 endif()
 
 file(GLOB GOSSIP_SOURCES CONFIGURE_DEPENDS p2pkv/gossip/core/*.cpp p2pkv/gossip/simulator/*.cpp)
-nanobind_add_module(_gossip NOMINSIZE ${GOSSIP_SOURCES})
+add_extension(_gossip p2pkv/gossip ${GOSSIP_SOURCES})
 target_include_directories(_gossip PRIVATE p2pkv/gossip/core p2pkv/gossip/simulator)
-install(TARGETS _gossip LIBRARY DESTINATION p2pkv/gossip)

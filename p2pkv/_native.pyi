@@ -16,6 +16,9 @@ def copy_runs(rows: Buffer) -> bool:
 def address_of(buffer: Buffer) -> int:
     """Return the address of a buffer's first byte. The caller must keep the buffer alive while using the address."""
 
+def memfd_create(name: str, flags: int) -> int:
+    """Call memfd_create(2) for :mod:`p2pkv.memfd`. Return the descriptor, or raise OSError."""
+
 def populate(address: int, length: int) -> int:
     """Fault in a range of pages for writing. Return 0 or an errno (EINVAL if the kernel is too old)."""
 

@@ -19,7 +19,7 @@ nb::bytes bytes_of(const void* data, std::size_t size) {
   PyObject* out = PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(size));
   if (out == nullptr) throw nb::python_error();
   auto made = nb::steal<nb::bytes>(out);
-  char* to = PyBytes_AS_STRING(out);
+  char* to = PyBytes_AsString(out);
   {
     const nb::gil_scoped_release release;
     if (size != 0) std::memcpy(to, data, size);
@@ -41,6 +41,12 @@ nb::bytes vllm_chain(const nb::bytes& tokens, std::int64_t block_tokens, bool cb
     hashes = p2pkv::index::vllm_chain(ids, tokens.size() / sizeof *ids, block_tokens, recipe);
   }
   return bytes_of(hashes.data(), hashes.size());
+}
+
+nb::bytes xxh3_128_digest(const nb::bytes& data) {
+  char digest[16];
+  p2pkv::index::xxh3_128(data.c_str(), data.size(), digest);
+  return nb::bytes(digest, sizeof digest);
 }
 
 nb::bytes token_chain(const nb::bytes& tokens, std::int64_t block_tokens, const nb::str& algorithm,
@@ -112,6 +118,7 @@ nb::object json_members(const nb::bytes& json, std::size_t start, std::size_t li
 void bind_prompts(nb::module_& m) {
   m.def("vllm_chain", vllm_chain, "tokens"_a, "block_tokens"_a, "cbor"_a, "xxhash"_a, "root"_a, "first_extra"_a,
         "extra"_a, "lookahead"_a, "int_parent"_a = false);
+  m.def("xxh3_128_digest", xxh3_128_digest, "data"_a);
   m.def("token_chain", token_chain, "tokens"_a, "block_tokens"_a, "algorithm"_a, "root"_a);
   m.def("hex_key_hashes", hex_key_hashes, "digests"_a);
   m.def("digest_keys", digest_keys, "digests"_a, "stride"_a, "namespace"_a);

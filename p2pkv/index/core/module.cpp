@@ -42,7 +42,7 @@ class KeysBuffer {
   explicit KeysBuffer(nb::handle source) {
     if (PyBytes_CheckExact(source.ptr())) {  // fast path: for a few keys, a buffer view costs as much as the lookup
       bytes_ = nb::borrow(source);
-      set(PyBytes_AS_STRING(source.ptr()), PyBytes_GET_SIZE(source.ptr()));
+      set(PyBytes_AsString(source.ptr()), Py_SIZE(source.ptr()));
       return;
     }
     // Without PyBUF_STRIDES, the exporter must reject a buffer that is not contiguous.
@@ -139,7 +139,7 @@ nb::bytes contains_any(const PrefixIndex& index, nb::handle keys, bool infer) {
   PyObject* out = PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(buffer.keys().size()));
   if (out == nullptr) throw nb::python_error();
   auto result = nb::steal<nb::bytes>(out);
-  auto* bytes = reinterpret_cast<unsigned char*>(PyBytes_AS_STRING(out));
+  auto* bytes = reinterpret_cast<unsigned char*>(PyBytes_AsString(out));
   unlocked([&] {
     infers(index, infer) ? Holdings(index, buffer.keys()).contains_any(bytes) : index.contains_any(buffer.keys(), bytes);
   });
@@ -210,10 +210,10 @@ nb::bytes index_keys(std::uint64_t namespace_, nb::sequence hashes) {
   std::vector<Key> out;
   out.reserve(nb::len(hashes));
   for (nb::handle hash : hashes) {
-    if (!PyBytes_Check(hash.ptr())) throw nb::type_error("a block hash must be bytes");
-    if (PyBytes_GET_SIZE(hash.ptr()) < static_cast<Py_ssize_t>(sizeof(Key)))
+    if (!PyBytes_CheckExact(hash.ptr()) && !PyBytes_Check(hash.ptr())) throw nb::type_error("a block hash must be bytes");
+    if (Py_SIZE(hash.ptr()) < static_cast<Py_ssize_t>(sizeof(Key)))
       throw Invalid("a block hash must be at least 8 bytes long");
-    out.push_back(index_key(namespace_, {PyBytes_AS_STRING(hash.ptr()), static_cast<std::size_t>(PyBytes_GET_SIZE(hash.ptr()))}));
+    out.push_back(index_key(namespace_, {PyBytes_AsString(hash.ptr()), static_cast<std::size_t>(Py_SIZE(hash.ptr()))}));
   }
   return pack(out);
 }

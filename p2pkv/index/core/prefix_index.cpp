@@ -1,10 +1,13 @@
 // The queries of the index, and the argument checks that they share with writes.cpp.
 #include "prefix_index.hpp"
 
+#include <unistd.h>
+
 #include <algorithm>
-#include <random>
+#include <cerrno>
 #include <span>
 #include <string>
+#include <system_error>
 
 namespace p2pkv::index {
 namespace {
@@ -14,9 +17,11 @@ constexpr std::int64_t kHoldersLimit = 256;
 constexpr std::uint32_t kNoRow = ~0U;
 constexpr std::size_t kNodesReserved = 65'536;
 
+// A statically linked std::random_device would require glibc 2.36.
 std::uint64_t random_seed() {
-  std::random_device device;
-  return (static_cast<std::uint64_t>(device()) << 32U) | device();
+  std::uint64_t seed;
+  if (getentropy(&seed, sizeof seed) != 0) throw std::system_error(errno, std::generic_category(), "getentropy");
+  return seed;
 }
 
 std::uint32_t checked_max_nodes(std::int64_t max_nodes) {

@@ -183,9 +183,7 @@ void digest(Bytes& data, bool xxhash, char* out) {
     sha256(data.data(), data.size(), reinterpret_cast<unsigned char*>(out));
     return;
   }
-  XXH128_canonical_t canonical;
-  XXH128_canonicalFromHash(&canonical, XXH3_128bits(data.data(), data.size()));
-  std::memcpy(out, canonical.digest, sizeof canonical.digest);
+  xxh3_128(data.data(), data.size(), out);
 }
 
 template <typename Format>
@@ -227,6 +225,12 @@ std::string chain(const std::uint32_t* tokens, std::size_t count, std::size_t bl
 }
 
 }  // namespace
+
+void xxh3_128(const void* data, std::size_t size, char* out) {
+  XXH128_canonical_t canonical;
+  XXH128_canonicalFromHash(&canonical, XXH3_128bits(data, size));
+  std::memcpy(out, canonical.digest, sizeof canonical.digest);
+}
 
 std::string vllm_chain(const std::uint32_t* tokens, std::size_t count, std::int64_t block_tokens, const VllmRecipe& recipe) {
   if (block_tokens < 1) throw Invalid("block_tokens must be at least 1, not " + std::to_string(block_tokens));

@@ -18,6 +18,9 @@ struct VllmRecipe {
   bool int_parent;          // serialize a parent as the big-endian integer of its first 8 bytes (LMCache)
 };
 
+/// Writes the 16 bytes of the XXH3-128 digest to `out`, in canonical (big-endian) order.
+void xxh3_128(const void* data, std::size_t size, char* out);
+
 /// Returns the concatenated digests of all full blocks. Throws Invalid if the block size is 0.
 std::string vllm_chain(const std::uint32_t* tokens, std::size_t count, std::int64_t block_tokens, const VllmRecipe& recipe);
 

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "buffer.hpp"
+#include "bytes_view.hpp"
 #include "directory_reader.hpp"
 
 namespace nb = nanobind;
@@ -48,32 +49,36 @@ class ReadRequest {
             PyBuffer_Release(&view);
             return false;
         }
-        keys_.push_back(std::move(key));
+        const std::string_view bytes = bytes_view(key);
+        keys_.push_back({std::move(key), bytes});
         return true;
     }
     size_t size() const { return keys_.size(); }
-    std::string_view key(size_t i) const {
-        return {PyBytes_AS_STRING(keys_[i].ptr()), static_cast<size_t>(PyBytes_GET_SIZE(keys_[i].ptr()))};
-    }
+    std::string_view key(size_t i) const { return keys_[i].bytes; }
     unsigned char* buffer(size_t i) const { return static_cast<unsigned char*>(buffers_[i].buf); }
 
   private:
+    struct HeldKey {
+        nb::object owner;
+        std::string_view bytes;
+    };
+
     const size_t block_bytes_;
-    std::vector<nb::object> keys_;
+    std::vector<HeldKey> keys_;
     std::unique_ptr<Py_buffer[]> buffers_;
 };
 
 // Copy each block that is in the arena, and return per key whether it was copied. Returns None for unsupported arguments.
 nb::object copy_local(const HeldReader& self, uint64_t space, nb::handle keys, nb::handle buffers, uint64_t block_bytes) {
     if (!PyList_CheckExact(keys.ptr()) || !PyList_CheckExact(buffers.ptr())) return nb::none();
-    const Py_ssize_t count = PyList_GET_SIZE(keys.ptr());
+    const Py_ssize_t count = Py_SIZE(keys.ptr());
     ReadRequest request(static_cast<size_t>(count), block_bytes);
     for (Py_ssize_t i = 0; i < count; ++i) {  // acquiring a buffer can run Python code that changes the lists
-        if (PyList_GET_SIZE(keys.ptr()) != count || PyList_GET_SIZE(buffers.ptr()) != count) return nb::none();
-        if (!request.add(nb::borrow(PyList_GET_ITEM(keys.ptr(), i)), nb::borrow(PyList_GET_ITEM(buffers.ptr(), i))))
+        if (Py_SIZE(keys.ptr()) != count || Py_SIZE(buffers.ptr()) != count) return nb::none();
+        if (!request.add(nb::borrow(PyList_GetItem(keys.ptr(), i)), nb::borrow(PyList_GetItem(buffers.ptr(), i))))
             return nb::none();
     }
-    if (PyList_GET_SIZE(buffers.ptr()) != count) return nb::none();
+    if (Py_SIZE(buffers.ptr()) != count) return nb::none();
     std::vector<char> copied(request.size());
     {
         nb::gil_scoped_release release;

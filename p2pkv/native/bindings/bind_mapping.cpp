@@ -1,5 +1,6 @@
-// Python bindings of file mappings, exposed as buffers, and of page population.
+// Python bindings of memfds, of file mappings, exposed as buffers, and of page population.
 #include <nanobind/nanobind.h>
+#include <sys/mman.h>
 
 #include <cerrno>
 #include <system_error>
@@ -20,6 +21,15 @@ int get_buffer(PyObject* self, Py_buffer* view, int flags) {
 
 PyType_Slot slots[] = {{Py_bf_getbuffer, reinterpret_cast<void*>(get_buffer)}, {0, nullptr}};
 
+int create_memfd(const char* name, unsigned flags) {
+    const int fd = memfd_create(name, flags);
+    if (fd < 0) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        throw nb::python_error();
+    }
+    return fd;
+}
+
 }  // namespace
 
 void bind_mapping(nb::module_& m) {
@@ -38,6 +48,7 @@ void bind_mapping(nb::module_& m) {
             "fd"_a, "length"_a, "writable"_a)
         .def_prop_ro("address", [](const Mapping& self) { return reinterpret_cast<uintptr_t>(self.data()); })
         .def("__len__", &Mapping::size);
+    m.def("memfd_create", create_memfd, "name"_a, "flags"_a);
     m.def("populate", populate, "address"_a, "length"_a, nb::call_guard<nb::gil_scoped_release>());
     m.def("collapse", collapse, "address"_a, "length"_a, nb::call_guard<nb::gil_scoped_release>());
 }

@@ -7,6 +7,7 @@
 #include <unordered_map>
 
 #include "buffer.hpp"
+#include "bytes_view.hpp"
 #include "page_table.hpp"
 
 namespace nb = nanobind;
@@ -24,7 +25,7 @@ struct BoundTable {
 
 std::string_view view(nb::handle bytes) {
     if (!PyBytes_CheckExact(bytes.ptr())) throw nb::type_error("a block key must be bytes");
-    return {PyBytes_AS_STRING(bytes.ptr()), static_cast<size_t>(PyBytes_GET_SIZE(bytes.ptr()))};
+    return p2pkv::bytes_view(bytes);
 }
 
 nb::bytes pack(const std::vector<uint64_t>& keys) {

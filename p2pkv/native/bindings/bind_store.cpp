@@ -10,6 +10,7 @@
 #include <cerrno>
 #include <system_error>
 
+#include "bytes_view.hpp"
 #include "store.hpp"
 
 namespace nb = nanobind;
@@ -20,7 +21,7 @@ namespace {
 
 std::string_view view(nb::handle bytes) {
     if (!PyBytes_CheckExact(bytes.ptr())) throw nb::type_error("a block key must be bytes");
-    return {PyBytes_AS_STRING(bytes.ptr()), static_cast<size_t>(PyBytes_GET_SIZE(bytes.ptr()))};
+    return p2pkv::bytes_view(bytes);
 }
 
 // Views into a Python sequence of bytes. This keeps the sequence alive; it must not be modified meanwhile.
@@ -29,10 +30,10 @@ class Keys {
     explicit Keys(nb::handle sequence)
         : items_(nb::steal(PySequence_Fast(sequence.ptr(), "block keys must be a sequence of bytes"))) {
         if (!items_.is_valid()) throw nb::python_error();
-        const auto count = static_cast<size_t>(PySequence_Fast_GET_SIZE(items_.ptr()));
-        PyObject** items = PySequence_Fast_ITEMS(items_.ptr());
-        views_.reserve(count);
-        for (size_t i = 0; i < count; ++i) views_.push_back(view(items[i]));
+        const Py_ssize_t count = Py_SIZE(items_.ptr());
+        const auto item = PyList_Check(items_.ptr()) ? PyList_GetItem : PyTuple_GetItem;
+        views_.reserve(static_cast<size_t>(count));
+        for (Py_ssize_t i = 0; i < count; ++i) views_.push_back(view(item(items_.ptr(), i)));
     }
     const std::vector<std::string_view>& views() const { return views_; }
 
@@ -46,7 +47,7 @@ nb::list to_list(const Blocks& blocks) {
     if (!out.is_valid()) throw nb::python_error();
     for (size_t i = 0; i < blocks.size(); ++i) {
         nb::object item = blocks[i] == nullptr ? nb::none() : nb::cast(blocks[i]);
-        PyList_SET_ITEM(out.ptr(), static_cast<Py_ssize_t>(i), item.release().ptr());
+        PyList_SetItem(out.ptr(), static_cast<Py_ssize_t>(i), item.release().ptr());
     }
     return out;
 }
@@ -162,7 +163,7 @@ nb::bytes records(const Store& store) {
     // At 128 bytes per block the result can be large, so it is also filled without the GIL.
     auto made = nb::steal<nb::bytes>(PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(all.size())));
     if (!made.is_valid()) throw nb::python_error();
-    char* to = PyBytes_AS_STRING(made.ptr());
+    char* to = PyBytes_AsString(made.ptr());
     {
         nb::gil_scoped_release unlocked;
         all.copy(to, all.size());
