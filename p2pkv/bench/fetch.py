@@ -27,6 +27,7 @@ from typing import Final, Literal, NamedTuple
 
 import xxhash
 
+from p2pkv import memfd
 from p2pkv.bench.baselines import registry
 from p2pkv.bench.baselines.child import BaselineWorkload
 from p2pkv.bench.baselines.pair import Baseline, BaselinePair
@@ -370,7 +371,7 @@ class BlockRing:
         layout = layout_of(case.block_bytes)
         _, at_owner = pair.agents.open(pair.owner, layout)
         self._client, self._cache = pair.agents.open(pair.reader, layout)
-        fd = os.memfd_create("p2pkv-bench", os.MFD_CLOEXEC)
+        fd = memfd.create("p2pkv-bench")
         os.ftruncate(fd, case.read_bytes)
         memory = memoryview(mmap.mmap(fd, case.read_bytes))
         memory[:] = bytes(len(memory))

@@ -34,6 +34,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from p2pkv import memfd
 from p2pkv.bench.harness import report
 from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, wait_until
 from p2pkv.bench.harness.child import Child
@@ -366,7 +367,7 @@ class VerifyingReader(threading.Thread):
 @contextlib.contextmanager
 def _region() -> Iterator[tuple[int, list[memoryview]]]:
     """Create a memfd that holds one batch of KV blocks. Yield its file descriptor and one memory view per block."""
-    fd = os.memfd_create("p2pkv-stress", os.MFD_CLOEXEC)
+    fd = memfd.create("p2pkv-stress")
     try:
         os.ftruncate(fd, BATCH * BLOCK_BYTES)
         memory = memoryview(mmap.mmap(fd, BATCH * BLOCK_BYTES))

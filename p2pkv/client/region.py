@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, cast
 
+from p2pkv import memfd
 from p2pkv.client.arguments import milliseconds
 from p2pkv.client.connection import Connection
 from p2pkv.client.link import DEADLINE_MS, Link
@@ -135,7 +136,7 @@ class Staging:
 
     def _map(self, connection: Connection, deadline: float) -> Region:
         length = self.slots * self._slot_bytes
-        fd = os.memfd_create("p2pkv-staging", os.MFD_CLOEXEC)
+        fd = memfd.create("p2pkv-staging")
         try:
             os.ftruncate(fd, length)
             self._memory = memoryview(mmap.mmap(fd, length))

@@ -22,7 +22,7 @@ import tensorrt_llm
 import torch
 from tensorrt_llm._utils import local_mpi_size, mpi_rank
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, enter_device
 from p2pkv.connectors.identity import digest, model_fields_from_files
 from p2pkv.connectors.options import StoreOptions, from_environment
@@ -244,7 +244,7 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
             keys = keys[: count_leading(worker.store.present(layout, keys))]
         if not keys:
             return 0
-        state.fd = fd = os.memfd_create("p2pkv-load")
+        state.fd = fd = memfd.create("p2pkv-load")
         state.blocks, batch, gaps = len(keys), max(1, READ_BYTES // size), [len(keys)]
         os.ftruncate(fd, ranks * len(keys) * size)
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import ctypes
 import enum
-import fcntl
 import mmap
 import os
 from pathlib import Path
@@ -23,7 +22,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.errors import ConfigError, InvalidArgument, LocalProtocolError
 from p2pkv.store.memory import HUGE_PAGE_BYTES, available_memory, free_huge_pages, shared_thp_allowed
 
@@ -32,9 +31,6 @@ HUGE_MODES: Final = ("auto", "huge", "thp", "none")
 
 MEMFD_NAME: Final = "p2pkv-arena"
 """The memfd's name. It appears as /memfd:p2pkv-arena in /proc/*/maps, so operators can identify the memory."""
-
-# These flags are missing on systems without memfd. create() reports that more clearly than an import error would.
-MEMFD_FLAGS: Final = getattr(os, "MFD_CLOEXEC", 0) | getattr(os, "MFD_ALLOW_SEALING", 0)
 
 
 class ArenaPages(enum.Enum):
@@ -91,8 +87,6 @@ class Arena:
             raise ConfigError(
                 "unknown huge page mode for the arena", huge=huge, hint=f"Use one of {', '.join(HUGE_MODES)}"
             )
-        if not hasattr(os, "memfd_create"):
-            raise ConfigError("cannot create the arena: this system has no memfd", hint="The agent needs Linux")
         reasons: list[str] = []
         if huge in ("auto", "huge"):
             arena = cls._on_hugetlb(capacity_bytes, root, reasons)
@@ -111,7 +105,7 @@ class Arena:
             return None
         fd = -1
         try:
-            fd = os.memfd_create(MEMFD_NAME, MEMFD_FLAGS | os.MFD_HUGETLB | os.MFD_HUGE_2MB)
+            fd = memfd.create(MEMFD_NAME, sealable=True, huge_pages=True)
             # Mapping reserves the pages, so a shortage fails here instead of raising SIGBUS on first access.
             memory = _map(fd, pages * HUGE_PAGE_BYTES)
         except OSError as error:
@@ -138,7 +132,7 @@ class Arena:
             )
         fd = -1
         try:
-            fd = os.memfd_create(MEMFD_NAME, MEMFD_FLAGS)
+            fd = memfd.create(MEMFD_NAME, sealable=True)
             memory = _map(fd, length)
         except OSError as error:
             if fd >= 0:
@@ -237,7 +231,7 @@ def _map(fd: int, length: int) -> _native.Mapping:
     """
     os.ftruncate(fd, length)
     os.fchmod(fd, 0o400)  # a read-only descriptor cannot be reopened for writing by accident
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+    memfd.add_seals(fd, memfd.Seal.SHRINK | memfd.Seal.GROW)
     memory = _native.Mapping(fd, length, True)
     _advise(memory, mmap.MADV_DONTDUMP)
     return memory
@@ -251,7 +245,7 @@ def _advise(memory: _native.Mapping, advice: int) -> bool:
 
 def shared_memory_collapses() -> bool:
     """Return whether the kernel can collapse shared memory into huge pages, by trying it on a 2 MiB memfd."""
-    fd = os.memfd_create("p2pkv-try", os.MFD_CLOEXEC)
+    fd = memfd.create("p2pkv-try")
     try:
         os.ftruncate(fd, HUGE_PAGE_BYTES)
         memory = _native.Mapping(fd, HUGE_PAGE_BYTES, True)

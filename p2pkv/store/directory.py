@@ -6,10 +6,10 @@ the agent with SIGBUS by truncating a file. Engines get read-only access to the 
 
 from __future__ import annotations
 
-import fcntl
 import os
 from typing import Final
 
+from p2pkv import memfd
 from p2pkv.errors import ConfigError
 from p2pkv.store.dram import DramStore
 
@@ -36,16 +36,15 @@ class DirectoryFiles:
             ConfigError: the system does not support memfds or is out of memory.
         """
         entries = min(max(arena_bytes // BYTES_PER_ENTRY, ENTRIES_MIN), ENTRIES_MAX)
-        flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
         self._files: list[int] = []
         try:
             for name in ("p2pkv-directory", "p2pkv-marks"):
-                self._files.append(os.memfd_create(name, flags))
+                self._files.append(memfd.create(name, sealable=True))
             self._table, self._marks = self._files
             store.core.publish(self._table, self._marks, entries)
             os.fchmod(self._table, 0o400)  # a read-only descriptor cannot be reopened for writing by accident
             for descriptor in self._files:
-                fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+                memfd.add_seals(descriptor, memfd.Seal.SHRINK | memfd.Seal.GROW | memfd.Seal.SEAL)
         except OSError as error:
             self.close()
             raise ConfigError("cannot allocate the arena's block directory", reason=error.strerror) from error

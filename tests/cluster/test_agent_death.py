@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient, Cache, JobResult
 from p2pkv.errors import AgentUnavailable, DeadlineExceeded, P2PKVError
 from p2pkv.types import Status
@@ -31,7 +32,7 @@ class Memory:
     """An engine's shared memory, divided into slots."""
 
     def __init__(self) -> None:
-        self.fd = os.memfd_create("test-engine")
+        self.fd = memfd.create("test-engine")
         os.ftruncate(self.fd, SLOTS * BLOCK)
         self.map = mmap.mmap(self.fd, SLOTS * BLOCK)
 

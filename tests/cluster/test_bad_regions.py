@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.errors import Busy
 from p2pkv.types import Status
 from p2pkv.wire import engine
@@ -35,7 +36,7 @@ def connection(pair: list[AgentProcess]) -> Iterator[RawConnection]:
 
 @pytest.fixture
 def memory() -> Iterator[int]:
-    fd = os.memfd_create("test-region")
+    fd = memfd.create("test-region")
     os.ftruncate(fd, SLOTS * BLOCK)
     yield fd
     os.close(fd)
@@ -231,7 +232,7 @@ def test_disconnect_during_store_publishes_no_corrupt_block(pair: list[AgentProc
 def test_descriptor_of_rejected_region_is_not_reused(cluster: Cluster, memory: int) -> None:
     """The descriptor of a rejected MAP_REGION must not be used for the next MAP_REGION."""
     [agent] = cluster.start(1, http_on=False, settings={"engine.in_flight_max": 1})
-    refused_fd, fd = os.memfd_create("refused"), os.memfd_create("mapped")
+    refused_fd, fd = memfd.create("refused"), memfd.create("mapped")
     try:
         for each, byte in ((refused_fd, b"R"), (fd, b"M")):
             os.write(each, byte * BLOCK)

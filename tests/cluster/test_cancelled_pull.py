@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+from p2pkv import memfd
 from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.proxy import Proxy
 from tests.cluster.test_peer_faults import MIB, Read, put
@@ -30,7 +31,7 @@ def test_pull_is_cancelled_when_engine_disconnects(cluster: Cluster) -> None:
         engine = reader.client()
         cache = engine.open(MIB)
         visible(cache, keys)
-        fd = os.memfd_create("region")
+        fd = memfd.create("region")
         os.ftruncate(fd, COUNT * MIB.block_bytes)
         region = cache.map_region(fd, slots=COUNT)
         os.close(fd)

@@ -7,6 +7,7 @@ import os
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient
 from p2pkv.client.cache import Cache
 from p2pkv.errors import DeadlineExceeded
@@ -66,7 +67,7 @@ def test_zero_deadline_gets_return_local_hits_without_penalizing_peer(cluster: C
 def test_other_zero_deadline_calls_return_immediately(cluster: Cluster, kind: str) -> None:
     owner, reader = owner_and_reader(cluster, kind)
     keys, own = put(owner, SMALL, 4), put(reader, SMALL, 4)
-    fd = os.memfd_create("test-engine")
+    fd = memfd.create("test-engine")
     os.ftruncate(fd, 4 * BLOCK)
     with AgentClient(reader.socket) as client, mmap.mmap(fd, 4 * BLOCK) as memory:
         cache = client.open(SMALL)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient
 from p2pkv.client.cache import Cache, Region
 from p2pkv.client.jobs import JobResult
@@ -30,7 +31,7 @@ class Engine:
         self.client: AgentClient = agent.client()
         self.layout = layout
         self.cache: Cache = self.client.open(layout)
-        self.fd = os.memfd_create("test-engine")
+        self.fd = memfd.create("test-engine")
         os.ftruncate(self.fd, SLOTS * layout.block_bytes)
         self.map = mmap.mmap(self.fd, SLOTS * layout.block_bytes)
         self.region: Region = self.cache.map_region(self.fd, slots=SLOTS)

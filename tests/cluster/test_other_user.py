@@ -23,6 +23,7 @@ AGENT, ENGINE, SHARED = 61_001, 61_002, 61_003  # two UIDs and a GID; no named a
 
 ENGINE_PROGRAM = """
 import os, sys
+from p2pkv import memfd
 from p2pkv.client import AgentClient, Layout
 layout = Layout(model="m", revision="r", kv_dtype="float16", block_tokens=16, block_bytes=1 << 20)
 keys = [os.urandom(16) for _ in range(8)]
@@ -33,7 +34,7 @@ with AgentClient(sys.argv[1]) as client:
     out = [bytearray(1 << 20) for _ in keys]
     assert all(cache.get_into(keys, out, deadline_ms=20_000)) and out == blocks, "got other bytes"
 
-    fd = os.memfd_create("engine")  # like vLLM's offload region: the agent writes into the engine's memory
+    fd = memfd.create("engine")  # like vLLM's offload region: the agent writes into the engine's memory
     os.ftruncate(fd, 8 << 20)
     region = cache.map_region(fd, slots=8)
     cache.load(keys, region, range(8), deadline_ms=20_000)

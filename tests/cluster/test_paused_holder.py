@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient
 from p2pkv.types import Status
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout, visible, wait_for_holders
@@ -35,7 +36,7 @@ class Load:
         self._client = AgentClient(agent.socket, name="test")
         self._keys = keys
         cache = self._client.open(LAYOUT)
-        fd = os.memfd_create("test-engine")
+        fd = memfd.create("test-engine")
         os.ftruncate(fd, len(keys) * SIZE)
         self._region = mmap.mmap(fd, len(keys) * SIZE)
         region = cache.map_region(fd, slots=len(keys))

@@ -18,7 +18,7 @@ import pytest
 import pytest_asyncio
 import xxhash
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Status
 from p2pkv.wire.frame import HEADER
@@ -284,7 +284,7 @@ async def test_blocks_are_also_copied_to_their_places(owner: Node, reader: Node)
 async def test_invalid_place_does_not_lose_the_block(owner: Node, reader: Node) -> None:
     """The engine's file was truncated, so its pages are inaccessible."""
     keys, size = put(owner, MIB, 3), MIB.block_bytes
-    fd = os.memfd_create("test-region")
+    fd = memfd.create("test-region")
     os.ftruncate(fd, 3 * size)
     region = mmap.mmap(fd, 3 * size)
     os.ftruncate(fd, size + size // 2)

@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.connectors.pages import direct
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.errors import InvalidArgument
@@ -145,7 +146,7 @@ def test_no_load_is_wrong_while_the_holder_reuses_its_pages(cluster, start, kind
 
 def test_invalid_descriptors_and_pages_are_rejected(cluster, start):
     (a,) = cluster.start()
-    client, fd = a.client(), os.memfd_create("unsealed")
+    client, fd = a.client(), memfd.create("unsealed")
     os.ftruncate(fd, 4096)
     client.open(LAYOUT)
     for message in (

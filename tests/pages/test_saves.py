@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import fcntl
 import gc
 import os
 import socket
@@ -12,7 +11,7 @@ import threading
 
 import pytest
 
-from p2pkv import config
+from p2pkv import config, memfd
 from p2pkv._native import PageTable
 from p2pkv.agent.daemon import Agent  # noqa: TID251
 from p2pkv.agent.hbm.pools import LocatedPages, Pool
@@ -65,9 +64,9 @@ class Gate:
 
 @contextlib.contextmanager
 def generations(pages):
-    with open(os.memfd_create("generations", os.MFD_ALLOW_SEALING), "rb") as file:
+    with open(memfd.create("generations", sealable=True), "rb") as file:
         os.ftruncate(file.fileno(), 8 * pages)
-        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        memfd.add_seals(file.fileno(), memfd.Seal.SHRINK)
         yield file.fileno()
 
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient, Cache
 from p2pkv.client.jobs import JobResult
 from p2pkv.errors import AgentUnavailable, Busy, DeadlineExceeded
@@ -154,7 +155,7 @@ class Shape:
         self.block_bytes = block_bytes
         self.cache = client.open(make_layout(block_bytes), deadline_ms=START_MS)
         self.buffers = [memoryview(bytearray(block_bytes)) for _ in range(blocks)]
-        fd = os.memfd_create("p2pkv-soak")
+        fd = memfd.create("p2pkv-soak")
         os.ftruncate(fd, blocks * block_bytes)
         memory = memoryview(mmap.mmap(fd, blocks * block_bytes))
         self.region = self.cache.map_region(fd, slots=blocks, deadline_ms=START_MS)

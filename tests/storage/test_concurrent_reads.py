@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.types import Status
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
@@ -46,7 +47,7 @@ def test_concurrent_reads_after_a_restart_miss_nothing(tmp_path: Path, source: s
             assert set(statuses) != {Status.OK} or out == blocks_of(prompt, BLOCK)
             return statuses
 
-        fd = os.memfd_create("engine")
+        fd = memfd.create("engine")
         os.ftruncate(fd, PROMPTS * LENGTH * BLOCK)
         region = cache.map_region(fd, slots=PROMPTS * LENGTH)
         os.close(fd)

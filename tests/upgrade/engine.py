@@ -25,7 +25,7 @@ def block(key):
 def main():
     writing, reading = AgentClient(sys.argv[1]), AgentClient(sys.argv[2])
     writer, reader = writing.open(LAYOUT, deadline_ms=10_000), reading.open(LAYOUT, deadline_ms=10_000)
-    fd = os.memfd_create("slots")
+    fd = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
     os.ftruncate(fd, BLOCKS * BYTES)
     slots, region = mmap.mmap(fd, 0), reader.map_region(fd, slots=BLOCKS)
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import itertools
 import logging
 import mmap
@@ -16,7 +15,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Final
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.wire.engine import MapRegion
 
@@ -140,7 +139,7 @@ class MappedRegion:
 def _is_resident(fd: int) -> bool:
     """Return whether a file is in memory, and has all its pages allocated."""
     try:
-        fcntl.fcntl(fd, fcntl.F_GET_SEALS)  # only tmpfs and hugetlbfs have seals
+        memfd.get_seals(fd)  # only tmpfs and hugetlbfs have seals
     except OSError:
         return False
     status = os.fstat(fd)

@@ -8,11 +8,11 @@ the counter is unchanged.
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from p2pkv import memfd
 from p2pkv._native import PageTable
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.errors import InvalidArgument
@@ -41,7 +41,7 @@ class Pool:
         if len(self.groups) < len(spec.namespaces):
             raise InvalidArgument("two KV-cache groups of the engine's page pool have the same namespace")
         try:
-            if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
+            if not memfd.get_seals(fd) & memfd.Seal.SHRINK:
                 raise ValueError("the page pool's shared memory file is not sealed against shrinking")
             memory = mmap.mmap(fd, spec.pages * GENERATION_BYTES, prot=mmap.PROT_READ)
         except (OSError, ValueError) as error:

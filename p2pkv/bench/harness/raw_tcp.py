@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from statistics import median
 from typing import Final, NamedTuple
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.bench.harness.child import Child, answer, process_seconds, requests
 from p2pkv.bench.harness.hosts import Hosts
 from p2pkv.errors import Unavailable
@@ -179,7 +179,7 @@ def serve(connection: socket.socket, fd: int, data: memoryview) -> None:
 
 def main() -> None:
     """Run the sender. It takes a size and an address, prints its port, and serves until standard input closes."""
-    size, fd = int(sys.argv[1]), os.memfd_create("p2pkv-raw-tcp")
+    size, fd = int(sys.argv[1]), memfd.create("p2pkv-raw-tcp")
     os.ftruncate(fd, size)
     memory = _native.Mapping(fd, size, True)
     _native.collapse(memory.address, size)  # into huge pages, as an agent's arena

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from p2pkv import memfd
 from p2pkv.cli.checks.base import Check, fail, ok, size, warn
 from p2pkv.config import Store, parse_size
 from p2pkv.store.arena import shared_memory_collapses
@@ -108,7 +109,7 @@ def check_huge_pages(
 def check_memfd(arena: int = HUGE_PAGE_BYTES) -> Check:
     """Check that a memfd of the arena's size can be created and mapped."""
     try:
-        descriptor = os.memfd_create("p2pkv-doctor", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = memfd.create("p2pkv-doctor", sealable=True)
     except OSError as error:
         return fail(str(error), "Allow memfd_create in the container's seccomp profile.")
     try:

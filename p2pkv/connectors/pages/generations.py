@@ -12,6 +12,7 @@ import mmap
 import os
 from collections.abc import Iterator
 
+from p2pkv import memfd
 from p2pkv.wire.pages import GENERATION_BYTES
 
 
@@ -29,9 +30,9 @@ class Generations:
     @classmethod
     def create(cls, pages: int) -> Generations:
         """Create counters that are all 0."""
-        fd = os.memfd_create("p2pkv-generations", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = memfd.create("p2pkv-generations", sealable=True)
         os.ftruncate(fd, (pages + 1) * GENERATION_BYTES)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        memfd.add_seals(fd, memfd.Seal.SHRINK)
         return cls(fd)
 
     @classmethod

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient, Layout, Status
 from p2pkv.client.cache import Cache
 from p2pkv.client.region import Region
@@ -152,7 +152,7 @@ def test_wrong_type_error_names_the_argument(cache: Cache, call: Callable[[Cache
 
 
 def region(cache: Cache) -> Region:
-    return Region(cache._client, [(os.memfd_create("test"), 4)], 0, BLOCK)
+    return Region(cache._client, [(memfd.create("test"), 4)], 0, BLOCK)
 
 
 def test_maximum_values_are_accepted(cache: Cache) -> None:

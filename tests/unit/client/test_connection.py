@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import connection as connection_module
 from p2pkv.client.channel import Channel
 from p2pkv.client.connection import Connection
@@ -35,7 +36,7 @@ def attach(path: str) -> Connection:
 
 @pytest.fixture
 def file() -> Iterator[int]:
-    fd = os.memfd_create("test")
+    fd = memfd.create("test")
     yield fd
     os.close(fd)
 

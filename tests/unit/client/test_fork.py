@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient, Cache
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 from tests.cluster.blocks import block_of, new_keys
@@ -93,7 +94,7 @@ def test_child_works_after_fork_during_concurrent_calls(agent: AgentProcess) -> 
 def test_child_inherits_regions_but_not_jobs(agent: AgentProcess) -> None:
     with AgentClient(agent.socket) as client:
         cache = client.open(LAYOUT)
-        fd = os.memfd_create("test-engine")
+        fd = memfd.create("test-engine")
         os.ftruncate(fd, 4 * BLOCK)
         memory = mmap.mmap(fd, 4 * BLOCK)
         region = cache.map_region(fd, slots=4)

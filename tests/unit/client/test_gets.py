@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.client import Status
 from p2pkv.client.channel import IN_FLIGHT_MAX
 from p2pkv.client.gets import GET_KEYS
@@ -187,7 +187,7 @@ def test_late_response_lease_is_released(agent: Agent) -> None:
 
 
 def test_truncated_arena_gives_lost_without_crash() -> None:
-    fd = os.memfd_create("arena")
+    fd = memfd.create("arena")
     os.ftruncate(fd, 4 * 4096)
     agent = Agent(LAYOUT.replace(block_bytes=4096), _native.Mapping(fd, 4 * 4096, True))
     os.ftruncate(fd, 4096)

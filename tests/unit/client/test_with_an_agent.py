@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from p2pkv import memfd
 from p2pkv.client import AgentClient, JobResult, Status
 from p2pkv.client.connection import Connection
 from p2pkv.client.region import Staging
@@ -173,7 +174,7 @@ def test_after_protocol_error_load_is_lost_only_once_agent_finishes(cluster: Clu
         cache = client.open(LAYOUT)
         [key] = new_keys(1)
         assert cache.put([key], [block_of(key, BLOCK)]) == [True]
-        fd = os.memfd_create("test-engine")
+        fd = memfd.create("test-engine")
         os.ftruncate(fd, BLOCK)
         region = cache.map_region(fd, slots=1)
         agent.stop_tree()
@@ -258,7 +259,7 @@ def test_tenants_are_isolated(client: AgentClient) -> None:
 
 def test_undersized_region_is_rejected(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
-    fd = os.memfd_create("small")
+    fd = memfd.create("small")
     os.ftruncate(fd, BLOCK)
     try:
         with pytest.raises(InvalidArgument):
@@ -279,7 +280,7 @@ def test_undersized_region_is_rejected(client: AgentClient) -> None:
 def test_a_region_may_lie_in_several_files(client: AgentClient) -> None:
     cache = client.open(LAYOUT)
     counts = [2, 3, 1]
-    files = [os.memfd_create(f"part-{n}") for n in range(len(counts))]
+    files = [memfd.create(f"part-{n}") for n in range(len(counts))]
     for fd, count in zip(files, counts, strict=True):
         os.ftruncate(fd, count * BLOCK)
     keys = new_keys(sum(counts))
@@ -311,7 +312,7 @@ def test_eight_threads_share_one_client(roomy_client: AgentClient) -> None:
     """Run puts, gets, matches and jobs concurrently, and verify every byte."""
     client = roomy_client
     cache = client.open(LAYOUT)
-    fd = os.memfd_create("region")
+    fd = memfd.create("region")
     os.ftruncate(fd, 16 * BLOCK)
     memory = mmap.mmap(fd, 16 * BLOCK)
     region = cache.map_region(fd, slots=16)
@@ -452,7 +453,7 @@ with AgentClient(sys.argv[1]) as client:
     assert cache.get_into([bytes(32)], out[:1]) == [False]
     match = cache.match(keys)
     assert match.local == 3 and match.present == ["local"] * 3 and len(match.nodes) == 1
-    fd = os.memfd_create("light")
+    fd = memfd.create("light")
     os.ftruncate(fd, 3 * 4096)
     region = cache.map_region(fd, slots=3)
     os.close(fd)

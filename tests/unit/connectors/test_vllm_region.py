@@ -10,8 +10,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pkv import memfd
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.tier.region import region_files
-from p2pkv.errors import ConfigError
 
 ROW = 4096
 MAP_FIXED = 0x10
@@ -52,7 +53,7 @@ def test_files_are_listed_in_order_with_their_row_counts(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("unlinked", [False, True])
 def test_unlinked_file_is_found_by_its_descriptor(tmp_path: Path, unlinked: bool) -> None:
-    fd = os.open(tmp_path / "region", os.O_RDWR | os.O_CREAT) if unlinked else os.memfd_create("region")
+    fd = os.open(tmp_path / "region", os.O_RDWR | os.O_CREAT) if unlinked else memfd.create("region")
     memory = in_files((fd, 4))
     if unlinked:
         os.unlink(tmp_path / "region")
@@ -60,16 +61,16 @@ def test_unlinked_file_is_found_by_its_descriptor(tmp_path: Path, unlinked: bool
     with region_files(rows_of(memory)) as [(found, rows)]:
         assert (os.fstat(found).st_ino, rows) == (os.fstat(fd).st_ino, 4)
     os.close(fd)
-    with pytest.raises(ConfigError), region_files(rows_of(memory)):
+    with pytest.raises(CheckFailed), region_files(rows_of(memory)):
         pass
 
 
 def test_private_or_misaligned_memory_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="shared memory"), region_files(memoryview(np.zeros((4, ROW), np.int8))):
+    with pytest.raises(CheckFailed, match="shared memory"), region_files(memoryview(np.zeros((4, ROW), np.int8))):
         pass
-    fds = [os.memfd_create("a"), os.memfd_create("b")]
+    fds = [memfd.create("a"), memfd.create("b")]
     memory = in_files((fds[0], 3), (fds[1], 1))
-    with pytest.raises(ConfigError, match="not aligned"), region_files(rows_of(memory, 2 * ROW)):
+    with pytest.raises(CheckFailed, match="not aligned"), region_files(rows_of(memory, 2 * ROW)):
         pass
     for fd in fds:
         os.close(fd)

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.store.memory import HUGE_PAGE_BYTES
 
 HUGE = HUGE_PAGE_BYTES
@@ -25,7 +25,7 @@ LENGTH = 16 * HUGE
 
 @pytest.fixture
 def fd() -> Iterator[int]:
-    made = os.memfd_create("test-mapping")
+    made = memfd.create("test-mapping")
     os.ftruncate(made, LENGTH)
     yield made
     os.close(made)
@@ -46,7 +46,7 @@ def mapped(address: int) -> bool:
 @settings(max_examples=50, deadline=None)
 @given(st.one_of(st.sampled_from([1, PAGE, HUGE - 1, HUGE, HUGE + 1, LENGTH]), st.integers(1, LENGTH)))
 def test_mapping_is_huge_page_aligned(length: int) -> None:
-    fd = os.memfd_create("test-mapping")
+    fd = memfd.create("test-mapping")
     os.ftruncate(fd, length)
     mapping = _native.Mapping(fd, length, True)
     os.close(fd)

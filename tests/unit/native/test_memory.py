@@ -18,7 +18,7 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from tests.unit.native.working import COPY_HASH, HASH, checksum, copy_hash, run
 
 KIB = 1 << 10
@@ -77,7 +77,7 @@ def test_copy_rejects_invalid_buffers() -> None:
 @pytest.fixture
 def shrinking() -> Iterator[tuple[int, mmap.mmap]]:
     """A mapped file of 16 pages, of which the test cuts off the end."""
-    fd = os.memfd_create("test-shrink")
+    fd = memfd.create("test-shrink")
     os.ftruncate(fd, 16 * 4096)
     mapping = mmap.mmap(fd, 16 * 4096)
     mapping[:] = b"\x11" * (16 * 4096)
@@ -122,11 +122,11 @@ def test_sigbus_fails_only_the_affected_copies(shrinking: tuple[int, mmap.mmap])
 
 GUARD_PROGRAM = """
 import faulthandler, mmap, os, sys
-from p2pkv import _native
+from p2pkv import _native, memfd
 from tests.unit.native.working import COPY_HASH, HASH, checksum, copy_hash, run
 if sys.argv[1] == "faulthandler-first":
     faulthandler.enable()
-fd = os.memfd_create("x"); os.ftruncate(fd, 8192); m = mmap.mmap(fd, 8192)
+fd = memfd.create("x"); os.ftruncate(fd, 8192); m = mmap.mmap(fd, 8192)
 os.ftruncate(fd, 0)
 assert not _native.copy(bytearray(8192), m)
 if sys.argv[1] == "faulthandler-after":

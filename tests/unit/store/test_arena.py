@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.errors import ConfigError, InvalidArgument, LocalProtocolError
 from p2pkv.store import arena as arena_module
 from p2pkv.store.arena import Arena, ArenaPages
@@ -153,14 +153,14 @@ def test_auto_takes_transparent_huge_pages_where_they_are_allowed(tmp_path: Path
 @pytest.mark.usefixtures("without_collapse")
 def test_hugetlb_mapping_failure_falls_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another process may take the pages between reading the free count and mapping."""
-    real = os.memfd_create
+    real = memfd.create
 
-    def refuse(name: str, flags: int) -> int:
-        if flags & os.MFD_HUGETLB:
+    def refuse(name: str, **options: bool) -> int:
+        if options.get("huge_pages"):
             raise OSError(errno.ENOMEM, "Cannot allocate memory")
-        return real(name, flags)
+        return real(name, **options)
 
-    monkeypatch.setattr(os, "memfd_create", refuse)
+    monkeypatch.setattr(memfd, "create", refuse)
     root = fake_host(tmp_path, free_huge=100)
     made = Arena.create(4 * MIB, root=root)
     assert made.backing.pages is ArenaPages.SMALL
@@ -171,8 +171,11 @@ def test_hugetlb_mapping_failure_falls_back(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_missing_memfd_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "memfd_create")
-    with pytest.raises(ConfigError, match="no memfd"):
+    def refuse(name: str, **options: bool) -> int:
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(memfd, "create", refuse)
+    with pytest.raises(ConfigError, match="cannot create the arena: Function not implemented"):
         Arena.create(MIB)
 
 

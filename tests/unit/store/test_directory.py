@@ -16,7 +16,7 @@ import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv.errors import ConfigError
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import Reservation
@@ -259,16 +259,16 @@ def test_table_is_read_only(scene: Scene) -> None:
 @pytest.mark.parametrize("nth", [1, 2])
 def test_allocation_failure_raises_config_error_without_leaks(monkeypatch: pytest.MonkeyPatch, nth: int) -> None:
     store = DramStore(16 * PAGE, extent_bytes=PAGE)
-    create, calls = os.memfd_create, 0
+    create, calls = memfd.create, 0
 
-    def fails(name: str, flags: int) -> int:
+    def fails(name: str, **options: bool) -> int:
         nonlocal calls
         calls += 1
         if calls == nth:
             raise OSError(errno.EMFILE, "Too many open files")
-        return create(name, flags)
+        return create(name, **options)
 
-    monkeypatch.setattr(os, "memfd_create", fails)
+    monkeypatch.setattr(memfd, "create", fails)
     gc.collect()  # earlier tests' garbage must not close descriptors meanwhile
     before = os.listdir("/proc/self/fd")
     with pytest.raises(ConfigError, match="directory"):
@@ -278,7 +278,7 @@ def test_allocation_failure_raises_config_error_without_leaks(monkeypatch: pytes
 
 def test_failed_marks_mapping_releases_table() -> None:
     store = DramStore(16 * PAGE, extent_bytes=PAGE)
-    table = os.memfd_create("p2pkv-left-behind")
+    table = memfd.create("p2pkv-left-behind")
     with pytest.raises(OSError, match="descriptor"):
         store.core.publish(table, -1, ENTRIES_MIN)
     os.close(table)

@@ -11,6 +11,7 @@ from typing import Any, cast
 import pytest
 import xxhash
 
+from p2pkv import memfd
 from p2pkv.agent.cache import loads
 from p2pkv.agent.cache.loads import RegionLoad
 from p2pkv.agent.cache.regions import MappedRegion
@@ -95,7 +96,7 @@ class Bench:
         )
         self.namespace = blocks.layouts.open(LAYOUT)
         index.apply(PEER, index_keys(self.namespace, KEYS), Tier.DRAM)
-        self.fd = os.memfd_create("test-engine")
+        self.fd = memfd.create("test-engine")
         os.ftruncate(self.fd, SLOTS * SIZE)
         self.engine = mmap.mmap(self.fd, SLOTS * SIZE)
         self.region = MappedRegion([self.fd], MapRegion(1, 0, SIZE, SLOTS))

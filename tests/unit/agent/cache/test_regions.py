@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.wire.engine import MapRegion
@@ -22,7 +23,7 @@ SLOTS = 8
 
 @pytest.fixture
 def memory() -> Iterator[int]:
-    fd = os.memfd_create("test-region")
+    fd = memfd.create("test-region")
     os.ftruncate(fd, SLOTS * SLOT)
     yield fd
     os.close(fd)
@@ -83,7 +84,7 @@ def test_only_writable_memory_is_mapped(memory: int, tmp_path: Path) -> None:
 
 def test_slots_are_numbered_across_files(memory: int) -> None:
     counts = [SLOTS - 1, 3, 1]
-    others = [os.memfd_create(f"test-{n}") for n in range(2)]
+    others = [memfd.create(f"test-{n}") for n in range(2)]
     try:
         for fd, count in zip(others, counts[1:], strict=True):
             os.ftruncate(fd, count * SLOT)

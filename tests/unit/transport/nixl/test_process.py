@@ -20,6 +20,7 @@ from typing import NamedTuple
 import msgspec
 import pytest
 
+from p2pkv import memfd
 from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, TransportUnavailable
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl.reads import NixlReads, ReadRange
@@ -58,7 +59,7 @@ class Node:
     """An arena, its NIXL process, and a record of its callbacks."""
 
     def __init__(self, node: int, **options: object) -> None:
-        self.fd = os.memfd_create(f"test-arena-{node}")
+        self.fd = memfd.create(f"test-arena-{node}")
         os.ftruncate(self.fd, ARENA)
         self.memory = mmap.mmap(self.fd, ARENA)
         self.cleared: asyncio.Queue[int] = asyncio.Queue()
@@ -392,7 +393,7 @@ async def test_peer_can_reconnect_once_nothing_is_in_flight() -> None:
     ids=["version", "oversized", "unknown-type", "short-body", "no-msgpack", "wrong-direction", "noise"],
 )
 async def test_a_malformed_frame_ends_the_process(garbage: bytes) -> None:
-    fd = os.memfd_create("arena")
+    fd = memfd.create("arena")
     os.ftruncate(fd, MIB)
     process, sock = spawn("d:1:1", fd, MIB, {})
     try:
@@ -410,7 +411,7 @@ async def test_a_malformed_frame_ends_the_process(garbage: bytes) -> None:
 
 @needs_nixl
 async def test_an_arena_smaller_than_announced_is_refused() -> None:
-    fd = os.memfd_create("arena")
+    fd = memfd.create("arena")
     os.ftruncate(fd, MIB)
     process = NixlProcess(fd, 2 * MIB, node=1, epoch=1)
     with pytest.raises(TransportUnavailable, match="the arena has"):
@@ -422,9 +423,10 @@ async def test_an_arena_smaller_than_announced_is_refused() -> None:
 async def test_the_process_dies_with_its_agent() -> None:
     program = """
 import asyncio, os, sys
+from p2pkv import memfd
 from p2pkv.transport.nixl.supervisor import NixlProcess
 async def main():
-    fd = os.memfd_create("arena"); os.ftruncate(fd, 1 << 20)
+    fd = memfd.create("arena"); os.ftruncate(fd, 1 << 20)
     process = NixlProcess(fd, 1 << 20, node=1, epoch=1)
     await process.start()
     print(process.pid, flush=True)
@@ -437,14 +439,8 @@ asyncio.run(main())
     ) as agent:
         assert agent.stdout is not None
         child = int(await asyncio.to_thread(agent.stdout.readline))
-        watch = os.pidfd_open(child)
-        gone = asyncio.Event()
-        asyncio.get_running_loop().add_reader(watch, gone.set)
         agent.kill()
-        async with asyncio.timeout(30):
-            await gone.wait()
-        asyncio.get_running_loop().remove_reader(watch)
-        os.close(watch)
+        await asyncio.to_thread(eventually, lambda: state_of(child) == "Z", 30)
 
 
 @needs_nixl
@@ -468,7 +464,7 @@ async def test_missing_nixl_error_has_an_install_hint(tmp_path: Path, monkeypatc
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").write_text("raise ImportError('not here')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    fd = os.memfd_create("arena")
+    fd = memfd.create("arena")
     os.ftruncate(fd, MIB)
     process = NixlProcess(fd, MIB, node=1, epoch=1)
     with pytest.raises(TransportUnavailable, match="not here") as caught:
