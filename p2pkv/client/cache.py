@@ -403,6 +403,7 @@ class Cache:
         pace: PrefillRate = UNKNOWN_PACE,
         first: int = 0,
         before: Sequence[bytes] = (),
+        counted: bool = True,
     ) -> int:
         """Start an asynchronous job that looks up which KV blocks are cached, and return the job ID.
         :meth:`AgentClient.poll` returns the result.
@@ -414,6 +415,7 @@ class Cache:
             first: the number of blocks that precede ``keys`` in the prompt. Used for the dashboard's prefix statistics.
             before: the keys of the blocks that precede ``keys`` in the prompt. The eviction policy tracks whole
                 prompts, so it ignores a lookup if the prompt's first blocks are unknown.
+            counted: whether the agent's hit rate and eviction policy see the lookup. Pass False to repeat a lookup.
 
         Raises:
             InvalidArgument: the keys or a numeric argument are invalid.
@@ -424,7 +426,7 @@ class Cache:
         """
         keys = block_keys(keys)
         known = block_keys(before)
-        request = MatchKeys(self.namespace, keys, False, *pace_of(pace), whole(first, "first"), known)
+        request = MatchKeys(self.namespace, keys, False, *pace_of(pace), whole(first, "first"), known, not counted)
         return self._client.submit(request, "match", len(keys), milliseconds(deadline_ms))
 
     def submit_prefetch(self, keys: Sequence[bytes], *, deadline_ms: int = PREFETCH_MS) -> int:

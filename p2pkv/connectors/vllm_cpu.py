@@ -168,6 +168,10 @@ class CpuOffloadingWorker(OffloadingWorker):  # type: ignore[misc]
         with self._changed:
             self._changed.wait_for(lambda: self._pending.isdisjoint(job_ids))
 
+    def make_compute_wait(self, job_ids: set[int]) -> None:
+        """Delay the next forward pass until the given transfers have finished. A CPU has no streams, so this blocks."""
+        self.wait(job_ids)
+
     def shutdown(self) -> None:
         """Finish the queued copies, stop the thread, and release the offload region. Idempotent."""
         self._jobs.put(None)

@@ -22,7 +22,7 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
 from tests.cluster.agents import eventually
-from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_config
+from tests.vllm.engine import BLOCK_TOKENS, PATIENCE_MS, make_config, plan_kv_cache
 
 HAS_LAYER_CONFIGS = hasattr(kv_cache, "KVCacheLayerConfig")  # vLLM 0.35
 PAGE_BYTES = 4096
@@ -73,7 +73,7 @@ class OffloadingEngine:
             kv_cache.KVCacheTensor(size=size, layers=list(each.layer_names), layer_stride=size, block_stride=PAGE_BYTES)
             for each in groups
         ]
-        cache = kv_cache.KVCacheConfig(num_blocks=pages, kv_cache_tensors=tensors, kv_cache_groups=groups)
+        cache = plan_kv_cache(pages, tensors, groups)
         _, self.hash_tokens = sizes = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
         if resolve := getattr(kv_cache_utils, "resolve_cache_hit_alignment_tokens", None):
             cache.hash_block_size, cache.cache_hit_alignment_tokens = self.hash_tokens, resolve(cache, config, *sizes)
@@ -82,13 +82,17 @@ class OffloadingEngine:
         self.tier = self.offloading.manager.secondary_tiers[0]
         kv_cache_utils.init_none_hash(algorithm := get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo))
         self._hasher = kv_cache_utils.get_request_block_hasher(self.hash_tokens, algorithm)
-        self._cached_tokens = {}
+        self.cached = {}
+        """The ``cached_tokens`` of each request that has produced a token."""
+        self.gauges = {}
         self.counters = Counter()
         """What the scheduler has reported for ``/metrics``, by name and labels."""
 
-    def request(self, prompt, kv_hints=None, **transfer):
-        params = SamplingParams(max_tokens=1, ignore_eos=True, extra_args={"kv_transfer_params": transfer or None})
-        request = Request(next(_names), prompt, params, None, block_hasher=self._hasher)
+    def request(self, prompt, kv_hints=None, max_tokens=1, priority=0, **transfer):
+        params = SamplingParams(
+            max_tokens=max_tokens, ignore_eos=True, extra_args={"kv_transfer_params": transfer or None}
+        )
+        request = Request(next(_names), prompt, params, None, priority=priority, block_hasher=self._hasher)
         request.kv_hints = kv_hints
         return request
 
@@ -97,16 +101,30 @@ class OffloadingEngine:
         hashes = self.request(prompt).block_hashes
         return [bytes(hashes[end // self.hash_tokens - 1]) for end in ends]
 
+    def add(self, prompt, **fields):
+        """Queue a request, and return its ID."""
+        self.scheduler.add_request(request := self.request(prompt, **fields))
+        return request.request_id
+
+    def run_until(self, condition):
+        """Step until a condition holds."""
+
+        def advance():
+            while not condition() and self.step():
+                pass
+            return condition()
+
+        eventually(advance, 60, why="the engine reaches the expected state")
+
+    def run(self):
+        """Step until the engine is idle."""
+        self.run_until(lambda: not self.scheduler.has_requests())
+
     def cached_tokens(self, prompt, **fields):
         """Serve a prompt until the engine is idle, and return the ``cached_tokens`` of its response."""
-        self.scheduler.add_request(request := self.request(prompt, **fields))
-        eventually(self._run, 60, why="the engine goes idle")
-        return self._cached_tokens[request.request_id]
-
-    def _run(self):
-        while self.step():
-            pass
-        return not self.scheduler.has_requests()
+        name = self.add(prompt, **fields)
+        self.run()
+        return self.cached[name]
 
     def step(self):
         """Run one step, and return the number of tokens that it computed."""
@@ -124,9 +142,13 @@ class OffloadingEngine:
             for name, series in stats.data["data"].items():
                 if stats.data["types"][name] == "counter":
                     self.counters.update({(name, *labels): value for labels, value in series.items()})
+                elif stats.data["types"][name] == "gauge":
+                    self.gauges |= {(name, *labels): value for labels, value in series.items()}
         with patch.object(self.scheduler.connector, "get_kv_connector_stats", return_value=None):  # collected above
             for sent in self.scheduler.update_from_output(planned, output).values():
-                self._cached_tokens |= {each.request_id: each.prefill_stats.num_cached_tokens for each in sent.outputs}
+                self.cached |= {
+                    each.request_id: each.prefill_stats.num_cached_tokens for each in sent.outputs if each.prefill_stats
+                }
         return planned.total_num_scheduled_tokens
 
     def close(self):

@@ -27,10 +27,9 @@ with warnings.catch_warnings():
     from vllm.v1.kv_offload.tiering import base as tiering
     from vllm.v1.kv_offload.tiering import spec
 
-    from p2pkv.connectors.vllm import P2PKVTier
     from p2pkv.connectors.vllm.common import versions
-    from p2pkv.connectors.vllm.common.versions import DEFERS_RELEASE, HAS_ACCESS_MODE
     from p2pkv.connectors.vllm.tier import manager as vllm_tier
+    from p2pkv.connectors.vllm.tier.internals import DEFERS_RELEASE, HAS_ACCESS_MODE
     from tests.vllm.engine import (
         CHUNK_BYTES,
         CHUNKS,
@@ -208,22 +207,20 @@ def test_access_mode_restricts_to_loads_or_stores(
     assert one.settled(one.request("fourth", loaded), loaded) == [HIT if reads else MISS]
 
 
-def test_untested_vllm_warns_and_incompatible_vllm_is_rejected() -> None:
+def test_untested_vllm_warns() -> None:
     said: list[str] = []
     with patch.object(versions.logger, "warning_once", lambda text, *values: said.append(text % values)):
         for version in ("0.32.1", vllm.__version__, "0.35.2+cu130"):
-            versions.check_version(P2PKVTier, version)
+            versions.check_version(version=version)
         assert not said
-        versions.check_version(P2PKVTier, "0.36.0")
-        assert "0.36.0" in said[0]
-    with pytest.raises(ConfigError, match="teleport"):
-        versions.check_version(type("Tier", (), {"__abstractmethods__": {"teleport"}}), "0.40.0")
+        versions.check_version(version="0.99.0")
+        assert "0.99.0" in said[0]
 
 
 def test_vllm_without_a_required_class_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(tiering, "TransferJob")
     monkeypatch.delitem(sys.modules, vllm_tier.__name__)  # so that the export imports it again
-    with pytest.raises(ConfigError, match=r"(?s)P2PKVTier.*TransferJob.*0\.32 to 0\.35"):
+    with pytest.raises(ConfigError, match=r"(?s)P2PKVTier.*TransferJob.*0\.32 to 0\.36"):
         _ = importlib.import_module("p2pkv.connectors.vllm").P2PKVTier
 
 

@@ -269,14 +269,14 @@ def test_a_long_prompt_is_not_scanned_in_full_nor_while_it_loads(cell, plain):
     lookup = primary.lookup
     with (
         patch.object(primary, "lookup", lambda key, context: scanned.append(key) or lookup(key, context)),
-        patch.object(engine.tier, "submit_load") as load,
+        patch.object(engine.tier._transfers, "submit") as load,
     ):
         eventually(lambda: engine.step() or load.called, 60, why="the load starts")
         assert len(set(scanned)) < tokens // BLOCK_TOKENS + 1024
         scanned.clear()
         engine.step()
         assert len(scanned) == 1
-    engine.tier.submit_load(*load.call_args.args)
+    engine.tier._transfers.submit(*load.call_args.args)
     assert eventually(engine.step, 60) == 1
 
 

@@ -62,7 +62,9 @@ class FakeCache:
         self.agent.regions.append(region)
         return region
 
-    def submit_match(self, keys: Sequence[bytes], *, pace: PrefillRate, first: int, before: Sequence[bytes]) -> int:
+    def submit_match(
+        self, keys: Sequence[bytes], *, pace: PrefillRate, first: int, before: Sequence[bytes], counted: bool = True
+    ) -> int:
         self.agent.before.append(list(before))
         self.agent.prefill_rates.append(pace)
         self.agent.questions.append(list(keys))

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
-from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
+from p2pkv.connectors.vllm.tier.lookup import DEFERRALS_MAX, LOADS_MAX, RECHECK_S, STALE_S, LookupState, LookupTable
 
 KEYS = [bytes([i]) * 8 for i in range(6)]
 POSITIONS = {key: 16 * (i + 1) for i, key in enumerate(KEYS)}
@@ -14,7 +12,7 @@ POSITIONS = {key: 16 * (i + 1) for i, key in enumerate(KEYS)}
 
 @pytest.fixture
 def table() -> LookupTable:
-    return LookupTable(deadline_s=0.05, promised_max=3, slot_wait_s=1.0, requests_max=4, queries_max=3)
+    return LookupTable(deadline_s=0.05, requests_max=4, queries_max=3)
 
 
 def ask(table: LookupTable, key: bytes, *, question: int, now: float, request: str = "a") -> list[bytes]:
@@ -124,69 +122,34 @@ def test_requests_and_queries_are_bounded(table: LookupTable) -> None:
     assert table.record_response(9, ["local"] * 6, 0.0) is not None
 
 
-def test_hits_are_limited_to_the_slot_count_and_reported_once(table: LookupTable) -> None:
-    assert [table.promise("a", key) for key in KEYS] == [True] * 3 + [False] * 3
-    assert table.promise("a", KEYS[0])  # not loaded yet, so it is still a hit
-    assert table.promise("b", KEYS[5])
-    table.loaded("a", KEYS[:1])
-    assert not table.promise("a", KEYS[0])
-    table.scheduled("a")
-    assert table.promise("a", KEYS[0])
+def test_evicted_block_is_counted_and_reloaded_a_bounded_number_of_times(table: LookupTable) -> None:
+    for _ in range(LOADS_MAX):
+        assert table.may_load("a", KEYS[0]) and table.may_load("a", KEYS[0])
+        table.loaded("a", KEYS[:1])
+    assert not table.may_load("a", KEYS[0])
+    assert table.evicted == LOADS_MAX
 
 
-def hits(table: LookupTable, request: str, question: int, blocks: int) -> None:
-    """Record a lookup in which a request hits the given number of blocks."""
-    table.query_sent(request, KEYS[:blocks], question, 0.0)
-    table.record_response(question, ["peer"] * blocks, 0.0)
+def test_recheck_that_finds_a_block_drops_only_the_misses(table: LookupTable) -> None:
+    ask(table, KEYS[0], question=1, now=0.0)
+    table.record_response(1, ["local"] + [None] * 5, 0.0)
+    assert not table.recheck_is_due("a", RECHECK_S)
+    assert table.recheck_is_due("a", STALE_S)
+    table.recheck_sent("a", 2, STALE_S)
+    assert table.confirm_misses("a", STALE_S), "a request with recent answers keeps its place in the queue"
+    table.record_response(2, ["peer"], STALE_S)
+    assert not table.confirm_misses("a", STALE_S)
+    assert ask(table, KEYS[1], question=3, now=STALE_S) == KEYS[1:]
+    assert table.check("a", KEYS[0], STALE_S) is LookupState.LOCAL
 
 
-def test_requests_queue_when_the_primary_tier_is_full(table: LookupTable) -> None:
-    """Admitted together, they would evict each other's blocks before using them."""
-    for question, (request, blocks) in enumerate([("a", 2), ("b", 2), ("c", 1)]):
-        hits(table, request, question, blocks)
-    assert table.reserve_slots("a", 0.0)
-    assert not table.reserve_slots("b", 0.0)
-    assert not table.reserve_slots("c", 0.0), "it would fit, and keep b waiting"
-    table.scheduled("a")
-    assert table.reserve_slots("b", 0.0) and table.reserve_slots("c", 0.0)
-
-
-@pytest.mark.parametrize("end", [LookupTable.scheduled, LookupTable.finished])
-def test_request_that_finishes_while_queued_blocks_no_other(
-    table: LookupTable, end: Callable[[LookupTable, str], None]
-) -> None:
-    for question, (request, blocks) in enumerate([("a", 2), ("b", 3), ("c", 1)]):
-        hits(table, request, question, blocks)
-    assert table.reserve_slots("a", 0.0) and not table.reserve_slots("b", 0.0)
-    end(table, "b")
-    assert table.reserve_slots("c", 0.0)
-
-
-def test_stalled_requests_block_others_only_until_a_timeout(table: LookupTable) -> None:
-    for question, (request, blocks) in enumerate([("a", 2), ("b", 2), ("c", 1)]):
-        hits(table, request, question, blocks)
-    assert table.reserve_slots("a", 0.0)
-    assert not table.reserve_slots("b", 5.0)
-    assert not table.reserve_slots("c", 6.0), "b comes first"
-    assert table.reserve_slots("c", 6.1), "neither a nor b has moved"
-    assert not table.reserve_slots("b", 6.2), "from now on it is waited for again"
-
-
-def test_wait_for_slots_is_bounded_by_prefill_time(table: LookupTable) -> None:
-    for question, (request, blocks) in enumerate([("a", 2), ("b", 2), ("c", 2)]):
-        table.query_sent(request, KEYS[:blocks], question, 0.0, 0.1)
-        table.record_response(question, ["peer"] * blocks, 0.0)
-    assert table.reserve_slots("a", 0.0)
-    assert not table.reserve_slots("b", 0.0) and not table.reserve_slots("c", 0.0)
-    assert table.check("b", KEYS[0], 0.1) is LookupState.PEER
-    assert not table.reserve_slots("b", 0.25) and not table.reserve_slots("c", 0.25)
-    assert table.check("b", KEYS[0], 0.25) is table.check("c", KEYS[1], 0.25) is LookupState.MISS
-
-
-def test_request_larger_than_the_primary_tier_is_admitted_alone(table: LookupTable) -> None:
-    hits(table, "a", 0, 6)
-    hits(table, "b", 1, 1)
-    assert table.reserve_slots("a", 0.0) and not table.reserve_slots("b", 0.0)
+def test_waits_for_rechecks_are_bounded_in_time_and_number(table: LookupTable) -> None:
+    table.query_not_sent("a", KEYS)
+    for number in range(DEFERRALS_MAX + 1):
+        table.recheck_sent("a", number, now := 10.0 * number)
+        assert table.confirm_misses("a", now) is (number == DEFERRALS_MAX)
+        assert table.confirm_misses("a", now + 0.06)
+        table.record_response(number, [None], now + 0.06)
 
 
 def test_hung_agent_is_skipped_until_it_responds(table: LookupTable) -> None:

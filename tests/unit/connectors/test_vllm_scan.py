@@ -14,6 +14,7 @@ class Scheduler:
     def __init__(self, prefix: int | None, window: int | None) -> None:
         self.prefix, self.window = prefix, window
         self.scanned: list[int] = []
+        self.limiter = ScanLimiter(self._maximal_prefix_lookup, self._sliding_window_lookup)
 
     def _maximal_prefix_lookup(self) -> int | None:
         return self.prefix
@@ -24,18 +25,18 @@ class Scheduler:
 
 
 def test_only_a_long_scan_waits_for_the_full_attention_hit() -> None:
-    limiter = ScanLimiter(scheduler := Scheduler(prefix=None, window=7))
-    assert scheduler._maximal_prefix_lookup() is None
-    assert scheduler._sliding_window_lookup(KEYS, WINDOW) is None
-    assert scheduler._sliding_window_lookup(KEYS[:100], WINDOW) == 7
+    limiter = (scheduler := Scheduler(prefix=None, window=7)).limiter
+    assert limiter.prefix() is None
+    assert limiter.window(KEYS, WINDOW) is None
+    assert limiter.window(KEYS[:100], WINDOW) == 7
     assert scheduler.scanned == [100]
     limiter.begin()
-    assert scheduler._sliding_window_lookup(KEYS, WINDOW) == 7
+    assert limiter.window(KEYS, WINDOW) == 7
     assert scheduler.scanned[-1] == len(KEYS), "the result is that of vLLM's whole scan"
 
 
 def test_long_scan_stops_at_the_first_pending_range() -> None:
-    ScanLimiter(scheduler := Scheduler(prefix=5, window=None))
-    assert scheduler._maximal_prefix_lookup() == 5
-    assert scheduler._sliding_window_lookup(KEYS, WINDOW) is None
+    limiter = (scheduler := Scheduler(prefix=5, window=None)).limiter
+    assert limiter.prefix() == 5
+    assert limiter.window(KEYS, WINDOW) is None
     assert scheduler.scanned == [SCAN_KEYS + WINDOW]

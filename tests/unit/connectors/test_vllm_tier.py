@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, LayoutMismatch
 from p2pkv.types import Layout
 
@@ -26,10 +27,10 @@ with warnings.catch_warnings():
     from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
     from p2pkv.connectors.vllm import P2PKVTier
-    from p2pkv.connectors.vllm.common import metrics, versions
+    from p2pkv.connectors.vllm.common import metrics
     from p2pkv.connectors.vllm.common.hints import wants_prefetch
+    from p2pkv.connectors.vllm.tier import internals, session, transfers
     from p2pkv.connectors.vllm.tier import manager as module
-    from p2pkv.connectors.vllm.tier import session, transfers
 
 HIT, MISS, RETRY = LookupResult.HIT, LookupResult.MISS, LookupResult.RETRY
 SLOTS, ROW = 16, 4096
@@ -111,7 +112,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 def region() -> Iterator[tuple[int, mmap.mmap]]:
-    fd = os.memfd_create("primary")
+    fd = memfd.create("primary")
     os.ftruncate(fd, SLOTS * ROW)
     memory = mmap.mmap(fd, SLOTS * ROW)
     yield fd, memory
@@ -177,17 +178,6 @@ def test_response_after_the_deadline_is_still_a_miss(start: Callable[..., Engine
     assert engine.counted(metrics.LOOKUP_FAILURES) == {("timeout",): 8}
 
 
-def test_keys_are_queried_singly_without_vllms_private_positions(start: Callable[..., Engine], agent: Any) -> None:
-    engine = start()
-    engine.hold_everywhere(HASHES)
-    request = ReqContext(req_id="a")
-    del request._offload_key_positions
-    engine.lookups(request, KEYS[:2])
-    agent.run()
-    assert engine.lookups(request, KEYS[:2]) == [HIT, HIT]
-    assert agent.questions == [[HASHES[0]], [HASHES[1]]]
-
-
 def test_each_group_has_its_own_namespace_and_keys_lose_their_group_number(
     start: Callable[..., Engine], agent: Any
 ) -> None:
@@ -227,36 +217,6 @@ def test_scheduled_or_preempted_request_is_looked_up_again(start: Callable[..., 
     engine.lookups(request)
     agent.run()
     assert engine.lookups(request) == [HIT] * 8
-
-
-def test_resumed_request_releases_its_slots(start: Callable[..., Engine], agent: Any) -> None:
-    """vLLM 0.32 reports new and preempted requests after a step, but not resumed ones."""
-    engine = start()
-    engine.hold_everywhere(HASHES)
-    a, b, c = (engine.request(name) for name in "abc")
-    for request in (a, b, c):
-        engine.lookups(request)
-    agent.run()
-    engine.step_ends(preempted=["a"])
-    engine.lookups(a)
-    agent.run()
-    assert engine.lookups(a) == engine.lookups(b) == [HIT] * 8
-    assert engine.lookups(c) == [RETRY] * 8, "the primary tier has room for two"
-    engine.job(a, KEYS[:1], [0], load=False)
-    assert engine.lookups(c) == [HIT] * 8
-
-
-def test_running_request_releases_its_slots(start: Callable[..., Engine], agent: Any) -> None:
-    engine = start()
-    engine.hold_everywhere(HASHES)
-    requests = [engine.request(name) for name in "abc"]
-    for request in requests:
-        engine.lookups(request)
-    agent.run()
-    assert [engine.lookups(request)[0] for request in requests] == [HIT, HIT, RETRY]
-    engine.tier._workers = SimpleNamespace(running={"a": 1})
-    engine.step_ends()
-    assert engine.lookups(requests[2]) == [HIT] * 8
 
 
 def test_no_lookups_or_loads_while_weights_are_unverified(
@@ -658,7 +618,7 @@ def test_wait_budget_is_per_step_not_per_request(start: Callable[..., Engine], a
     assert len([wait for wait in agent.waited_ms if wait > 0]) > waits
 
 
-@pytest.mark.skipif(not versions.DEFERS_RELEASE, reason="this vLLM cannot fail a load while it holds slots")
+@pytest.mark.skipif(not internals.DEFERS_RELEASE, reason="this vLLM cannot fail a load while it holds slots")
 @pytest.mark.parametrize("hangs", [True, False])
 def test_load_fails_before_its_timeout_only_if_the_agent_hangs(
     start: Callable[..., Engine], agent: Any, hangs: bool

@@ -30,6 +30,7 @@ STORE_REJECTED = "vllm:p2pkv_store_rejected"
 STORE_SECONDS = "vllm:p2pkv_store_seconds"
 AGENT_CONNECTED = "vllm:p2pkv_agent_connected"
 AGENT_NODE = "vllm:p2pkv_agent_node"
+SHARING_DISABLED = "vllm:p2pkv_sharing_disabled"
 
 # From a lookup at the local agent (tens of microseconds) to the timeouts (seconds).
 _SECONDS = (0.0001, 0.0005, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -40,7 +41,7 @@ COUNTER_LABELS: dict[str, tuple[str, ...]] = {
     LOOKUP_FAILURES: ("timeout", *_UNREACHABLE),
     LOAD_BLOCKS: ("local", "peer"),
     LOAD_BYTES: ("local", "peer"),
-    LOAD_FAILURES: ("recompute", "missing", "late", *_UNREACHABLE),
+    LOAD_FAILURES: ("recompute", "missing", "late", "evicted", *_UNREACHABLE),
     STORE_BLOCKS: (),
     STORE_BYTES: (),
     STORE_REJECTED: ("refused", *_UNREACHABLE),
@@ -70,7 +71,8 @@ def definitions() -> dict[str, OffloadingMetricMetadata]:
         ),
         LOAD_FAILURES: OffloadingCounterMetadata(
             "KV blocks that were reported as hits but failed to load (vLLM recomputes them), by reason: recompute "
-            "(the fetch was slower than prefill), missing, late (the agent hangs), unavailable, busy or lost.",
+            "(the fetch was slower than prefill), missing, late (the agent hangs), evicted (vLLM dropped a loaded "
+            "block before using it), unavailable, busy or lost.",
             ("reason",),
         ),
         LOAD_SECONDS: OffloadingHistogramMetadata("Duration of load jobs, in seconds.", buckets=_SECONDS),
@@ -84,6 +86,9 @@ def definitions() -> dict[str, OffloadingMetricMetadata]:
         AGENT_NODE: OffloadingGaugeMetadata(
             "1 for the node of the p2pkv agent in use, 0 for previous ones. Also labeled with cache name and tenant.",
             ("node", "cache", "tenant"),
+        ),
+        SHARING_DISABLED: OffloadingGaugeMetadata(
+            "1 while the engine serves without sharing its KV cache, by the check that failed.", ("check",)
         ),
     }
 
@@ -110,6 +115,7 @@ class TierStats:
         self._stats = zeroed_counters()
         self._connected: bool | None = None  # whether the agent responded to the last request
         self._node = 0
+        self._check = ""
 
     def count(self, name: str, value: int, label: str | None = None) -> None:
         """Increment the named counter by ``value``. An increment of 0 is not recorded."""
@@ -131,6 +137,14 @@ class TierStats:
                 if number:
                     self._stats.set_gauge(AGENT_NODE, used, (f"{number:016x}", *self._names))
             self._node = node
+
+    def record_failed_check(self, check: str) -> None:
+        """Update the gauge that reports why the engine does not share. ``check`` is empty while it shares."""
+        if check != self._check:
+            for name, value in (self._check, 0.0), (check, 1.0):
+                if name:
+                    self._stats.set_gauge(SHARING_DISABLED, value, (name,))
+            self._check = check
 
     def failure_reason(self, error: P2PKVError) -> str:
         """Return the ``reason`` metric label for a request that could not be sent to the agent.

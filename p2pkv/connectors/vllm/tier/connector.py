@@ -20,10 +20,12 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from p2pkv.config import parse_size
 from p2pkv.connectors.options import parse_options, require_known
+from p2pkv.connectors.verify_reports import VerifyReports
 from p2pkv.connectors.vllm.common import metrics, sizes
-from p2pkv.connectors.vllm.common.introspection import sibling_connectors
 from p2pkv.connectors.vllm.common.layout import block_bytes_of, require_one_node, require_shareable, window_tokens
 from p2pkv.connectors.vllm.common.options import TierOptions
+from p2pkv.connectors.vllm.common.versions import check_version
+from p2pkv.connectors.vllm.tier.internals import sibling_connectors
 from p2pkv.connectors.vllm.tier.pool_files import SHM, PoolFiles
 from p2pkv.errors import ConfigError
 
@@ -35,7 +37,7 @@ VLLM_SETTINGS: Final = (
     "access_mode", "async_init", "async_init_pin_pace", "backpressure", "block_size", "blocks_per_chunk",
     "cache_policy_module_path", "canonical_layout", "cpu_bytes_to_use", "eviction_policy", "max_tracker_size",
     "offload_prompt_only", "secondary_tiers", "self_describing_kv_events", "spec_module_path", "spec_name",
-    "store_threshold", "sync_load_budget_bytes", "tier_poll_interval_s",
+    "store_threshold", "store_trigger", "sync_load_budget_bytes", "tier_poll_interval_s",
 )  # fmt: skip
 """Names of vLLM's own offloading settings, which the connector passes through to vLLM. The connector rejects unknown
 names, because vLLM would silently ignore a typo.
@@ -53,10 +55,12 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
     """
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
+        check_version()
         require_one_node(vllm_config)
-        require_shareable(vllm_config)
+        require_shareable(vllm_config, kv_cache_config)
         _require_no_other_offloading()
         vllm_config = _with_tier(vllm_config)
+        self._reports = VerifyReports()
         self._pool_files = PoolFiles(vllm_config.kv_transfer_config.engine_id)
         try:
             summary = _derive_sizes(vllm_config, kv_cache_config, self._pool_files.available_bytes())
@@ -66,6 +70,18 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         except BaseException:
             self._pool_files.close()
             raise
+
+    def update_state_after_alloc(self, request: Any, *arguments: Any, **named: Any) -> Any:
+        """Start a request's copy to the GPU, and record its hit for ``p2pkv verify``."""
+        self._reports.allocated(request)
+        return super().update_state_after_alloc(request, *arguments, **named)
+
+    def request_finished_all_groups(self, request: Any, *arguments: Any, **named: Any) -> tuple[bool, Any]:
+        """Finish a request. If ``p2pkv verify`` sent it, add the report to its ``kv_transfer_params``."""
+        delay, params = super().request_finished_all_groups(request, *arguments, **named)
+        tiers = getattr(self.connector_scheduler.manager, "secondary_tiers", ())  # absent with another spec_name
+        report = self._reports.finished(request, (each for tier in tiers for each in getattr(tier, "layouts", ())))
+        return delay, params if report is None else (params or {}) | report
 
     def shutdown(self) -> None:
         """Stop offloading, and release the CPU offloading pool in ``/dev/shm``."""
@@ -127,7 +143,8 @@ def _settings(given: Mapping[str, Any]) -> dict[str, Any]:
     next(tier for tier in tiers if tier.get("type") == TIER["type"]).update(options)
     if "spec_name" not in settings:
         settings |= CPU_SPEC if current_platform.is_cpu() else {"spec_name": "TieringOffloadingSpec"}
-    settings.setdefault("offload_prompt_only", False)  # the next turn of a chat begins with the last answer
+    if settings.get("store_trigger") != "on_preemption":  # vLLM rejects the combination
+        settings.setdefault("offload_prompt_only", False)  # the next turn of a chat begins with the last answer
     return settings
 
 

@@ -4,7 +4,7 @@ on vLLM.
 vLLM looks up every block key of a waiting request in every scheduler step. The p2pkv offloading tier queries the agent
 once per request and range of keys, and serves repeated lookups from this cache. The rules are:
 
-1. A result is valid until the request is scheduled, preempted or finished. After that, a new query is sent.
+1. A hit is valid until the request is scheduled, preempted or finished. After that, a new query is sent.
 
 2. A query's timeout is ``min(estimated prefill time of its blocks, lookup deadline)``. After the timeout, its keys are
    misses for the request, even if the response arrives later. While any query is unanswered past the lookup deadline,
@@ -12,15 +12,11 @@ once per request and range of keys, and serves repeated lookups from this cache.
 
 3. A key that failed to load stays a miss until the request finishes. Otherwise vLLM would retry the load forever.
 
-4. Each loaded block occupies one slot in vLLM's primary (CPU) tier, so a request's hits are capped at the number of
-   slots. Each block is loaded only once. If vLLM looks up a loaded block again, the block must have been evicted from
-   the CPU tier. Reloading the block would only evict the request's next block.
+4. If vLLM looks up a loaded block again, its CPU tier has evicted the block. The block is counted as lost, and is
+   loaded again up to ``LOADS_MAX`` times in total.
 
-5. The total hits of all requests are also capped at the number of slots. Otherwise one request's blocks could evict
-   another request's blocks before they are used. Requests that do not fit wait in arrival order until earlier requests
-   are scheduled (:meth:`LookupTable.reserve_slots`). This queue can stall, because vLLM may delay the earlier requests,
-   for example at the LoRA adapter limit. If the stall lasts twice a waiting request's prefill time, that request is
-   recomputed. If the prefill time is unknown, the request may start loading once the stall exceeds the load timeout.
+5. Another replica may compute a prompt while its request waits. The misses that end a request's hit are therefore
+   *rechecked* at intervals. If one of them has become a hit, all of the request's misses are queried again.
 
 6. The number of tracked requests and the number of in-flight queries are bounded. On overflow, the oldest query is
    dropped and its keys time out.
@@ -34,11 +30,15 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-STUCK_AFTER: Final = 2.0
-"""Maximum time that a request waits for free space in vLLM's CPU offloading tier while the wait queue makes no
-progress. The value is a multiple of the request's estimated prefill time. After this time, the request's prefix is
-recomputed instead of loaded.
-"""
+LOADS_MAX: Final = 8
+"""Maximum number of times that one block is loaded for one request."""
+
+RECHECK_S: Final = 0.1
+"""Minimum interval in seconds between rechecks of a waiting request's misses."""
+STALE_S: Final = 0.5
+"""Age in seconds from which a request's misses are not used until the response to their recheck has arrived."""
+DEFERRALS_MAX: Final = 2
+"""Maximum number of rechecks that one request waits for. Each time, the requests behind it may overtake it."""
 
 
 class LookupState(enum.Enum):
@@ -64,14 +64,17 @@ class _Query(NamedTuple):
     request_id: str
     keys: tuple[bytes, ...]
     sent_at: float
+    is_recheck: bool = False
 
 
 class _Request:
     __slots__ = (
-        "answers", "deadlines", "failed", "first_queried", "hits", "loaded", "needed", "prefill_s", "promised", "slots",
+        "answered_at", "answers", "deadlines", "deferrals", "deferred_until", "evictions", "failed", "first_queried",
+        "hits", "loaded", "outdated", "promised", "rechecks", "repeats", "timeout_s",
     )  # fmt: skip
 
-    def __init__(self) -> None:
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s  # of the last query
         self.answers: dict[bytes, LookupState] = {}
         self.deadlines: dict[bytes, float] = {}  # of the keys with a query in flight
         self.failed: set[bytes] = set()
@@ -79,9 +82,12 @@ class _Request:
         self.loaded: set[bytes] = set()
         self.first_queried: dict[int, int] = {}  # by group: the position of the first query
         self.hits = 0
-        self.needed: int | None = None  # how many of the hits vLLM will load, if known
-        self.slots = 0  # slots reserved in the primary tier
-        self.prefill_s = 0.0  # the estimated prefill time of all queried blocks
+        self.evictions: Counter[bytes] = Counter()
+        self.answered_at = -math.inf
+        self.rechecks: set[int] = set()  # the queries in flight
+        self.deferrals, self.deferred_until = 0, 0.0
+        self.outdated = False  # whether a recheck has found a block
+        self.repeats = False  # whether further queries repeat earlier ones
 
 
 class LookupTable:
@@ -90,37 +96,21 @@ class LookupTable:
 
     Args:
         deadline_s: time in seconds without a response after which the agent is considered hung.
-        promised_max: maximum number of hits reported to vLLM at once. Equals the number of block slots in vLLM's
-            primary (CPU) tier.
-        slot_wait_s: maximum time in seconds that a request waits for free CPU tier slots. The timer restarts whenever
-            any request reserves or releases slots.
         requests_max: maximum number of tracked requests. On overflow, the oldest request's results are dropped.
         queries_max: maximum number of in-flight queries to the agent.
     """
 
-    def __init__(
-        self,
-        *,
-        deadline_s: float,
-        promised_max: int,
-        slot_wait_s: float,
-        requests_max: int = 8192,
-        queries_max: int = 4096,
-    ) -> None:
+    def __init__(self, *, deadline_s: float, requests_max: int = 8192, queries_max: int = 4096) -> None:
         self._deadline_s = deadline_s
-        self._promised_max = promised_max
-        self._slot_wait_s = slot_wait_s
         self._requests_max = requests_max
         self._queries_max = queries_max
         self._requests: OrderedDict[str, _Request] = OrderedDict()
         self._queries: OrderedDict[int, _Query] = OrderedDict()
-        self._slots_reserved = 0
-        self._next_in_queue: str | None = None  # the request at the head of the queue for slots
-        self._stuck_since: float | None = None  # since when a request has waited with no slot reserved or released
+        self.evicted = 0  # blocks that were lost by rule 4; the caller reads and resets it
         self.timeouts = 0  # keys that became misses by rule 2; the caller reads and resets it
         self.found: Counter[str] = Counter()
-        """The blocks that the agent found, by outcome: ``local`` or ``peer`` once reported to vLLM as a hit, and
-        ``unused`` if the request went on without them. The caller reads and clears it.
+        """The blocks that the agent answered for, by outcome: ``miss``, ``recompute``, ``local`` or ``peer`` once
+        reported to vLLM as a hit, and ``unused`` if the request went on without a hit. The caller reads and clears it.
         """
 
     def check(self, request_id: str, key: bytes, now: float) -> LookupState:
@@ -187,16 +177,14 @@ class LookupTable:
         or at the lookup deadline, whichever comes first.
         """
         keys = tuple(keys)
-        self._queries[query_id] = _Query(request_id, keys, now)
-        if len(self._queries) > self._queries_max:
-            self._queries.popitem(last=False)
+        self._track(query_id, _Query(request_id, keys, now))
         request = self._request(request_id)
-        request.prefill_s += wait_s
+        request.timeout_s = min(wait_s, self._deadline_s)
         for key in keys:
-            request.deadlines[key] = now + min(wait_s, self._deadline_s)
+            request.deadlines[key] = now + request.timeout_s
 
     def query_not_sent(self, request_id: str, keys: Iterable[bytes]) -> None:
-        """Record that a query could not be sent. Its keys are misses until the request is scheduled or finishes."""
+        """Record that a query could not be sent. Its keys are misses until a recheck finds them."""
         self._resolve(self._request(request_id), keys, LookupState.MISS)
 
     def record_response(self, query_id: int, sources: Sequence[str | None], now: float) -> float | None:
@@ -210,12 +198,19 @@ class LookupTable:
         request = self._requests.get(query.request_id) if query is not None else None
         if query is None or request is None:
             return None
+        request.answered_at = now
+        if query.is_recheck:
+            request.rechecks.discard(query_id)
+            request.outdated |= any(sources)
+            return None
         awaited = False
         for key, source in zip(query.keys, sources, strict=True):
             # A key without a deadline has already timed out (rule 2).
             if request.deadlines.pop(key, None) is not None:
                 request.answers[key] = _BY_SOURCE[source]
                 request.hits += source in ("local", "peer")
+                if source in (None, "recompute") and not request.repeats:
+                    self.found[source or "miss"] += 1
                 awaited = True
         return now - query.sent_at if awaited else None
 
@@ -225,71 +220,68 @@ class LookupTable:
         request = self._requests.get(query.request_id) if query is not None else None
         if query is None or request is None:
             return 0
+        request.rechecks.discard(query_id)
         return self._resolve(request, [key for key in query.keys if key in request.deadlines], LookupState.MISS)
 
-    def expect_loads(self, request_id: str, keys: Iterable[bytes]) -> None:
-        """Record which blocks vLLM will load for a request, so that no slots are reserved for its other hits."""
+    def recheck_is_due(self, request_id: str, now: float) -> bool:
+        """Return whether a request's misses should be queried again (rule 5)."""
         request = self._requests.get(request_id)
-        if request is not None:
-            request.needed = sum(map(request.answers.__contains__, keys))
+        if request is None or request.rechecks or request.outdated:
+            return False
+        return now - request.answered_at > RECHECK_S and not self.agent_hangs(now)
 
-    def was_loaded(self, request_id: str, key: bytes) -> bool:
-        """Return whether a block has been loaded for a request, and so may not be loaded again (rule 4)."""
-        request = self._requests.get(request_id)
-        return request is not None and key in request.loaded
+    def misses(self, request_id: str, keys: Iterable[bytes]) -> list[bytes]:
+        """Return those ``keys`` that the agent did not find for a request, or did not answer for."""
+        answers = self._request(request_id).answers
+        return [key for key in keys if answers.get(key) is LookupState.MISS]
+
+    def recheck_sent(self, request_id: str, query_id: int, now: float) -> None:
+        """Record a recheck. If the request's misses are stale, it waits for the response as for a query."""
+        self._track(query_id, _Query(request_id, (), now, is_recheck=True))
+        request = self._request(request_id)
+        if not request.rechecks:
+            defers = now - request.answered_at > STALE_S and request.deferrals < DEFERRALS_MAX
+            request.deferrals += defers
+            request.deferred_until = now + defers * request.timeout_s
+        request.rechecks.add(query_id)
+
+    def is_rechecking(self, request_id: str) -> bool:
+        """Return whether a request has a recheck in flight."""
+        return bool(self._request(request_id).rechecks)
+
+    def confirm_misses(self, request_id: str, now: float) -> bool:
+        """Return whether a request may go on with its misses. If a recheck has found a block, drop them all."""
+        request = self._request(request_id)
+        if not request.outdated:
+            return not request.rechecks or now >= request.deferred_until
+        request.answers = {key: answer for key, answer in request.answers.items() if answer is not LookupState.MISS}
+        request.outdated, request.repeats = False, True
+        return False
+
+    def repeats(self, request_id: str) -> bool:
+        """Return whether a request's queries repeat earlier ones, which the agent's hit rate has counted."""
+        return self._request(request_id).repeats
+
+    def may_load(self, request_id: str, key: bytes) -> bool:
+        """Return whether a block that vLLM's CPU tier lacks may be loaded for a request (rule 4)."""
+        request = self._request(request_id)
+        if key in request.loaded:
+            request.loaded.remove(key)
+            request.evictions[key] += 1
+            self.evicted += 1
+        return request.evictions.get(key, 0) < LOADS_MAX
 
     def loaded_keys(self, request_id: str) -> set[bytes]:
         """Return the blocks that have been loaded for a request. The caller must not change the set."""
         request = self._requests.get(request_id)
         return set() if request is None else request.loaded
 
-    def reserve_slots(self, request_id: str, now: float) -> bool:
-        """Reserve slots in vLLM's primary (CPU) tier for a request's cache hits, and return whether the request may
-        start loading.
-
-        The reservation always succeeds if no other request holds slots. If the request has waited too long for slots,
-        its hits are turned into misses so that vLLM recomputes them.
-        """
+    def promise(self, request_id: str, key: bytes) -> None:
+        """Count a hit that is reported to vLLM, once per request."""
         request = self._request(request_id)
-        if request.slots:
-            return True
-        wanted = max(1, min(request.hits, request.needed or request.hits, self._promised_max))
-        fits = self._slots_reserved + wanted <= self._promised_max and self._next_in_queue in (None, request_id)
-        if self._slots_reserved and not fits:
-            self._next_in_queue = self._next_in_queue or request_id
-            self._stuck_since = now if self._stuck_since is None else self._stuck_since
-            stuck_s = now - self._stuck_since
-            if stuck_s > STUCK_AFTER * request.prefill_s:
-                self._resolve(
-                    request, [key for key, answer in request.answers.items() if answer.is_hit], LookupState.MISS
-                )
-                self._leave_queue(request_id)
-                return False
-            if stuck_s <= self._slot_wait_s:
-                return False
-            self._next_in_queue = None  # the head of the queue is held back too, or it would have been admitted
-        request.slots = wanted
-        self._slots_reserved += wanted
-        self._stuck_since = None
-        self._leave_queue(request_id)
-        return True
-
-    def promise(self, request_id: str, key: bytes) -> bool:
-        """Return whether a cache hit may be reported to vLLM, which then allocates a slot in its primary (CPU) tier and
-        loads the block.
-
-        Returns False if the request already has as many hits as the tier has slots, or has already loaded the block
-        once.
-        """
-        request = self._request(request_id)
-        if key in request.promised:
-            return key not in request.loaded
-        if len(request.promised) >= self._promised_max:
-            return False
-        request.promised.add(key)
-        if (answer := request.answers.get(key)) is not None:
+        if key not in request.promised and (answer := request.answers.get(key)) is not None:
+            request.promised.add(key)
             self.found[answer.label] += 1
-        return True
 
     def loaded(self, request_id: str, keys: Iterable[bytes]) -> None:
         """Record that a request's KV blocks have been loaded into vLLM's primary (CPU) offloading tier."""
@@ -314,48 +306,21 @@ class LookupTable:
         remain misses.
         """
         request = self._requests.get(request_id)
-        if request is None:
-            return
-        self._end_lookup(request_id, request)
-        if request.failed:
-            request.hits, request.needed, request.prefill_s = 0, None, 0.0
-            for table in (request.answers, request.deadlines, request.first_queried, request.promised, request.loaded):
-                table.clear()
-        else:
-            del self._requests[request_id]
-
-    def running(self, request_ids: Iterable[str]) -> None:
-        """Release the CPU tier slots that are reserved for requests that are now running. This is needed because some
-        vLLM versions do not report resumed requests as scheduled.
-        """
-        if not self._slots_reserved:
-            return
-        for request_id in request_ids:
-            request = self._requests.get(request_id)
-            if request is not None:
-                self._release_slots(request_id, request)
+        self.finished(request_id)
+        if request is not None and request.failed:
+            self._request(request_id).failed = request.failed
 
     def finished(self, request_id: str) -> None:
         """Drop the lookup state of a finished request. Lookup responses that arrive later for the request are
         ignored."""
         request = self._requests.pop(request_id, None)
         if request is not None:
-            self._end_lookup(request_id, request)
+            self.found["unused"] += request.hits - len(request.promised)
 
-    def _end_lookup(self, request_id: str, request: _Request) -> None:
-        self.found["unused"] += request.hits - len(request.promised)
-        self._release_slots(request_id, request)
-
-    def _release_slots(self, request_id: str, request: _Request) -> None:
-        if request.slots:
-            self._slots_reserved -= request.slots
-            self._stuck_since = None
-        request.slots = 0
-        self._leave_queue(request_id)
-
-    def _leave_queue(self, request_id: str) -> None:
-        if self._next_in_queue == request_id:
-            self._next_in_queue = None
+    def _track(self, query_id: int, query: _Query) -> None:
+        self._queries[query_id] = query
+        if len(self._queries) > self._queries_max:
+            self._queries.popitem(last=False)
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -363,9 +328,9 @@ class LookupTable:
     def _request(self, request_id: str) -> _Request:
         request = self._requests.get(request_id)
         if request is None:
-            request = self._requests[request_id] = _Request()
+            request = self._requests[request_id] = _Request(self._deadline_s)
             if len(self._requests) > self._requests_max:
-                self._end_lookup(*self._requests.popitem(last=False))
+                self.finished(next(iter(self._requests)))
         return request
 
     @staticmethod

@@ -17,15 +17,17 @@ tiers between steps, calls may come from a second thread, but never concurrently
 * Only the prefix that is usable in all KV cache groups is loaded, prefetched and counted as hits (see ``planner``).
 * Failures, such as a missing agent, a full queue, a lost job or an evicted block, never fail a request. vLLM recomputes
   blocks that cannot be loaded, and blocks that cannot be stored are skipped.
+* If a startup check fails, every lookup misses and every store is skipped (see ``self_test``).
 * The number of in-flight jobs and queries is bounded. An idle tier does not cause vLLM to run scheduler steps.
 """
 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
@@ -45,24 +47,23 @@ from vllm.v1.kv_offload.tiering.base import JobResult as TierJobResult
 from vllm.v1.kv_offload.tiering.base import SecondaryTierManager, TransferJob
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
+from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.vllm.common import metrics, versions
-from p2pkv.connectors.vllm.common.introspection import (
-    accelerator_was_reset,
-    find_executor,
-    find_kv_cache_config,
-    find_offloading_scheduler,
-    find_vllm_config,
-    positions_in,
-)
-from p2pkv.connectors.vllm.common.layout import build_layouts, with_weights
+from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
+from p2pkv.connectors.vllm.common.checks import CheckFailed, checking
+from p2pkv.connectors.vllm.common.introspection import find_executor, find_vllm_config
+from p2pkv.connectors.vllm.common.layout import build_layouts, require_shareable, with_weights
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
 from p2pkv.connectors.vllm.common.retention import AgentSession, Chains, RetentionHints
 from p2pkv.connectors.vllm.common.workers import PRIVATE_PREFIX, EngineWorkers, WeightsWatch
+from p2pkv.connectors.vllm.tier import internals
 from p2pkv.connectors.vllm.tier.lookup import LookupState, LookupTable
-from p2pkv.connectors.vllm.tier.planner import install_planner
+from p2pkv.connectors.vllm.tier.planner import LoadPlanner, PlannedTier
 from p2pkv.connectors.vllm.tier.region import region_files
+from p2pkv.connectors.vllm.tier.restore import LostChunks, PooledChunks
+from p2pkv.connectors.vllm.tier.self_test import run_self_test
 from p2pkv.connectors.vllm.tier.session import AgentWatch, SessionOpener, TierSession, connect
 from p2pkv.connectors.vllm.tier.transfers import Transfers
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, P2PKVError
@@ -95,6 +96,9 @@ WAIT_S_MIN: Final = 0.00005
 ``lookup_wait_ms`` in total, and this minimum ensures that the limit is reached even if the clock does not advance.
 """
 
+SLOT_WAIT_FACTOR: Final = 2.0
+"""Maximum time that a hit waits for room in a stalled CPU pool, as a multiple of its estimated prefill time."""
+
 PREFETCHES_MAX: Final = 8
 PREFETCH_MS: Final = 30_000
 """Timeout in milliseconds for a KV block prefetch that is triggered by a router's hint."""
@@ -102,19 +106,16 @@ PREFETCH_MS: Final = 30_000
 _SOURCES: Final = {"local": CacheHitSource.HOST, "peer": CacheHitSource.P2P}
 
 
-class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
+class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
     """A vLLM offloading tier that shares the engine's KV blocks with other engines in the cluster through the node's
     p2pkv agent.
 
     Args:
-        offloading_spec: an instance of vLLM's ``TieringOffloadingSpec`` or of a subclass.
-        primary_kv_view: the memory of vLLM's primary (CPU) tier, of shape (chunks, bytes per chunk).
-        tier_type: this class's name, as given in the configuration.
-        backpressure_detector: vLLM's backpressure detector object, or None if none is configured.
-        access_mode: "read" (load only), "write" (store only) or "readwrite". Requires vLLM 0.35.
+        arguments: the positional arguments of vLLM's ``SecondaryTierManager``, which differ between versions.
         client: agent client to use instead of creating one, for tests. The tier closes the client on shutdown.
-        layouts: KV cache layouts to use instead of those derived from vLLM's configuration, for tests.
-        options: keyword arguments that set the fields of ``TierOptions``.
+        layouts: KV cache layouts to use instead of those derived from vLLM's configuration, for tests without vLLM's
+            scheduler.
+        options: the keyword arguments of ``SecondaryTierManager``, and the fields of ``TierOptions``.
 
     Raises:
         ConfigError: an option is invalid, or the engine's KV cache cannot be shared.
@@ -122,89 +123,128 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
     """
 
     # vLLM expects one source per class, but reads this attribute right after each hit. lookup() therefore sets it per
-    # block, so that vLLM's metrics distinguish hits at peers from hits at the local agent.
+    # block, so that vLLM's metrics distinguish hits at peers from hits at the local agent. vLLM 0.36 reads it once
+    # per load, and so attributes a load to the source of its last block.
     cache_hit_source = CacheHitSource.P2P
 
     def __init__(
         self,
-        offloading_spec: OffloadingSpec,
-        primary_kv_view: memoryview,
-        tier_type: str,
-        backpressure_detector: Any = None,
-        *,
-        access_mode: Any = None,
+        *arguments: Any,
         client: AgentClient | None = None,
         layouts: dict[int, Layout] | None = None,
         **options: Any,
     ) -> None:
-        versions.check_version(type(self))
-        if access_mode is not None and not versions.HAS_ACCESS_MODE:
+        versions.check_version()
+        if options.get("access_mode") is None:
+            options.pop("access_mode", None)
+        elif not internals.HAS_ACCESS_MODE:
             raise ConfigError("this vLLM version does not support access_mode", hint="Remove it, or run vLLM 0.35.")
-        modes = {} if access_mode is None else {"access_mode": access_mode}
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **modes)
+        signature = inspect.signature(super().__init__)
+        inherited = {name: options.pop(name) for name in signature.parameters if name in options}
+        super().__init__(*arguments, **inherited)
+        given = signature.bind(*arguments, **inherited).arguments
+        self._spec: OffloadingSpec = given["offloading_spec"]
         self._options = parse_options(TierOptions, options, "tier")
-        executor = find_executor()
-        weights_change = self._options.new_weights_on_reset
-        self._workers = workers = (
-            EngineWorkers(executor, weights_change=weights_change) if executor is not None else None
-        )
-        self._weights = workers.weights if workers else WeightsWatch(lambda: None, notified=not weights_change)
         self._weights_name = ""  # identifies the weights after an in-place update
-        self._layouts = layouts or build_layouts(
-            offloading_spec,
-            find_vllm_config(),
-            find_kv_cache_config(),
-            workers,
-            block_bytes=self.block_size_bytes,
-            model=self._options.model,
-            revision=self._options.revision,
-            tenant=self._options.tenant,
-        )
         self._prefill_rate = PrefillPace()
-        # The prefill rate is measured in this group's chunks. Windowed groups have other sizes and store few chunks.
-        self._rate_group = min(self._layouts, key=lambda group: bool(self._layouts[group].window_tokens))
         self._wait_left_s = self._options.lookup_wait_ms / 1000
-        self._lookups = LookupTable(
-            deadline_s=self._options.lookup_deadline_ms / 1000,
-            promised_max=len(primary_kv_view),
-            slot_wait_s=self._options.load_deadline_ms / 1000,
-        )
+        self._lookups = LookupTable(deadline_s=self._options.lookup_deadline_ms / 1000)
+        self._lost = LostChunks(self._options.lookup_deadline_ms / 1000)
         self._polled_at = time.monotonic()
         self._postponed: set[tuple[str, int]] = set()  # (request, group) that send no more queries in this step
+        self._positions: tuple[str, Mapping[OffloadKey, int]] = ("", {})  # of the request that sent the last query
         self._prefetches: set[int] = set()
         self._retention = RetentionHints(self._agent_session)
-        self._stats = metrics.TierStats(next(iter(self._layouts.values())).model, self._options.tenant)
-        self._transfers = Transfers(
-            self._options, self._stats, block_bytes=self.block_size_bytes, on_loaded=self._on_loaded
-        )
-        self._client = client or connect(self._options.socket, offloading_spec.config.engine_id)
+        self._notice = SharingNotice(self._options.socket, f"vllm {self._spec.config.engine_id}")
+        self._client = client or connect(self._options.socket, self._spec.config.engine_id)
+        self._planner: LoadPlanner | None = None
+        self._disabled, cache = False, ""
         try:
-            with region_files(primary_kv_view) as files:
-                self._session = SessionOpener(self._client, files=files, slot_bytes=self.block_size_bytes)
-            try:
-                self._session.start(self._layouts)
-            except P2PKVError:
-                self._session.close()
-                raise
+            self._start(given, layouts)
+            cache = self._layouts[self._rate_group].model
+        except CheckFailed as failed:
+            self._disabled = True
+            self._notice.disable(failed.check, failed.detail)
         except P2PKVError:
             self._client.close()
             raise
+        self._needs_step = self._disabled  # vLLM collects metrics only after a step
+        self._stats = metrics.TierStats(cache, self._options.tenant)
+        self._transfers = Transfers(
+            self._options,
+            self._stats,
+            block_bytes=self.block_size_bytes,
+            on_loaded=self._on_loaded,
+            shares=self._shares,
+        )
         self._agent_watch = AgentWatch(self._client)
-        install_planner(find_offloading_scheduler(), len(primary_kv_view))
+
+    def _start(self, given: Mapping[str, Any], layouts: dict[int, Layout] | None) -> None:
+        """Run the startup checks, connect to the agent, and install the planner. ``given`` has vLLM's arguments."""
+        with checking("tier_interface"):
+            view = given["parent_ctx"].kv_view if "parent_ctx" in given else given["primary_kv_view"]
+        config, kv_cache = find_vllm_config(), internals.find_kv_cache_config()
+        scheduler, executor = internals.find_offloading_scheduler(), find_executor()
+        if layouts is None:
+            if config is None or kv_cache is None or scheduler is None:
+                raise CheckFailed("engine_config", "the tier cannot find vLLM's configuration or offloading scheduler")
+            with checking("engine_config"):
+                require_shareable(config, kv_cache)
+            run_self_test(type(scheduler), self._spec, config, kv_cache)
+        with checking("engine_config"):
+            weights_change = self._options.new_weights_on_reset
+            workers = self._workers = (
+                EngineWorkers(executor, weights_change=weights_change) if executor is not None else None
+            )
+            self._weights = workers.weights if workers else WeightsWatch(lambda: None, notified=not weights_change)
+            self._layouts = layouts or build_layouts(
+                self._spec,
+                config,
+                kv_cache,
+                workers,
+                block_bytes=self.block_size_bytes,
+                model=self._options.model,
+                revision=self._options.revision,
+                tenant=self._options.tenant,
+            )
+        # The prefill rate is measured in this group's chunks. Windowed groups have other sizes and store few chunks.
+        self._rate_group = min(self._layouts, key=lambda group: bool(self._layouts[group].window_tokens))
+        with checking("shared_pool"), region_files(view) as files:
+            self._session = SessionOpener(self._client, files=files, slot_bytes=self.block_size_bytes)
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(self._session.close)
+            installed = internals.installed_identity(scheduler)  # the hooks of one tier serve all
+            layout = self._layouts[self._rate_group]
+            self._identity: BlockIdentity = installed or BlockIdentity(config, workers, layout, self._options.socket)
+            on_failure.callback(self._identity.close)
+            self._session.start(self._layouts)
+            on_failure.pop_all()
+        if scheduler is not None and installed is None:
+            internals.install_identity(scheduler, self._identity)
+            self._planner = LoadPlanner(scheduler, len(view))
+
+    @property
+    def layouts(self) -> list[Layout]:
+        """The layouts under which the engine shares now. Empty without a session."""
+        session = None if self._disabled else self._session.current
+        return [] if session is None else [cache.layout for cache in session.caches.values()]
+
+    def _shares(self, key: OffloadKey) -> bool:
+        return not self._disabled and self._identity.shares(get_offload_block_hash(key))
 
     # --- requests ---
 
     def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
         """Apply a new request's retention hints, and return an empty offloading context."""
         self._retention.on_new_request(req_context.req_id, req_context.kv_hints, lambda: self._chains(req_context))
-        return versions.RequestContext()
+        return internals.RequestContext()
 
     def _chains(self, req_context: ReqContext) -> Chains:
         """Return the hashes of a request's full chunks, by layout."""
         if (session := self._current_session()) is None:
             return []
         chains: dict[int, list[bytes]] = {group: [] for group in session.caches}
-        for key, end in sorted(positions_in(req_context).items(), key=lambda item: item[1]):
+        for key, end in sorted(internals.positions_in(req_context).items(), key=lambda item: item[1]):
             group = get_offload_group_idx(key)
             if group in chains and end % self._layouts[group].block_tokens == 0:
                 chains[group].append(get_offload_block_hash(key))
@@ -220,30 +260,42 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         """Look up a KV block. Return HIT if the local agent or a live peer has the block, RETRY while the lookup is
         pending, and MISS otherwise. vLLM loads every block for which this returns HIT.
         """
-        now = time.monotonic()
-        answer = self._answer(key, req_context, now)
-        if answer is LookupState.PENDING or (
-            answer.is_hit and not self._lookups.reserve_slots(req_context.req_id, now)
-        ):
-            return LookupResult.RETRY
-        if not answer.is_hit or not self._lookups.promise(req_context.req_id, key):
-            return LookupResult.MISS
-        self.cache_hit_source = _SOURCES[answer.label]
-        return LookupResult.HIT
+        if (result := self.peek(key, req_context)) is LookupResult.HIT:
+            self._lookups.promise(req_context.req_id, key)
+            self.cache_hit_source = _SOURCES[self._lookups.check(req_context.req_id, key, self._polled_at).label]
+        return result
 
     def peek(self, key: OffloadKey, req_context: ReqContext, *, at_any_cost: bool = False) -> LookupResult:
-        """Look up a KV block like :meth:`lookup`, but neither reserve a slot for it nor count it as a hit.
+        """Look up a KV block like :meth:`lookup`, but do not count it as a hit.
 
         With ``at_any_cost``, a block that is faster to recompute than to fetch is also a hit.
         """
+        if not self._shares(key):
+            return LookupResult.MISS
         answer = self._answer(key, req_context, time.monotonic())
         if answer.is_hit or (at_any_cost and answer is LookupState.RECOMPUTE):
-            return LookupResult.MISS if self._lookups.was_loaded(req_context.req_id, key) else LookupResult.HIT
+            return LookupResult.HIT if self._lookups.may_load(req_context.req_id, key) else LookupResult.MISS
         return LookupResult.RETRY if answer is LookupState.PENDING else LookupResult.MISS
 
-    def expect_loads(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None:
-        """Record which blocks vLLM is about to load for a request."""
-        self._lookups.expect_loads(req_context.req_id, keys)
+    def confirm_misses(self, misses: Mapping[int, Sequence[OffloadKey]], req_context: ReqContext) -> bool:
+        """Return whether a request may go on without these chunks. If it has waited, look them up again."""
+        request_id, now = req_context.req_id, time.monotonic()
+        if self._lookups.recheck_is_due(request_id, now) and (session := self._current_session()) is not None:
+            with contextlib.suppress(P2PKVError):  # the earlier answers remain
+                for group, keys in misses.items():
+                    if hashes := [get_offload_block_hash(key) for key in self._lookups.misses(request_id, keys)]:
+                        query_id = session.caches[group].submit_match(hashes, counted=False)
+                        self._lookups.recheck_sent(request_id, query_id, now)
+            now = self._wait_while(lambda _: self._lookups.is_rechecking(request_id), now)
+        return self._lookups.confirm_misses(request_id, now)
+
+    def slot_wait_s(self, tokens: int) -> float:
+        """Return how long a hit of ``tokens`` tokens may wait for room in a stalled CPU pool."""
+        return min(SLOT_WAIT_FACTOR * self._prefill_s(tokens), self._options.load_deadline_ms / 1000)
+
+    def record_no_room(self, chunks: int) -> None:
+        """Count cached chunks that are recomputed because the CPU pool had no room for them."""
+        self._stats.count(metrics.LOAD_FAILURES, chunks, "busy")
 
     def prefetch(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None:
         """Start a low-priority fetch of those ``keys`` that a lookup found on peers. The keys belong to one group."""
@@ -274,7 +326,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
             return
         not_queried = [
             get_offload_block_hash(key)
-            for key, position in positions_in(req_context).items()
+            for key, position in internals.positions_in(req_context).items()
             if start < position <= end
             and position % size == 0
             and get_offload_group_idx(key) == group
@@ -296,8 +348,9 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         self._wait_left_s = self._options.lookup_wait_ms / 1000
         self._postponed.clear()
         self._prefill_rate.stepped(now)
-        if self._workers is not None:
-            self._lookups.running(self._workers.running)  # from the previous step; this one has not run yet
+        self._needs_step = False
+        if self._planner is not None:
+            self._planner.end_step(context.new_req_ids, context.preempted_req_ids)
         for request_id in context.new_req_ids:
             self._lookups.scheduled(request_id)
             self._prefill_rate.scheduled(request_id, now)
@@ -305,10 +358,13 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         for request_id in context.preempted_req_ids:
             self._lookups.scheduled(request_id)
             self._prefill_rate.finished(request_id)
+            self._positions = ("", {})  # the request's output has added keys
 
     def on_request_finished(self, req_context: ReqContext) -> None:
         """Drop the state of a finished request. The request's in-flight loads and stores run to completion."""
         self._retention.on_finished(req_context.req_id)
+        if self._planner is not None:
+            self._planner.forget(req_context.req_id)
         self._lookups.finished(req_context.req_id)
         self._prefill_rate.finished(req_context.req_id)
 
@@ -324,7 +380,10 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
                 return LookupState.PENDING
             if not self._send_query(key, req_context, now):
                 return LookupState.PENDING
-            answer = self._await_answer(req_context.req_id, key, now)
+            now = self._wait_while(
+                lambda at: self._lookups.check(req_context.req_id, key, at) is LookupState.PENDING, now
+            )
+            answer = self._lookups.check(req_context.req_id, key, now)
         if self._lookups.timeouts:
             self._stats.count(metrics.LOOKUP_FAILURES, self._lookups.timeouts, "timeout")
             self._lookups.timeouts = 0
@@ -335,7 +394,9 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         the query must be retried in the next scheduler step.
         """
         request_id, group, suffix = req_context.req_id, get_offload_group_idx(key), key[-4:]
-        known, size = positions_in(req_context), self._layouts[group].block_tokens
+        if self._positions[0] != request_id or key not in self._positions[1]:
+            self._positions = request_id, internals.positions_in(req_context)
+        known, size = self._positions[1], self._layouts[group].block_tokens
         # A partial tail ends inside a chunk. Tails are alternatives, not a chain, and vLLM tries the longest first.
         is_tail = known.get(key, 0) % size > 0
         positions = {k: end for k, end in known.items() if k.endswith(suffix) and (end % size > 0) is is_tail}
@@ -349,16 +410,19 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         if len(keys) > KEYS_MAX:
             keys = keys[:KEYS_MAX] if is_chain else keys[-KEYS_MAX:]
             self._postponed.add((request_id, group))
-        session, first = self._current_session(), self._position_of(keys[0], positions)
+        session, first = self._current_session(), self._position_of(keys[0], req_context)
         hashes = [get_offload_block_hash(k) for k in keys]
         try:
             if session is None:
                 raise AgentUnavailable("the offloading tier is not connected to the agent")
             if self._lookups.agent_hangs(now):
                 raise Busy("the agent has not responded to an earlier lookup")
-            pace = self._rate_from(key, positions) if is_chain else PrefillRate()
+            pace = self._rate_from(key, req_context) if is_chain else PrefillRate()
             before = _preceding_hashes(key, positions, first) if is_chain else []
-            query_id = session.caches[group].submit_match(hashes, pace=pace, first=first, before=before)
+            counted = not self._lookups.repeats(request_id)
+            query_id = session.caches[group].submit_match(
+                hashes, pace=pace, first=first, before=before, counted=counted
+            )
         except P2PKVError as error:
             if isinstance(error, Busy) and self._lookups.expects_response(now):  # earlier queries fill the socket
                 self._postponed.add((request_id, group))
@@ -374,34 +438,33 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
             self._lookups.query_sent(request_id, keys, query_id, now, prefill_s)
         return True
 
-    def _await_answer(self, request_id: str, key: OffloadKey, now: float) -> LookupState:
-        """Wait for the agent's response to a pending block lookup, and return the block's lookup state. The wait is
-        limited to what remains of ``lookup_wait_ms`` in this scheduler step.
+    def _wait_while(self, is_pending: Callable[[float], bool], now: float) -> float:
+        """Wait for the agent's responses while ``is_pending`` holds for the current time, and return that time. The
+        wait is limited to what remains of ``lookup_wait_ms`` in this scheduler step.
         """
-        answer = self._lookups.check(request_id, key, now)
         for _ in range(WAITS_MAX):  # responses for other requests may arrive first
-            if answer is not LookupState.PENDING or self._wait_left_s <= 0.0:
+            if self._wait_left_s <= 0.0 or not is_pending(now):
                 break
             self._poll_agent(self._wait_left_s * 1000)
             until = time.monotonic()
             self._wait_left_s -= max(until - now, WAIT_S_MIN)
             now = until
-            answer = self._lookups.check(request_id, key, now)
-        return answer
+        return now
 
     def _prefill_s(self, tokens: int) -> float:
         """Return the estimated prefill time in seconds for a prompt of ``tokens`` tokens."""
         return self._prefill_rate.seconds(0, max(1, tokens // self._layouts[self._rate_group].block_tokens))
 
-    def _rate_from(self, key: OffloadKey, positions: Mapping[OffloadKey, int]) -> PrefillRate:
+    def _rate_from(self, key: OffloadKey, req_context: ReqContext) -> PrefillRate:
         """Return the engine's measured prefill rate at the given block's position in the prompt. If the ``cost_aware``
         option is disabled, the rate is reported as unknown.
         """
-        return self._prefill_rate.of(self._position_of(key, positions)) if self._options.cost_aware else PrefillRate()
+        return self._prefill_rate.of(self._position_of(key, req_context)) if self._options.cost_aware else PrefillRate()
 
-    def _position_of(self, key: OffloadKey, positions: Mapping[OffloadKey, int]) -> int:
+    def _position_of(self, key: OffloadKey, req_context: ReqContext) -> int:
         """Return the zero-based position of a KV block within its prompt, or 0 if vLLM does not report the position."""
-        return max(0, positions.get(key, 0) // self._layouts[get_offload_group_idx(key)].block_tokens - 1)
+        end: int = req_context.get_offload_key_position(key) or 0
+        return max(0, end // self._layouts[get_offload_group_idx(key)].block_tokens - 1)
 
     # --- jobs ---
 
@@ -409,15 +472,29 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         """Submit a store job, in which the agent copies KV blocks out of vLLM's primary (CPU) tier. A job that cannot
         be started fails immediately.
         """
+        if self._disabled:
+            self._transfers.finished.append(TierJobResult(job_metadata.job_id, success=False))
+            return
         self._record_prefill(job_metadata)
-        self._lookups.running([job_metadata.req_context.req_id])
         self._transfers.submit(job_metadata, self._current_session(), None)
+
+    def restore(self, chunks: PooledChunks) -> None:
+        """Look up chunks of the CPU pool, so that a later step stores those that the cell has lost."""
+        writable = not internals.HAS_ACCESS_MODE or (self.access_mode.can_write and self._spec.access_mode.can_write)
+        if writable and (session := self._current_session()) is not None:
+            self._lost.look_up(session.caches[get_offload_group_idx(chunks.keys[0])], chunks, time.monotonic())
+
+    def serve_external_requests(self, parent: Any) -> None:
+        """Store the chunks that the cell has lost. vLLM calls this once per step."""
+        for keys, context in self._lost.take():
+            self._transfers.submit(internals.make_store_job(parent, keys, context), self._current_session(), None)
 
     def _record_prefill(self, metadata: TransferJob) -> None:
         """Record how long a request's new blocks took to compute."""
-        known = positions_in(metadata.req_context)
         positions = [
-            self._position_of(key, known) for key in metadata.keys if get_offload_group_idx(key) == self._rate_group
+            self._position_of(key, metadata.req_context)
+            for key in metadata.keys
+            if get_offload_group_idx(key) == self._rate_group
         ]
         if not positions:
             return
@@ -427,10 +504,13 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         """Submit a load job, in which the agent copies KV blocks into vLLM's primary (CPU) tier. A job that cannot be
         started fails immediately.
         """
-        self._lookups.loading(job_metadata.req_context.req_id)
-        positions = positions_in(job_metadata.req_context)
+        req_context = job_metadata.req_context
+        if not internals.allocate_slots(job_metadata):
+            self._transfers.finished.append(TierJobResult(job_metadata.job_id, success=True))  # as vLLM requires
+            return
+        self._lookups.loading(req_context.req_id)
         session = self._current_session()
-        self._transfers.submit(job_metadata, session, lambda key: self._rate_from(key, positions))
+        self._transfers.submit(job_metadata, session, lambda key: self._rate_from(key, req_context))
 
     def _on_loaded(self, request_id: str, done: list[OffloadKey], failed: list[OffloadKey]) -> None:
         self._prefill_rate.loaded(request_id, time.monotonic())
@@ -447,27 +527,36 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
 
     def has_pending_work(self) -> bool:
         """Return whether any load or store job is in flight or has an uncollected result. If True, vLLM must keep
-        running scheduler steps. Pending lookups are not counted, because their waiting requests already keep the
+        running scheduler steps. The lookups of waiting requests are not counted, because those already keep the
         scheduler running.
         """
-        return bool(self._transfers or self._transfers.finished)
+        in_flight = bool(self._transfers or self._transfers.finished)
+        return in_flight or self._needs_step or self._lost.is_pending(time.monotonic())
 
     def drain_jobs(self) -> None:
         """Block until all load and store jobs have finished, then check whether the model weights have changed. vLLM
         calls this when it resets its prefix cache.
         """
+        if self._disabled:
+            return
         self._drain(until=None)
-        self._weights.reset(emptied=accelerator_was_reset())
+        if self._planner is not None:
+            self._planner.reset()
+        self._weights.reset(emptied=internals.accelerator_was_reset())
 
     def _current_session(self) -> TierSession | None:
         """Return the agent session for the current model weights, or None if the session is not ready. If the weights
         have changed, a new session is opened in the background.
         """
-        name = self._weights.use()
+        name = None if self._disabled else self._weights.use()
         if name is None:
             return None
         if name != self._weights_name:
             self._weights_name = name
+            if (problem := self._weights.problem) is not None:
+                self._notice.disable(problem.check, problem.detail)
+            else:
+                self._notice.clear()
             self._session.restart(
                 {group: with_weights(layout, name) if name else layout for group, layout in self._layouts.items()},
                 shared=not name.startswith(PRIVATE_PREFIX),
@@ -480,7 +569,10 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         """
         self._drain(until=time.monotonic() + SHUTDOWN_DRAIN_S)
         self._agent_watch.close()
-        self._session.close()
+        self._notice.close()
+        if not self._disabled:
+            self._identity.close()
+            self._session.close()
         self._client.close()
 
     def _drain(self, *, until: float | None) -> None:
@@ -493,7 +585,7 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         updates = self._client.poll(timeout_ms)
         self._polled_at = now = time.monotonic()
         for update in updates:
-            if self._transfers.on_response(update, now):
+            if self._transfers.on_response(update, now) or self._lost.on_response(update):
                 continue
             if update.kind == "match":
                 self._on_lookup_response(update, now)
@@ -518,8 +610,6 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         waited_s = self._lookups.record_response(update.job_id, sources, now)
         if waited_s is not None:
             self._stats.observe(metrics.LOOKUP_SECONDS, waited_s)
-            self._stats.count(metrics.LOOKUP_BLOCKS, sources.count("recompute"), "recompute")
-            self._stats.count(metrics.LOOKUP_BLOCKS, sources.count(None), "miss")
 
     # --- metrics ---
 
@@ -533,7 +623,14 @@ class P2PKVTier(SecondaryTierManager):  # type: ignore[misc]
         for result, blocks in self._lookups.found.items():
             self._stats.count(metrics.LOOKUP_BLOCKS, blocks, result)
         self._lookups.found.clear()
+        self._stats.count(metrics.LOAD_FAILURES, self._lookups.evicted, "evicted")
+        self._lookups.evicted = 0
+        self._stats.record_failed_check(self._notice.check)
         return self._stats.take()
+
+
+# A new abstract method in vLLM then fails the check tier_interface, instead of stopping the engine.
+P2PKVTier.__abstractmethods__ = frozenset()
 
 
 def _preceding_hashes(key: OffloadKey, positions: Mapping[OffloadKey, int], count: int) -> list[bytes]:

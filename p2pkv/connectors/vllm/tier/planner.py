@@ -1,10 +1,11 @@
 """Restricts the loads of vLLM's offloading scheduler to the prefix that is usable in every KV cache group.
 
-vLLM looks up one group after the other, and starts to load each chunk as soon as a tier reports it. It therefore loads
-all full-attention chunks before it learns that the state checkpoint or the sliding window at their end is missing.
+Up to 0.35, vLLM starts to load each chunk as soon as a tier reports it. It therefore loads all full-attention chunks
+before it learns that the state checkpoint or the sliding window at their end is missing. All versions cut a hit to the
+room that the CPU pool happens to have.
 
 This module splits the lookup in two. A dry run of vLLM's own search asks all tiers what they hold, and loads nothing.
-Then only the chunks of the resulting hit are looked up through vLLM's tiering manager, which loads them. Reusing vLLM's
+Once the pool has room for the resulting hit (``pool_space``), vLLM's tiering manager loads its chunks. Reusing vLLM's
 search keeps its rules, which differ between versions: the last token, draft models, partial tails and per-request
 limits. vLLM also still sees where the full-attention hit ends, which is where it saves the missing checkpoint.
 """
@@ -12,21 +13,20 @@ limits. vLLM also still sees where the full-attention hit ends, which is where i
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Any, Final
 
-from vllm.logger import init_logger
-from vllm.v1.kv_offload.base import LookupResult, OffloadKey, ReqContext, get_offload_group_idx, make_offload_key
-from vllm.v1.kv_offload.tiering.manager import TieringOffloadingManager
+from vllm.v1.kv_offload.base import LookupResult, OffloadKey, ReqContext, get_offload_group_idx
+from vllm.v1.request import RequestStatus
 
 from p2pkv.connectors.vllm.common.hints import wants_prefetch
-from p2pkv.connectors.vllm.common.introspection import positions_in
-from p2pkv.connectors.vllm.common.versions import HAS_ACCESS_MODE
-from p2pkv.connectors.vllm.tier.window_scan import ScanLimiter
-
-logger = init_logger("vllm.p2pkv")
+from p2pkv.connectors.vllm.tier.internals import HAS_ACCESS_MODE, SchedulerHooks, context_of, register_tail
+from p2pkv.connectors.vllm.tier.pool_space import PoolSpace
+from p2pkv.connectors.vllm.tier.restore import PooledChunks
 
 HIT: Final = LookupResult.HIT
 HIT_PENDING: Final = LookupResult.HIT_PENDING
@@ -38,33 +38,57 @@ ATTEMPTS_MAX: Final = 4
 The last one considers only the chunks that the CPU tier already holds.
 """
 
+RECHECK_KEYS_MAX: Final = 1024
+"""Maximum number of misses per KV cache group that a waiting request looks up again. A full-attention group has one."""
+
 TierLookup = Callable[[OffloadKey, ReqContext], LookupResult]
 
 
-@runtime_checkable
-class PlannedTier(Protocol):
+class PlannedTier:
     """The methods of ``P2PKVTier`` that the planner calls. Other tiers are asked through vLLM's ``lookup``."""
 
-    def peek(self, key: OffloadKey, req_context: ReqContext, *, at_any_cost: bool = False) -> LookupResult: ...
+    def peek(self, key: OffloadKey, req_context: ReqContext, *, at_any_cost: bool = False) -> LookupResult:
+        """Look up a chunk without counting it as a hit."""
+        raise NotImplementedError
 
-    def expect_loads(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None: ...
+    def confirm_misses(self, misses: Mapping[int, Sequence[OffloadKey]], req_context: ReqContext) -> bool:
+        """Return whether a request may go on without these chunks, which are given by group."""
+        return True
 
-    def prefetch(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None: ...
+    def slot_wait_s(self, tokens: int) -> float:
+        """Return how long a hit of ``tokens`` tokens may wait for room in a stalled CPU pool."""
+        return 0.0
 
-    def loaded_keys(self, req_context: ReqContext) -> set[OffloadKey]: ...
+    def prefetch(self, keys: Sequence[OffloadKey], req_context: ReqContext) -> None:
+        """Fetch chunks of one group to this node."""
 
-    def record_hit(self, start: int, end: int, req_context: ReqContext) -> None: ...
+    def restore(self, chunks: PooledChunks) -> None:
+        """Store those of the CPU pool's chunks that the tier has lost."""
+
+    def loaded_keys(self, req_context: ReqContext) -> set[OffloadKey]:
+        """Return the chunks that the tier has loaded for a waiting request."""
+        return set()
+
+    def record_hit(self, start: int, end: int, req_context: ReqContext) -> None:
+        """Record that the tier's chunks save the prefill of the tokens from ``start`` to ``end``."""
+
+    def record_no_room(self, chunks: int) -> None:
+        """Record that cached chunks are recomputed because the CPU pool had no room for them."""
 
 
 @dataclass(slots=True)
 class _Progress:
-    """The planner's state for one request. It is kept in vLLM's request context, and is freed with it."""
+    """The planner's state for one waiting request."""
 
+    status: Any  # vLLM's RequestOffloadState
+    slots: int  # the limit on the hit's chunks
     wants_prefetch: bool
     awaited: OffloadKey | None = None  # the last chunk of the hit that is being written to the CPU tier
     gpu_tokens: int = 0  # the length of the GPU cache's hit when the wait began
     requested: set[OffloadKey] = field(default_factory=set)  # chunks that vLLM's manager has found, and so counted
     hit_recorded: bool = False  # vLLM repeats the lookup while the request waits for GPU pages
+    slot_wait_s: float | None = None  # set while the request waits for room in the CPU tier
+    hit_end: int = 0  # in tokens, including the GPU cache's hit
 
 
 class _DryRun:
@@ -87,7 +111,7 @@ class _DryRun:
         self._groups = {group.group_idx: group for group in status.config.kv_group_configs}
         self._tails_unlisted = set(self._groups) if status.config.supports_partial_tail else set()
         self.found: dict[OffloadKey, LookupResult] = {}  # each with the CPU tier's result
-        self.first_miss: OffloadKey | None = None
+        self.misses: defaultdict[int, list[OffloadKey]] = defaultdict(list)  # by group
         self.pending = False
         self.events: list[tuple[str, tuple[Any, ...]]] = []  # calls to the tracker, whose last argument is the key
 
@@ -110,8 +134,8 @@ class _DryRun:
                 result = RETRY
         if result is RETRY:
             self.pending = True
-        elif self.first_miss is None:
-            self.first_miss = key
+        elif len(misses := self.misses[get_offload_group_idx(key)]) < RECHECK_KEYS_MAX:
+            misses.append(key)
         return result
 
     def record_lookup(self, *arguments: Any) -> None:
@@ -138,7 +162,7 @@ class _DryRun:
             if status.partial_tail_boundary is None:
                 keys = state.offload_keys[first:stop]
             else:
-                keys = [*state.offload_keys[first : stop - 1], self._key_at(group.group_idx, end)]
+                keys = [*state.offload_keys[first : stop - 1], register_tail(status, group.group_idx, end)]
             (full if window is None else windowed).append([key for key in keys if key in self.found])
         return full, windowed
 
@@ -147,80 +171,104 @@ class _DryRun:
 
         vLLM creates these keys one at a time, so the tier would otherwise need one query for each.
         """
-        group, positions = get_offload_group_idx(key), positions_in(context)
-        if group not in self._tails_unlisted or not positions.get(key, 0) % self._groups[group].tokens_per_chunk:
+        group, position = get_offload_group_idx(key), context.get_offload_key_position
+        if group not in self._tails_unlisted or not position(key) % self._groups[group].tokens_per_chunk:
             return
         self._tails_unlisted.remove(group)
         checkpoints = (
-            positions[each]
+            position(each)
             for each in self.found
-            if self._groups[get_offload_group_idx(each)].requires_cow_source and positions[each] < positions[key]
+            if self._groups[get_offload_group_idx(each)].requires_cow_source and position(each) < position(key)
         )
         start = min(checkpoints, default=self._status.num_locally_computed_tokens)
-        for end in range(positions[key], start, -self._status.config.tokens_per_hash):
-            context.set_offload_key_position(self._key_at(group, end), end)
-
-    def _key_at(self, group: int, end: int) -> OffloadKey:
-        return make_offload_key(self._status.req.block_hashes[end // self._status.config.tokens_per_hash - 1], group)
-
-
-def install_planner(scheduler: Any | None, slots: int) -> None:
-    """Make vLLM's ``OffloadingConnectorScheduler`` load only usable prefixes, by wrapping its private ``_lookup``.
-
-    ``slots`` is the capacity of the CPU tier in chunks. The scheduler may still be under construction.
-    """
-    if not (hasattr(scheduler, "_lookup") and hasattr(TieringOffloadingManager, "_maybe_process_finished_jobs")):
-        logger.warning(
-            "p2pkv: cannot plan loads with this vLLM's offloading scheduler, so chunks may be loaded that the engine "
-            "cannot use, and prefetch hints are ignored. Run a vLLM version that p2pkv supports."
-        )
-    elif scheduler is not None and not isinstance(scheduler._lookup, LoadPlanner):  # one serves all tiers
-        scheduler._lookup = LoadPlanner(scheduler, slots)
+        for end in range(position(key), start, -self._status.config.tokens_per_hash):
+            register_tail(self._status, group, end)
 
 
 class LoadPlanner:
-    """A replacement for the offloading scheduler's ``_lookup``. Runs on the scheduler thread, under vLLM's lock."""
+    """Replaces the lookup of vLLM's offloading scheduler. Runs on the scheduler thread, under vLLM's lock.
+
+    Args:
+        scheduler: vLLM's ``OffloadingConnectorScheduler``, which may still be under construction.
+        slots: the capacity of the CPU tier in chunks.
+    """
 
     def __init__(self, scheduler: Any, slots: int) -> None:
-        self._scheduler = scheduler
+        self._vllm = SchedulerHooks(scheduler, self._lookup)
         self._slots = slots
-        self._vllm_lookup = scheduler._lookup
-        self._scans = ScanLimiter(scheduler)
+        self._requests: dict[str, _Progress] = {}
 
     @cached_property
     def _own_tiers(self) -> list[PlannedTier]:
-        return [tier for tier in self._scheduler.manager.secondary_tiers if isinstance(tier, PlannedTier)]
+        return [tier for tier in self._vllm.manager.secondary_tiers if isinstance(tier, PlannedTier)]
 
-    def __call__(self, status: Any, *arguments: Any, **named: Any) -> int | None:
+    @cached_property
+    def _space(self) -> PoolSpace:
+        return PoolSpace(self._vllm.manager.primary_tier, self._withdraw)
+
+    def _is_queued(self, request_id: str) -> bool:
+        progress = self._requests.get(request_id)
+        return progress is not None and progress.status.req.status in (RequestStatus.WAITING, RequestStatus.PREEMPTED)
+
+    def _withdraw(self, context: ReqContext) -> None:
+        if self._is_queued(context.req_id):  # an admitted request needs vLLM's pins for its copy to the GPU
+            self._vllm.commit([], context)
+
+    def end_step(self, scheduled: Iterable[str], preempted: Iterable[str]) -> None:
+        """End a scheduler step, given the requests that it scheduled for the first time and those that it preempted."""
+        for request_id in scheduled:
+            if (progress := self._requests.get(request_id)) is not None:
+                self._restore(progress)
+                self.forget(request_id)
+        for request_id in preempted:
+            self.forget(request_id)
+        for request_id in self._space.holders:
+            if not self._is_queued(request_id):
+                self._space.release(request_id)
+        self._space.end_step(time.monotonic())
+
+    def forget(self, request_id: str) -> None:
+        """Drop a request's state, and unpin its chunks."""
+        self._requests.pop(request_id, None)
+        self._space.forget(request_id)
+
+    def reset(self) -> None:
+        """Unpin all chunks. Call this before vLLM clears its CPU tier."""
+        for request_id in list(self._requests):
+            self.forget(request_id)
+
+    def _lookup(self, status: Any, search: Callable[[], int | None]) -> int | None:
         """Return the number of tokens beyond the GPU cache's hit that are ready in the CPU tier, or None to defer the
-        request while a lookup or a load is in flight.
+        request while it waits for a lookup, for room or for a load.
         """
-        manager, context = self._scheduler.manager, status.req_context
-        manager._maybe_process_finished_jobs()
-        if (progress := context.get_state(_Progress)) is None:
-            context.set_state(progress := _Progress(wants_prefetch(context.kv_hints)))
-        if (
-            progress.awaited is not None
-            and progress.gpu_tokens == status.num_locally_computed_tokens
-            and manager.primary_tier.lookup(progress.awaited, context) is HIT_PENDING
-        ):
+        context = context_of(status)
+        if (progress := self._requests.get(context.req_id)) is None:
+            progress = self._requests[context.req_id] = _Progress(status, self._slots, wants_prefetch(context.kv_hints))
+        self._space.visit(context.req_id)
+        if progress.gpu_tokens == status.num_locally_computed_tokens and self._still_waits(progress, context):
             return None
-        progress.awaited, progress.gpu_tokens = None, status.num_locally_computed_tokens
-        search: Callable[[], int | None] = partial(self._vllm_lookup, status, *arguments, **named)
+        progress.awaited, progress.slot_wait_s, progress.gpu_tokens = None, None, status.num_locally_computed_tokens
         if progress.wants_prefetch:
             if not self._prefetch(status, search):
                 return None
             progress.wants_prefetch = False
-        first, *others = status.config.kv_group_configs
-        if not others and first.sliding_window_size_in_chunks is None:
-            return search()  # it stops at the first miss, so all that it loads is usable
         if (tokens := self._plan(status, search, progress)) is not None:
-            progress.requested.clear()
+            progress.hit_end = progress.gpu_tokens + tokens
+        if tokens == 0:
+            self._space.release(context.req_id)
         return tokens
+
+    def _still_waits(self, progress: _Progress, context: ReqContext) -> bool:
+        """Return whether a request is known to wait for its load or for room, which saves a scan of its prompt."""
+        if progress.awaited is not None:
+            return self._vllm.manager.primary_tier.lookup(progress.awaited, context) is HIT_PENDING
+        if progress.slot_wait_s is None:
+            return False
+        return self._space.blocked and not self._space.is_stalled(progress.slot_wait_s, time.monotonic())
 
     def _plan(self, status: Any, search: Callable[[], int | None], progress: _Progress) -> int | None:
         """Find the longest hit that fits in the CPU tier, and start to load it."""
-        manager, context = self._scheduler.manager, status.req_context
+        manager, context = self._vllm.manager, context_of(status)
         excluded: set[OffloadKey] = set()
         for attempt in range(1, ATTEMPTS_MAX + 1):
             secondary = self._secondary_lookups(context) if attempt < ATTEMPTS_MAX else []
@@ -230,15 +278,19 @@ class LoadPlanner:
                 return None
             full, windowed = run.chunks_of(tokens)
             keys = list(itertools.chain(*full, *windowed))
-            if len(keys) > self._slots:
-                excluded.add(_first_without_room(full, windowed, self._slots))
+            if len(keys) <= progress.slots and self._waits_for_room(keys, tokens, run, context, progress):
+                return None
+            if len(keys) > progress.slots:
+                excluded.add(_first_without_room(full, windowed, progress.slots))
                 continue
-            if attempt == 1 and run.first_miss is not None:
-                manager.lookup(run.first_miss, context)  # for the miss counts in vLLM's own metrics
+            if attempt == 1 and run.misses:
+                manager.lookup(next(iter(run.misses.values()))[0], context)  # for the miss counts in vLLM's own metrics
             result = self._load(keys, run, context, progress, excluded)
             if result is RETRY:
                 return None
             if result is HIT:
+                if not all(tier.confirm_misses(run.misses, context) for tier in self._own_tiers):
+                    return None
                 if tokens and not progress.hit_recorded:
                     self._record_hit(status, search, tokens, progress)
                 status.req.shared_prefix_boundary = junction
@@ -246,12 +298,49 @@ class LoadPlanner:
         status.partial_tail_boundary = None
         return 0
 
+    def _waits_for_room(
+        self, keys: list[OffloadKey], tokens: int, run: _DryRun, context: ReqContext, progress: _Progress
+    ) -> bool:
+        """Reserve room for a hit, and return whether its request must wait for it. If the request has waited for too
+        long, lower ``progress.slots`` to what fits.
+        """
+        tier, absent = self._own_tiers[0], sum(run.found[key] is MISS for key in keys)
+        wait_s = tier.slot_wait_s(tokens)
+        overdue = progress.slots < self._slots or self._space.is_stalled(wait_s, time.monotonic())
+        if self._space.reserve(context, keys, absent, urgent=overdue):
+            return False
+        if overdue:
+            tier.record_no_room(lacking := absent - self._space.available)
+            progress.slots = len(keys) - lacking
+        else:
+            progress.slot_wait_s = wait_s
+        return not overdue
+
+    def _restore(self, progress: _Progress) -> None:
+        """Offer the tiers those chunks of a scheduled request that were in the CPU tier before the request arrived."""
+        status, context, lookup = progress.status, context_of(progress.status), self._vllm.manager.primary_tier.lookup
+        limit = status.req.num_tokens if status.max_offload_tokens is None else status.max_offload_tokens
+
+        def is_pooled(key: OffloadKey) -> bool:
+            return lookup(key, context) is HIT
+
+        for group, state in zip(status.config.kv_group_configs, status.group_states, strict=True):
+            size, end = group.tokens_per_chunk, progress.hit_end
+            window = group.load_window_size_in_chunks(end)
+            keys = list(state.offload_keys[0 if window is None else max(0, end // size - window) : limit // size])
+            if status.config.supports_partial_tail and end % size and end <= limit:
+                keys.append(register_tail(status, group.group_idx, end))
+            for tier in self._own_tiers:
+                loaded = tier.loaded_keys(context)
+                if pooled := [key for key in keys if key not in loaded and is_pooled(key)]:
+                    tier.restore(PooledChunks(pooled, context, is_pooled))
+
     def _record_hit(self, status: Any, search: Callable[[], int | None], tokens: int, progress: _Progress) -> None:
         """Tell the tier which part of a hit of ``tokens`` tokens vLLM would have recomputed without its chunks."""
-        context, start, tail = status.req_context, status.num_locally_computed_tokens, status.partial_tail_boundary
+        context, start, tail = context_of(status), status.num_locally_computed_tokens, status.partial_tail_boundary
         for tier in self._own_tiers:
             if loaded := tier.loaded_keys(context):
-                run = _DryRun(status, self._scheduler.manager.primary_tier.lookup, [], loaded)
+                run = _DryRun(status, self._vllm.manager.primary_tier.lookup, [], loaded)
                 without, _ = self._search(status, search, run)
                 status.partial_tail_boundary = tail
                 tier.record_hit(start + (without or 0), start + tokens, context)
@@ -262,19 +351,15 @@ class LoadPlanner:
         """Run vLLM's search without side effects. Return the hit in tokens, or None if a lookup is pending, and the
         position at which vLLM would save a checkpoint for later prompts.
         """
-        scheduler, request = self._scheduler, status.req
-        saved = scheduler.manager, scheduler._events_tracker, request.shared_prefix_boundary
-        scheduler.manager = run
-        if scheduler._events_tracker.self_describing_enabled:  # otherwise it records nothing
-            scheduler._events_tracker = run
-        self._scans.begin()
+        request, junction = status.req, status.req.shared_prefix_boundary
         try:
-            tokens = search()
+            with self._vllm.searching(run):
+                tokens = search()
             # vLLM settles for whole chunks while a tail's lookup is pending. That would load a second checkpoint.
             undecided = run.pending and status.config.supports_partial_tail
             return None if undecided else tokens, request.shared_prefix_boundary
         finally:
-            scheduler.manager, scheduler._events_tracker, request.shared_prefix_boundary = saved
+            request.shared_prefix_boundary = junction
 
     def _load(
         self, keys: list[OffloadKey], run: _DryRun, context: ReqContext, progress: _Progress, excluded: set[OffloadKey]
@@ -285,10 +370,7 @@ class LoadPlanner:
             HIT if all chunks are ready, RETRY if the request must wait, and MISS if a chunk cannot be loaded. That
             chunk is added to ``excluded``.
         """
-        if absent := [key for key in keys if run.found[key] is MISS]:
-            for tier in self._own_tiers:
-                tier.expect_loads(absent, context)
-        lookup, result = self._scheduler.manager.lookup, HIT
+        lookup, result = self._vllm.manager.lookup, HIT
         for key in keys:
             if key in progress.requested and run.found[key] is HIT:
                 continue
@@ -300,19 +382,22 @@ class LoadPlanner:
                 excluded.add(key)
                 break
             progress.requested.add(key)
+        if progress.awaited is not None and not self._vllm.commit(keys[: keys.index(progress.awaited) + 1], context):
+            excluded.add(progress.awaited)
+            progress.awaited, result = None, MISS
         # The tracker keeps an entry until the CPU tier evicts the chunk, so it must not see the other keys.
         for method, arguments in run.events:
             if arguments[-1] in progress.requested:
-                getattr(self._scheduler._events_tracker, method)(*arguments)
+                getattr(self._vllm.events, method)(*arguments)
         return result if progress.awaited is None else RETRY
 
     def _prefetch(self, status: Any, search: Callable[[], int | None]) -> bool:
         """Prefetch the usable prefix to this node, including the chunks that are faster to recompute. Return False if a
         lookup is pending.
         """
-        context = status.req_context
+        context = context_of(status)
         secondary = self._secondary_lookups(context, at_any_cost=True)
-        run = _DryRun(status, self._scheduler.manager.primary_tier.lookup, secondary, set())
+        run = _DryRun(status, self._vllm.manager.primary_tier.lookup, secondary, set())
         tokens, _ = self._search(status, search, run)
         if tokens is None:
             return False
@@ -322,8 +407,8 @@ class LoadPlanner:
 
     def _secondary_lookups(self, context: ReqContext, *, at_any_cost: bool = False) -> list[TierLookup]:
         """Return a lookup function for each secondary tier from which vLLM would load the request's chunks."""
-        manager = self._scheduler.manager
-        if getattr(manager, "_promotions_held", False):  # vLLM 0.35, after a cache reset
+        manager = self._vllm.manager
+        if self._vllm.loads_suspended:
             return []
         lookups: list[TierLookup] = []
         for tier in manager.secondary_tiers:

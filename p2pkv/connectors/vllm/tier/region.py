@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from p2pkv.errors import ConfigError
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 
 MAPS: Final = Path("/proc/self/maps")
 DESCRIPTORS: Final = Path("/proc/self/fd")
@@ -49,7 +49,7 @@ def region_files(view: memoryview) -> Iterator[list[RegionFile]]:
         view: the memory of the primary tier, of shape (rows, bytes per row). Each row holds one chunk of KV blocks.
 
     Raises:
-        ConfigError: the memory is not backed by files that another process can map, or a file does not hold a whole
+        CheckFailed: the memory is not backed by files that another process can map, or a file does not hold a whole
             number of rows.
     """
     rows, row_bytes = len(view), (view.strides or (0,))[0]
@@ -107,9 +107,5 @@ def _open(part: _Mapped) -> int:
     raise _unshareable("the backing file was deleted and is no longer open", path=part.path)
 
 
-def _unshareable(why: str, **context: object) -> ConfigError:
-    return ConfigError(
-        f"cannot share the memory of vLLM's primary tier with the agent: {why}",
-        hint='Use "spec_name": "TieringOffloadingSpec".',
-        **context,
-    )
+def _unshareable(why: str, path: str = "") -> CheckFailed:
+    return CheckFailed("shared_pool", f"the agent cannot map vLLM's CPU pool: {why}" + (path and f" ({path})"))

@@ -24,8 +24,9 @@ from vllm.v1.kv_offload.base import OffloadKey, get_offload_block_hash, get_offl
 from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 
 from p2pkv.connectors.pages.watched import PROBE_INTERVAL_S
-from p2pkv.connectors.vllm.common import metrics, versions
+from p2pkv.connectors.vllm.common import metrics
 from p2pkv.connectors.vllm.common.options import TierOptions
+from p2pkv.connectors.vllm.tier.internals import DEFERS_RELEASE
 from p2pkv.connectors.vllm.tier.session import TierSession
 from p2pkv.errors import AgentUnavailable, Busy, P2PKVError
 from p2pkv.paths import find_socket
@@ -86,12 +87,19 @@ class _Part:
 
 class Transfers:
     """Tracks the offloading tier's in-flight load and store jobs. ``len()`` returns the number of outstanding requests
-    to the agent.
+    to the agent. Stores skip the keys for which ``shares`` returns False.
     """
 
     def __init__(
-        self, options: TierOptions, stats: metrics.TierStats, *, block_bytes: int, on_loaded: OnLoaded
+        self,
+        options: TierOptions,
+        stats: metrics.TierStats,
+        *,
+        block_bytes: int,
+        on_loaded: OnLoaded,
+        shares: Callable[[OffloadKey], bool],
     ) -> None:
+        self._shares = shares
         self._options = options
         self._stats = stats
         self._block_bytes = block_bytes
@@ -119,6 +127,8 @@ class Transfers:
         job = _Job(metadata.job_id, metadata.req_context.req_id, is_load, time.monotonic())
         by_group: defaultdict[int, tuple[list[OffloadKey], list[int]]] = defaultdict(lambda: ([], []))
         for key, slot in zip(metadata.keys, metadata.chunk_ids.tolist(), strict=True):
+            if not (is_load or self._shares(key)):
+                continue
             keys, slots = by_group[get_offload_group_idx(key)]
             keys.append(key)
             slots.append(slot)
@@ -232,9 +242,9 @@ class Transfers:
         The loads' slots in vLLM's CPU tier stay reserved until the agent responds.
         """
         hangs = self._unanswered_since is not None and now - self._unanswered_since > self._options.hang_timeout_s
-        if versions.DEFERS_RELEASE:
+        if DEFERS_RELEASE:
             self._probe(session, now)
-        for job in [job for job in self._loads.values() if versions.DEFERS_RELEASE and (hangs or now > job.due)]:
+        for job in [job for job in self._loads.values() if DEFERS_RELEASE and (hangs or now > job.due)]:
             late = [key for part in self._parts.values() if part.job is job for key in part.keys]
             late += [key for keys, _ in job.unsent for key in keys]
             job.failed += late

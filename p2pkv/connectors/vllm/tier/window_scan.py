@@ -11,7 +11,7 @@ pending.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 SCAN_KEYS: Final = 512
@@ -25,26 +25,25 @@ GROWTH: Final = 8
 class ScanLimiter:
     """Postpones long cache scans of sliding-window KV groups while lookups are pending.
 
-    It works by wrapping two private methods of vLLM's offloading scheduler. If the installed vLLM lacks these methods,
-    it has no effect.
+    :meth:`prefix` and :meth:`window` wrap vLLM's scans of a full-attention group and of a sliding-window group.
     """
 
-    def __init__(self, scheduler: Any) -> None:
+    def __init__(self, scan_prefix: Callable[..., int | None], scan_window: Callable[..., int | None]) -> None:
+        self._scan_prefix, self._scan_window = scan_prefix, scan_window
         self._prefix_pending = False
-        if hasattr(scheduler, "_maximal_prefix_lookup") and hasattr(scheduler, "_sliding_window_lookup"):
-            self._scan_prefix, self._scan_window = scheduler._maximal_prefix_lookup, scheduler._sliding_window_lookup
-            scheduler._maximal_prefix_lookup, scheduler._sliding_window_lookup = self._prefix, self._window
 
     def begin(self) -> None:
         """Reset the per-request scan state. Call this before vLLM looks up a request's blocks."""
         self._prefix_pending = False
 
-    def _prefix(self, *arguments: Any, **named: Any) -> int | None:
+    def prefix(self, *arguments: Any, **named: Any) -> int | None:
+        """Scan a full-attention group, and record whether its lookup is pending."""
         hits: int | None = self._scan_prefix(*arguments, **named)
         self._prefix_pending |= hits is None
         return hits
 
-    def _window(self, keys: Sequence[bytes], window: int, *arguments: Any, **named: Any) -> int | None:
+    def window(self, keys: Sequence[bytes], window: int, *arguments: Any, **named: Any) -> int | None:
+        """Scan a sliding-window group, or return None to postpone the scan."""
         count = SCAN_KEYS + window
         if len(keys) > count and self._prefix_pending:
             return None

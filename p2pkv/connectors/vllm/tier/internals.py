@@ -1,0 +1,207 @@
+"""The offloading tier's uses of vLLM's private parts, and the differences between the supported vLLM versions.
+
+No other module of this package patches vLLM, reads its private attributes or searches the call stack. ``self_test``
+checks at startup that vLLM behaves as this module assumes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.kv_offload.base import OffloadKey, ReqContext, RequestOffloadingContext, make_offload_key
+from vllm.v1.kv_offload.tiering import base as tiering
+from vllm.v1.kv_offload.tiering.manager import TieringOffloadingManager
+
+from p2pkv.connectors.vllm.common.introspection import find_in_callers
+from p2pkv.connectors.vllm.tier.window_scan import ScanLimiter
+
+RequestContext: Final = getattr(tiering, "SecondaryTierRequestContext", RequestOffloadingContext)
+"""The return type of a tier's ``on_new_request``, which changed in vLLM 0.35."""
+
+HAS_ACCESS_MODE: Final = hasattr(tiering.SecondaryTierManager, "access_mode")
+"""Whether vLLM can configure a tier as read-only or write-only (0.35 and later)."""
+
+DEFERS_RELEASE: Final = "deferred_release" in {field.name for field in dataclasses.fields(tiering.JobResult)}
+"""Whether vLLM (0.34 and later) can defer freeing a failed load's destination memory while that memory may still be
+written to.
+"""
+
+COMMITS_HITS: Final = hasattr(TieringOffloadingManager, "commit_hits")
+"""Whether loads start in the tiering manager's ``commit_hits`` (vLLM 0.36 and later) instead of its ``lookup``."""
+
+
+# --- objects that vLLM does not pass to a tier ---
+
+
+def find_kv_cache_config() -> KVCacheConfig | None:
+    """Search the call stack for the vLLM scheduler's ``KVCacheConfig``. Return None if it is not found."""
+    return find_in_callers("kv_cache_config", lambda it: isinstance(it, KVCacheConfig))
+
+
+def find_offloading_scheduler() -> Any | None:
+    """Search the call stack for vLLM's ``OffloadingConnectorScheduler``. Return None if it is not found."""
+    return find_in_callers(
+        "self", lambda it: any(cls.__name__ == "OffloadingConnectorScheduler" for cls in type(it).__mro__)
+    )
+
+
+def sibling_connectors() -> list[str]:
+    """Search the call stack for an enclosing ``MultiConnector``, and return the names of its child connectors.
+
+    Returns an empty list if the connector is not part of a ``MultiConnector``.
+    """
+
+    def is_multi(config: Any) -> bool:
+        transfer = getattr(config, "kv_transfer_config", None)
+        return transfer is not None and transfer.kv_connector == "MultiConnector"
+
+    if (config := find_in_callers("vllm_config", is_multi)) is None:
+        return []
+    return [child.get("kv_connector") for child in config.kv_transfer_config.kv_connector_extra_config["connectors"]]
+
+
+def accelerator_was_reset() -> bool:
+    """Return whether the cache reset in progress also cleared vLLM's GPU prefix cache.
+
+    vLLM does not clear the GPU prefix cache while requests are running. If unknown, the result is False, which is safe.
+    """
+    return find_in_callers("reset_successful", lambda it: isinstance(it, bool)) is True
+
+
+# --- requests and jobs ---
+
+
+def context_of(status: Any) -> ReqContext:
+    """Return the context of the request that vLLM's ``RequestOffloadState`` describes."""
+    return status.make_req_context() if COMMITS_HITS else status.req_context
+
+
+def positions_in(context: ReqContext) -> Mapping[OffloadKey, int]:
+    """Map each of a request's offload keys to the token position at which its chunk ends. May scan the prompt."""
+    if COMMITS_HITS:
+        return {key: context.get_offload_key_position(key) for key in context.get_prefix_keys(None)}
+    positions: Mapping[OffloadKey, int] = context._offload_key_positions
+    return positions
+
+
+def register_tail(status: Any, group: int, end: int) -> OffloadKey:
+    """Return the key of the partial chunk that ends at token ``end``, and add it to the request's known keys."""
+    if COMMITS_HITS:
+        return status.register_boundary_key(group, end)
+    key = make_offload_key(status.req.block_hashes[end // status.config.tokens_per_hash - 1], group)
+    status.req_context.set_offload_key_position(key, end)
+    return key
+
+
+def allocate_slots(job: tiering.TransferJob) -> bool:
+    """Give a load job its slots in the CPU pool. Return False if there is no room, or vLLM has canceled the job."""
+    return not COMMITS_HITS or bool(job.materialize())
+
+
+def make_store_job(parent: Any, keys: Sequence[OffloadKey], context: ReqContext) -> tiering.TransferJob:
+    """Pin chunks that are ready in the CPU pool, and return the job that stores them."""
+    if COMMITS_HITS:
+        return parent.claim_hits(keys, context, promote=False).job
+    return parent.create_store_job(keys, context)
+
+
+# --- the CPU pool ---
+
+
+def available_slots(primary: Any) -> int:
+    """Return the number of the CPU pool's slots that are free or evictable."""
+    if COMMITS_HITS:
+        return int(primary.get_num_available_chunks())
+    return int(primary._get_num_free_chunks() + primary._num_evictable_cache_chunks)
+
+
+def call_before_stores(primary: Any, callback: Callable[[Collection[OffloadKey], ReqContext], None]) -> None:
+    """Make the CPU pool invoke ``callback`` before it evicts chunks to store new ones from the GPU."""
+    prepare_store = primary.prepare_store
+
+    def hooked(keys: Collection[OffloadKey], req_context: ReqContext, *arguments: Any, **named: Any) -> Any:
+        callback(keys, req_context)
+        return prepare_store(keys, req_context, *arguments, **named)
+
+    primary.prepare_store = hooked
+
+
+# --- the offloading scheduler ---
+
+
+def install_identity(scheduler: Any, identity: Any) -> None:
+    """Make the offloading scheduler pass each new request to a ``BlockIdentity`` before it reads the block hashes."""
+    on_new_request = scheduler.on_new_request
+
+    def hooked(request: Any) -> Any:
+        identity.on_new_request(request)
+        return on_new_request(request)
+
+    scheduler.on_new_request, scheduler.p2pkv_identity = hooked, identity
+
+
+def installed_identity(scheduler: Any) -> Any | None:
+    """Return the ``BlockIdentity`` that another p2pkv tier of this offloading scheduler has installed, if any."""
+    return getattr(scheduler, "p2pkv_identity", None)
+
+
+class SchedulerHooks:
+    """Replaces the lookup of vLLM's ``OffloadingConnectorScheduler``, which may still be under construction.
+
+    Args:
+        lookup: the replacement. It receives vLLM's ``RequestOffloadState`` and a function that runs vLLM's own search.
+    """
+
+    def __init__(self, scheduler: Any, lookup: Callable[[Any, Callable[[], int | None]], int | None]) -> None:
+        self._scheduler, search = scheduler, scheduler._lookup
+        self._scans = ScanLimiter(scheduler._maximal_prefix_lookup, scheduler._sliding_window_lookup)
+
+        def replacement(status: Any, *arguments: Any, **named: Any) -> int | None:
+            scheduler.manager._maybe_process_finished_jobs()
+            return lookup(status, lambda: search(status, *arguments, **named))
+
+        scheduler._lookup = replacement
+        scheduler._maximal_prefix_lookup, scheduler._sliding_window_lookup = self._scans.prefix, self._scans.window
+
+    @property
+    def manager(self) -> Any:
+        """vLLM's ``TieringOffloadingManager``."""
+        return self._scheduler.manager
+
+    @property
+    def events(self) -> Any:
+        """vLLM's tracker of KV events."""
+        return self._scheduler._events_tracker
+
+    @property
+    def loads_suspended(self) -> bool:
+        """Whether vLLM (0.35 and later) refuses loads until its workers have confirmed a cache reset."""
+        return bool(getattr(self.manager, "_promotions_held", False))
+
+    @contextlib.contextmanager
+    def searching(self, stand_in: Any) -> Iterator[None]:
+        """Direct the calls that vLLM's search makes to the manager and the event tracker to ``stand_in``."""
+        scheduler, saved = self._scheduler, (self.manager, self.events)
+        if self.events.self_describing_enabled:  # otherwise it records nothing
+            scheduler._events_tracker = stand_in
+        scheduler.manager = stand_in
+        self._scans.begin()
+        try:
+            yield
+        finally:
+            scheduler.manager, scheduler._events_tracker = saved
+
+    def commit(self, keys: Sequence[OffloadKey], context: ReqContext) -> bool:
+        """Start the loads of a hit whose keys the manager has looked up, and return whether vLLM accepted them. An
+        empty list withdraws an earlier hit.
+        """
+        if not COMMITS_HITS:
+            return True
+        accepted = self.manager.commit_hits(keys, context) is not None
+        # vLLM would allocate the slots only after this step's stores, and recompute the hit if those took the room.
+        self.manager._flush_pending_promotions()
+        return accepted
