@@ -15,7 +15,7 @@ NEWEST: Final = (0, 36)
 SUPPORTED: Final = "0.32 to 0.36"
 
 
-def check_version(*_: object, version: str = vllm_version) -> None:
+def check_version(*, version: str = vllm_version) -> None:
     """Warn once if the vLLM version is untested. The connectors' startup checks decide whether the engine shares."""
     numbers = re.match(r"(\d+)\.(\d+)", version)
     if numbers is None or not OLDEST <= (int(numbers[1]), int(numbers[2])) <= NEWEST:
