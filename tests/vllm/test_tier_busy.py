@@ -216,3 +216,21 @@ def test_chunks_return_to_a_restarted_agent(cluster, tmp_path, held_in):
         eventually(lambda: engine.tier._client.live not in (None, connection), 60)
         assert engine.cached_tokens(PROMPT) == 160
         assert agent.open(engine.tier._layouts[0]).match(engine.hashes(PROMPT, chunks(160))).local == 10
+
+
+@all_kinds
+def test_random_traffic_ends_with_no_request_waiting_and_no_pin(cell, kinds):
+    rng = random.Random(0)
+    engine = cell.start(
+        kinds, slots=16, pages=28, scheduling_policy="priority", max_num_batched_tokens=64, max_num_seqs=8
+    )
+    texts, names = [at_peer(cell, engine, prompt(n, 200)) for n in range(5)], []
+    for number in range(80):
+        text = rng.choice(texts)[: rng.randrange(200)] + prompt(f"tail {number}", rng.randrange(1, 40))
+        names.append(engine.add(text, max_tokens=rng.randrange(1, 60), priority=rng.randrange(3)))
+        for _ in range(rng.randrange(16)):
+            engine.step()
+        if rng.random() < 0.2:
+            abort(engine, rng.choice(names[-5:]))
+    engine.run()
+    assert is_unpinned(engine)

@@ -343,8 +343,8 @@ def test_failed_load_is_a_miss_for_that_request_only(start: Callable[..., Engine
     result = engine.finished()[load]
     assert not result.success
     assert result.successful_keys == [KEYS[0], KEYS[2]]
-    # vLLM does not look up blocks that its primary tier has. If it evicts them, they are not loaded again.
-    assert engine.lookups(request, KEYS[:4]) == [MISS, MISS, MISS, HIT]
+    # vLLM does not look up blocks that its primary tier has. If it evicts them, they are loaded again.
+    assert engine.lookups(request, KEYS[:4]) == [HIT, MISS, HIT, HIT]
     engine.step_ends(preempted=["a"])
     engine.lookups(request)
     engine.lookups(other)
