@@ -2,8 +2,9 @@
 #
 #   docker build -f images/Dockerfile -t REGISTRY/p2pkv:1.1.0 .
 #
-# BASE is a Debian image with the same Python minor version as your engines (3.12 in vLLM's image). To pin it, add its digest:
-# --build-arg BASE=python:3.12-slim-bookworm@sha256:...
+# /opt/p2pkv/engine is the unpacked wheel, with its metadata and without any other package. It works under Python 3.12 and
+# later, with glibc 2.34 or newer. A newer Debian as BASE would raise that glibc version. For engines with Python 3.11, use
+# python:3.11-slim-bookworm. To pin BASE, add its digest: --build-arg BASE=python:3.12-slim-bookworm@sha256:...
 ARG BASE=python:3.12-slim-bookworm
 
 FROM ${BASE} AS build
@@ -30,7 +31,7 @@ RUN python3 -m venv --without-pip /opt/p2pkv \
   && pip --python /opt/p2pkv install "$(echo /wheels/p2pkv-*.whl)[tokenizers,shared,envoy,events]" \
   && pip --python /opt/p2pkv install --no-deps --requirement nixl.txt \
   && rm -r /opt/p2pkv/lib/python3*/site-packages/nixl_ep_cu12 \
-  && pip install --no-deps --target /opt/p2pkv/engine /wheels/p2pkv-*.whl xxhash
+  && python3 -m zipfile --extract /wheels/p2pkv-*.whl /opt/p2pkv/engine
 
 FROM ${BASE}
 # The RDMA libraries are for NIXL. socat relays KV events in engine pods (examples/kubernetes/vllm-llm-d.yaml).

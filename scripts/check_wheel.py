@@ -1,10 +1,14 @@
-"""Check that a wheel contains the extensions, the type marker and the licenses, and no C++ sources or bytecode."""
+"""Check that a wheel has the right files, and that its extensions load on every system that its tags name."""
 
 from __future__ import annotations
 
+import platform
+import re
+import subprocess
 import sys
-import sysconfig
+import tempfile
 import zipfile
+from dataclasses import dataclass
 from pathlib import Path
 
 NEEDED = (
@@ -20,21 +24,71 @@ NEEDED = (
 EXTENSIONS = ("p2pkv/_native", "p2pkv/index/_core", "p2pkv/gossip/_gossip")
 UNWANTED = (".cpp", ".hpp", ".h", ".pyc", "CMakeLists.txt")
 SIZE_MAX_BYTES = 8 << 20
+GLIBC_FLOOR = 34
+"""The minor version of the oldest supported glibc, which is that of RHEL 9."""
+SYSTEM_LIBRARY = re.compile(r"(libc|libm|libdl|librt|libpthread|libgcc_s|ld-linux[\w-]*)\.so\.\d")
+
+
+@dataclass(frozen=True)
+class Linkage:
+    """What an extension needs from the dynamic linker, and what it exports."""
+
+    libraries: list[str]
+    exports: list[str]
+    glibc: int
+    """The minor version of the oldest glibc that can load the extension."""
+
+    @classmethod
+    def read(cls, extension: bytes) -> Linkage:
+        """Inspect an extension with readelf, which is installed with the compiler."""
+        with tempfile.NamedTemporaryFile() as file:
+            Path(file.name).write_bytes(extension)
+            command = ["env", "LC_ALL=C", "readelf", "--wide", "--dynamic", "--dyn-syms", "--version-info", file.name]
+            text = subprocess.check_output(command, text=True, timeout=60)
+        minors = re.findall(r"GLIBC_2\.(\d+)", text)
+        if "GLIBC_ABI_" in text:  # a feature without a version number, which only this host is known to have
+            minors.append(platform.libc_ver()[1].split(".")[1])
+        return cls(
+            libraries=re.findall(r"\(NEEDED\).*\[(.+)\]", text),
+            exports=re.findall(r"(?:GLOBAL|WEAK|UNIQUE) +(?:DEFAULT|PROTECTED) +\d+ (\S+)", text),
+            glibc=max(map(int, minors), default=0),
+        )
+
+    def problems(self) -> list[str]:
+        """Return the ways in which the extension depends on, or could interfere with, a host's other libraries."""
+        found = [f"needs the host's {name}" for name in self.libraries if not SYSTEM_LIBRARY.fullmatch(name)]
+        if extra := [name for name in self.exports if not name.startswith("PyInit_")]:
+            found.append(f"exports {len(extra)} symbols besides its entry point, such as {extra[0]}")
+        return found
+
+
+def linkages(wheel: Path) -> dict[str, Linkage]:
+    """Return the linkage of each extension in a wheel."""
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: Linkage.read(archive.read(name)) for name in archive.namelist() if name.endswith(".so")}
+
+
+def required_glibc(wheel: Path) -> int:
+    """Return the minor version of the oldest glibc that can load all of a wheel's extensions."""
+    return max(linkage.glibc for linkage in linkages(wheel).values())
 
 
 def find_problems(wheel: Path) -> list[str]:
-    """Return the problems with the wheel's contents and size."""
-    suffix = sysconfig.get_config_var("EXT_SUFFIX")
+    """Return the problems with the wheel's contents, linkage and size."""
+    *_, abi, system = wheel.stem.split("-")
+    suffix = ".abi3.so" if abi == "abi3" else f".cpython-{abi.removeprefix('cp')}-"
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
     needed = [*NEEDED, *(stem + suffix for stem in EXTENSIONS)]
     found = [f"{name} is missing" for name in needed if not any(name in entry for entry in names)]
     found += [f"{entry} must not be in the wheel" for entry in names if entry.endswith(UNWANTED)]
-    found += [
-        f"{entry} was built for another interpreter"
-        for entry in names
-        if entry.endswith(".so") and not entry.endswith(suffix)
-    ]
+    tagged = re.match(r"manylinux_2_(\d+)_", system)
+    for name, linkage in linkages(wheel).items():
+        found += [f"{name} {problem}" for problem in linkage.problems()]
+        if suffix not in name:
+            found.append(f"{name} was built for another interpreter")
+        if tagged and linkage.glibc > int(tagged[1]):
+            found.append(f"{name} needs glibc 2.{linkage.glibc}, which is newer than the wheel's tag")
     if wheel.stat().st_size > SIZE_MAX_BYTES:
         found.append(f"the wheel is larger than {SIZE_MAX_BYTES >> 20} MiB")
     return found
