@@ -23,8 +23,6 @@ from array import array
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import xxhash
-
 from p2pkv.errors import InvalidArgument
 from p2pkv.index import _core
 from p2pkv.types import VLLM_ALGORITHMS
@@ -161,7 +159,7 @@ class VllmHasher:
 
     def _hash_of(self, text: str) -> bytes:
         data = _cbor(text) if self._cbor else pickle.dumps(text, protocol=_PICKLE_PROTOCOL)
-        return xxhash.xxh3_128_digest(data) if self._xxhash else hashlib.sha256(data).digest()
+        return _core.xxh3_128_digest(data) if self._xxhash else hashlib.sha256(data).digest()
 
     def _serialized(self, extra: ExtraKeys) -> bytes:
         """Serialize a block's extra keys exactly as they appear in vLLM's hash input."""

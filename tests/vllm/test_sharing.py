@@ -17,14 +17,18 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     import torch
     from safetensors.numpy import load_file, save_file
-    from vllm.config import LoRAConfig, VllmConfig
+    from vllm.config import LoRAConfig, PoolerConfig, VllmConfig
     from vllm.config.multimodal import MultiModalConfig
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
+    from vllm.model_executor.models.config import MODELS_CONFIG_MAP
     from vllm.platforms import current_platform
 
     from p2pkv.connectors.vllm.common.layout import build_layouts, with_weights
-    from tests.vllm.engine import make_config, make_kv_cache, make_model
+    from tests.vllm.engine import ARCHITECTURE, make_config, make_kv_cache, make_model
 
+from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
@@ -251,3 +255,65 @@ def test_layout_records_hash_lookahead(tmp_path: Path) -> None:
         pytest.skip("with a KV connector, hashes of this vLLM cover their block alone")
     config.num_hash_lookahead_tokens = 2  # as a drafter with a cache of its own makes vLLM resolve it
     assert layouts(config)[0].hash_lookahead_tokens == 2
+
+
+@pytest.mark.parametrize("source", ["model_share", "ipc_cache"])
+def test_weights_from_another_process_require_a_revision(tmp_path: Path, source: str) -> None:
+    config = make_config(make_model(tmp_path))
+    config.load_config.load_format = source
+    with pytest.raises(CheckFailed, match=source):
+        layouts(config)
+    assert layouts(config, revision="v7")
+
+
+def embedder(folder: Path, pooling: str, **arguments: Any) -> VllmConfig:
+    pooler = PoolerConfig(pooling_type=pooling)
+    return make_config(make_model(folder), runner="pooling", convert="embed", pooler_config=pooler, **arguments)
+
+
+def assert_refused(config: VllmConfig, reason: str, cache: Any = None) -> None:
+    for name in ("P2PKVConnector", "P2PKVOffloadingConnector"):
+        transfer = config.kv_transfer_config
+        transfer.kv_connector, transfer.kv_connector_extra_config = name, {"socket": config.model_config.model + "/s"}
+        transfer.kv_connector_module_path = "p2pkv.connectors.vllm"
+        with pytest.raises(ConfigError, match=reason):
+            KVConnectorFactory.create_connector(config, KVConnectorRole.SCHEDULER, cache or make_kv_cache())
+
+
+@pytest.mark.parametrize("forced", [None, True])
+@pytest.mark.parametrize("pooling", ["MEAN", "CLS", "STEP"])
+def test_pooling_over_all_tokens_is_refused(tmp_path: Path, pooling: str, forced: bool | None) -> None:
+    config = embedder(tmp_path, pooling, enable_prefix_caching=forced)
+    with pytest.raises(ConfigError, match=f"{pooling} pooling"):
+        layouts(config)
+    assert_refused(config, f"{pooling} pooling")
+
+
+def test_last_token_pooling_is_shared(tmp_path: Path) -> None:
+    assert layouts(embedder(tmp_path, "LAST"))
+
+
+def test_bidirectional_model_is_refused(tmp_path: Path) -> None:
+    assert_refused(embedder(tmp_path, "LAST", hf_overrides={"is_causal": False}), "not causal")
+
+
+def test_model_with_non_causal_prefill_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config, cache = make_config(make_model(tmp_path), enable_prefix_caching=False), make_kv_cache()
+    group = cache.kv_cache_groups[0]
+    if hasattr(getattr(group, "kv_cache_spec", None), "non_causal"):  # before vLLM 0.35
+        group.kv_cache_spec = dataclasses.replace(group.kv_cache_spec, non_causal=True)
+    else:
+        monkeypatch.setitem(MODELS_CONFIG_MAP, ARCHITECTURE, MODELS_CONFIG_MAP["HrmTextForCausalLM"])
+    assert_refused(config, f"not causal|turns prefix caching off for {ARCHITECTURE}", cache)
+    assert config.scheduler_config.enable_chunked_prefill, "the trial has changed the engine's configuration"
+
+
+def test_prefix_caching_that_only_the_user_disabled_is_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_config(make_model(tmp_path), enable_prefix_caching=False)
+    monkeypatch.setitem(MODELS_CONFIG_MAP, ARCHITECTURE, MODELS_CONFIG_MAP["GptOssForCausalLM"])
+    assert layouts(config)
+    assert not config.cache_config.enable_prefix_caching
+    monkeypatch.setenv("VLLM_BATCH_INVARIANT", "1")
+    assert_refused(config, "VLLM_BATCH_INVARIANT")

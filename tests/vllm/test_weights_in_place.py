@@ -20,10 +20,13 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     import cloudpickle
     import torch
+    from vllm.model_executor.model_loader import weight_checksum
+    from vllm.v1.engine.core import EngineCore
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
     from vllm.v1.kv_offload.base import LookupResult
 
-    from p2pkv.connectors.vllm.common.workers import inspect_worker
+    from p2pkv.connectors.vllm.common.checks import CheckFailed
+    from p2pkv.connectors.vllm.common.workers import EngineWorkers, inspect_worker
     from tests.vllm.engine import Engine, keys_of, make_config, make_model
 
 from tests.cluster.agents import AgentProcess, Cluster, eventually
@@ -50,6 +53,7 @@ class Worker:
         self.model.norm[3] = value
 
     def execute_model(self, scheduler_output: Any) -> None: ...
+    def reset_mm_cache(self) -> None: ...
     def sleep(self, level: int) -> None: ...
     def wake_up(self, tags: Any) -> None: ...
 
@@ -196,3 +200,52 @@ def test_worker_without_p2pkv_can_be_inspected(tmp_path: Path) -> None:
         [sys.executable, "-c", program], input=question, capture_output=True, cwd=tmp_path, check=True
     )
     assert answer.stdout.decode().strip() == f"{inspect_worker(None)} []"
+
+
+class WatchedCore(EngineCore):
+    """vLLM's engine core and executor, without a scheduler."""
+
+    def __init__(self) -> None:
+        self.set_weight_version("default")
+        self.model_executor = UniProcExecutor.__new__(UniProcExecutor)
+        self.model_executor.sleeping_tags = set()
+        self.model_executor.driver_worker = Worker()
+        self.weights = EngineWorkers(self.model_executor).weights
+
+
+def test_new_weight_version_reveals_an_update_that_bypassed_the_executor() -> None:
+    core = WatchedCore()
+    assert core.get_weight_version() == "default"
+    core.set_weight_version("only a label")
+    assert core.weights.use() == ""
+    core.model_executor.driver_worker.update_weights(2.0)
+    core.set_weight_version("step 2")
+    assert core.weights.use()
+    assert core.weights.problem.check == "weights_mixed"
+    core.weights.reset(emptied=True)
+    assert core.weights.problem is None
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "replacement", "check"),
+    [
+        (UniProcExecutor, "reset_mm_cache", lambda self: self.driver_worker.reset_mm_cache(), "executor_hooks"),
+        (UniProcExecutor, "execute_model", property(), "executor_hooks"),
+        (EngineCore, "collective_rpc", lambda self, method, kwargs: [], "executor_hooks"),
+        (EngineCore, "get_weight_version", lambda self: "default", "weight_version"),
+        (EngineCore, "get_weight_version", None, "weight_version"),
+    ],
+)
+def test_changed_vllm_fails_a_startup_check(
+    monkeypatch: pytest.MonkeyPatch, owner: type, name: str, replacement: Any, check: str
+) -> None:
+    monkeypatch.setattr(owner, name, replacement)
+    with pytest.raises(CheckFailed) as failure:
+        WatchedCore()
+    assert failure.value.check == check
+
+
+def test_incomplete_list_of_weights_gives_no_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert inspect_worker(Worker())[1]
+    monkeypatch.setattr(weight_checksum, "_weights", lambda model: list(model.named_parameters())[1:])
+    assert inspect_worker(Worker())[1] is None

@@ -206,4 +206,4 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def close(self) -> None:
         """Disconnect from the agent."""
-        self._pools.store.close()
+        self._pools.close()

@@ -294,7 +294,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         """Stop the copy threads and disconnect from the agent."""
         self._loader.shutdown()
         self._offloader.shutdown()
-        self._cell.store.close()
+        self._cell.close()
 
     def _ready_events(self) -> list[Any]:
         """Record and return the CUDA events that a copy must wait for.

@@ -15,12 +15,15 @@ from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTr
 from sglang.srt.runtime_context import get_model, get_serving
 from sglang.version import __version__
 
+from p2pkv.connectors.adapter_publisher import AdapterPublisher
 from p2pkv.connectors.agent_metric import AgentMetric
 from p2pkv.connectors.identity import digest, model_fields_from_files
+from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import StoreOptions
+from p2pkv.connectors.sglang.adapters import identify_adapters
 from p2pkv.connectors.sglang.arguments import SUPPORTED, check_engine, digest_of_arguments, key_recipe
 from p2pkv.connectors.sglang.ranks import ParallelRank
-from p2pkv.connectors.store import Store, count_leading, key_of, log
+from p2pkv.connectors.store import Store, count_leading, key_of
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
 
@@ -60,10 +63,13 @@ class RankPools:
         self._place, self._values = place, digest_of_arguments()
         self._fields = model_fields_from_files(options, model.model_path, model.revision, model)
         self._fields["revision"] += f"@{get_serving().weight_version}"
+        self._socket, self._adapters = options.socket, identify_adapters()
+        self._publisher: AdapterPublisher | None = None
         self.layouts: dict[str, Layout] = {}
         first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
         metric = AgentMetric("sglang", self._fields["model"], options.tenant) if first_rank else None
-        self.store = Store(options, f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}", metric)
+        name = f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}"
+        self.store, self.notice = Store(options, name, metric), SharingNotice(options.socket, name)
         self.shares = True
         """Whether this engine loads and stores blocks. False once its weights have been updated in place."""
         _instances.add(self)
@@ -93,6 +99,17 @@ class RankPools:
         if name == PoolName.KV and layout.rank == 0:
             self.store.describe(layout, key_recipe(page_tokens))
         self.layouts[name] = self.store.open(layout)
+        if layout.rank == 0 and self._publisher is None:
+            self._publisher = AdapterPublisher(self._socket, layout)
+            for adapter in self._adapters:
+                self._publisher.publish(*adapter)
+
+    def close(self) -> None:
+        """Disconnect from the agent."""
+        if self._publisher is not None:
+            self._publisher.close()
+        self.notice.close()
+        self.store.close()
 
     def present(self, name: str, keys: Sequence[str]) -> list[bool]:
         """Return, for each key, whether any node has cached the corresponding page of the named KV pool.
@@ -154,8 +171,7 @@ def _hook_updates(updater: type, method: str) -> None:
 
     def hooked(*arguments: Any, **kwargs: Any) -> Any:
         for pools in _instances:
-            if pools.shares:
-                log.warning("p2pkv: weights were updated in place; KV cache sharing is off until this engine restarts")
+            pools.notice.disable("weights_unknown", "the weights were updated in place. Restart the engine.")
             pools.shares = False
         return update(*arguments, **kwargs)
 

@@ -4,11 +4,14 @@ import contextlib
 import json
 import random
 import threading
+import time
+from array import array
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
 import prometheus_client
+import psutil
 import pytest
 import requests
 
@@ -25,6 +28,9 @@ from tests.router.process import RouterProcess
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.observability.metrics_collector import QueueCount, SchedulerMetricsCollector
+from sglang.srt.sampling.sampling_params import SamplingParams
+
+from p2pkv.connectors.sglang.adapters import request_class
 
 BLOCKS = 20
 TOKENS = BLOCKS * BLOCK_TOKENS
@@ -86,6 +92,24 @@ def test_sglangs_keys_are_computed(start, cell, kind, stored, asked):
     replica.prefill(prompt, **stored)
     assert_found(cell, model_of(replica), prompt, **asked)
     assert held(cell, model_of(replica), prompt, **asked | {"cache_salt": "another"}) == 0
+
+
+@pytest.mark.parametrize("kind", [HiCache, Linker])
+def test_sglang_identifies_an_adapter_by_its_content(start, cell, kind, tmp_path, monkeypatch):
+    path, prompt = str(tmp_path), long_prompt()
+    adapter = LoRARef(lora_id=LoRARef.deterministic_id("sql", path), lora_name="sql", lora_path=path)
+
+    def hits_after_restart(weights, *, written_after_load=False):
+        (tmp_path / "adapter_model.safetensors").write_bytes(weights)
+        monkeypatch.setattr(psutil.Process, "create_time", lambda _: 0 if written_after_load else time.time())
+        replica = start(kind, "a", lora_paths=[adapter])
+        request = request_class()("r", "", array("q", [0]), SamplingParams(), lora_id=adapter.lora_id)
+        hits = len(replica.prefill(prompt, extra_key=request.extra_key))
+        assert_found(cell, model_of(replica), prompt, lora_name="sql", lora_path=path)
+        return hits
+
+    assert [hits_after_restart(each) for each in (b"old", b"new", b"new")] == [0, 0, BLOCKS]
+    assert hits_after_restart(b"new", written_after_load=True) == 0
 
 
 @pytest.mark.parametrize("mla", [False, True], ids=["mha", "mla"])

@@ -52,25 +52,56 @@ def test_already_hooked_executor_can_be_hooked_again() -> None:
     assert first.use() == second.use() != ""
 
 
-def test_fixed_weights_are_never_checksummed() -> None:
+def unreadable(**options: Any) -> tuple[Any, Any]:
+    """Return an executor whose weights cannot be checksummed, and its weights watch."""
+    executor: Any = Executor()
+    executor.checksum, executor.vllm_config = None, options.pop("config", None)
+    return executor, EngineWorkers(executor, **options).weights
+
+
+def test_weights_declared_as_fixed_are_still_checksummed() -> None:
     executor = Executor()
     weights = EngineWorkers(executor, weights_change=False).weights
-    executor.collective_rpc("update_weights")
-    weights.reset(emptied=True)
-    assert (weights.use(), executor.asked) == ("", [False])
+    executor.checksum = "b"
+    executor.collective_rpc("extension_method")
+    assert weights.use()
 
 
-@pytest.mark.parametrize("weights_change", [True, False])
-def test_replaced_adapter_stops_sharing(tmp_path: Path, weights_change: bool) -> None:
-    executor = Executor()
-    weights = EngineWorkers(executor, weights_change=weights_change).weights
-    file = tmp_path / "adapter_model.bin"
-    for content in (b"one", b"one", b"two"):
-        assert weights.use() == ""
-        file.write_bytes(content)
-        adapter = SimpleNamespace(lora_name="sql", lora_path=str(tmp_path), load_inplace=False)
-        executor.collective_rpc("add_lora", args=(adapter,))
-    assert str(weights.use()).startswith(PRIVATE_PREFIX)
+@pytest.mark.parametrize(
+    ("method", "args", "shares"),
+    [("extension_method", (), True), ("update_weights", (), False), ("reload_weights", (None, "/new"), False)],
+)
+def test_evident_update_of_fixed_weights_stops_sharing(method: str, args: Any, shares: bool) -> None:
+    executor, weights = unreadable(weights_change=False)
+    executor.collective_rpc(method, args=args)
+    assert (weights.use() == "") is shares
+
+
+def test_reload_of_fixed_weights_stops_sharing_if_the_files_changed(tmp_path: Path) -> None:
+    (file := tmp_path / "model.bin").write_bytes(b"one")
+    config = SimpleNamespace(model_config=SimpleNamespace(model=tmp_path), load_config=None)
+    executor, weights = unreadable(weights_change=False, config=config)
+    executor.collective_rpc("reload_weights")
+    assert weights.use() == ""
+    file.write_bytes(b"two")
+    executor.collective_rpc("reload_weights")
+    assert weights.use().startswith(PRIVATE_PREFIX)
+    assert weights.problem.check == "weights_unknown"
+
+
+@pytest.mark.parametrize("method", ["add_lora", "flush_aux_output"])
+def test_call_that_keeps_the_weights_keeps_sharing(method: str) -> None:
+    executor, weights = unreadable()
+    executor.collective_rpc(method)
+    assert (weights.use(), weights.problem) == ("", None)
+
+
+@pytest.mark.parametrize("step", [lambda it: it.execute_model(object()), lambda it: it.collective_rpc("execute_model")])
+def test_unobservable_step_runs_but_stops_sharing(step: Any) -> None:
+    executor, weights = unreadable()
+    step(executor)
+    assert weights.use().startswith(PRIVATE_PREFIX)
+    assert weights.problem.check == "executor_hooks"
 
 
 def test_only_the_engine_thread_calls_the_workers() -> None:

@@ -23,7 +23,7 @@ import threading
 import traceback
 import uuid
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, Final
 
 import cloudpickle
@@ -271,7 +271,6 @@ class EngineWorkers:
     def __init__(self, executor: Any, *, weights_change: bool = True) -> None:
         self._executor = weakref.ref(executor)
         self._weights_change = weights_change
-        self.running: Collection[str] = ()  # the requests scheduled in the last step
         self._updated = False  # whether any call may have changed the weights
         self._stepped = False
         self._last_call: tuple[Any, ...] = ()
@@ -391,8 +390,7 @@ class EngineWorkers:
 
     def _on_step(self, scheduler_output: Any, *args: Any, **kwargs: Any) -> None:
         self.weights.engine_thread, self._stepped = threading.get_ident(), True
-        self.running = scheduler_output.num_scheduled_tokens
-        if self.running:
+        if scheduler_output.num_scheduled_tokens:
             self.weights.use()
             self._before_step(scheduler_output)
 
