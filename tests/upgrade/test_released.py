@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.connectors.notice import SharingNotice
 from tests.cluster import test_pool
 from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.blocks import new_keys
@@ -213,3 +214,13 @@ def test_stored_blocks_survive_an_upgrade_and_a_rollback(released, tmp_path, tie
             eventually(lambda a=agent, name=written: a.metric(name) >= stored.BLOCKS, 60, why="the batch is written")
             assert agent.terminate() == 0
             assert "Traceback" not in agent.log()
+
+
+@since_1_0
+def test_a_released_agent_lists_an_engine_that_does_not_share(released):
+    with Cluster() as cluster:
+        agent = cluster.launch(program=agent_of(released), settings=OLD).ready()
+        with contextlib.closing(SharingNotice(agent.socket, "vllm")) as notice:
+            notice.disable("copy", "detail")
+            eventually(lambda: json.loads(agent.http("/v1/status")[1])["engines"] == ["vllm (not sharing: copy)"])
+        assert agent.metric("p2pkv_engine_protocol_errors_total") == 0

@@ -106,6 +106,7 @@ tests:
       - { series: 'p2pkv_shared_written_blocks_total{instance="keeps up"}', values: "0+10x90" }
       - { series: 'p2pkv_layout_mismatches{job="cell", instance="a"}', values: "1x90" }
       - { series: 'p2pkv_layout_mismatches{job="cell", instance="b"}', values: "1x90" }
+      - { series: 'p2pkv_engines_not_sharing{instance="a"}', values: "0x60 1x30" }
       - { series: 'p2pkv_engine_caches_refused_total{instance="a"}', values: "0x60 1x30" }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -118,3 +119,4 @@ tests:
           - { labels: '{alertname="P2pkvTierNotWritten"}', value: 1 }
           - { labels: '{alertname="P2pkvLayoutsDiffer"}', value: 1 }
           - { labels: '{alertname="P2pkvEngineRefused"}', value: 1 }
+          - { labels: '{alertname="P2pkvSharingDisabled"}', value: 1 }

@@ -111,6 +111,14 @@ groups:
           summary: "Engines of one model in {{ $labels.job }} have not been able to share blocks for an hour."
           description: p2pkv status names the nodes and the settings that differ.
           runbook_url: docs/runbook.md#p2pkv-layouts-differ
+      - alert: P2pkvSharingDisabled
+        expr: p2pkv_engines_not_sharing > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} engine(s) on {{ $labels.instance }} serve without sharing, because a check failed."
+          description: p2pkv status and the engine's log name the check.
+          runbook_url: docs/runbook.md#p2pkv-sharing-disabled
       - alert: P2pkvEngineRefused
         expr: increase(p2pkv_engine_caches_refused_total[15m]) > 0 or increase(p2pkv_engines_refused_total[15m]) > 0
         labels: { severity: warning }
