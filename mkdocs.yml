@@ -14,7 +14,8 @@ nav:
       - Choosing a connector: choosing-a-connector.md
       - vLLM: engines.md
       - vLLM models: models.md
-      - GPU-to-GPU transfer: hbm.md
+      - P2PKVConnector in detail: hbm.md
+      - vLLM offloading connector: offloading-connector.md
       - Replicas on several hosts: multi-node.md
       - Running on GPUs: gpu.md
       - SGLang: sglang.md

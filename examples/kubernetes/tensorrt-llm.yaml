@@ -1,5 +1,6 @@
 # Two TensorRT-LLM replicas with p2pkv's connector (docs/tensorrt-llm.md). Requires the chart helm/p2pkv.
 # See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
+# The engine's image must have the msgspec package.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -30,14 +30,13 @@ spec:
             - {name: package, mountPath: /p2pkv}
       containers:
         - name: vllm
-          image: vllm/vllm-openai:v0.35.0
+          image: vllm/vllm-openai:v0.36.0
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --enable-prompt-tokens-details
             - --kv-transfer-config
             - |
-              {"kv_connector": "P2PKVConnector", "kv_connector_module_path": "p2pkv.connectors.vllm",
-                "kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
+              {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
           env:
             - {name: PYTHONPATH, value: /p2pkv}
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}

@@ -33,7 +33,7 @@ spec:
             - {name: package, mountPath: /p2pkv}
       containers:
         - name: vllm
-          image: vllm/vllm-openai:v0.35.0
+          image: vllm/vllm-openai:v0.36.0
           # The umask and the group let the agent connect to vLLM's sockets.
           command: [sh, -c, 'umask 007 && exec "$@"', sh, vllm, serve, Qwen/Qwen3-8B]
           securityContext: {runAsUser: 0, runAsGroup: 7841}
@@ -41,8 +41,7 @@ spec:
             - --enable-prompt-tokens-details
             - --kv-transfer-config
             - |
-              {"kv_connector": "P2PKVOffloadingConnector", "kv_role": "kv_both",
-                "kv_connector_module_path": "p2pkv.connectors.vllm"}
+              {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
             - --kv-events-config
             - |
               {"enable_kv_cache_events": true, "publisher": "zmq",
@@ -92,8 +91,8 @@ spec:
           hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}
         - name: package
           emptyDir: {}
-        - name: shm # the offloading pool (8 GiB for this model), and vLLM's own messages
-          emptyDir: {medium: Memory, sizeLimit: 12Gi}
+        - name: shm # for communication between vLLM's processes
+          emptyDir: {medium: Memory, sizeLimit: 4Gi}
 ---
 apiVersion: v1
 kind: Service

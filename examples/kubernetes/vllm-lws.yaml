@@ -27,7 +27,7 @@ spec:
               - {name: package, mountPath: /p2pkv}
         containers:
           - name: vllm
-            image: vllm/vllm-openai:v0.35.0
+            image: vllm/vllm-openai:v0.36.0
             command: [vllm, serve, Qwen/Qwen3-235B-A22B]
             args:
               - --enable-prompt-tokens-details
@@ -38,8 +38,7 @@ spec:
               - --master-addr=$(LWS_LEADER_ADDRESS)
               - --kv-transfer-config
               - |
-                {"kv_connector": "P2PKVConnector", "kv_connector_module_path": "p2pkv.connectors.vllm",
-                  "kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
+                {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
             env:
               - {name: PYTHONPATH, value: /p2pkv}
               - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
@@ -81,7 +80,7 @@ spec:
               - {name: package, mountPath: /p2pkv}
         containers:
           - name: vllm
-            image: vllm/vllm-openai:v0.35.0
+            image: vllm/vllm-openai:v0.36.0
             command: [vllm, serve, Qwen/Qwen3-235B-A22B]
             args:
               - --headless # all other arguments must equal the leader's
@@ -92,8 +91,7 @@ spec:
               - --master-addr=$(LWS_LEADER_ADDRESS)
               - --kv-transfer-config
               - |
-                {"kv_connector": "P2PKVConnector", "kv_connector_module_path": "p2pkv.connectors.vllm",
-                  "kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
+                {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
             env:
               - {name: PYTHONPATH, value: /p2pkv}
               - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}

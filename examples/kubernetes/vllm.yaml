@@ -29,14 +29,13 @@ spec:
             - {name: package, mountPath: /p2pkv}
       containers:
         - name: vllm
-          image: vllm/vllm-openai:v0.35.0
+          image: vllm/vllm-openai:v0.36.0
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --enable-prompt-tokens-details
             - --kv-transfer-config
             - |
-              {"kv_connector": "P2PKVOffloadingConnector", "kv_role": "kv_both",
-                "kv_connector_module_path": "p2pkv.connectors.vllm"}
+              {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
           env:
             - {name: PYTHONPATH, value: /p2pkv}
             - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
@@ -59,8 +58,8 @@ spec:
           hostPath: {path: /run/p2pkv, type: DirectoryOrCreate}
         - name: package
           emptyDir: {}
-        - name: shm # the offloading pool (8 GiB for this model), and vLLM's own messages
-          emptyDir: {medium: Memory, sizeLimit: 12Gi}
+        - name: shm # for communication between vLLM's processes
+          emptyDir: {medium: Memory, sizeLimit: 4Gi}
 ---
 apiVersion: v1
 kind: Service

@@ -20,8 +20,8 @@ def demo(
     prompt_tokens: Annotated[int, typer.Option(help="Length of each prefix in tokens.")] = 4096,
     transport: Annotated[str, typer.Option(help="Transport for block data: auto, tcp or nixl.")] = "auto",
     connector: Annotated[
-        Connector, typer.Option(help="tier: P2PKVTier. pages: P2PKVConnector, which shares vLLM's own KV pages.")
-    ] = Connector.TIER,
+        Connector, typer.Option(help="pages: P2PKVConnector. tier: P2PKVOffloadingConnector.")
+    ] = Connector.PAGES,
     model: Annotated[Path, typer.Option(help="Model directory. If it has no model, a small one is generated.")] = Path(
         ".cache/demo-model"
     ),

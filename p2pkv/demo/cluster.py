@@ -250,13 +250,14 @@ class Cluster:
             "--max-num-batched-tokens", str(MODEL_TOKENS_MAX), "--max-num-seqs", "8",
             "--enable-prompt-tokens-details", "--disable-uvicorn-access-log", "--enable-scale-out",
         ]  # fmt: skip
+        env = engine_environment() | {"TMPDIR": str(self.directory)}  # sockets and locks that vLLM forgets to remove
         if agent is not None:
             engine_id = f"{self.directory.name}-{port}"
             config = kv_transfer_config(
-                agent.socket, engine_id, gpu=self.on_gpu, connector=self.connector, cost_aware=self.cost_aware
+                None, engine_id, gpu=self.on_gpu, connector=self.connector, cost_aware=self.cost_aware
             )
             command += ["--kv-transfer-config", json.dumps(config)]
-        env = engine_environment() | {"TMPDIR": str(self.directory)}  # sockets and locks that vLLM forgets to remove
+            env["P2PKV_SOCKET"] = agent.socket
         if self._gpus:
             # A fixed size skips vLLM's memory profiling, which fails if another replica starts on the same GPU.
             command += ["--kv-cache-memory-bytes", str(kv_cache_bytes(self.model))]
@@ -305,24 +306,21 @@ def pinned(cores: str) -> list[str]:
 
 
 def kv_transfer_config(
-    socket: str, engine_id: str, *, gpu: bool, connector: Connector = Connector.TIER, cost_aware: bool = True
+    socket: str | None, engine_id: str, *, gpu: bool, connector: Connector = Connector.TIER, cost_aware: bool = True
 ) -> dict[str, object]:
-    """Return vLLM's ``--kv-transfer-config`` for a replica that connects to the agent at ``socket``.
+    """Return vLLM's ``--kv-transfer-config`` for a replica.
 
     Args:
+        socket: the agent's socket, or None if the replica finds it in its environment.
         engine_id: vLLM engine ID, which is part of the name of the replica's offloading file in /dev/shm.
         gpu: whether the engine runs on a GPU. If True, cached blocks are fetched even if recomputing is faster.
     """
     # A GPU recomputes the demo's small model faster than any pull, so the cost model would rightly refuse to pull.
-    options = {"socket": socket, **({"cost_aware": False} if gpu or not cost_aware else {})}
-    pages = {"kv_connector": "P2PKVConnector", "kv_load_failure_policy": "recompute"}
-    return {
-        **(pages if connector is Connector.PAGES else {"kv_connector": "P2PKVOffloadingConnector"}),
-        "kv_connector_module_path": "p2pkv.connectors.vllm",
-        "kv_role": "kv_both",
-        "engine_id": engine_id,
-        "kv_connector_extra_config": options,
-    }
+    options = {**({"socket": socket} if socket else {}), **({"cost_aware": False} if gpu or not cost_aware else {})}
+    config: dict[str, object] = {"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}
+    if connector is Connector.TIER:
+        config |= {"kv_connector": "P2PKVOffloadingConnector", "engine_id": engine_id}
+    return config | ({"kv_connector_extra_config": options} if options else {})
 
 
 def engine_environment() -> dict[str, str]:

@@ -45,7 +45,7 @@ def run_demo(
     transport: str,
     model_dir: Path,
     progress: Progress,
-    connector: Connector = Connector.TIER,
+    connector: Connector = Connector.PAGES,
     scale_out: bool = False,
     keep: Callable[[Cluster, DemoReport], None] | None = None,
 ) -> DemoReport:

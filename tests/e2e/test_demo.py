@@ -19,6 +19,8 @@ import pytest
 from p2pkv.demo.cluster import CHUNK_TOKENS
 from p2pkv.demo.run import make_report, measure_run, transport_used
 from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files
+from tests.e2e.verify import verify
+from tests.unit.docs.transfer_configs import transfer_configs
 
 pytestmark = pytest.mark.e2e
 
@@ -92,6 +94,10 @@ def test_demo_passes_checks_prints_urls_and_cleans_up(model: Path, tmp_path: Pat
         for url in shown:
             with urllib.request.urlopen(url, timeout=10) as response:
                 assert response.status == 200, url
+        readme = dict(transfer_configs())["README.md"]
+        assert sum(f"--kv-transfer-config {readme}" in command for command in running.values()) >= 3, running
+        engines = [url for url in shown if url.endswith("/v1/models")]
+        assert verify(*engines[:2], shown[0].removesuffix("/v1/nodes"), "--tokens", "512")["ok"]
         (folder,) = re.findall(r"logs: (\S+)\. Ctrl-C", demo.stderr_text())
         assert Path(folder).is_dir()
         demo.process.send_signal(signal.SIGINT)
@@ -122,10 +128,11 @@ def test_demo_passes_checks_prints_urls_and_cleans_up(model: Path, tmp_path: Pat
 
 @pytest.mark.timeout(600)
 @pytest.mark.long
-def test_the_demo_passes_with_the_pages_connector(model: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("connector", ["pages", "tier"])
+def test_the_demo_passes_with_each_connector(connector: str, model: Path, tmp_path: Path) -> None:
     transport = "nixl" if has_nixl() else "tcp"
     arguments = ["--prompts", "1", "--prompt-tokens", "2048", "--transport", transport, "--model", str(model)]
-    demo = Demo(tmp_path, "--json", "--connector", "pages", *arguments)
+    demo = Demo(tmp_path, "--json", "--connector", connector, *arguments)
     try:
         code, output = demo.end()
     finally:
@@ -135,7 +142,7 @@ def test_the_demo_passes_with_the_pages_connector(model: Path, tmp_path: Path) -
     outcome = json.loads(output)
     (pulled,) = (run for run in outcome["runs"] if run["how"] == "pulled")
     assert (pulled["cached_tokens"], pulled["from_peer_tokens"]) == (2048, 2048)
-    assert outcome["block_tokens"] < CHUNK_TOKENS, "these are the tier's chunks, not vLLM's pages"
+    assert (outcome["block_tokens"] == CHUNK_TOKENS) == (connector == "tier")
     assert len(outcome["promises"]) == 4 and outcome["ok"]
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from p2pkv.demo.cluster import CHUNK_TOKENS, cpu_environment, engine_environment, kv_transfer_config
+from p2pkv.demo.cluster import CHUNK_TOKENS, Connector, cpu_environment, engine_environment, kv_transfer_config
 from tests.cluster.agents import AgentProcess, Cluster, eventually
 from tests.cluster.kv_consumer import Consumer
 from tests.e2e.pair import say
@@ -62,7 +62,7 @@ class Relay:
 class Engine:
     """A vLLM subprocess that executes one command per input line."""
 
-    def __init__(self, python: Path, model: Path, agent: AgentProcess, directory: Path) -> None:
+    def __init__(self, python: Path, model: Path, agent: AgentProcess, directory: Path, connector: Connector) -> None:
         events = {
             "enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"ipc://{directory}/engine",
             "replay_endpoint": f"ipc://{directory}/engine-replay",
@@ -70,7 +70,7 @@ class Engine:
         config = {
             "model": str(model), "max_model_len": 4096, "max_num_batched_tokens": 4096, "kv_events_config": events,
             "num_gpu_blocks_override": BLOCKS,
-            "kv_transfer_config": kv_transfer_config(agent.socket, NAME, gpu=False),
+            "kv_transfer_config": kv_transfer_config(agent.socket, NAME, gpu=False, connector=connector),
         }  # fmt: skip
         self._log = directory / "engine.log"
         environment = os.environ | engine_environment() | cpu_environment(2)
@@ -111,7 +111,10 @@ def killed_on_exit(*engines: Engine) -> Iterator[None]:
             engine.kill()
 
 
-def test_index_matches_engine_block_table(cluster: Cluster, vllm_python: Path, model: Path) -> None:
+@pytest.mark.parametrize("connector", Connector)
+def test_index_matches_engine_block_table(
+    connector: Connector, cluster: Cluster, vllm_python: Path, model: Path
+) -> None:
     directory, rng = cluster.directory, random.Random(7)
     own, own_replay = f"ipc://{directory}/events", f"ipc://{directory}/replay"
     agent = cluster.launch(
@@ -133,17 +136,18 @@ def test_index_matches_engine_block_table(cluster: Cluster, vllm_python: Path, m
             """Assert that the consumer has all of the engine's blocks and the index has its full chunks."""
             eventually(lambda: consumer.replay(consumer.last + 1) or consumer.blocks["GPU"] == blocks, 20.0)
             chunks = 0
+            size = CHUNK_TOKENS if connector is Connector.TIER else len(consumer.tokens[min(blocks)])
             for tokens in prompts:
                 question = json.dumps({"model": model.resolve().name, "token_ids": tokens}).encode()
                 answer = json.loads(agent.http("/query", body=question)[1]).get("default", {})
                 in_hbm = answer.get(agent.node, {"GPU": 0})["GPU"]
-                assert in_hbm == prefix(consumer, tokens, blocks) // CHUNK_TOKENS * CHUNK_TOKENS
-                chunks += in_hbm // CHUNK_TOKENS
+                assert in_hbm == prefix(consumer, tokens, blocks) // size * size
+                chunks += in_hbm // size
             say(f"{len(blocks)} blocks in HBM, {chunks} chunks of the prompts")
             assert chunks or not blocks
 
         try:
-            engine = Engine(vllm_python, model, agent, directory)
+            engine = Engine(vllm_python, model, agent, directory, connector)
             with killed_on_exit(engine):
                 check(engine.execute(prompts[:3]))
                 check(engine.execute(prompts[3:12]))
@@ -158,7 +162,7 @@ def test_index_matches_engine_block_table(cluster: Cluster, vllm_python: Path, m
                 assert agent.metric("p2pkv_events_gaps_total") >= 1
                 engine.execute(None)
                 check(engine.execute(prompts[20:22]))
-            engine = Engine(vllm_python, model, agent, directory)
+            engine = Engine(vllm_python, model, agent, directory, connector)
             with killed_on_exit(engine):
                 check(engine.execute(prompts[22:]))
         finally:

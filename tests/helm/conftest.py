@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sysconfig
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,10 +53,9 @@ def agents(cell: Cell) -> list[Pod]:
 @pytest.fixture(scope="package")
 def agent_image(tmp_path_factory: pytest.TempPathFactory) -> Image:
     """Return the agent's image, including the copy of the package that engines import."""
-    import xxhash
-
+    [metadata] = Path(sysconfig.get_path("purelib")).glob("p2pkv-*.dist-info")  # vLLM finds the plugin through it
     package = tmp_path_factory.mktemp("image") / "engine"
     ignored = shutil.ignore_patterns("*.cpp", "*.hpp", "__pycache__")
-    for module in (ROOT / "p2pkv", Path(xxhash.__file__).parent):
+    for module in (ROOT / "p2pkv", metadata):
         shutil.copytree(module, package / module.name, ignore=ignored)
     return Image(AGENT_IMAGE.path, AGENT_IMAGE.trees, {"/opt/p2pkv/engine": str(package)})

@@ -16,7 +16,7 @@ from p2pkv.demo.cluster import (
     find_vllm_python,
     make_model,
 )
-from p2pkv.demo.measure import complete, prompt_of, scrape, total
+from p2pkv.demo.measure import complete, prompt_of, scrape, total, wait_visible
 from p2pkv.errors import ConfigError
 from tests.cluster.agents import eventually
 from tests.helm.cell import Cell, engine_spec
@@ -82,6 +82,7 @@ def test_replicas_of_the_example_share_a_prompt(
     assert first.cached_tokens == 0
     held = CHUNKS * CHUNK_TOKENS
     with inside(replicas[1].node.namespace):
+        wait_visible(f"http://{agents[1].node.address}:7840", "model", prompt, held)
         again = complete(url(replicas[1]), prompt)
-        pulled = total(scrape(url(replicas[1])), "vllm:p2pkv_load_blocks_total", source="peer")
-    assert (again.tokens, again.cached_tokens, pulled) == (first.tokens, held, CHUNKS)
+        pulled = total(scrape(url(replicas[1])), "vllm:prompt_tokens_by_source_total", source="external_kv_transfer")
+    assert (again.tokens, again.cached_tokens, pulled) == (first.tokens, held, held)

@@ -16,6 +16,7 @@ with warnings.catch_warnings():
     from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.engine.arg_utils import EngineArgs
+    from vllm.plugins import load_general_plugins
     from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 @pytest.mark.parametrize(("place", "text"), transfer_configs())
 def test_vllm_accepts_every_documented_config(place: str, text: str) -> None:
+    load_general_plugins()
     parser = EngineArgs.add_cli_args(FlexibleArgumentParser())
     config = parser.parse_args(["--kv-transfer-config", text]).kv_transfer_config
     connector = KVConnectorFactory.get_connector_class(config)

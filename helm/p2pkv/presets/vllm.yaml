@@ -1,5 +1,5 @@
-# For nodes with eight GPUs that run vLLM. The offloading tier moves 256-token chunks: about 30 MiB each for an 8B model,
-# and 80 MiB for a 70B model.
+# For nodes with eight GPUs that run vLLM. Start each engine with
+#   --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
 config:
   store:
     capacity: 256GiB

@@ -1,4 +1,4 @@
-"""Check the documented vLLM ``--kv-transfer-config`` values and the table of tier options."""
+"""Check the documented vLLM ``--kv-transfer-config`` values and the tables of options and causes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from p2pkv.connectors.vllm.common.options import TierOptions
+from p2pkv.connectors.vllm.common.options import CommonOptions
 from tests.unit.docs.transfer_configs import transfer_configs
 
 PAGE = Path(__file__).parents[3] / "docs" / "engines.md"
@@ -17,17 +17,19 @@ ROW = re.compile(r"^\| `(\w+)` \| `([^`]+)` \|", re.MULTILINE)
 
 
 @pytest.mark.parametrize(("place", "text"), transfer_configs())
-def test_a_config_that_is_shown_is_json_and_needs_no_sizes(place: str, text: str) -> None:
+def test_a_config_that_is_shown_is_the_short_line(place: str, text: str) -> None:
     config: dict[str, Any] = json.loads(text)
-    assert config["kv_connector_module_path"] == "p2pkv.connectors.vllm"
-    if config["kv_connector"] == "P2PKVConnector":
-        assert config["kv_load_failure_policy"] == "recompute"
-        return
-    assert config["kv_connector"] == "P2PKVOffloadingConnector"
-    assert "kv_connector_extra_config" not in config, "the same config must work for every model"
+    connector = "P2PKVOffloadingConnector" if place == "offloading-connector.md" else "P2PKVConnector"
+    assert config == {"kv_connector": connector, "kv_role": "kv_both"}
 
 
-def test_every_option_of_the_tier_is_on_the_page_with_its_default() -> None:
-    section = PAGE.read_text().partition("### The tier's options")[2].partition("\n### ")[0]
+def test_every_common_option_is_on_the_page_with_its_default() -> None:
+    section = PAGE.read_text().partition("## Options")[2].partition("\n## ")[0]
     shown = {name: json.loads(default) for name, default in ROW.findall(section)}
-    assert shown == {name: getattr(TierOptions(), name) for name in TierOptions.__struct_fields__}
+    assert shown == {name: getattr(CommonOptions(), name) for name in CommonOptions.__struct_fields__}
+
+
+def test_every_cause_of_verify_is_on_the_page() -> None:
+    code = "".join(path.read_text() for path in (PAGE.parents[1] / "p2pkv/cli/verification").glob("*.py"))
+    names = set(re.findall(r'Cause\(\s*"([a-z-]+)"', code))
+    assert len(names) > 10 and [name for name in names if f"`{name}`" not in PAGE.read_text()] == []
