@@ -14,6 +14,7 @@ from p2pkv import _native
 from p2pkv.connectors import cuda_runtime
 from p2pkv.connectors.cuda_runtime import CHUNK_BYTES, HostRegistration
 from p2pkv.connectors.vllm.paged.cuda import Cuda
+from p2pkv.connectors.vllm.paged.gather import gather
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 
@@ -104,15 +105,19 @@ def test_a_failed_registration_is_logged_once_with_its_cause(host, pin, caplog):
     assert "out of memory" in warning
 
 
-def test_loads_fall_back_to_dma_if_the_gather_kernel_cannot_run(host, pin, monkeypatch, caplog):
-    monkeypatch.setattr("vllm.v1.kv_offload.cpu.swap_blocks_triton._swap_blocks_kernel", None)
+@pytest.mark.parametrize(
+    ("kernel", "cause"), [(None, "TypeError"), (lambda runs, device: gather(runs - (0, 0, 8), device), "test pattern")]
+)
+def test_loads_fall_back_to_dma_if_the_gather_kernel_fails(host, pin, monkeypatch, caplog, kernel, cause):
+    monkeypatch.setattr("p2pkv.connectors.vllm.paged.gather.gather", kernel)
     device, _ = pin(_native.address_of(host), HOST_BYTES)
+    device.warm_up()
     host[:] = 7
     pages, offsets = torch.empty(64 * 8192, dtype=torch.uint8, device="cuda"), 8192 * np.arange(64)
     for _ in range(2):
         device.copy(np.column_stack((pages.data_ptr() + offsets, host.ctypes.data + offsets, np.full(64, 8192))))
     assert (pages.cpu() == 7).all()
-    assert caplog.text.count("gather kernel cannot run") == 1
+    assert caplog.text.count("gather kernel cannot run") == 1 and cause in caplog.text
     assert device.take_slow_copies() == {"no_gather_kernel": 2}
 
 
@@ -124,3 +129,9 @@ def test_the_gather_kernel_is_used_again_after_the_gpu_was_out_of_memory(host, p
         device.copy(runs)
     device.copy(runs)
     assert standin.counters().dma_bytes == standin.counters().kernel_bytes == pages.nbytes
+
+
+def test_a_full_gpu_does_not_fail_the_warm_up(caplog):
+    with patch.object(torch.Tensor, "cuda", side_effect=torch.OutOfMemoryError):
+        Cuda(3).warm_up()
+    assert "gather kernel cannot run" in caplog.text

@@ -4,6 +4,7 @@ import threading
 from functools import partial, reduce
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from vllm import _custom_ops
 
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
@@ -19,6 +20,14 @@ def test_small_pages_are_loaded_by_the_gather_kernel(fleet):
     standin.reset()
     assert b.computes(prompt) == 5
     assert standin.counters().kernel_bytes == 10 * 2 * 4096
+
+
+def test_an_engine_whose_dma_operator_has_changed_serves_without_sharing(fleet, monkeypatch):
+    prompt, copy = fleet.computed_by(fleet.start(A)), _custom_ops.swap_blocks_batch
+    monkeypatch.setattr(_custom_ops, "swap_blocks_batch", lambda source, to, lengths: copy(to, source, lengths))
+    b = fleet.start(B)
+    assert b.scheduler.connector._notice.check == "page_copy"
+    assert b.computes(prompt) == len(prompt)
 
 
 def test_copies_from_an_arena_that_could_not_be_registered_are_counted_in_vllms_metrics(fleet, monkeypatch):

@@ -14,9 +14,10 @@ from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.paged.cuda import DMA_BYTES_MIN
+from p2pkv.connectors.vllm.paged.load_queue import LOADS
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load, Step
 from p2pkv.connectors.vllm.paged.shards import Shard
-from p2pkv.connectors.vllm.paged.worker import LOADS, WorkerSide
+from p2pkv.connectors.vllm.paged.worker import WorkerSide
 from tests.cluster.agents import eventually, make_layout
 from tests.cuda import standin
 

@@ -115,6 +115,14 @@ def kinds_of(replica: Replica) -> Counter[tuple[str, int]]:
     return Counter((KINDS[group.manager_cls.__name__], group.block_size) for group in replica.cache.kv_cache_groups)
 
 
+def failed_check(replica: Replica, connector: str) -> str:
+    """Return the startup check that turned sharing off, if any."""
+    owner = replica.scheduler.connector
+    if connector == OFFLOADING:
+        (owner,) = owner.connector_scheduler.manager.secondary_tiers
+    return owner._notice.check
+
+
 def describe_pool(replica: Replica, row: Row, longest: int) -> None:
     offloading = replica.scheduler.connector.connector_scheduler
     chunks, chunk_bytes = offloading.manager.primary_tier.get_kv_memoryview().shape
@@ -135,7 +143,7 @@ def wait_until_saved(replica: Replica, socket: str) -> None:
             eventually(lambda c=cache, k=keys: c.match(k).local == len(k), 60, why="all pages are saved")
 
 
-@pytest.mark.parametrize("connector", [OFFLOADING, PAGES])
+@pytest.mark.parametrize("connector", [pytest.param(OFFLOADING, marks=pytest.mark.long), PAGES])
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
 def test_the_documented_line_shares_a_128k_prompt(
     model: Model,
@@ -153,6 +161,7 @@ def test_the_documented_line_shares_a_128k_prompt(
         kinds = kinds_of(replica)
         groups = replica.model_executor.cache.kv_cache_groups
         layers = {name for group in groups for name in {s: n for n, s in group.kv_cache_specs.items()}.values()}
+        assert failed_check(replica, connector) == ""
         if connector == OFFLOADING:
             describe_pool(replica, row, config.model_config.max_model_len)
 

@@ -10,7 +10,7 @@ which order. It says nothing about speed. Its rules:
 * Pinning or unpinning host memory holds the driver's lock for 0.1 s per GB. One registration is below 512 GiB.
 * A DMA copy must not cross the boundary of a registration. A kernel may access only pinned memory and its own device.
 * During a graph capture, a thread that is not in relaxed mode must not allocate, register, or wait.
-* Triton compiles and launches vLLM's gather kernel, and the stand-in does what that kernel does. No other compiled
+* Triton compiles and launches p2pkv's gather kernel, and the stand-in does what that kernel does. No other compiled
   kernel runs; ``kernels.py`` replaces a few of PyTorch's.
 """
 

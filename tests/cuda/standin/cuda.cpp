@@ -23,7 +23,7 @@ constexpr int kDevices = 8;
 constexpr size_t kDeviceBytes = size_t{128} << 30;
 constexpr size_t kRegistrationBytesMax = (size_t{512} << 30) - 1;
 constexpr double kRegistrationSecondsPerByte = 0.1 / 1e9;
-constexpr char kGatherKernel[] = "_swap_blocks_kernel";
+constexpr char kGatherKernel[] = "_gather_runs";
 
 using Clock = std::chrono::steady_clock;
 
@@ -558,21 +558,22 @@ CUresult cuFuncGetAttribute(int* value, CUfunction_attribute attribute, CUfuncti
     return *value = attribute == CU_FUNC_ATTRIBUTE_MAX_THREADS_PER_BLOCK ? 1024 : 0, CUDA_SUCCESS;
 }
 
-// vLLM's gather kernel: arrays of sources, destinations and sizes, and their length. It copies 8-byte words.
+// The gather kernel: a table of (destination, source, length), and its number of rows. It copies 8-byte words.
 CUresult cuLaunchKernelEx(const CUlaunchConfig* config, CUfunction function, void** parameters, void**) {
     Call call;
     Stream* stream = stream_of(config->hStream);
     if (stream->device != current_device || number(function) != uintptr_t(current_device) + 1)
         return CUresult(violate("a kernel was launched on another device's stream"));
-    const auto array = [&](int n) { return reinterpret_cast<uintptr_t*>(contents_of(*static_cast<uintptr_t*>(parameters[n]))); };
+    const auto* table = reinterpret_cast<const Copy*>(contents_of(*static_cast<uintptr_t*>(parameters[0])));
     ++driver().counters.launches;
-    enqueue(stream, [=, from = array(0), to = array(1), lengths = array(2), count = *static_cast<int32_t*>(parameters[3])] {
+    enqueue(stream, [=, count = *static_cast<int32_t*>(parameters[1])] {
         for (int32_t n = 0; n < count; ++n) {
-            if (lengths[n] < 8) continue;
-            if ((to[n] | from[n]) % 8) return void(violate("a kernel accessed a misaligned address"));
-            run_in_kernel(stream->device, {to[n], from[n], lengths[n] / 8 * 8});
+            const Copy& run = table[n];
+            if (run.length == 0) continue;
+            if ((run.to | run.from | run.length) % 8) return void(violate("a kernel accessed a misaligned address"));
+            run_in_kernel(stream->device, run);
             driver().counters.kernel_copies += 1;
-            driver().counters.kernel_bytes += lengths[n];
+            driver().counters.kernel_bytes += run.length;
         }
     });
     return CUDA_SUCCESS;

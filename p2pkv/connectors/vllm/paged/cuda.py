@@ -1,7 +1,6 @@
-"""The CUDA implementation of :class:`~p2pkv.connectors.pages.device.Device`, which copies KV pages with vLLM's
-operators.
+"""The CUDA implementation of :class:`~p2pkv.connectors.pages.device.Device`.
 
-Device-to-host copies and large host-to-device copies use DMA. Small host-to-device copies use vLLM's gather kernel,
+Device-to-host copies and large host-to-device copies use DMA. Small host-to-device copies use a gather kernel,
 which reads host memory directly. Arena memory that is not yet registered with CUDA is copied through a pinned staging
 buffer.
 """
@@ -12,7 +11,7 @@ import contextlib
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import torch
@@ -28,15 +27,7 @@ DMA_BYTES_MIN: Final = 28 << 10
 eight times faster at 8 KiB, according to vLLM's H100 measurements.
 """
 GATHER_RUNS_MIN: Final = 16
-"""Minimum number of byte ranges for which the gather kernel is launched. Batches are padded to a multiple of this
-number, so that Triton compiles only one kernel variant.
-"""
-GATHER_RUNS_MAX: Final = 1 << 16
-"""Maximum number of byte ranges per gather kernel launch. At this size, the kernel's three argument arrays fit in one 2
-MiB PyTorch allocator segment.
-"""
-GATHER_STEP_BYTES: Final = 8 << 10
-"""Number of bytes that one Triton program instance of the gather kernel copies per iteration."""
+"""Minimum number of byte ranges for which the gather kernel is launched."""
 WORD_BYTES: Final = 8
 """Word size of the gather kernel in bytes. Addresses and lengths must be multiples of this size."""
 DESTINATION, SOURCE, LENGTH = range(3)
@@ -79,9 +70,26 @@ class Cuda:
         return registration
 
     def warm_up(self) -> None:
-        """Compile the gather kernel, which would otherwise delay the first load by seconds."""
+        """Compile the gather kernel, which would otherwise delay the first load by seconds, and test it on this GPU.
+
+        If the test fails, all loads use DMA.
+        """
+        try:
+            self._test_gather()
+        except torch.OutOfMemoryError as error:
+            self._disable_gather(repr(error))
+
+    def _test_gather(self) -> None:
+        shape, rows = (GATHER_RUNS_MIN, DMA_BYTES_MIN), np.arange(GATHER_RUNS_MIN)
+        lengths = np.linspace(1, DMA_BYTES_MIN // WORD_BYTES - 1, len(rows), dtype=np.int64) * WORD_BYTES
         with self._on_stream():
-            self._gather(np.zeros((GATHER_RUNS_MIN, 3), np.int64))
+            pattern = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=True)
+            pattern.numpy()[:] = np.random.default_rng(0).integers(1, 256, shape)
+            pages = torch.from_numpy(np.zeros(shape, np.uint8)).cuda(self.index)
+            runs = np.column_stack((*(each.data_ptr() + DMA_BYTES_MIN * rows for each in (pages, pattern)), lengths))
+            expected = np.where(np.arange(DMA_BYTES_MIN) < lengths[:, None], pattern.numpy(), 0)
+            if self._gather(runs) and not np.array_equal(pages.cpu().numpy(), expected):
+                self._disable_gather("it copied a test pattern incorrectly")
 
     def copy(self, runs: Runs) -> None:
         """Copy byte ranges, given as rows of (destination address, source address, length), and wait for completion."""
@@ -168,20 +176,19 @@ class Cuda:
         """
         if not self._can_gather:
             return False
-        padded = np.pad(runs, ((0, -len(runs) % GATHER_RUNS_MIN), (0, 0)))
         try:
-            from vllm.v1.kv_offload.cpu.swap_blocks_triton import swap_blocks_batch
+            from p2pkv.connectors.vllm.paged.gather import gather
 
-            for first in range(0, len(padded), GATHER_RUNS_MAX):
-                swap_blocks_batch(
-                    *_arguments(padded[first : first + GATHER_RUNS_MAX]), bytes_per_chunk=GATHER_STEP_BYTES
-                )
+            gather(runs, f"cuda:{self.index}")
         except torch.OutOfMemoryError:  # for its arguments; the next load tries again
             return False
         except Exception as error:  # Triton's errors have no common base
-            self._can_gather = False
-            log.warning("p2pkv: vLLM's gather kernel cannot run, so loads of small pages are slower: %r", error)
+            self._disable_gather(repr(error))
         return self._can_gather
+
+    def _disable_gather(self, cause: str) -> None:
+        self._can_gather = False
+        log.warning("p2pkv: the gather kernel cannot run, so loads of small pages are slower: %s", cause)
 
 
 def _dma(runs: Runs) -> None:
@@ -189,9 +196,4 @@ def _dma(runs: Runs) -> None:
     from vllm._custom_ops import swap_blocks_batch
 
     if len(runs):
-        swap_blocks_batch(*_arguments(runs))
-
-
-def _arguments(runs: Runs) -> list[Any]:
-    """Convert byte ranges to the (sources, destinations, lengths) tensors that vLLM's ``swap_blocks_batch`` expects."""
-    return [torch.from_numpy(np.ascontiguousarray(runs[:, column])) for column in (SOURCE, DESTINATION, LENGTH)]
+        swap_blocks_batch(*(torch.from_numpy(runs[:, column].copy()) for column in (SOURCE, DESTINATION, LENGTH)))
