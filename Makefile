@@ -25,7 +25,9 @@ TEST_JOBS ?= $(shell expr $(JOBS) + 2)  # more than the CPU count, because some 
 PYTEST_ARGS ?=
 RUNS ?= 10
 DEMO_ARGS ?=
-VLLM_VERSIONS ?= $(shell sed -n 's/^vllm==\([^ ]*\) .*/\1/p' requirements/vllm-sources.txt)
+VLLM_PINNED := $(shell sed -n 's/^vllm==\([^ ]*\) .*/\1/p' requirements/vllm-sources.txt)
+VLLM_VERSIONS ?= $(VLLM_PINNED)
+VLLM_NEWEST ?= $(firstword $(VLLM_PINNED))
 SIM_SEEDS ?= 1000
 SIM_ARGS ?=
 SOAK_ARGS ?= --minutes 60
@@ -112,6 +114,10 @@ nixl-if-there: setup
 vllm: ## build the vLLM environment for the demo and the end-to-end tests
 	@scripts/setup-vllm.sh
 
+.PHONY: vllm-newest
+vllm-newest: environments ## build .venv-vllm-newest, in which the newest supported vLLM runs on a CPU
+	@$(VLLM_PYTHON) scripts/vllm_on_cpu.py $(VLLM_NEWEST)
+
 .PHONY: hooks
 hooks: setup ## install the pre-commit hooks
 	@$(BIN)/pre-commit install
@@ -189,7 +195,8 @@ ON_STANDIN := PYTHONPATH=$(VENV_CUDA):$(ENGINES) $(VLLM_PYTHON) -m tests.cuda.st
 
 .PHONY: test-cuda test-standin test-standin-guards test-models
 test-cuda: environments $(VENV_CUDA)/.stamp $(ENGINES)/.stamp ## the CUDA code on a stand-in for the driver, and the model matrix (5 GB; no GPU)
-	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models test-standin-guards
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models \
+	  $(if $(filter 1,$(TEST_SHORT)),,test-standin-guards)
 
 test-standin:
 	@mkdir -p .cache
@@ -230,12 +237,17 @@ $(VENV_HELM)/.stamp: requirements/helm.txt scripts/setup-helm.sh
 # The two environments are independent. Building them concurrently saves a minute on the first run.
 .PHONY: environments
 environments:
-	@$(MAKE) --no-print-directory -j2 nixl-if-there vllm
+	@$(MAKE) --no-print-directory -j2 nixl-if-there vllm SETUP_P2PKV=0
+	@scripts/setup-vllm.sh  # the extensions exist now, so this links the checkout instead of building a copy
 
 .PHONY: test-e2e
-test-e2e: environments test-connectors $(VENV_HELM)/.stamp $(VENV_S3)/.stamp ## two real vLLM replicas, and two more as pods of the Kubernetes example
+test-e2e: vllm-newest test-connectors $(VENV_HELM)/.stamp $(VENV_S3)/.stamp ## two real vLLM replicas, and two more as pods of the Kubernetes example
 	@code=0; VENV_HELM=$(VENV_HELM) $(PYTEST) tests/helm/test_vllm.py -m e2e || code=1; \
 	$(PYTEST) tests/e2e -m e2e --durations=0 || code=1; exit $$code  # run in sequence, because the engines of both do not fit in memory
+
+.PHONY: test-package
+test-package: setup ## build the wheel, and use it outside the checkout under Python 3.12 to 3.14 (needs them, or micromamba)
+	@$(PYTEST) tests/package -m e2e
 
 .PHONY: test-upgrade
 test-upgrade: setup ## compatibility with each released version, built from its commit: interfaces, engines, upgrade and rollback
@@ -279,9 +291,16 @@ $(ENGINES)/.stamp: requirements/engines.txt | environments
 	@touch $@
 
 .PHONY: test-vllm-versions
-test-vllm-versions: environments ## the vLLM offloading tier against every supported vLLM version, one process each
+test-vllm-versions: environments ## both vLLM connectors against every supported vLLM version, one process each
 	@echo $(VLLM_VERSIONS) | PYTHON=$(BIN)/python VLLM_PYTHON=$(VLLM_PYTHON) \
 	  PYTEST_ARGS="$(PYTEST_ARGS)" xargs -P $(JOBS) -n 1 scripts/test-vllm-version.sh
+
+# CI=true turns a missing environment into a failure.
+.PHONY: test-vllm-newest
+test-vllm-newest: environments ## both connectors, also in real engines, against the newest vLLM on the package index
+	@version=$$($(BIN)/python scripts/vllm_sources.py --print-newest); \
+	$(MAKE) --no-print-directory -o environments test-vllm-versions vllm-newest VLLM_VERSIONS=$$version VLLM_NEWEST=$$version; \
+	CI=true TEST_SHORT=0 TEST_VLLM_VERSION=$$version $(PYTEST) tests/e2e/test_newest_vllm.py -m e2e
 
 # --------------------------------------------------------------------------------------------------------------- checks
 
@@ -391,6 +410,10 @@ $(VENV_FUZZ)/.stamp: requirements/schemathesis.txt
 	@touch $@
 
 # ---------------------------------------------------------------------------------------------------------- maintenance
+
+.PHONY: dist
+dist: $(VENV)/.stamp-tools ## build the wheels, the source archive and the chart package into dist/
+	@$(BIN)/python -m scripts.dist
 
 .PHONY: lock
 lock: ## regenerate requirements/lock.txt from pyproject.toml and requirements/build.in (LOCK_ARGS= keeps existing pins)

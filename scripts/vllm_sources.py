@@ -1,24 +1,25 @@
 """Unpack the Python sources of several vLLM versions, to test against vLLM's classes without building it.
 
     python scripts/vllm_sources.py [--into .vllm-sources] [VERSION ...]
+    python scripts/vllm_sources.py --print-newest
 
 Each version in requirements/vllm-sources.txt is unpacked to ``INTO/VERSION``. Put that directory on the PYTHONPATH of
 an environment with vLLM's dependencies (scripts/setup-vllm.sh). Archives come from the package index that pip is
-configured for, and are verified against the hashes in that file. Versions that are already unpacked are skipped.
+configured for, and are verified against the hashes in that file, or the index's hash for an unlisted version.
+Versions that are already unpacked are skipped.
 """
 
 from __future__ import annotations
 
 import argparse
 import hashlib
+import html
 import io
-import json
 import os
 import re
 import shutil
 import sys
 import tarfile
-import urllib.error
 import urllib.parse
 import urllib.request
 from pathlib import Path, PurePosixPath
@@ -30,6 +31,7 @@ from pip._internal.commands import create_command  # type: ignore[import-untyped
 ROOT: Final = Path(__file__).resolve().parents[1]
 PINS: Final = ROOT / "requirements" / "vllm-sources.txt"
 PIN: Final = re.compile(r"^vllm==(\S+) --hash=sha256:([0-9a-f]{64})$", re.MULTILINE)
+ARCHIVE: Final = re.compile(r"/vllm-(\d+(?:\.\d+)+(?:\.post\d+)?)\.tar\.gz(?:$|[?#])")
 TIMEOUT_S: Final = 60.0
 UNPACKED_SUFFIXES: Final = (".py", ".json")
 """Suffixes of the files to unpack. The rest of vLLM's package is mostly kernels."""
@@ -42,20 +44,47 @@ def index_url() -> str:
     return str(options.index_url)
 
 
-def archive_url(version: str) -> str:
-    """Return the URL of a vLLM version's source archive on the package index."""
+def read_url(url: str) -> bytes:
+    """Return the content of a URL of the package index."""
+    try:
+        with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
+            return bytes(response.read())
+    except OSError as error:
+        raise SystemExit(f"error: cannot download vllm from the package index: {error}") from error
+
+
+def releases(*, yanked: bool) -> dict[str, str]:
+    """Map each final release of vLLM on the package index to the URL of its source archive."""
     index = index_url().rstrip("/") + "/vllm/"
-    accept = "application/vnd.pypi.simple.v1+json, text/html;q=0.1"
-    with urllib.request.urlopen(
-        urllib.request.Request(index, headers={"Accept": accept}), timeout=TIMEOUT_S
-    ) as response:
-        page = response.read().decode()
-        is_json = "json" in response.headers.get("content-type", "")
-    links = [f["url"] for f in json.loads(page)["files"]] if is_json else re.findall(r'href="([^"]+)"', page)
-    for link in links:
-        if PurePosixPath(urllib.parse.urlparse(link).path).name == f"vllm-{version}.tar.gz":
-            return urllib.parse.urljoin(index, link)
-    raise SystemExit(f"error: the package index has no source archive of vllm {version}")
+    anchors = re.finditer(r'<a [^>]*?href="([^"]+)".*?</a>', read_url(index).decode(), re.DOTALL)
+    links = [html.unescape(anchor[1]) for anchor in anchors if yanked or "data-yanked" not in anchor[0]]
+    urls = [urllib.parse.urljoin(index, link) for link in links]
+    return {name[1]: url for url in urls if (name := ARCHIVE.search(url))}
+
+
+def newest() -> str:
+    """Return the newest release of vLLM on the package index."""
+    if not (versions := releases(yanked=False)):
+        raise SystemExit("error: the package index has no source archive of vllm")
+    return max(versions, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
+
+
+def pins() -> dict[str, str]:
+    """Map each pinned version to its archive's SHA-256, newest first."""
+    return dict(PIN.findall(PINS.read_text()))
+
+
+def download(version: str) -> bytes:
+    """Download and verify the source archive of a vLLM version."""
+    print(f"vllm-sources: fetching {version}", file=sys.stderr, flush=True)
+    if not (url := releases(yanked=True).get(version)):
+        raise SystemExit(f"error: the package index has no source archive of vllm {version}")
+    if not (expected := pins().get(version) or url.partition("#sha256=")[2]):
+        raise SystemExit(f"error: the package index gives no hash of vllm {version}: add it to {PINS.name}")
+    archive = read_url(url)
+    if hashlib.sha256(archive).hexdigest() != expected:
+        raise SystemExit(f"error: the source archive of vllm {version} does not match its hash, {expected}")
+    return archive
 
 
 def unpack(archive: bytes, version: str, into: Path) -> None:
@@ -86,23 +115,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("versions", nargs="*", metavar="VERSION")
     parser.add_argument("--into", type=Path, default=ROOT / ".vllm-sources")
+    parser.add_argument("--print-newest", action="store_true", help="print the index's newest version and exit")
     arguments = parser.parse_args()
-    pins = dict(PIN.findall(PINS.read_text()))
+    if arguments.print_newest:
+        print(newest())
+        return
     arguments.into.mkdir(parents=True, exist_ok=True)
-    for version in arguments.versions or pins:
-        if version not in pins:
-            raise SystemExit(f"error: {version} is not in {PINS.name}, which has {', '.join(pins)}")
-        if (arguments.into / version).is_dir():
-            continue
-        print(f"vllm-sources: fetching {version}", file=sys.stderr, flush=True)
-        try:
-            with urllib.request.urlopen(archive_url(version), timeout=TIMEOUT_S) as response:
-                archive = response.read()
-        except urllib.error.URLError as error:
-            raise SystemExit(f"error: cannot download vllm {version}: {error.reason}") from error
-        if hashlib.sha256(archive).hexdigest() != pins[version]:
-            raise SystemExit(f"error: the source archive of vllm {version} does not match its hash in {PINS.name}")
-        unpack(archive, version, arguments.into)
+    for version in arguments.versions or pins():
+        if not (arguments.into / version).is_dir():
+            unpack(download(version), version, arguments.into)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ LAYOUTS = ROOT / "tests" / "unit" / "query" / "vectors" / "vllm_layouts.json"
 VLLM_PYTHON = Path(os.environ.get("P2PKV_VLLM_PYTHON", ROOT / ".venv-vllm" / "bin" / "python"))
 SOURCES = Path(os.environ.get("P2PKV_VLLM_SOURCES", ROOT / ".vllm-sources"))
 VERSIONS = pytest.mark.parametrize(
-    "sources", [pytest.param("", marks=pytest.mark.long), "0.35.0"], ids=["installed", "0.35.0"]
+    "sources", [pytest.param("", marks=pytest.mark.long), "0.36.0"], ids=["installed", "0.36.0"]
 )
 
 

@@ -3,6 +3,14 @@
 from __future__ import annotations
 
 import os
+import warnings
 
 # Set before anything imports vLLM, since these engines are only tests.
 os.environ |= {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1", "VLLM_CPU_KVCACHE_SPACE": "1"}
+
+# The tests skip themselves without vLLM, and would use the installed version if the requested sources were missing.
+if requested := os.environ.get("TEST_VLLM_VERSION"):
+    with warnings.catch_warnings(action="ignore"):
+        import vllm
+
+    assert vllm.__version__ == requested, f"vLLM {requested} was requested, but {vllm.__version__} was imported"
