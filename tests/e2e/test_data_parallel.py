@@ -12,7 +12,7 @@ from tests.cluster.agents import eventually
 from tests.e2e.pair import engine_metric
 from tests.router.process import RouterProcess, ask
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def test_chat_stays_on_one_rank_and_other_requests_spread(vllm_python, model, request):

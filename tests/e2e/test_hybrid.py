@@ -27,7 +27,7 @@ FLAGS = ["--dtype", "bfloat16", "--block-size", "384", "--max-model-len", "2048"
 _seeds = itertools.count(80_000)
 
 
-@pytest.fixture(scope="module", params=list(Connector))
+@pytest.fixture(scope="module", params=[Connector.PAGES, pytest.param(Connector.TIER, marks=pytest.mark.long)])
 def _fleet(request, vllm_python, hybrid_model):
     transport = "nixl" if has_nixl() and request.param is Connector.PAGES else "tcp"
     options = {"threads": 1, "gpu": False, "disk": "256MiB", "connector": request.param, "cost_aware": False}

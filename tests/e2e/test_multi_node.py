@@ -26,6 +26,7 @@ from tests.e2e.test_hybrid import FLAGS, PREFIX_TOKENS
 
 pytestmark = [
     pytest.mark.e2e,
+    pytest.mark.long,
     pytest.mark.timeout(1200),
     pytest.mark.skipif(os.geteuid() != 0, reason="NOT ROOT: cannot mount a second /dev/shm"),
 ]
@@ -54,7 +55,7 @@ class TwoNodeReplicas(Cluster):
         return super()._start(name, command, *arguments)
 
 
-@pytest.fixture(scope="module", params=["tp", pytest.param("pp", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["tp", "pp"])
 def _fleet(request, vllm_python, hybrid_model):
     options = {"capacity": "256MiB", "threads": 1, "gpu": False, "connector": Connector.PAGES, "cost_aware": False}
     flags = [*FLAGS, *PARALLELISM[request.param], "--num-gpu-blocks-override", "64"]
