@@ -168,6 +168,7 @@ class Executor:
             request = scheduler.requests[name]
             end = request.num_computed_tokens
             self._forward(name, end - new, end, scheduler.kv_cache_manager)
+            self._export_checkpoints(name, end - new, planned.mamba_prefill_checkpoints or {})
             sampled.append([7] if end == request.num_tokens else [])
         outputs = []
         for worker in self.workers:
@@ -193,6 +194,15 @@ class Executor:
             for _, pages, values in self._contents(group, written, end):
                 pages[table[written]] = values[:, None]
         self._begun.add(name)
+
+    def _export_checkpoints(self, name: str, start: int, checkpoints: dict[int, dict[str, tuple[int, int]]]) -> None:
+        """Write the recurrent states from inside a step, whose pages are not in the request's block table."""
+        for number, by_request in checkpoints.items():
+            if name in by_request:
+                group, (offset, page) = self.cache.kv_cache_groups[number], by_request[name]
+                block = np.array([(start + offset - 1) // group.block_size])
+                for _, pages, (value,) in self._contents(group, block, start + offset):
+                    pages[page] = value
 
     def _contents(self, group: Any, blocks: np.ndarray, end: int) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
         """Yield each rank's pages of each layer, with what these blocks hold once ``end`` tokens are computed."""
