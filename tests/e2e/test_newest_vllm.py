@@ -11,7 +11,7 @@ import pytest
 from p2pkv.demo.cluster import Cluster, make_model
 from p2pkv.demo.measure import complete, prompt_of, query_agent, wait_visible
 from tests.cluster.agents import eventually
-from tests.e2e.pair import agent_metric, engine_metric, has_nixl, reset_caches
+from tests.e2e.pair import agent_metric, engine_metric, has_nixl, reset_caches, stored_blocks
 from tests.e2e.verify import verify
 from tests.unit.docs.transfer_configs import ROOT, transfer_configs
 
@@ -28,7 +28,7 @@ LINES = [pytest.param(README_LINE, id="readme"), pytest.param(OFFLOADING_LINE, i
 SHAPE = ["--hidden", "512", "--intermediate", "1024", "--heads", "8"]
 VARIABLES = {
     "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
-    "TORCH_COMPILE_DISABLE": "1",  # the first request for log probabilities would compile for half a minute
+    "TORCHDYNAMO_DISABLE": "1",  # the first request for log probabilities would compile for half a minute
 }
 TOKENS = 1024
 
@@ -55,9 +55,15 @@ def fleet(_fleet, request):
 
 
 def compute_on_a(fleet, seed):
-    prompt = prompt_of(seed, TOKENS + 8)
+    """Run a new prompt on replica A, and wait until it is saved and indexed. Return it with its output."""
+
+    def saved_tokens():
+        return sum(layout.block_tokens * len(hashes) for layout, hashes in stored_blocks(fleet.agents[0]).items())
+
+    prompt, before = prompt_of(seed, TOKENS + 8), saved_tokens()
     cold = complete(fleet.replicas[0].url, prompt)
     assert cold.cached_tokens == 0
+    eventually(lambda: saved_tokens() >= before + TOKENS, 30)
     wait_visible(fleet.agents[1].http, fleet.model.name, prompt, TOKENS)
     return prompt, cold.tokens
 
@@ -78,12 +84,6 @@ def test_peer_hit_gives_the_same_output(fleet):
 
 def test_prefix_is_loaded_from_the_peers_arena_after_its_engine_dropped_it(fleet):
     prompt, tokens = compute_on_a(fleet, 2)
-
-    def saved():
-        answer = query_agent(fleet.agents[1].http, "/query", {"model": fleet.model.name, "token_ids": prompt})
-        return any(found.get("CPU") == TOKENS for nodes in answer.values() for found in nodes.values())
-
-    eventually(saved, 30)
     reset_caches(fleet.replicas[0])
     hit = complete(fleet.replicas[1].url, prompt)
     assert (hit.cached_tokens, hit.tokens) == (TOKENS, tokens)

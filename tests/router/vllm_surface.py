@@ -42,7 +42,8 @@ FORWARDED: dict[str, dict[str, Any] | None] = {
     **dict.fromkeys(("/score", "/v1/score", "/rerank", "/v1/rerank", "/v2/rerank"), _PAIR),
     **{path: {} for path in ("/v1/audio/transcriptions", "/v1/audio/translations", "/is_scaling_elastic_ep")},
     **dict.fromkeys(("/ping", "/version", "/load", "/tokenizer_info", "/docs", "/health_generate")),
-    **dict.fromkeys(("/is_paused", "/is_sleeping", "/get_world_size", "/weight_info", "/inference/v1/render_fingerprint")),
+    **dict.fromkeys(("/is_paused", "/is_sleeping", "/get_world_size", "/weight_info")),
+    "/inference/v1/render_fingerprint": None,
 }  # fmt: skip
 """Routes that infer or read, each with a body to POST, or None for a GET."""
 
