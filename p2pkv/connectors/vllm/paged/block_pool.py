@@ -79,6 +79,7 @@ class PoolWatch:
         self._scheduled = self._done = 0  # step numbers
         self._idle_after = [0] * len(pool.blocks)  # by page: the first step scheduled after it was freed
         self._last_idle_after = 0
+        self.stopped = False
 
     @property
     def has_unwritten_pages(self) -> bool:
@@ -134,7 +135,7 @@ class PoolWatch:
             return
         share_tokens = self._share_tokens(request)
         for block in (block for blocks in groups for block in blocks if block.block_id in self._withheld):
-            if block.block_hash_num_tokens <= share_tokens:
+            if block.block_hash is not None and block.block_hash_num_tokens <= share_tokens:
                 self._withheld.remove(block.block_id)
                 if self._written.pop(block.block_id, None):
                     self.on_hashed(request, [block])
@@ -158,7 +159,7 @@ class PoolWatch:
         """Queue a request's newly full pages, to be shared once they are written. Repeated pages are ignored."""
         share_tokens = self._share_tokens(request)
         for block in blocks:
-            if (key := block.block_hash) is None:
+            if (key := block.block_hash) is None or self.stopped:
                 continue
             page = block.block_id
             if known := self._unwritten[page].key if page in self._unwritten else self._written.get(page):
@@ -192,12 +193,16 @@ class PoolWatch:
         emptied = reset()
         self._pool.touch(unsafe)
         if emptied:
-            self.clear()
+            self._clear()
             self._on_reset()
         return emptied
 
-    def clear(self) -> None:
-        """Stop sharing all pages."""
+    def stop(self) -> None:
+        """Stop sharing all pages, including future ones."""
+        self.stopped = True
+        self._clear()
+
+    def _clear(self) -> None:
         self._unwritten.clear()
         self._written.clear()
         self._withheld.clear()

@@ -125,7 +125,6 @@ class SchedulerSide:
         self.retention = RetentionHints(self._agent_session)
         self._unfinished: dict[str, Any] = {}  # requests by ID
         self._verify_reports = VerifyReports()
-        self._failed = False
         self._reported: object = None
         self._step = 0
         self._done_by_rank = dict.fromkeys(range(config.parallel_config.world_size), 0)
@@ -194,7 +193,7 @@ class SchedulerSide:
         not been verified yet.
         """
         name = self._workers.weights.use()
-        if name is not None and name != self._weights_name and not self._failed:
+        if name is not None and name != self._weights_name and not self.watch.stopped:
             self._weights_name = name
             self.pool.rename([with_weights(layout, name) if name else layout for layout in self._layouts])
             if problem := self._workers.weights.problem:
@@ -249,16 +248,15 @@ class SchedulerSide:
         return self._verify_reports.finished(request, self.pool.layouts)
 
     def _limits(self, request: Any) -> Limits:
-        if self._failed or (request.block_hashes and not self._identity.shares(request.block_hashes[0])):
+        if self.watch.stopped or (request.block_hashes and not self._identity.shares(request.block_hashes[0])):
             return Limits(0, 0)
         limits = limits_of(request)
         return limits._replace(load_tokens=0) if skips_loads(request) else limits
 
     def _stop_sharing(self, failure: CheckFailed) -> None:
         """Withdraw all pages for good. Loads in flight still end normally."""
-        if not self._failed:
-            self._failed = True
-            self.watch.clear()
+        if not self.watch.stopped:
+            self.watch.stop()
             self._notice.disable(failure.check, failure.detail)
 
     def _chains(self, request: Any) -> Chains:
@@ -317,7 +315,7 @@ class SchedulerSide:
             self._agents.record(report.node_by_rank)
         self._slow_copies += report.slow_copies
         report.done_by_rank = self._done_by_rank = self._done_by_rank | report.done_by_rank
-        if (filled := self.watch.written(report.done)) and self.sync_weights() and not self._failed:
+        if (filled := self.watch.written(report.done)) and self.sync_weights():
             self.pool.fill(each for each in filled if self._identity.shares(each[2]))
         size = self._layouts[0].hash_block_tokens
         while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
