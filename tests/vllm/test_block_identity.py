@@ -64,7 +64,8 @@ class Fleet:
 
     def stored_by(self, engine, adapter=None):
         """Store a new prompt. By then, the engine has also stored all earlier ones."""
-        assert engine.hit(prompt := new_prompt(), adapter) == 0
+        prompt = new_prompt()
+        assert engine.hit(prompt, adapter) == 0
         eventually(lambda: self.found(prompt, adapter) == ALL, 30, why="the prompt is found by its tokens")
         return prompt
 

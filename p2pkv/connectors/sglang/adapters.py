@@ -14,7 +14,7 @@ from array import array
 from pathlib import Path
 from typing import Any, Final
 
-import psutil
+import psutil  # type: ignore[import-untyped]  # comes with SGLang
 
 from p2pkv.connectors.adapter_files import content_digest
 from p2pkv.connectors.sglang.arguments import SUPPORTED, argument
