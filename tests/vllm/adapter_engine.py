@@ -12,14 +12,16 @@ from vllm.config import set_current_vllm_config
 from vllm.distributed import parallel_state
 from vllm.lora.worker_manager import LRUCacheWorkerLoRAManager
 from vllm.model_executor.layers.linear import ReplicatedLinear
+from vllm.model_executor.models import ModelRegistry
 from vllm.model_executor.models.interfaces import SupportsLoRA
 from vllm.v1.request import Request
 
 from tests.cluster.agents import eventually
-from tests.vllm import paged_engine
+from tests.vllm import engine, paged_engine
 from tests.vllm.engine import make_config
 from tests.vllm.offloading_engine import OffloadingEngine
 
+ARCHITECTURE = "TestLoraForCausalLM"
 _names = (f"adapter request {n}" for n in itertools.count())
 
 
@@ -32,17 +34,20 @@ def write_adapter(folder, value, alpha=8):
     return str(folder)
 
 
-class _Model(torch.nn.Module, SupportsLoRA):
-    def __init__(self, config):
-        super().__init__()
-        self.config, self.k_proj = config.model_config.hf_config, ReplicatedLinear(8, 8, bias=False)
+class _Model(engine._Model, SupportsLoRA):
+    def __init__(self, *, vllm_config, prefix=""):
+        torch.nn.Module.__init__(self)
+        self.config, self.k_proj = vllm_config.model_config.hf_config, ReplicatedLinear(8, 8, bias=False)
+
+
+ModelRegistry.register_model(ARCHITECTURE, _Model)
 
 
 def _add_lora_manager(worker, config):
     manager = LRUCacheWorkerLoRAManager(config, torch.device("cpu"), {})
     alone = SimpleNamespace(world_size=1, rank_in_group=0)
     with set_current_vllm_config(config), patch.object(parallel_state, "_TP", alone):
-        manager.create_lora_manager(_Model(config), config)
+        manager.create_lora_manager(_Model(vllm_config=config), config)
     worker.model_runner.lora_manager = manager
     worker.add_lora, worker.remove_lora = manager.add_adapter, manager.remove_adapter
 

@@ -17,7 +17,7 @@ with warnings.catch_warnings():
     from vllm.v1.request import Request
 
     from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
-    from tests.vllm.adapter_engine import Paged, Tier, write_adapter
+    from tests.vllm.adapter_engine import ARCHITECTURE, Paged, Tier, write_adapter
     from tests.vllm.engine import make_model
 
 from p2pkv.connectors.notice import SharingNotice
@@ -44,7 +44,7 @@ class Fleet:
 
     def __init__(self, kind, agent, folder):
         self.kind, self.agent, self.engines = kind, agent, []
-        self.model, self.folder = make_model(folder), folder / "x"
+        self.model, self.folder = make_model(folder, architectures=[ARCHITECTURE]), folder / "x"
         self.x = LoRARequest("x", 1, write_adapter(self.folder, 1))
         self.x_inplace = LoRARequest("x", 1, self.x.lora_path, load_inplace=True)
 
