@@ -19,7 +19,8 @@ MODULES_MAX = 110
 RUNS_MAX = 60
 HEAVY = (
     "torch", "numpy", "nixl", "nixl_cu12", "nixl_cu13", "vllm", "fastapi", "starlette", "pydantic", "uvicorn", "uvloop",
-    "zeroconf", "typer", "prometheus_client", "dataclasses", "asyncio",
+    "zeroconf", "typer", "prometheus_client", "asyncio",
+    *(["dataclasses"] if sys.version_info < (3, 14) else []),  # from 3.14 on, logging imports it
 )  # fmt: skip
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 """Environment of the measured interpreters. Bytecode caching is enabled, as in a normal installation."""
