@@ -238,7 +238,7 @@ class Deployment:
         hardware, setup = self._hardware, self._setups[host]
         tokens = max(self._node_tokens // HOST_OVER_ENGINE, self._context_tokens + 2 * BLOCK_TOKENS)
         command = [
-            str(hardware.python), "-m", "vllm.entrypoints.openai.api_server", "--model", str(hardware.model),
+            str(hardware.python), "-m", cluster.API_SERVER, "--model", str(hardware.model),
             "--served-model-name", MODEL_NAME, "--host", self._network.address(host), "--port", str(ENGINE_PORT),
             "--dtype", "float32", "--enforce-eager", "--max-model-len", str(self._context_tokens),
             "--block-size", str(BLOCK_TOKENS), "--kv-cache-memory-bytes", str(tokens * self._token_bytes),
