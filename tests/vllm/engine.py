@@ -162,7 +162,7 @@ def make_kv_cache(windows: Sequence[int | None] = (None,), *, blocks: int = 64) 
 
 def plan_kv_cache(blocks: int, tensors: list[Any], groups: list[Any], **fields: Any) -> kv_cache.KVCacheConfig:
     """Return the KV cache of one pipeline stage, with the fields that vLLM's planning derives."""
-    if hasattr(kv_cache, "KVCacheStage"):  # 0.36
+    if "global_kv_cache_groups" in kv_cache.KVCacheConfig.__dataclass_fields__:  # 0.36
         layers = frozenset(name for group in groups for name in group.layer_names)
         stage = kv_cache.KVCacheStage(max((tensor.size for tensor in tensors), default=0) // blocks, layers)
         fields = {"global_kv_cache_groups": tuple(groups), "pipeline_stages": (stage,)} | fields
