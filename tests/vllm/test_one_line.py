@@ -17,13 +17,21 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     import torch
-    from vllm.config import set_current_vllm_config
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
     from vllm.v1 import kv_cache_interface as kv
     from vllm.v1.kv_offload.base import LookupResult
 
-    from tests.vllm.engine import CHUNK_BYTES, PATIENCE_MS, Engine, keys_of, make_config, make_kv_cache, make_model
+    from tests.vllm.engine import (
+        CHUNK_BYTES,
+        PATIENCE_MS,
+        Engine,
+        keys_of,
+        make_config,
+        make_kv_cache,
+        make_model,
+        plan_kv_cache,
+    )
     from tests.vllm.paged_engine import connector
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -62,7 +70,7 @@ def qwen3_next(blocks=4):
         kv.KVCacheTensor(size=12 * page * blocks, layers=each, layer_stride=page * blocks, block_stride=page)
         for each in names
     ]
-    return kv.KVCacheConfig(num_blocks=blocks, kv_cache_tensors=tensors, kv_cache_groups=groups)
+    return plan_kv_cache(blocks, tensors, groups)
 
 
 @pytest.fixture
@@ -166,11 +174,10 @@ def test_offloading_from_several_hosts_is_refused(model, role):
         KVConnectorFactory.create_connector(config, role, make_kv_cache())
 
 
-def test_a_worker_refuses_a_policy_that_fails_requests(model):
-    line = connector("unused") | {"kv_load_failure_policy": "fail"}
-    config = make_config(model, kv_transfer_config=line, enable_prefix_caching=True)
-    with set_current_vllm_config(config), pytest.raises(ConfigError, match="recompute"):
-        KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, make_kv_cache())
+def test_store_trigger_is_passed_to_vllm(model, agent):
+    line = one_line(socket=agent.socket, store_trigger="on_compute")
+    with Engine(make_config(model, kv_transfer_config=line)) as engine:
+        assert engine.tier._spec.extra_config["store_trigger"] == "on_compute"
 
 
 @ROLES

@@ -143,8 +143,7 @@ def _settings(given: Mapping[str, Any]) -> dict[str, Any]:
     next(tier for tier in tiers if tier.get("type") == TIER["type"]).update(options)
     if "spec_name" not in settings:
         settings |= CPU_SPEC if current_platform.is_cpu() else {"spec_name": "TieringOffloadingSpec"}
-    if settings.get("store_trigger") != "on_preemption":  # vLLM rejects the combination
-        settings.setdefault("offload_prompt_only", False)  # the next turn of a chat begins with the last answer
+    settings.setdefault("offload_prompt_only", False)  # the next turn of a chat begins with the last answer
     return settings
 
 
