@@ -35,6 +35,8 @@ ENGINE_MODULES: Final = ("vllm", "p2pkv")
 """Python modules that must be installed in the vLLM engine's environment. The script that generates the demo model
 needs only packages that vLLM already depends on.
 """
+API_SERVER: Final = "vllm.entrypoints.launchers.api_server.entry"
+"""The module that runs one API server. vLLM 0.37 removes its alias ``vllm.entrypoints.openai.api_server``."""
 PROBE_TIMEOUT_S: Final = 60.0
 SHM: Final = Path("/dev/shm")
 LOOPBACK: Final = "127.0.0.1"
@@ -244,7 +246,7 @@ class Cluster:
         """
         (port,) = free_ports(1)
         command = [
-            *pinned(cores), str(self.python), "-m", "vllm.entrypoints.openai.api_server",
+            *pinned(cores), str(self.python), "-m", API_SERVER,
             "--model", str(self.model), "--served-model-name", "demo", "--host", "127.0.0.1", "--port", str(port),
             "--dtype", "float32", "--enforce-eager", "--max-model-len", str(context_tokens(self.model)),
             "--max-num-batched-tokens", str(MODEL_TOKENS_MAX), "--max-num-seqs", "8",
