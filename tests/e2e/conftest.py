@@ -29,6 +29,7 @@ ORDER = {
     "test_pages.py": 0,
     "test_hybrid.py": 0,
     "test_multi_node.py": 0,
+    "test_newest_vllm.py": 0,
     "test_verify_causes.py": 0,
     "test_busy_source.py": 2,
 }

@@ -19,7 +19,6 @@ import pytest
 from p2pkv.demo.cluster import CHUNK_TOKENS
 from p2pkv.demo.run import make_report, measure_run, transport_used
 from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files
-from tests.e2e.verify import verify
 from tests.unit.docs.transfer_configs import transfer_configs
 
 pytestmark = pytest.mark.e2e
@@ -96,8 +95,6 @@ def test_demo_passes_checks_prints_urls_and_cleans_up(model: Path, tmp_path: Pat
                 assert response.status == 200, url
         readme = dict(transfer_configs())["README.md"]
         assert sum(f"--kv-transfer-config {readme}" in command for command in running.values()) >= 3, running
-        engines = [url for url in shown if url.endswith("/v1/models")]
-        assert verify(*engines[:2], shown[0].removesuffix("/v1/nodes"), "--tokens", "512")["ok"]
         (folder,) = re.findall(r"logs: (\S+)\. Ctrl-C", demo.stderr_text())
         assert Path(folder).is_dir()
         demo.process.send_signal(signal.SIGINT)

@@ -18,6 +18,7 @@ from tests.e2e.pair import (
     reset_caches,
     stored_blocks,
 )
+from tests.e2e.verify import verify
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
@@ -71,6 +72,14 @@ def run_on_b(fleet, prompt):
     before = agent_metric(fleet.agents[1], "p2pkv_pulled_blocks_total")
     answer = complete_and_count(fleet.replicas[1], prompt, fleet.agents[1])
     return answer.tokens, answer.cached_tokens, agent_metric(fleet.agents[1], "p2pkv_pulled_blocks_total") - before
+
+
+@pytest.mark.long
+def test_verify_passes_and_names_a_prompt_below_one_block(fleet):
+    arguments = *(replica.url for replica in fleet.replicas), fleet.agents[0].http
+    result = verify(*arguments)
+    assert result["ok"] and result["cached_tokens"] == 5 * BLOCK_TOKENS
+    assert verify(*arguments, "--tokens", "300")["why"] == "prompt-too-short"
 
 
 def test_second_replica_loads_attention_and_state(fleet):

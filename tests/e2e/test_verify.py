@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 TOKENS = 2 * CHUNK_TOKENS
 
 
+@pytest.mark.long
 def test_engines_that_share_pass(pair):
     result = verify(pair.a.url + "/v1/", pair.b.url.removeprefix("http://"), pair.agent_b.http, "--tokens", str(TOKENS))
     assert result["ok"] and result["cached_tokens"] == TOKENS
