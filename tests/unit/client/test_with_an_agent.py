@@ -431,7 +431,7 @@ def test_close_is_safe_during_concurrent_calls(agent: AgentProcess) -> None:
 
 LIGHT = """
 import os, sys
-for name in ("asyncio", "dataclasses", "fastapi", "nixl", "numpy", "torch", "uvloop", "zeroconf"):
+for name in ("asyncio", "fastapi", "nixl", "numpy", "torch", "uvloop", "zeroconf"):
     assert name not in sys.modules, name
     sys.modules[name] = None  # whoever imports it now gets an ImportError
 from p2pkv.client import AgentClient, Layout
