@@ -153,7 +153,8 @@ class Endpoint:
             with self._opener.open(request, timeout=TIMEOUT_S) as response:
                 return AgentResponse(decode(response.read(ANSWER_BYTES_MAX)), response.headers.get(NOTE, ""))
         except urllib.error.HTTPError as error:
-            reason, hint = _parse_error(error)
+            with error:
+                reason, hint = _parse_error(error)
             if error.code == HTTPStatus.SERVICE_UNAVAILABLE:
                 raise Busy("the agent is temporarily unavailable", url=self.url, reason=reason, hint=hint) from error
             if error.code == HTTPStatus.UNAUTHORIZED:
