@@ -1,0 +1,50 @@
+"""``P2PKVConnector`` reports a request's hit to ``p2pkv verify``, under vLLM's own scheduler."""
+
+import json
+from functools import partial
+
+import pytest
+
+from tests.vllm.test_connector import A, B, agents, fleet, prompt_of  # noqa: F401 (skips without vLLM)
+
+# isort: split
+from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.verify_reports import SALT_PREFIX
+from tests.cluster.agents import eventually
+from tests.vllm import paged_engine
+
+# ruff: noqa: F811 (the fixtures are imported)
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+
+def report_of(engine, prompt):
+    """Run a prompt, and return the report in the output that the scheduler sends to the front end."""
+    update, outputs = engine.scheduler.update_from_output, []
+
+    def record(*arguments):
+        outputs.extend(output for client in update(*arguments).values() for output in client.outputs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(engine.scheduler, "update_from_output", record)
+        patch.setattr(paged_engine, "Request", partial(paged_engine.Request, cache_salt=SALT_PREFIX))
+        engine.computes(prompt)
+    return outputs[-1].kv_transfer_params["p2pkv"]
+
+
+@pytest.mark.parametrize("load_fails", [False, True])
+def test_report_separates_misses_loads_and_local_hits(fleet, agents, monkeypatch, load_fails):
+    a, b, prompt = fleet.start(A), fleet.start(B), prompt_of()
+    query = json.dumps({"model": fleet.name, "token_ids": prompt, "cache_salt": SALT_PREFIX}).encode()
+
+    def indexed():
+        nodes = json.loads(agents[B].http("/query", body=query)[1]).get("default", {})
+        return any(found["longest_matched"] == 160 for found in nodes.values())
+
+    reports = [report_of(a, prompt)]
+    eventually(indexed)
+    if load_fails:
+        monkeypatch.setattr(PageWorker, "load", lambda *_, **__: False)
+    reports += [report_of(b, prompt), report_of(b, prompt)]
+    tokens = [(each["local_tokens"], each["loaded_tokens"]) for each in reports]
+    assert tokens == [(0, 0), (0, 0 if load_fails else 160), (160, 0)]
+    assert reports[0]["layout"] == reports[1]["layout"] and reports[0]["block_tokens"] == 16
