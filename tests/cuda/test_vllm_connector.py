@@ -57,6 +57,7 @@ def test_pages_are_not_shared_until_the_device_has_written_them(fleet):
 def test_a_load_does_not_wait_for_a_step_that_uses_other_pages(fleet):
     a, b = fleet.start(A), fleet.start(B)
     prompt = fleet.computed_by(a)
+    assert not standin.reset()  # the startup checks have used the kernel too
     with standin.held(b.model_executor.kv.stream(0)):
         b.add(prompt_of(), max_tokens=500)
         b.step()
@@ -68,6 +69,7 @@ def test_a_load_does_not_wait_for_a_step_that_uses_other_pages(fleet):
 def test_only_pages_that_were_just_freed_wait_for_the_device(fleet):
     a, b = fleet.start(A), fleet.start(B)
     prompt = fleet.computed_by(a)
+    assert not standin.reset()  # the startup checks have used the kernel too
     with standin.held(b.model_executor.kv.stream(0)):
         b.add(prompt_of())  # vLLM hands out its last, partial page first
         b.step()

@@ -33,7 +33,7 @@ BUSY_PAGES = "test_vllm_connector.py::test_a_load_waits_for_a_step_that_still_us
 NIXL_THREADS = "test_worker.py::test_threads_that_call_nixl_have_selected_their_gpu"
 REQUIRE = "test_device.py::test_any_thread_can_have_a_block_registered_ahead_of_its_turn"
 GUARDS = [
-    Guard("cuda_runtime", "    torch.cuda.set_device(device)", "", LOAD, WRONG_KV),
+    Guard("cuda_runtime", "    torch.cuda.set_device(device)", "", LOAD, "another device's"),
     Guard("cuda_runtime", "enter_device(self._device)\n        for", "for", LOAD, CONTEXT),
     Guard("cuda_runtime", "enter_device(self._device)\n        return", "return", REQUIRE, CONTEXT),
     Guard(
@@ -63,7 +63,7 @@ GUARDS = [
         "finally:\n            self._thread.stream.synchronize()",
         "finally:\n            pass",
         LOAD,
-        WRONG_KV,
+        "the check page_copy failed",
     ),
     Guard(
         "vllm.paged.cuda",
