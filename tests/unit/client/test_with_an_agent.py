@@ -434,6 +434,7 @@ import os, sys
 for name in ("asyncio", "fastapi", "nixl", "numpy", "torch", "uvloop", "zeroconf"):
     assert name not in sys.modules, name
     sys.modules[name] = None  # whoever imports it now gets an ImportError
+from p2pkv import memfd
 from p2pkv.client import AgentClient, Layout
 from p2pkv.errors import LayoutMismatch
 
