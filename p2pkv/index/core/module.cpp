@@ -207,9 +207,15 @@ nb::dict stats(const PrefixIndex& index) {
 }
 
 nb::bytes index_keys(std::uint64_t namespace_, nb::sequence hashes) {
+  // Borrow the items: under the stable ABI, counting references costs a call each.
+  const nb::object items = nb::steal(PySequence_Fast(hashes.ptr(), "block hashes must be a sequence"));
+  if (!items.is_valid()) throw nb::python_error();
+  const auto item = PyList_Check(items.ptr()) ? PyList_GetItem : PyTuple_GetItem;
+  const Py_ssize_t count = Py_SIZE(items.ptr());
   std::vector<Key> out;
-  out.reserve(nb::len(hashes));
-  for (nb::handle hash : hashes) {
+  out.reserve(static_cast<std::size_t>(count));
+  for (Py_ssize_t i = 0; i < count; ++i) {
+    const nb::handle hash = item(items.ptr(), i);
     if (!PyBytes_CheckExact(hash.ptr()) && !PyBytes_Check(hash.ptr())) throw nb::type_error("a block hash must be bytes");
     if (Py_SIZE(hash.ptr()) < static_cast<Py_ssize_t>(sizeof(Key)))
       throw Invalid("a block hash must be at least 8 bytes long");
