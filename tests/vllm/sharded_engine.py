@@ -55,7 +55,10 @@ def _group(kind, names):
 
 def _cache(kinds, layers, blocks, retention):
     groups = [_group(kind, [name for name, group in layers.items() if group == n]) for n, kind in enumerate(kinds)]
-    return plan_kv_cache(blocks, [], groups, prefix_cache_retention_interval=retention)
+    cache = plan_kv_cache(blocks, [], groups, prefix_cache_retention_interval=retention)
+    if "state" in kinds and not cache.needs_kv_cache_zeroing:  # from 0.36 on, vLLM's planner sets it
+        cache.needs_kv_cache_zeroing = True
+    return cache
 
 
 class ShardedExecutor(Executor):

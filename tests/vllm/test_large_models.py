@@ -140,6 +140,32 @@ def test_vllm_that_may_mislabel_states_is_refused(monkeypatch):
         Checkpoints(coordinator, 0)
 
 
+def test_first_step_does_not_zero_the_pages_of_its_load(fleet):
+    a, b = fleet.pair((0,), kinds=HYBRID)
+    b.add(fleet.computed_by(a))
+    planned = b.scheduler.schedule()
+    (load,) = planned.kv_connector_metadata.loads
+    assert b.scheduler.needs_kv_cache_zeroing
+    assert not set(load.pages) & set(planned.new_block_ids_to_zero or ())
+    b.step(planned)
+
+
+def test_load_into_freed_pages_follows_a_pipeline_stages_late_commit(fleet):
+    a, b = fleet.pair((0, 1), kinds=HYBRID, stages=[[0, 1], [0, 1]])
+    prompt, first_stage = fleet.computed_by(a), b.model_executor.workers[0]
+    freed = b.add(prompt_of(10))
+    eventually(lambda: b.step() or freed.is_finished())
+    b.add(prompt)
+    planned = b.scheduler.schedule()
+    (load,) = planned.kv_connector_metadata.loads
+    assert load.busy_pages
+    first_stage.handle_preemptions(planned.kv_connector_metadata)
+    eventually(lambda: all(each.done() for each in first_stage.p2pkv_worker._loads))
+    b.model_executor.kv.ranks[0, :, list(load.busy_pages)] = -1  # the finished request's state
+    b.step(planned)
+    assert b.computes() == 5
+
+
 def test_pages_are_shared_although_a_pipeline_stage_never_finalizes_its_steps(fleet, monkeypatch):
     a = fleet.start([0, 1], stages=[[0], [0]])
     monkeypatch.setattr(a.model_executor.workers[0], "wait_for_save", lambda: None)

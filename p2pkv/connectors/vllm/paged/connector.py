@@ -238,7 +238,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
             self.p2pkv_worker.prepare(kv_connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Start this step's loads, unless :meth:`handle_preemptions` has already started them."""
+        """Start the loads of this step that :meth:`handle_preemptions` has not started."""
         if self.p2pkv_worker is not None:
             self.p2pkv_worker.begin(self._get_connector_metadata())
 

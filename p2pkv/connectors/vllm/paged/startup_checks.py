@@ -114,13 +114,15 @@ def _check_block_pool(manager: Any) -> None:
     finally:
         remove_hooks()
         manager.free(request)
+        manager.take_new_block_ids()  # or the first step would zero these pages, possibly after a load into them
         pool.take_events()  # subscribers must not learn of these blocks
 
 
 def _check_page_life(manager: Any, request: Request, recorder: _Recorder) -> None:
     pool = manager.block_pool
     free_pages = pool.get_num_free_blocks()
-    _expect(manager.allocate_slots(request, request.num_tokens) is not None, "has no pages for a prompt of one block")
+    allocated = manager.allocate_slots(request, request.num_tokens, has_scheduled_reqs=False)
+    _expect(allocated is not None, "has no pages for a prompt of one block")
     groups = [[each for each in own if not each.is_null] for own in manager.get_blocks(request.request_id).blocks]
     blocks = list(itertools.chain(*groups))
     _expect(_ids(blocks) <= recorder.allocated, "allocated a page without calling get_new_blocks")

@@ -110,6 +110,7 @@ class WorkerSide:
             self._threads.submit(device.warm_up).result()
         self._queue = LoadQueue(self._threads)
         self._loads: dict[Future[bool], Load] = {}
+        self._held_loads: list[Load] = []
         self._step = Step(0, [], False)
         self._step_start: Any = None
         self._needs_end_event = False
@@ -189,11 +190,17 @@ class WorkerSide:
         """Begin a step from the earliest hook that vLLM gives a connector."""
         if not self._runner_patched:
             self._update_mirror(step)
-        self.begin(step)
+        self._enter(step)
 
     def begin(self, step: Step) -> None:
-        """Start the KV loads of a scheduler step before the forward pass. Repeated calls for one step have no
-        effect."""
+        """Start those of a step's KV loads that :meth:`prepare` has not started."""
+        self._enter(step)
+        if self._held_loads:
+            held, self._held_loads, fence = self._held_loads, [], self._record_event()
+            for load in held:
+                self._submit(load, fence)
+
+    def _enter(self, step: Step) -> None:
         if step.number == self._step.number:
             return
         self._step_start = None
@@ -213,8 +220,15 @@ class WorkerSide:
         shard = None if self._shard is None else self._shard.number
         for whole in sorted(step.loads, key=lambda load: load.priority):
             load = whole._replace(groups=[group for group in whole.groups if group.layout.rank == shard])
-            deadline = time.monotonic() + load.timeout_s
-            self._loads[self._queue.submit(load.priority, partial(self._load, load, self._step_start, deadline))] = load
+            # A pipeline stage commits an earlier step's recurrent state after this point, also to pages freed since.
+            if load.busy_pages and self._config.parallel_config.pipeline_parallel_size > 1:
+                self._held_loads.append(load)
+            else:
+                self._submit(load, self._step_start)
+
+    def _submit(self, load: Load, fence: Any) -> None:
+        deadline = time.monotonic() + load.timeout_s
+        self._loads[self._queue.submit(load.priority, partial(self._load, load, fence, deadline))] = load
 
     def launched(self) -> None:
         """Record a CUDA event that marks the end of the current step's GPU work, including the work of a speculative
