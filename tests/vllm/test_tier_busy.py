@@ -94,6 +94,18 @@ def test_store_takes_the_room_of_a_waiting_prefix_which_is_counted_and_reloaded(
     assert (loads(engine), engine.counters[LOAD_FAILURES, "evicted"]) == (21, 1)
 
 
+def test_hit_in_the_gpu_cache_does_not_take_the_room_of_a_waiting_prefix(cell):
+    engine = start(cell, slots=20, pages=24, scheduling_policy="priority")
+    running = decoding(engine, 65)
+    name = engine.add(at_peer(cell, engine, prompt(1, 325)))
+    settle(engine, 3)
+    engine.add(prompt("decoding", 65), priority=-1)
+    settle(engine, 3)
+    abort(engine, running)
+    engine.run()
+    assert (engine.cached[name], loads(engine)) == (320, 20)
+
+
 @all_kinds
 def test_burst_of_hits_larger_than_the_pool_loses_none(cell, kinds):
     engine = start(cell, kinds, slots=26, pages=48)
@@ -200,6 +212,15 @@ def test_evicted_chunks_return_to_the_cell_with_their_next_use(cell, kinds, held
         assert engine.scheduler.reset_prefix_cache()
     assert engine.cached_tokens(PROMPT) == 160
     assert start(cell, kinds).cached_tokens(PROMPT) == 160
+
+
+def test_hit_in_the_gpu_cache_is_neither_stored_again_nor_measured_as_a_prefill(cell):
+    engine = start(cell, slots=10)
+    for text in (PROMPT, prompt(1, 165)):  # the second evicts the first from the CPU pool
+        engine.cached_tokens(text)
+    with patch.object(engine.tier._prefill_rate, "computed") as computed:
+        assert engine.cached_tokens(PROMPT) == 160
+    assert (engine.counters[STORE_BLOCKS,], computed.call_count) == (20, 0)
 
 
 @pytest.mark.parametrize("held_in", ["both", "gpu"])

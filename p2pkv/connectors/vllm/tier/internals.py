@@ -119,13 +119,12 @@ def available_slots(primary: Any) -> int:
     return int(primary._get_num_free_chunks() + primary._num_evictable_cache_chunks)
 
 
-def call_before_stores(primary: Any, callback: Callable[[Collection[OffloadKey], ReqContext], None]) -> None:
-    """Make the CPU pool invoke ``callback`` before it evicts chunks to store new ones from the GPU."""
+def call_before_stores(primary: Any, callback: Callable[[Collection[OffloadKey], ReqContext], bool]) -> None:
+    """Make the CPU pool invoke ``callback`` before each store from the GPU, and skip the store if it returns False."""
     prepare_store = primary.prepare_store
 
     def hooked(keys: Collection[OffloadKey], req_context: ReqContext, *arguments: Any, **named: Any) -> Any:
-        callback(keys, req_context)
-        return prepare_store(keys, req_context, *arguments, **named)
+        return prepare_store(keys if callback(keys, req_context) else [], req_context, *arguments, **named)
 
     primary.prepare_store = hooked
 

@@ -475,8 +475,10 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         if self._disabled:
             self._transfers.finished.append(TierJobResult(job_metadata.job_id, success=False))
             return
-        self._record_prefill(job_metadata)
-        self._transfers.submit(job_metadata, self._current_session(), None)
+        keys, context = job_metadata.keys, job_metadata.req_context
+        reused = self._planner.divert_reused(keys, context, self) if self._planner is not None else set()
+        self._record_prefill([key for key in keys if key not in reused], context)
+        self._transfers.submit(job_metadata, self._current_session(), None, skipped=reused)
 
     def restore(self, chunks: PooledChunks) -> None:
         """Look up chunks of the CPU pool, so that a later step stores those that the cell has lost."""
@@ -489,16 +491,14 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         for keys, context in self._lost.take():
             self._transfers.submit(internals.make_store_job(parent, keys, context), self._current_session(), None)
 
-    def _record_prefill(self, metadata: TransferJob) -> None:
+    def _record_prefill(self, keys: Iterable[OffloadKey], req_context: ReqContext) -> None:
         """Record how long a request's new blocks took to compute."""
         positions = [
-            self._position_of(key, metadata.req_context)
-            for key in metadata.keys
-            if get_offload_group_idx(key) == self._rate_group
+            self._position_of(key, req_context) for key in keys if get_offload_group_idx(key) == self._rate_group
         ]
         if not positions:
             return
-        self._prefill_rate.computed(metadata.req_context.req_id, min(positions), len(positions), time.monotonic())
+        self._prefill_rate.computed(req_context.req_id, min(positions), len(positions), time.monotonic())
 
     def submit_load(self, job_metadata: TransferJob) -> None:
         """Submit a load job, in which the agent copies KV blocks into vLLM's primary (CPU) tier. A job that cannot be

@@ -78,7 +78,7 @@ class PlannedTier:
 
 @dataclass(slots=True)
 class _Progress:
-    """The planner's state for one waiting request."""
+    """The planner's state for one request."""
 
     status: Any  # vLLM's RequestOffloadState
     slots: int  # the limit on the hit's chunks
@@ -204,7 +204,7 @@ class LoadPlanner:
 
     @cached_property
     def _space(self) -> PoolSpace:
-        return PoolSpace(self._vllm.manager.primary_tier, self._withdraw)
+        return PoolSpace(self._vllm.manager.primary_tier, self._withdraw, self._is_reused)
 
     def _is_queued(self, request_id: str) -> bool:
         progress = self._requests.get(request_id)
@@ -219,13 +219,32 @@ class LoadPlanner:
         for request_id in scheduled:
             if (progress := self._requests.get(request_id)) is not None:
                 self._restore(progress)
-                self.forget(request_id)
+                self._space.forget(request_id)
+                self._requests[request_id] = _Progress(progress.status, self._slots, False, hit_end=progress.hit_end)
         for request_id in preempted:
             self.forget(request_id)
         for request_id in self._space.holders:
             if not self._is_queued(request_id):
                 self._space.release(request_id)
         self._space.end_step(time.monotonic())
+
+    def divert_reused(self, keys: Iterable[OffloadKey], context: ReqContext, tier: PlannedTier) -> set[OffloadKey]:
+        """Return those chunks of a store job that its request did not compute, and offer them to ``tier.restore``.
+
+        vLLM stores a hit in the GPU cache again if the CPU tier has evicted it. The cell usually has such chunks, and a
+        second copy would displace the last copies of others.
+        """
+        reused = [key for key in keys if self._is_reused(context, key)]
+        for _, group in itertools.groupby(reused, get_offload_group_idx):
+            tier.restore(PooledChunks(list(group), context, partial(self._is_pooled, context)))
+        return set(reused)
+
+    def _is_reused(self, context: ReqContext, key: OffloadKey) -> bool:
+        progress = self._requests.get(context.req_id)
+        return progress is not None and 0 < (context.get_offload_key_position(key) or 0) <= progress.hit_end
+
+    def _is_pooled(self, context: ReqContext, key: OffloadKey) -> bool:
+        return self._vllm.manager.primary_tier.lookup(key, context) is HIT
 
     def forget(self, request_id: str) -> None:
         """Drop a request's state, and unpin its chunks."""
@@ -318,12 +337,9 @@ class LoadPlanner:
 
     def _restore(self, progress: _Progress) -> None:
         """Offer the tiers those chunks of a scheduled request that were in the CPU tier before the request arrived."""
-        status, context, lookup = progress.status, context_of(progress.status), self._vllm.manager.primary_tier.lookup
+        status, context = progress.status, context_of(progress.status)
         limit = status.req.num_tokens if status.max_offload_tokens is None else status.max_offload_tokens
-
-        def is_pooled(key: OffloadKey) -> bool:
-            return lookup(key, context) is HIT
-
+        is_pooled = partial(self._is_pooled, context)
         for group, state in zip(status.config.kv_group_configs, status.group_states, strict=True):
             size, end = group.tokens_per_chunk, progress.hit_end
             window = group.load_window_size_in_chunks(end)

@@ -9,6 +9,7 @@ request waits for GPU pages. These rules prevent both:
 3. A request that finds no room waits, and so do the loads behind it. If no load can start for twice the time that its
    hit would take to compute, it loads what fits.
 4. A store may take the room of waiting hits, because vLLM drops the chunks of a finished request that do not fit.
+   A store without any newly computed chunk is skipped instead.
 """
 
 from __future__ import annotations
@@ -45,9 +46,13 @@ class PoolSpace:
 
     Args:
         withdraw: callback that removes vLLM's own pins from the hit of a request that gives up its room.
+        is_reused: callback that tells whether a request found a chunk in a cache instead of computing it.
     """
 
-    def __init__(self, primary: Any, withdraw: Callable[[ReqContext], None]) -> None:
+    def __init__(
+        self, primary: Any, withdraw: Callable[[ReqContext], None], is_reused: Callable[[ReqContext, OffloadKey], bool]
+    ) -> None:
+        self._is_reused = is_reused
         self._withdraw = withdraw
         self._primary = primary
         self._holds: dict[str, _Hold] = {}
@@ -122,12 +127,14 @@ class PoolSpace:
         self.release(request_id)
         self._yields.pop(request_id, None)
 
-    def _before_store(self, keys: Collection[OffloadKey], context: ReqContext) -> None:
+    def _before_store(self, keys: Collection[OffloadKey], context: ReqContext) -> bool:
         if not self._holds:
-            return
+            return True
         self._pin_loaded()
         if len(keys) <= self.available:
-            return
+            return True
+        if all(self._is_reused(context, key) for key in keys):
+            return False
         found = {key: self._primary.lookup(key, context) for key in keys}
         absent = sum(result is LookupResult.MISS for result in found.values())
         present = [key for key, result in found.items() if result is LookupResult.HIT]
@@ -138,6 +145,7 @@ class PoolSpace:
                 self.release(name := yielding.pop())
                 self._yields[name] += 1
         self._primary.complete_read(present, context)
+        return True
 
     def _pin_loaded(self) -> None:
         """Pin the chunks of loads that have finished. This must precede every eviction."""

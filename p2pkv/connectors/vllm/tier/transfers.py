@@ -14,7 +14,7 @@ import contextlib
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -116,18 +116,22 @@ class Transfers:
         return len(self._parts)
 
     def submit(
-        self, metadata: TransferJob, session: TierSession | None, pace_from: Callable[[OffloadKey], PrefillRate] | None
+        self,
+        metadata: TransferJob,
+        session: TierSession | None,
+        pace_from: Callable[[OffloadKey], PrefillRate] | None,
+        skipped: Container[OffloadKey] = (),
     ) -> None:
         """Start a vLLM load or store job. A job that cannot be started fails immediately.
 
         For a load job, ``pace_from`` is a function that takes a block key and returns the engine's prefill rate at that
-        block's position in the prompt. For a store job, ``pace_from`` is None.
+        block's position in the prompt. For a store job, ``pace_from`` is None, and ``skipped`` keys are left out.
         """
         is_load = pace_from is not None
         job = _Job(metadata.job_id, metadata.req_context.req_id, is_load, time.monotonic())
         by_group: defaultdict[int, tuple[list[OffloadKey], list[int]]] = defaultdict(lambda: ([], []))
         for key, slot in zip(metadata.keys, metadata.chunk_ids.tolist(), strict=True):
-            if not (is_load or self._shares(key)):
+            if key in skipped or not (is_load or self._shares(key)):
                 continue
             keys, slots = by_group[get_offload_group_idx(key)]
             keys.append(key)
