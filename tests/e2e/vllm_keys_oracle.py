@@ -46,11 +46,12 @@ def offload_keys(case):
         SimpleNamespace(group_idx=i, tokens_per_chunk=tokens, hashes_per_chunk=tokens // case["hash_block_tokens"])
         for i, tokens in enumerate(case["block_tokens"])
     ]
-    state = RequestOffloadState(
-        config=SimpleNamespace(kv_group_configs=groups), req=request, req_context=ReqContext(req_id="vector"),
-        offloading_context=None,
-    )  # fmt: skip
-    state.update_offload_keys()
+    config = SimpleNamespace(kv_group_configs=groups, tokens_per_hash=case["hash_block_tokens"])
+    takes_context = "req_context" in signature(RequestOffloadState).parameters  # before 0.36
+    context = {"req_context": ReqContext(req_id="vector")} if takes_context else {}
+    state = RequestOffloadState(config=config, req=request, offloading_context=None, **context)
+    if hasattr(state, "update_offload_keys"):  # 0.36 derives the keys on access
+        state.update_offload_keys()
     found = [each.offload_keys for each in state.group_states]
     assert all(get_offload_group_idx(key) == i for i, keys in enumerate(found) for key in keys)
     return [[get_offload_block_hash(key).hex() for key in keys] for keys in found]
