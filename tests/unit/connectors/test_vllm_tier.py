@@ -351,7 +351,7 @@ def test_failed_load_is_a_miss_for_that_request_only(start: Callable[..., Engine
     agent.run()
     assert engine.lookups(request, KEYS[:3]) == [HIT, MISS, HIT]
     assert engine.lookups(other)[1] is HIT
-    assert engine.counted(metrics.LOAD_FAILURES) == {("missing",): 1}
+    assert engine.counted(metrics.LOAD_FAILURES) == {("missing",): 1, ("evicted",): 2}
 
 
 def test_job_with_two_groups_finishes_after_both_parts(start: Callable[..., Engine], agent: Any) -> None:
