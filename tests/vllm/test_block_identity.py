@@ -168,6 +168,14 @@ def test_adapter_that_differs_between_workers_is_not_shared(fleet):
 
 
 @one_connector
+def test_removal_of_an_adapter_is_not_taken_for_an_eviction(fleet):
+    engine = fleet.start(fleet.x, LoRARequest("y", 2, fleet.x.lora_path), max_cpu_loras=2)
+    engine.model_executor.collective_rpc("remove_lora", args=(2,))
+    write_adapter(fleet.folder, 2)
+    fleet.stored_by(engine, fleet.x)
+
+
+@one_connector
 def test_hub_adapter_follows_its_branch(fleet, monkeypatch):
     snapshots, adapter = [fleet.x.lora_path], LoRARequest("x", 1, "org/adapter")
     monkeypatch.setattr(lora_utils, "get_adapter_absolute_path", lambda name: snapshots[-1])

@@ -129,7 +129,7 @@ class Adapters:
             for number, content in first.items()
             if all(number in other for other in others)
         }
-        self._evicts |= bool(self._loaded.keys() - loaded.keys())
+        self._evicts |= len(loaded) >= self._capacity and bool(self._loaded.keys() - loaded.keys())
         self._loaded, self._outdated = loaded, False
         self._retire(
             use
