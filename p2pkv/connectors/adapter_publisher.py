@@ -11,7 +11,7 @@ from p2pkv.errors import P2PKVError
 from p2pkv.index.adapter_keys import PUBLISHED_MAX, version_layout
 from p2pkv.types import Layout
 
-log = logging.getLogger("p2pkv.connectors")
+log = logging.getLogger("vllm.p2pkv")  # vLLM formats only its own loggers; elsewhere this reaches the root logger
 
 POLL_S: Final = 0.5
 """Interval in seconds at which the publisher checks whether the agent has started or restarted."""

@@ -19,7 +19,7 @@ from p2pkv.wire.engine import CODEC, Attach, FailedCheck
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
 from p2pkv.wire.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
 
-log = logging.getLogger("p2pkv.connectors")
+log = logging.getLogger("vllm.p2pkv")  # vLLM formats only its own loggers; elsewhere this reaches the root logger
 
 POLL_S: Final = 0.5
 """Interval in seconds between connection attempts, and the longest time for which a withdrawn notice stays visible."""

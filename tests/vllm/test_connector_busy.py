@@ -179,7 +179,9 @@ def test_hit_in_the_engines_own_cache_restores_evicted_blocks(fleet, windows, mo
 )
 def test_request_limits_its_load(fleet, params, computed):
     a, b = fleet.start(A), fleet.start(B)
+    counted = counters_of(b)
     assert with_params(b, fleet.computed_by(a), **params) == computed
+    assert counted["found", "peer"] == counted["loaded", "peer"] == (165 - computed) // 16
 
 
 @pytest.mark.parametrize(("limit", "shared"), [(0, 0), (70, 64)])

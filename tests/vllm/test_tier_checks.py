@@ -109,7 +109,8 @@ def status(agent):
         (pool_is_private_memory, "shared_pool"),
     ],
 )
-def test_engine_serves_without_sharing_if_vllm_has_changed(cell, caplog, change, check):
+def test_engine_serves_without_sharing_if_vllm_has_changed(cell, caplog, monkeypatch, change, check):
+    monkeypatch.setattr("p2pkv.connectors.notice.log.handlers", [caplog.handler])
     cell.start(("full",)).cached_tokens(PROMPT)
     with pytest.MonkeyPatch.context() as patch:
         change(patch)

@@ -82,7 +82,7 @@ def prefers_recompute(missed: Answer) -> bool:
     return declined + missed.increase("vllm:p2pkv_load_failures_total", reason="recompute") > 0
 
 
-def of_miss(computed: Answer, missed: Answer, cell: CellView) -> Cause:
+def of_miss(computed: Answer, missed: Answer, cell: CellView, *, adapter: bool = False) -> Cause:
     """Explain a miss for which :func:`of_engine` and :func:`of_pair` found no cause."""
     nodes = [each.after.label(AGENT_NODE, "node") for each in (computed, missed)]
     states = [cell.states.get(node) for node in nodes]
@@ -108,6 +108,10 @@ def of_miss(computed: Answer, missed: Answer, cell: CellView) -> Cause:
     for finding in cell.findings if any(states) else ():
         if finding.name in CAUSES_OF_MISSES:
             return Cause("not-found", f"the lookup missed, and the agent reports: {finding.text}", finding.todo)
+    if adapter:
+        text = "the lookup missed, most likely because the engines' copies of the adapter differ in path or content"
+        todo = "Load the same files from the same path on both. To rule out other causes, verify the base model."
+        return Cause("adapters-differ", text, todo)
     if all(nodes) and nodes[0] != nodes[1] and not any(states):
         text = f"the lookup missed, most likely because {agents} have not joined one cell"
         return Cause("not-joined", text, f"To confirm it, pass one of them with --agent. {JOIN}")

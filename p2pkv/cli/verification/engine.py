@@ -111,6 +111,7 @@ class Answer(NamedTuple):
 class _Model(msgspec.Struct):
     id: str
     owned_by: str = ""
+    parent: str | None = None
     max_model_len: int | None = None
 
 
@@ -169,6 +170,7 @@ class Engine:
         if self.model not in (names := [each.id for each in served]):
             hint = f"It serves {plain(', '.join(names[:8]))}."
             raise InvalidArgument("the engine does not serve this model", url=url, model=model, hint=hint)
+        self.is_adapter = bool(served[names.index(self.model)].parent)
         self.context_tokens = served[0].max_model_len
         if (
             self.metrics().data_parallel

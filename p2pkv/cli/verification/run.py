@@ -101,7 +101,7 @@ def _verify(
             break
         if causes.prefers_recompute(answer) and not asked:
             wanted *= GROWTH
-    return cause or causes.of_miss(computed, answer, cell())
+    return cause or causes.of_miss(computed, answer, cell(), adapter=reader.is_adapter)
 
 
 def _warm_up(*engines: Engine) -> tuple[range, list[Answer]]:

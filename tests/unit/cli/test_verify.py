@@ -127,6 +127,10 @@ def test_cause_of_a_miss(missed, states, name):
     assert cause.name == name
 
 
+def test_unexplained_miss_of_an_adapter_names_the_adapter():
+    assert causes.of_miss(answer(node="a"), answer(), CellView(JOINED, []), adapter=True).name == "adapters-differ"
+
+
 def test_hits_of_other_requests_are_not_taken_for_the_prompts():
     loaded = 'prompt_tokens_by_source_total{source="external_kv_transfer"} 96'
     assert answer(loaded, "prompt_tokens_total 100", report=False).cached_tokens == (0, 96)

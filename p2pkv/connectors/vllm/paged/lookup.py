@@ -276,16 +276,17 @@ class Lookups:
             lookup.until = time.monotonic() + lookup.timeout_s
             sources = response.present if isinstance(response, Matched) else b""
             if not lookup.repeated:
-                self._count_response(response, sum(map(len, runs)))
+                self._count_response(lookup, response, sum(map(len, runs)))
             lookup.search.record(group, runs, sources.translate(_LOCAL_ONLY if lookup.arena_only else None))
 
-    def _count_response(self, response: object, blocks: int) -> None:
+    def _count_response(self, lookup: Lookup, response: object, blocks: int) -> None:
         if not isinstance(response, Matched):
             self.unanswered_blocks["lost"] += blocks
             return
         local, peer = response.present.count(BlockOrigin.LOCAL), response.present.count(BlockOrigin.PEER)
         recompute = response.statuses.count(Status.RECOMPUTE)
-        self.answered_blocks.update(local=local, peer=peer, recompute=recompute, miss=blocks - local - peer - recompute)
+        self.answered_blocks.update(local=local, recompute=recompute, miss=blocks - local - peer - recompute)
+        self.answered_blocks["unused" if lookup.arena_only else "peer"] += peer
 
     def _send(self, connection: Connection, request: Any, lookup: Lookup) -> str:
         """Send a prefix lookup's unsent queries to the agent, stopping early if the socket is full.

@@ -25,10 +25,10 @@ class _Counter(NamedTuple):
 COUNTERS: Final = {
     "found": _Counter(
         "lookup_blocks",
-        "KV blocks looked up at the p2pkv agent, by result: local, peer, miss, or recompute (a peer has the block, but "
-        "recomputing it is faster).",
+        "KV blocks looked up at the p2pkv agent, by result: local, peer, miss, recompute (a peer has the block, but "
+        "recomputing it is faster) or unused (a peer has it, but the request may load only local blocks).",
         "result",
-        ("local", "peer", "miss", "recompute"),
+        ("local", "peer", "miss", "recompute", "unused"),
     ),
     "loaded": _Counter("load_blocks", "KV blocks that were loaded and used, by source.", "source", ("local", "peer")),
     "lost": _Counter(
