@@ -70,7 +70,7 @@ $(VENV)/.stamp-tools: requirements/lock.txt $(VENV)/.stamp-venv
 $(VENV)/.stamp-package: pyproject.toml $(VENV)/.stamp-tools
 	@echo "setup: installing p2pkv (editable)"
 	@$(PIP) install --no-build-isolation --no-deps --editable . \
-	  --config-settings wheel.cmake=false --config-settings editable.mode=inplace
+	  --config-settings wheel.cmake=false --config-settings wheel.py-api=py3 --config-settings editable.mode=inplace
 	@touch $@
 
 # The build tree is inside the venv, because it is specific to that interpreter and should be deleted with it.
