@@ -42,6 +42,8 @@ OUTLIER_FACTOR_MAX: Final = 32.0
 """Maximum factor by which a throughput sample may differ from the current estimate. Samples are clamped to this range,
 because a stall on this node may have distorted them.
 """
+RECOVERED_FACTOR: Final = 4.0
+"""A stall has ended once a transfer takes less than this multiple of the time that was expected before it."""
 STREAM_BYTES_PER_S: Final = 3e9
 SHORT_S: Final = 0.01
 """Minimum duration in seconds that a transfer must have to update the throughput estimate of a fast source.
@@ -134,8 +136,20 @@ class _Measurements:
     """
 
     __slots__ = (
-        "answered_at", "at", "failing", "first_byte_s", "in_flight", "pace", "received", "shared", "since",
-        "since_begin", "transfers", "unmeasured", "variance",
+        "answered_at",
+        "at",
+        "before_stall",
+        "failing",
+        "first_byte_s",
+        "in_flight",
+        "pace",
+        "received",
+        "shared",
+        "since",
+        "since_begin",
+        "transfers",
+        "unmeasured",
+        "variance",
     )  # fmt: skip
 
     def __init__(self, first_byte_s: float, pace: float, at: float) -> None:
@@ -152,6 +166,19 @@ class _Measurements:
         self.in_flight = 0  # bytes
         self.transfers = 0
         self.shared = False  # whether some of the running transfers have overlapped
+        self.before_stall: tuple[float, float, float] | None = None  # first_byte_s, pace and variance
+
+    def track_stall(self, moved: RateSample) -> None:
+        """Save the estimate before a transfer that is an outlier, and restore it at the first transfer that fits it.
+
+        A source that seems slow gets only small, rare probes, which would take minutes to outweigh one stall.
+        """
+        first_byte_s, pace, _ = usual = self.before_stall or (self.first_byte_s, self.pace, self.variance)
+        slowdown = moved.seconds / (first_byte_s + moved.bytes_moved * pace)
+        if slowdown > OUTLIER_FACTOR_MAX:
+            self.before_stall = usual
+        elif slowdown < RECOVERED_FACTOR:
+            (self.first_byte_s, self.pace, self.variance), self.before_stall = usual, None
 
     def failing_at(self, now: float) -> float:
         """Return the fraction of requested blocks that the source fails to deliver. The value decays linearly to zero
@@ -232,6 +259,7 @@ class Estimates:
         shared, known.shared = known.shared, known.shared and known.transfers > 0
         if moved is None or moved.bytes_moved <= 0:
             return
+        known.track_stall(moved)
         if source.is_peer and source.tier is not Tier.DRAM:
             # The peer stages the whole request in its arena before the first byte, so that wait grows with the size.
             moved = msgspec.structs.replace(moved, first_byte_s=min(moved.first_byte_s, known.first_byte_s))
