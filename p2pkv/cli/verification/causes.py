@@ -18,7 +18,8 @@ DOCTOR: Final = "On that engine's node, run: p2pkv doctor --cluster"
 JOIN: Final = (
     "Give both agents the same cell and key, and a seed (docs/joining.md). `p2pkv status` shows why a join fails."
 )
-CAUSES_OF_MISSES: Final = ("hash-seeds-differ", "layouts-differ", "agent-not-ready", "pulls-failing", "engine-refused")
+LAYOUT_FINDINGS: Final = ("hash-seeds-differ", "layouts-differ")
+CAUSES_OF_MISSES: Final = (*LAYOUT_FINDINGS, "agent-not-ready", "pulls-failing", "engine-refused")
 """The agent's findings that can explain a miss."""
 
 
@@ -105,13 +106,14 @@ def of_miss(computed: Answer, missed: Answer, cell: CellView, *, adapter: bool =
         return Cause("load-failed", "the engine found the blocks, but could not load them", DOCTOR)
     if missed.increase("vllm:p2pkv_lookup_failures_total"):
         return Cause("lookup-failed", "the engine's agent did not answer the lookup in time", DOCTOR)
-    for finding in cell.findings if any(states) else ():
-        if finding.name in CAUSES_OF_MISSES:
-            return Cause("not-found", f"the lookup missed, and the agent reports: {finding.text}", finding.todo)
     if adapter:
         text = "the lookup missed, most likely because the engines' copies of the adapter differ in path or content"
         todo = "Load the same files from the same path on both. To rule out other causes, verify the base model."
         return Cause("adapters-differ", text, todo)
+    compared = computed.report and missed.report  # then their layouts are equal, and a conflict is another engine's
+    for finding in cell.findings if any(states) else ():
+        if finding.name in CAUSES_OF_MISSES and not (compared and finding.name in LAYOUT_FINDINGS):
+            return Cause("not-found", f"the lookup missed, and the agent reports: {finding.text}", finding.todo)
     if all(nodes) and nodes[0] != nodes[1] and not any(states):
         text = f"the lookup missed, most likely because {agents} have not joined one cell"
         return Cause("not-joined", text, f"To confirm it, pass one of them with --agent. {JOIN}")

@@ -127,6 +127,13 @@ def test_cause_of_a_miss(missed, states, name):
     assert cause.name == name
 
 
+@pytest.mark.parametrize("compared", [True, False])
+def test_layout_conflict_is_blamed_only_if_the_engines_layouts_are_unknown(compared):
+    cell = CellView(JOINED, [causes.Finding("layouts-differ", "error", "a conflict", "")])
+    cause = causes.of_miss(answer(node="a", report=compared), answer(), cell)
+    assert ("a conflict" in cause.text) != compared
+
+
 def test_unexplained_miss_of_an_adapter_names_the_adapter():
     assert causes.of_miss(answer(node="a"), answer(), CellView(JOINED, []), adapter=True).name == "adapters-differ"
 
