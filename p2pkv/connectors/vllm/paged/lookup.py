@@ -209,7 +209,8 @@ class Lookups:
         ``polled`` is whether vLLM also asked in the previous step. If it did not, the result may have any age.
         """
         if (waiting.refresh is None or not polled) and time.monotonic() >= waiting.lookup.refresh_at:
-            waiting.refresh = self._new_lookup(request, have, limits, repeated=True)
+            repeated = waiting.lookup.abandoned != "unavailable"  # otherwise no agent has seen the request yet
+            waiting.refresh = self._new_lookup(request, have, limits, repeated=repeated)
             if not polled and waiting.awaited is None:
                 waiting.awaited = waiting.refresh
         if (refresh := waiting.refresh) is None:
