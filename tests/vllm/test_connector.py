@@ -19,7 +19,7 @@ with warnings.catch_warnings():
 from p2pkv.connectors.pages.direct import LateRead
 from p2pkv.connectors.pages.worker import PageWorker
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
-from p2pkv.errors import ConfigError, LayoutMismatch
+from p2pkv.errors import ConfigError
 from tests.cluster.agents import Cluster, eventually
 from tests.cluster.transports import HAVE_NIXL
 from tests.cuda import standin
@@ -83,8 +83,18 @@ def test_a_prefix_in_another_engines_pages_is_not_computed(fleet, there, here):
 def test_non_head_major_pages_require_equal_tensor_parallelism(fleet):
     prompt = fleet.computed_by(fleet.start(A, by_heads=False))
     assert fleet.start(B, by_heads=False).computes(prompt) == 5
-    with pytest.raises(LayoutMismatch, match="tp1"):
-        fleet.start(B, by_heads=False, ranks=2)
+    assert fleet.start(B, by_heads=False, ranks=2).computes(prompt) == 165
+    eventually(lambda: b"tp1" in fleet.agents[B].http("/v1/status")[1])
+
+
+def test_engine_of_a_rolling_update_shares_once_the_old_version_has_left_its_node(fleet, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pkv.connectors.vllm.common.layout.vllm_version", "0.31.0")
+        fleet.start(B)
+    a, new = fleet.start(A), fleet.start(B)
+    assert new.computes(fleet.computed_by(a)) == 165
+    fleet.engines.pop(0).close()
+    eventually(lambda: new.computes(fleet.computed_by(a)) == 5, 60)
 
 
 @pytest.mark.parametrize("windows", [(None, 40), (40, None)])

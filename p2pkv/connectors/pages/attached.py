@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from p2pkv.connectors.pages.watched import WatchedConnection
-from p2pkv.errors import InvalidArgument, LayoutMismatch, P2PKVError
+from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.paths import find_socket
 
 log = logging.getLogger("vllm.p2pkv")
@@ -62,12 +62,14 @@ class ReconnectThread:
     def start(self) -> None:
         """Start the connection thread and wait for its first attempt to connect. An unreachable agent is not an error.
 
+        Nor is a conflicting layout: in a rolling update, the engine that has it exits only once this one is ready.
+
         Raises:
-            LayoutMismatch, InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
+            InvalidArgument: the agent rejects this engine's configuration, so retrying cannot succeed.
         """
         self._thread.start()
         self._attempted.wait(START_S)
-        if isinstance(failure := self._failure, LayoutMismatch | InvalidArgument):
+        if isinstance(failure := self._failure, InvalidArgument):
             self.close()
             raise failure
 

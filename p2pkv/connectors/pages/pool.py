@@ -35,7 +35,7 @@ class PoolPublisher:
         save: whether the agent also copies every block into its host memory arena.
 
     Raises:
-        LayoutMismatch, InvalidArgument: the agent rejects this engine's configuration.
+        InvalidArgument: the agent rejects this engine's configuration.
     """
 
     def __init__(

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from p2pkv import memfd
-from p2pkv.errors import AgentUnavailable, Busy, ConfigError, LayoutMismatch
+from p2pkv.errors import AgentUnavailable, Busy, ConfigError, InvalidArgument, LayoutMismatch
 from p2pkv.types import Layout
 
 with warnings.catch_warnings():
@@ -477,8 +477,9 @@ def test_shutdown_does_not_wait_for_a_hung_agent(start: Callable[..., Engine], a
 # --- the session ---
 
 
-def test_an_engine_starts_without_its_agent_and_finds_it_later(start: Callable[..., Engine], agent: Any) -> None:
-    agent.open_refusal = AgentUnavailable("not yet")
+@pytest.mark.parametrize("refusal", [AgentUnavailable("not yet"), LayoutMismatch("differs", fields=("block_bytes",))])
+def test_an_engine_starts_without_its_agent_and_finds_it_later(start, agent, refusal) -> None:
+    agent.open_refusal = refusal
     tried_again = threading.Event()
     engine = start()
     request = engine.request("a")
@@ -500,9 +501,9 @@ def test_an_engine_starts_without_its_agent_and_finds_it_later(start: Callable[.
     assert engine.lookups(request) == [HIT] * 8
 
 
-def test_a_conflicting_layout_stops_the_engine_from_starting(start: Callable[..., Engine], agent: Any) -> None:
-    agent.open_refusal = LayoutMismatch("differs", fields=("block_bytes",))
-    with pytest.raises(LayoutMismatch):
+def test_an_invalid_layout_stops_the_engine_from_starting(start: Callable[..., Engine], agent: Any) -> None:
+    agent.open_refusal = InvalidArgument("too large")
+    with pytest.raises(InvalidArgument):
         start()
     assert agent.closed
 

@@ -104,7 +104,7 @@ class SchedulerSide:
     """The scheduler-side state of ``P2PKVConnector``. ``manager`` is vLLM's ``KVCacheManager``.
 
     Raises:
-        ConfigError, LayoutMismatch, InvalidArgument: the engine's KV cache cannot be shared.
+        ConfigError, InvalidArgument: the engine's KV cache cannot be shared.
         CheckFailed: vLLM or a device does not behave as the connector assumes.
     """
 

@@ -119,7 +119,6 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
 
     Raises:
         ConfigError: an option is invalid, or the engine's KV cache cannot be shared.
-        LayoutMismatch: the agent already serves this model with a conflicting KV cache layout.
     """
 
     # vLLM expects one source per class, but reads this attribute right after each hit. lookup() therefore sets it per

@@ -112,13 +112,15 @@ class SessionOpener:
         retrying in a background thread.
 
         Raises:
-            LayoutMismatch, InvalidArgument: the agent rejected the engine's configuration, so retrying would not help.
+            InvalidArgument: the agent rejected the engine's configuration, so retrying would not help.
         """
         try:
             self.current = self._open(layouts)
             logger.info(SHARED_MESSAGE)
         except (Unavailable, DeadlineExceeded) as error:
             logger.warning("p2pkv: no agent yet, starting without it: %s", error)
+            self.restart(layouts)
+        except LayoutMismatch:  # in a rolling update, the other engine exits only once this one is ready
             self.restart(layouts)
 
     def restart(self, layouts: Mapping[int, Layout], *, shared: bool = True) -> None:
@@ -157,14 +159,18 @@ class SessionOpener:
         return TierSession(caches, self._region)
 
     def _retry(self) -> None:
-        delay = RETRY_S_MIN
+        delay, conflict = RETRY_S_MIN, ""
         while (wanted := self._wanted) is not None:
             session, rejected = None, False
             try:
                 session = self._open(wanted)
             except (Unavailable, DeadlineExceeded):
                 pass
-            except (LayoutMismatch, InvalidArgument) as error:
+            except LayoutMismatch as error:
+                if conflict != str(error):
+                    conflict = str(error)
+                    logger.error("p2pkv: the KV cache is not shared while %s", conflict)
+            except InvalidArgument as error:
                 logger.error("p2pkv: the agent rejected this engine, so its KV cache is not shared: %s", error)
                 rejected = True
             except (P2PKVError, OSError) as error:
