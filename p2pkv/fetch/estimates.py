@@ -43,7 +43,7 @@ OUTLIER_FACTOR_MAX: Final = 32.0
 because a stall on this node may have distorted them.
 """
 RECOVERED_FACTOR: Final = 4.0
-"""A stall has ended once a transfer takes less than this multiple of the time that was expected before it."""
+"""A stall has ended once a transfer is this many times faster than the estimate."""
 STREAM_BYTES_PER_S: Final = 3e9
 SHORT_S: Final = 0.01
 """Minimum duration in seconds that a transfer must have to update the throughput estimate of a fast source.
@@ -138,7 +138,6 @@ class _Measurements:
     __slots__ = (
         "answered_at",
         "at",
-        "before_stall",
         "failing",
         "first_byte_s",
         "in_flight",
@@ -147,6 +146,7 @@ class _Measurements:
         "shared",
         "since",
         "since_begin",
+        "stalled",
         "transfers",
         "unmeasured",
         "variance",
@@ -166,19 +166,20 @@ class _Measurements:
         self.in_flight = 0  # bytes
         self.transfers = 0
         self.shared = False  # whether some of the running transfers have overlapped
-        self.before_stall: tuple[float, float, float] | None = None  # first_byte_s, pace and variance
+        self.stalled = False  # whether the estimate includes a transfer that was an outlier
 
     def track_stall(self, moved: RateSample) -> None:
-        """Save the estimate before a transfer that is an outlier, and restore it at the first transfer that fits it.
+        """Restart the estimate from the first clearly faster transfer after a stall.
 
-        A source that seems slow gets only small, rare probes, which would take minutes to outweigh one stall.
+        A source that seems slow gets only small, rare probes, which could take an hour to outweigh one stall.
         """
-        first_byte_s, pace, _ = usual = self.before_stall or (self.first_byte_s, self.pace, self.variance)
-        slowdown = moved.seconds / (first_byte_s + moved.bytes_moved * pace)
-        if slowdown > OUTLIER_FACTOR_MAX:
-            self.before_stall = usual
-        elif slowdown < RECOVERED_FACTOR:
-            (self.first_byte_s, self.pace, self.variance), self.before_stall = usual, None
+        expected_s = self.first_byte_s + moved.bytes_moved * self.pace
+        if moved.seconds > expected_s * OUTLIER_FACTOR_MAX:
+            self.stalled = True
+        elif self.stalled and moved.seconds < expected_s / RECOVERED_FACTOR:
+            self.stalled, self.first_byte_s = False, min(self.first_byte_s, moved.first_byte_s)
+            self.pace = min(self.pace, max(SECONDS_MIN, moved.seconds) / moved.bytes_moved)
+            self.variance = (DEFAULT_SPREAD * self.pace) ** 2
 
     def failing_at(self, now: float) -> float:
         """Return the fraction of requested blocks that the source fails to deliver. The value decays linearly to zero

@@ -45,16 +45,19 @@ def test_transfers_update_throughput_and_latency() -> None:
 
 
 @pytest.mark.parametrize("stall", [RateSample(0.0, 3.0, 1 << 16), RateSample(3.0, 3.001, MIB)])
-@pytest.mark.parametrize(("probed_bytes_per_s", "recovered"), [(1e9, True), (1e7, False)])
-def test_one_normal_probe_ends_the_effect_of_a_stall(stall, probed_bytes_per_s, recovered) -> None:
+@pytest.mark.parametrize(("probed_bytes_per_s", "recovered"), [(1e9, True), (1e6, False)])
+@pytest.mark.parametrize("forgotten", [False, True])
+def test_one_normal_probe_ends_the_effect_of_a_stall(stall, probed_bytes_per_s, recovered, forgotten) -> None:
     known = Estimates(stranger)
     pull(known, A, 16 * MIB, 1e9, 0.0)
+    if forgotten:  # gossip has marked the peer as unreachable
+        known.forget(A.node)
     for _ in range(2):
         known.begin(A, MIB, 1.0)
         known.end(A, MIB, stall, 4.0)
     pull(known, A, MIB // 4, probed_bytes_per_s, 19.0)
     found = known.of(A, 19.0)
-    assert (found.first_byte_s + MIB / found.bytes_per_s < 0.005) == recovered
+    assert (found.first_byte_s + MIB / found.bytes_per_s < 0.015) == recovered
 
 
 @pytest.mark.parametrize("apart_s", [0.0, 0.001, 0.1])
