@@ -5,7 +5,9 @@ from collections import Counter
 
 import pytest
 
-from tests.vllm.test_connector import A, B, RequestStatus, agents, fleet, prompt_of  # noqa: F401 (skips without vLLM)
+pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+
+from tests.vllm.test_connector import A, B, RequestStatus, agents, fleet, prompt_of  # noqa: F401 (first: it silences vLLM)
 
 # isort: split
 from p2pkv.connectors.pages.worker import PageWorker

@@ -6,7 +6,9 @@ from functools import partial
 
 import pytest
 
-from tests.vllm.test_connector import A, B, agents, fleet, multi, prompt_of  # noqa: F401 (skips without vLLM)
+pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+
+from tests.vllm.test_connector import A, B, agents, fleet, multi, prompt_of  # noqa: F401 (first: it silences vLLM)
 
 # isort: split
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
