@@ -101,6 +101,16 @@ def test_hit_survives_the_wait_for_pages(fleet):
     assert counted == {("found", "peer"): 10, ("loaded", "peer"): 10}
 
 
+@pytest.mark.parametrize(("blocks", "concurrent"), [(30, 1), (64, 2)])
+def test_loads_leave_pages_for_the_windows_of_their_requests(fleet, blocks, concurrent):
+    a = fleet.start(A, windows=(None, 40))
+    b = fleet.start(B, BLOCKING, windows=(None, 40), blocks=blocks, max_num_batched_tokens=64, max_num_seqs=8)
+    added = [b.add(fleet.computed_by(a) + prompt_of(35)) for _ in range(2)]
+    b.step()
+    assert sum(each.status == RequestStatus.WAITING_FOR_REMOTE_KVS for each in added) == concurrent
+    assert b.computes() == 2 * 40
+
+
 def test_urgent_request_loads_while_an_unimportant_one_waits(fleet):
     a, b = fleet.start(A), fleet.start(B, BLOCKING, blocks=20, scheduling_policy="priority")
     occupy(b)

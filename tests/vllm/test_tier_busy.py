@@ -84,6 +84,14 @@ def test_loaded_prefix_survives_stores_while_it_waits_for_pages(cell, plain):
     assert is_unpinned(engine)
 
 
+def test_loads_leave_pages_for_the_windows_of_their_requests(cell):
+    engine = start(cell, ("full", "window"), slots=60, pages=28, max_num_batched_tokens=64, max_num_seqs=8)
+    names = [engine.add(at_peer(cell, engine, prompt(n, 160)) + prompt(f"tail {n}", 40)) for n in range(2)]
+    settle(engine, 1)
+    engine.run()
+    assert [engine.cached[name] for name in names] == [160, 160]
+
+
 def test_store_takes_the_room_of_a_waiting_prefix_which_is_counted_and_reloaded(cell):
     engine = start(cell, slots=20, pages=24)
     decoding(engine, 66, max_tokens=25)

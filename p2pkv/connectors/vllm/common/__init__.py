@@ -1,6 +1,8 @@
 """Code shared by the two vLLM connectors.
 
 * ``layout``, ``config_fields`` and ``workers`` determine which engines may share KV blocks.
+* ``block_identity``, ``adapters``, ``loaded_adapters`` and ``prefix_reuse`` determine which blocks may be shared.
+* ``admission`` limits concurrent loads, and ``checks`` defines the error of a failed startup check.
 * ``introspection`` and ``versions`` access vLLM's internals and handle differences between vLLM versions.
 * ``prefill_rate`` estimates the time needed to recompute KV blocks.
 * ``sizes`` derives the offloading chunk size and the CPU pool size.

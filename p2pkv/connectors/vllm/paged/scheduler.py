@@ -15,6 +15,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.verify_reports import VerifyReports
+from p2pkv.connectors.vllm.common.admission import LoadAdmission
 from p2pkv.connectors.vllm.common.block_identity import BlockIdentity
 from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.common.layout import checked, common_fields, device_format, window_tokens, with_weights
@@ -116,6 +117,7 @@ class SchedulerSide:
         require_recompute_policy(executor.vllm_config)  # a child of MultiConnector gets only its own configuration
         require_reports_from_all_stages(config, executor)
         check_scheduler(self._core, manager)
+        self._admission = LoadAdmission(manager, config.scheduler_config.max_num_batched_tokens)
         self._workers = EngineWorkers(executor, weights_change=options.new_weights_on_reset)
         try:
             self._start_sharing(config, cache, options)
@@ -222,6 +224,8 @@ class SchedulerSide:
         self._core.cancel_reservation(request)
         limits = self._limits(request) if self.sync_weights() else Limits(0, 0)
         tokens = self.requests.loadable(request, have, limits)
+        if tokens and not self._admission.admits(request, have + tokens):
+            return None
         if tokens is not None and limits.load_tokens:
             self.checkpoints.plan(request, have + tokens, self.lookups.branch_point(request.request_id))
         return tokens

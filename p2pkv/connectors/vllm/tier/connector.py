@@ -22,6 +22,7 @@ from p2pkv.config import parse_size
 from p2pkv.connectors.options import parse_options, require_known
 from p2pkv.connectors.verify_reports import VerifyReports
 from p2pkv.connectors.vllm.common import metrics, sizes
+from p2pkv.connectors.vllm.common.admission import LoadAdmission
 from p2pkv.connectors.vllm.common.layout import block_bytes_of, require_one_node, require_shareable, window_tokens
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.common.versions import check_version
@@ -70,6 +71,18 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
         except BaseException:
             self._pool_files.close()
             raise
+
+    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+        """Learn the size of the GPU's KV cache. vLLM calls this in the scheduler, before the first request."""
+        super().bind_kv_cache_manager(kv_cache_manager)
+        self._admission = LoadAdmission(kv_cache_manager, self._vllm_config.scheduler_config.max_num_batched_tokens)
+
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+        """Return vLLM's result, but defer a request whose load could deadlock the engine."""
+        tokens, asynchronous = super().get_num_new_matched_tokens(request, num_computed_tokens)
+        if tokens and asynchronous and not self._admission.admits(request, num_computed_tokens + tokens):
+            return None, False
+        return tokens, asynchronous
 
     def update_state_after_alloc(self, request: Any, *arguments: Any, **named: Any) -> Any:
         """Start a request's copy to the GPU, and record its hit for ``p2pkv verify``."""

@@ -1,0 +1,52 @@
+"""Keeps concurrent loads from deadlocking an engine whose model has sliding windows. Runs on the scheduler thread.
+
+A request holds its pages from the start of its load, and cannot be preempted until it runs. vLLM reserves pages for the
+rest of its prompt, but none in a sliding-window group. Loads can then fill the KV cache so that no request ever runs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from vllm.v1.request import RequestStatus
+
+
+class LoadAdmission:
+    """Delays a load until its request and all other loading ones would fit in the KV cache together.
+
+    Running requests do not count, because they finish or are preempted.
+
+    Args:
+        manager: vLLM's ``KVCacheManager``.
+        step_tokens: the maximum number of tokens that one step computes.
+    """
+
+    def __init__(self, manager: Any, step_tokens: int) -> None:
+        groups, cached = manager.coordinator.single_type_managers, manager.kv_cache_config.prefix_cacheable_group_ids
+        self._groups = [(groups[number].block_size, groups[number].get_num_skipped_tokens) for number in cached]
+        self._spare_pages = len(groups)  # one for each ring buffer, and for each other group's draft tokens
+        self._pages = manager.block_pool.get_num_free_blocks()
+        self._step_tokens = step_tokens
+        self._offered: dict[Any, int] = {}  # the pages that each request needs to start running
+
+    def admits(self, request: Any, hit_tokens: int) -> bool:
+        """Return whether a request may now load a hit that ends at ``hit_tokens``. A single load always may."""
+        if not any(skipped(request.num_tokens) for _, skipped in self._groups):
+            return True
+        pages, first_step_end = self._spare_pages, min(request.num_tokens, hit_tokens + self._step_tokens)
+        for size, skipped in self._groups:
+            end = first_step_end if skipped(request.num_tokens) else request.num_tokens
+            pages += -(-end // size) - skipped(hit_tokens) // size
+        self._offered = {other: count for other, count in self._offered.items() if _waits_with_pages(other)}
+        if self._offered and sum(self._offered.values()) + pages > self._pages:
+            return False
+        self._offered[request] = pages
+        return True
+
+
+def _waits_with_pages(request: Any) -> bool:
+    return request.num_computed_tokens > 0 and request.status in (
+        RequestStatus.WAITING_FOR_REMOTE_KVS,
+        RequestStatus.WAITING,
+        RequestStatus.PREEMPTED,
+    )
