@@ -19,7 +19,12 @@ from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.skipif(not has_nixl(), reason="NO NIXL")]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not has_nixl(), reason="NO NIXL"),
+]
 
 LONG_TOKENS = 3_100
 CHUNK_TOKENS = 256
