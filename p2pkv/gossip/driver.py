@@ -45,6 +45,7 @@ from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import NodeId
 from p2pkv.wire.codec import pack
 from p2pkv.wire.peer import Address, Hello, NodeMetadata
+from p2pkv.wire.pool import FEATURE as POOL
 
 SLOW_TICK_S: Final = 1.0
 """Interval in seconds for closing idle connections, refreshing DNS names, checking the key file and dividing the
@@ -299,6 +300,41 @@ class PeerNetwork:
         """
         node = self.card.node if slot == OWN_SLOT else self._core.node_at(slot)
         return NodeId(node) if node else None
+
+    def live_with(self, feature: str) -> list[PeerView]:
+        """Return the live peers that advertise a feature."""
+        return [peer for peer in self.peers() if peer.alive and feature in peer.card.features]
+
+    def supports(self, node: int, feature: str) -> bool:
+        """Return whether a node is a live peer that advertises a feature."""
+        peer = self.peer(node)
+        return peer is not None and peer.alive and feature in peer.card.features
+
+    def in_pool(self, peer: PeerView) -> bool:
+        """Return whether a peer shares its memory with this node's rack. The peer need not be alive.
+
+        A pool ends at its rack, so that it adds no traffic to uplinks.
+        """
+        return POOL in peer.card.features and peer.card.rack == self.card.rack
+
+    async def call(
+        self, node: int, request: msgspec.Struct, response: type[M], timeout_s: float, *, connect_s: float | None = None
+    ) -> M:
+        """Send a request to a peer, connecting first if necessary, and return its response.
+
+        Args:
+            response: the type with which the protocol answers the request.
+            timeout_s: the limit for the whole call, including the time to connect.
+            connect_s: a shorter limit for connecting, for requests whose response may take long.
+
+        Raises:
+            P2PKVError: the peer cannot be reached, refuses the request, or does not respond in time.
+        """
+        began = monotonic()
+        link = await self.reach(node, timeout_s if connect_s is None else min(connect_s, timeout_s))
+        answer = await link.request(request, max(0.0, round(timeout_s - (monotonic() - began), 3)))
+        assert isinstance(answer, response)  # the link rejects any other type than the protocol's
+        return answer
 
     def on(self, message_type: type[M], handler: Callable[[PeerLink, M], Awaitable[Answer] | Answer]) -> None:
         """Register the handler for one type of peer request, such as PIN, RELEASE or NIXL_CONNECT.
