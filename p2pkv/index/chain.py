@@ -1,0 +1,70 @@
+"""The value in which a prompt, or a range of one, travels through the agent. This module performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Chain:
+    """Consecutive blocks of one prompt. :meth:`of` hashes them once; ranges and joins reuse the result.
+
+    Attributes:
+        hashes: the engine's block hashes, which identify the blocks in a store.
+        keys: the blocks' 8-byte index keys, concatenated.
+        first: the position of the first block in the prompt.
+        predecessor: the index key of the block before the first, or None if there is none or it is unknown.
+    """
+
+    namespace: int
+    hashes: Sequence[bytes]
+    keys: bytes
+    first: int = 0
+    predecessor: int | None = None
+
+    @classmethod
+    def of(cls, namespace: int, hashes: Sequence[bytes], first: int = 0) -> Chain:
+        """Hash a prompt's blocks, which start at position ``first``. The caller must not modify ``hashes`` later."""
+        return cls(namespace, hashes, index_keys(namespace, hashes), first)
+
+    @classmethod
+    def join(cls, ranges: Sequence[Chain]) -> Chain:
+        """Concatenate one or more ranges that follow each other. The first one determines the position."""
+        head, hashes = ranges[0], list[bytes]()
+        for each in ranges:
+            hashes += each.hashes
+        return cls(head.namespace, hashes, b"".join(each.keys for each in ranges), head.first, head.predecessor)
+
+    def __len__(self) -> int:
+        return len(self.hashes)
+
+    def __getitem__(self, blocks: slice) -> Chain:
+        """Return a range, with its own position and predecessor. The indices count from this chain's first block."""
+        start, stop, step = blocks.indices(len(self))
+        assert step == 1, "a chain's blocks are consecutive"
+        if stop - start == len(self):
+            return self
+        keys = self.keys[start * KEY_BYTES : stop * KEY_BYTES]
+        predecessor = self.unpacked[start - 1] if start else self.predecessor
+        return Chain(self.namespace, self.hashes[start:stop], keys, self.first + start, predecessor)
+
+    @property
+    def end(self) -> int:
+        """The position after the last block."""
+        return self.first + len(self)
+
+    @property
+    def unpacked(self) -> memoryview[int]:
+        """A zero-copy view of the index keys as integers."""
+        return unpack_keys(self.keys)
+
+    def index(self, key: int) -> int:
+        """Return the index of the block with this index key. Raises ValueError if there is none."""
+        packed = key.to_bytes(KEY_BYTES, "little")
+        offset = self.keys.index(packed)
+        while offset % KEY_BYTES:
+            offset = self.keys.index(packed, offset + 1)
+        return offset // KEY_BYTES
