@@ -11,7 +11,7 @@ from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
 from tests.cluster.agents import eventually
 from tests.cuda import standin
 from tests.vllm.test_connector import *  # noqa: F403
-from tests.vllm.test_connector import A, B, prompt_of
+from tests.vllm.test_connector import BLOCKING, A, B, prompt_of
 
 
 def test_small_pages_are_loaded_by_the_gather_kernel(fleet):
@@ -43,7 +43,7 @@ def test_copies_from_an_arena_that_could_not_be_registered_are_counted_in_vllms_
 
 
 def test_pages_are_not_shared_until_the_device_has_written_them(fleet):
-    a, b = fleet.start(A, {"save": True}), fleet.start(B)
+    a, b = fleet.start(A, BLOCKING | {"save": True}), fleet.start(B)
     a.add(prompt := prompt_of())
     with standin.held(a.model_executor.kv.stream(0)):
         for _ in range(5):
@@ -55,7 +55,7 @@ def test_pages_are_not_shared_until_the_device_has_written_them(fleet):
 
 
 def test_a_load_does_not_wait_for_a_step_that_uses_other_pages(fleet):
-    a, b = fleet.start(A), fleet.start(B)
+    a, b = fleet.start(A), fleet.start(B, BLOCKING)
     prompt = fleet.computed_by(a)
     assert not standin.reset()  # the startup checks have used the kernel too
     with standin.held(b.model_executor.kv.stream(0)):
@@ -67,7 +67,7 @@ def test_a_load_does_not_wait_for_a_step_that_uses_other_pages(fleet):
 
 
 def test_only_pages_that_were_just_freed_wait_for_the_device(fleet):
-    a, b = fleet.start(A), fleet.start(B)
+    a, b = fleet.start(A), fleet.start(B, BLOCKING)
     prompt = fleet.computed_by(a)
     assert not standin.reset()  # the startup checks have used the kernel too
     with standin.held(b.model_executor.kv.stream(0)):

@@ -13,7 +13,7 @@ with warnings.catch_warnings():
     pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
     from vllm.v1.request import RequestStatus
 
-    from tests.vllm.engine import make_model
+    from tests.vllm.engine import PATIENCE_MS, make_model
     from tests.vllm.paged_engine import PagedEngine, connector
 
 from p2pkv.connectors.pages.direct import LateRead
@@ -27,6 +27,7 @@ from tests.cuda import standin
 pytestmark = pytest.mark.filterwarnings("ignore")
 A, B = 0, 1
 DIRECT = HAVE_NIXL and not standin.ACTIVE  # UCX cannot read the stand-in's device memory
+BLOCKING = {"lookup_wait_ms": PATIENCE_MS}  # a request is scheduled in its first step, however slow the agent is
 _seeds = itertools.count()
 
 
@@ -121,7 +122,7 @@ def test_decoded_blocks_are_shared(fleet):
 
 
 def test_a_page_is_shared_only_after_the_step_that_fills_it(fleet):
-    a, b = fleet.start(A), fleet.start(B)
+    a, b = fleet.start(A, BLOCKING), fleet.start(B)
     a.add(first := prompt_of())
     running = a.scheduler.schedule()
     a.add(second := prompt_of())
@@ -133,7 +134,7 @@ def test_a_page_is_shared_only_after_the_step_that_fills_it(fleet):
 
 
 def test_a_page_is_shared_only_once_every_rank_has_reported_its_step(fleet, monkeypatch):
-    a = fleet.start(A, ranks=2)
+    a = fleet.start(A, BLOCKING, ranks=2)
     a.add(prompt := prompt_of())
     with monkeypatch.context() as patch:  # vLLM's polling can send a rank's report with another step's output
         patch.setattr(a.model_executor.workers[1], "build_connector_worker_meta", lambda: None)
@@ -270,7 +271,10 @@ def test_engines_share_while_they_have_the_same_weights(fleet):
 
 
 def test_memory_pressure_gives_correct_kv_and_leaks_no_pages(fleet):
-    engines = [fleet.start(node, {"save": node == A}, blocks=40, windows=(None, 40), ranks=1 + node) for node in (A, B)]
+    engines = [
+        fleet.start(node, BLOCKING | {"save": node == A}, blocks=40, windows=(None, 40), ranks=1 + node)
+        for node in (A, B)
+    ]
     rng, prompts, requests = random.Random(1), [prompt_of() for _ in range(6)], []
     before = sum(agent.metric("p2pkv_saved_prefill_tokens_total") for agent in fleet.agents)
     for _ in range(600):

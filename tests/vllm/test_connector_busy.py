@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
 
-from tests.vllm.test_connector import A, B, RequestStatus, agents, fleet, prompt_of  # noqa: F401 (first: it silences vLLM)
+from tests.vllm.test_connector import BLOCKING, A, B, RequestStatus, agents, fleet, prompt_of  # noqa: F401 (first: it silences vLLM)
 
 # isort: split
 from p2pkv.connectors.pages.worker import PageWorker
@@ -18,7 +18,6 @@ from tests.vllm.engine import PATIENCE_MS
 
 # ruff: noqa: F811 (the fixtures are imported)
 pytestmark = pytest.mark.filterwarnings("ignore")
-BLOCKING = {"lookup_wait_ms": PATIENCE_MS}
 
 
 def counters_of(engine):
