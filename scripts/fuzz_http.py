@@ -18,8 +18,8 @@ import urllib.request
 from pathlib import Path
 
 from p2pkv.client import AgentClient, Layout
+from p2pkv.launch.agent import LocalAgent, agent_arguments
 
-START_S = 30
 RUN_S = 600
 TOKEN = "a-token-of-nobody-but-this-fuzzer"
 CONFIGURATION = """\
@@ -36,37 +36,28 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="p2pkv-") as directory:
         Path(directory, "tokens").write_text(f"operator fuzzer {TOKEN}\n")
         Path(directory, "schemathesis.toml").write_text(CONFIGURATION)
-        read_fd, write_fd = os.pipe()
-        agent = subprocess.Popen(
-            [
-                sys.executable, "-m", "p2pkv.cli", "agent", "--socket", f"{directory}/agent.sock",
-                "--peer-port", "0", "--http-port", "0", "--capacity", "64MiB",
-                "--set", f"http.tokens={directory}/tokens", "--set", "state_dir=:memory:", "--ready-fd", str(write_fd),
-            ],
-            pass_fds=(write_fd,),
-        )  # fmt: skip
-        os.close(write_fd)
+        arguments = agent_arguments(capacity="64MiB", settings={"http.tokens": f"{directory}/tokens"})
+        agent = LocalAgent("agent", Path(directory), arguments)
         try:
-            with os.fdopen(read_fd, encoding="utf-8") as ready:
-                base = f"http://127.0.0.1:{http_port(ready.readline())}"
-            put_blocks(f"{directory}/agent.sock")
+            base = agent.http
+            put_blocks(agent.socket)
             before = state(base)
             print(f"without a token, {before}")
             failed = fuzz(command, base, examples, directory)
-            if agent.poll() is None and (after := state(base)) != before:
+            if agent.child.alive and (after := state(base)) != before:
                 print(f"error: the agent's state changed without a token: {after}")
                 return 1
             print("with a token")
             auth_header = "--header", f"Authorization: Bearer {TOKEN}"
             # A drained agent correctly fails /readyz.
             failed |= fuzz(command, base, examples, directory, *auth_header, "--exclude-path", "/readyz")
-            if agent.poll() is not None:
-                print(f"the agent exited with code {agent.returncode}")
+            if not agent.child.alive:
+                print(f"the agent exited with code {agent.process.returncode}")
                 return 1
             return failed
         finally:
-            agent.terminate()
-            agent.wait(START_S)
+            agent.stop()
+            print(agent.log(), end="", file=sys.stderr)
 
 
 def fuzz(command: str, base: str, examples: str, directory: str, *more: str) -> int:
@@ -88,11 +79,6 @@ def state(base: str) -> dict[str, object]:
     with urllib.request.urlopen(f"{base}/v1/status") as status, urllib.request.urlopen(f"{base}/v1/drain") as drain:
         report = json.load(status)
         return {"state": report["state"], "blocks": report["tiers"][0]["blocks"], "drain": json.load(drain)["state"]}
-
-
-def http_port(line: str) -> int:
-    """Parse the HTTP port from the line that an agent writes to ``--ready-fd``."""
-    return int(json.loads(line)["http_port"])
 
 
 if __name__ == "__main__":

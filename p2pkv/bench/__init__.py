@@ -4,8 +4,7 @@ Each benchmark checks its measurements against pass/fail thresholds, called targ
 agents in separate processes. They alternate between measuring p2pkv and measuring raw TCP or raw NIXL, so that both
 measurements see the same machine load.
 
-* ``harness``: child processes, agents, network namespaces, traces and reports. The demo and the tests also use this
-  package.
+* ``harness``: cells of agents, network namespaces, raw transports, traces and reports.
 * ``baselines``: other KV cache systems, for comparison.
 * ``gossip``, ``index``, ``pool``, ``route``, ``sim``: benchmarks and simulations that span several modules.
 * Each remaining module belongs to the benchmark that it is named after.

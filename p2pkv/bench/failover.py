@@ -32,11 +32,12 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_remote, wait_until
+from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote, wait_until
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most, percentile, ratio
 from p2pkv.client import Cache, Layout, Status
 from p2pkv.errors import IntegrityError, P2PKVError
+from p2pkv.launch.agent import LocalAgent
 
 BLOCK_BYTES: Final = 64 << 10
 CAPACITY_BYTES: Final = 64 << 20
@@ -252,7 +253,7 @@ class FailoverSetup:
         self._buffer = bytearray(BLOCK_BYTES)
         self._victims = 0
 
-    def _start(self, name: str, capacity_bytes: int = CAPACITY_BYTES) -> AgentProcess:
+    def _start(self, name: str, capacity_bytes: int = CAPACITY_BYTES) -> LocalAgent:
         with self._isolation.others():
             return self._agents.start(name, capacity_bytes=capacity_bytes, transport=self._transport)
 

@@ -31,11 +31,12 @@ from typing import Final, NamedTuple
 import xxhash
 
 from p2pkv.bench.harness import netns, report
-from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_until
+from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_until
 from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Target, at_least, at_most, ratio
 from p2pkv.errors import IntegrityError, P2PKVError, Unavailable
+from p2pkv.launch.agent import LocalAgent
 from p2pkv.types import Tier
 
 MIB: Final = 1 << 20
@@ -251,13 +252,13 @@ class FaultSetup:
         self._reader = self._start("reader", READER, prefix_bytes + 128 * MIB)
         self._cache = agents.open(self._reader, self._layout)[1]
         self._started = 0
-        self._owners: list[AgentProcess] = []
+        self._owners: list[LocalAgent] = []
         for holder in range(HOLDERS):
             progress.say(f"faults: holder {holder + 1} of {HOLDERS}")
             self._owners.append(self._new_holder(holder))
         self._gets_done = 0
 
-    def _start(self, name: str, host: int, capacity_bytes: int) -> AgentProcess:
+    def _start(self, name: str, host: int, capacity_bytes: int) -> LocalAgent:
         return self._agents.start(
             name,
             capacity_bytes=capacity_bytes,
@@ -267,7 +268,7 @@ class FaultSetup:
             prefix=self._network.prefix(host),
         )
 
-    def _new_holder(self, holder: int) -> AgentProcess:
+    def _new_holder(self, holder: int) -> LocalAgent:
         """Start an agent that acts as a source peer. Store the benchmark's prompt prefixes in the agent, and limit its
         network link to 1 Gb/s.
         """
@@ -391,7 +392,7 @@ class FaultSetup:
         """Return the sum of an agent's samples of a metric, over all labels."""
         agent = self._reader if host == READER else self._owners[host - 1]
         with netns.inside(self._network.names[host]):
-            samples = agent.metrics()
+            samples = agent.metrics(name)
         found = [value for sample, value in samples.items() if sample.partition("{")[0] == name]
         if not found:
             raise P2PKVError("the agent does not export a metric that the benchmark needs", metric=name)

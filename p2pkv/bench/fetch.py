@@ -34,14 +34,13 @@ from p2pkv.bench.baselines.pair import Baseline, BaselinePair
 from p2pkv.bench.baselines.registry import BASELINES
 from p2pkv.bench.harness import iperf, raw_nixl, report
 from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote
-from p2pkv.bench.harness.child import process_seconds
 from p2pkv.bench.harness.hosts import Hosts, two_hosts
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.raw_nixl import RawNixl
 from p2pkv.bench.harness.raw_tcp import RawTcp
 from p2pkv.bench.harness.report import Report, Target, Times, at_least, at_most, ratio
-from p2pkv.bench.idle import descendants
 from p2pkv.errors import IntegrityError, InvalidArgument, P2PKVError, TransportUnavailable
+from p2pkv.launch.procfs import descendants, process_seconds
 
 MIB: Final = 1 << 20
 KIB: Final = 1 << 10

@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 from p2pkv.bench.harness import raw_nixl, report
-from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, put_all, wait_remote
-from p2pkv.bench.harness.child import process_seconds
+from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_remote
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, below
 from p2pkv.errors import P2PKVError
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.procfs import descendants, process_seconds
 
 IDLE_S: Final = 30.0
 IDLE_QUICK_S: Final = 5.0
@@ -109,15 +108,7 @@ def measure(agents: Fleet, transport: str, idle_s: float, progress: Progress) ->
     return rows
 
 
-def cpu_seconds(agent: AgentProcess) -> tuple[float, float]:
+def cpu_seconds(agent: LocalAgent) -> tuple[float, float]:
     """Return the CPU seconds used so far by an agent and by its descendants, as a pair."""
     pid = agent.process.pid
     return process_seconds(pid), sum(process_seconds(child) for child in descendants(pid))
-
-
-def descendants(pid: int, proc: Path = Path("/proc")) -> Iterator[int]:
-    """Yield the process IDs of all descendants of a process."""
-    for task in sorted((proc / str(pid) / "task").iterdir()):
-        for child in (task / "children").read_text().split():
-            yield int(child)
-            yield from descendants(int(child), proc)

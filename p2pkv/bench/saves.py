@@ -18,12 +18,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.agents import AgentProcess, fleet, wait_remote, wait_until
+from p2pkv.bench.harness.agents import fleet, wait_remote, wait_until
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
 from p2pkv.bench.saves_replica import BLOCK_TOKENS, Model, Replica, new_keys
 from p2pkv.config import Config
 from p2pkv.errors import DeadlineExceeded
+from p2pkv.launch.agent import LocalAgent
 
 LLAMA_8B: Final = Model("8B", layers=32, block_bytes=2 << 20, ranks=1, gpu_pages=55_000)
 LLAMA_70B: Final = Model("70B", layers=80, block_bytes=5 << 20, ranks=8, gpu_pages=170_000)
@@ -185,7 +186,7 @@ class _Round(NamedTuple):
     cpu_s: float
 
 
-def _timed(agent: AgentProcess, work: Callable[[], int]) -> _Round:
+def _timed(agent: LocalAgent, work: Callable[[], int]) -> _Round:
     began, cpu_s = time.monotonic(), loop_seconds(agent)
     try:
         blocks = work()
@@ -223,14 +224,14 @@ def _drive(case: SavesCase, replicas: list[Replica], blocks: int) -> int:
     return filled
 
 
-def _settled(agent: AgentProcess, replicas: list[Replica]) -> dict[str, float]:
+def _settled(agent: LocalAgent, replicas: list[Replica]) -> dict[str, float]:
     """Wait until every filled page is committed to the arena, and return the agent's metrics."""
     filled = sum(replica.filled for replica in replicas)
-    wait_until("all pages to be saved", lambda: agent.metrics()[SAVED] == filled)
+    wait_until("all pages to be saved", lambda: agent.metrics(SAVED)[SAVED] == filled)
     return agent.metrics()
 
 
-def loop_seconds(agent: AgentProcess) -> float:
+def loop_seconds(agent: LocalAgent) -> float:
     """Return the CPU time, user and system, of the agent's main thread, which runs its event loop."""
     pid = agent.process.pid
     return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9

@@ -36,14 +36,16 @@ from typing import Final
 
 from p2pkv import memfd
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, layout_of, wait_until
-from p2pkv.bench.harness.child import Child
+from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, wait_until
+from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most
-from p2pkv.bench.idle import descendants
 from p2pkv.bench.stress_writer import BLOCK_BYTES, Counter, block_of, key_of
 from p2pkv.client import AgentClient, Status
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, P2PKVError
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.child import Child
+from p2pkv.launch.procfs import descendants
 
 READS: Final = 1_000_000
 READS_QUICK: Final = 100_000
@@ -70,6 +72,7 @@ reading agent's requests to time out.
 """
 NAP_S: Final = 0.005
 PINNED: Final = 'p2pkv_arena_used_bytes{use="pinned"}'
+PULLED: Final = "p2pkv_pulled_blocks_total"
 WINDOW: Final = (0.1, 1.1)
 """Minimum and maximum age of the KV blocks that the benchmark reads.
 
@@ -139,7 +142,7 @@ def run(*, reads: int = READS, transport: str = "tcp", progress: Progress | None
         reader = setup.reader
         path = Path(exits.enter_context(tempfile.TemporaryDirectory(prefix="p2pkv-bench-"))) / "written"
         written = Counter(path)
-        writer = exits.enter_context(Child("stress_writer", setup.owner.socket, str(path), str(WRITES_PER_S)))
+        writer = exits.enter_context(start_module("stress_writer", setup.owner.socket, str(path), str(WRITES_PER_S)))
         writer.line()
         wait_until("the owner's arena to be full", lambda: written.value >= OWNER_SLOTS)
         readers = [VerifyingReader(number, reader.socket, written) for number in range(READERS)]
@@ -174,7 +177,7 @@ class StressSetup:
         self.reader = self._start("reader", READER_SLOTS)
         self.pauses = self.pinned_bytes = self.stops = self.kills = 0
 
-    def _start(self, name: str, slots: int) -> AgentProcess:
+    def _start(self, name: str, slots: int) -> LocalAgent:
         size = slots * BLOCK_BYTES
         return self._agents.start(name, capacity_bytes=size, transport=self._transport, http=True, settings=SETTINGS)
 
@@ -184,7 +187,7 @@ class StressSetup:
         """
         for _ in range(PAUSE_TRIES):
             with paused(self.reader):
-                held = int(self.owner.metrics()[PINNED])
+                held = int(self.owner.metrics(PINNED)[PINNED])
                 if held:
                     writer.ask(str(BURST))
                     self.pauses += 1
@@ -238,7 +241,7 @@ def _wait(
 
 
 @contextlib.contextmanager
-def paused(agent: AgentProcess) -> Iterator[None]:
+def paused(agent: LocalAgent) -> Iterator[None]:
     """Stop an agent and its children with SIGSTOP for the duration of the context."""
     pids = [agent.process.pid, *descendants(agent.process.pid)]
     try:
@@ -250,9 +253,9 @@ def paused(agent: AgentProcess) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def pulls(agent: AgentProcess) -> int:
+def pulls(agent: LocalAgent) -> int:
     """Return the number of KV blocks that an agent has fetched from peers and verified."""
-    return int(agent.metrics()["p2pkv_pulled_blocks_total"])
+    return int(agent.metrics(PULLED)[PULLED])
 
 
 def make_row(
@@ -263,7 +266,7 @@ def make_row(
     statuses: Tally[Status] = Tally()
     for thread in readers:
         statuses += thread.statuses
-    pulled = int(reader["p2pkv_pulled_blocks_total"]) - first
+    pulled = int(reader[PULLED]) - first
     return StressRow(
         transport=transport,
         block_bytes=BLOCK_BYTES,

@@ -14,13 +14,26 @@ samples. No sample is discarded. These two rules avoid selection bias.
 
 from __future__ import annotations
 
+import contextlib
 import random
-from collections.abc import Sequence
-from typing import Final, Protocol
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
 
-from p2pkv.bench.harness import report
+from p2pkv.bench.harness import netns, report
+from p2pkv.bench.harness.hosted import ANSWER_TOKENS, HOLDER, READER, SETTLE_S, THREADS, HostedCluster
+from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most, percentile, ratio, rounded
+from p2pkv.errors import Unavailable
+from p2pkv.launch.cluster import Cluster, Replica, warm
+from p2pkv.launch.completions import SUFFIX_TOKENS, complete, prompt_of
+from p2pkv.launch.engine import CHUNK_TOKENS, find_vllm_python
+from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.model import make_model
+from p2pkv.launch.queries import wait_visible
 
 TOKENS: Final = (256, 512, 1024, 2048, 4096, 8192)
 TOKENS_QUICK: Final = (256, 2048)
@@ -48,26 +61,13 @@ COLD: Final = 15
 COLD_QUICK: Final = 3
 
 
-class TtftPair(Protocol):
-    """The result of sending the same prompt to an engine with p2pkv and to an engine without p2pkv."""
+class MeasuredPair(NamedTuple):
+    """Measurements of one prompt on two engines, one with p2pkv and one without."""
 
-    @property
-    def with_s(self) -> float: ...
-    @property
-    def without_s(self) -> float: ...
-    @property
-    def from_peer_tokens(self) -> int: ...
-    @property
-    def right(self) -> bool: ...
-
-
-class TtftEngines(Protocol):
-    """The engines under test. :class:`p2pkv.demo.ttft.ThrottledEngines` implements this interface."""
-
-    def set_rate(self, bits_per_s: float) -> None: ...
-    def measure_hit(self, tokens: int) -> TtftPair: ...
-    def measure_miss(self, tokens: int) -> TtftPair: ...
-    def peer_requests(self) -> int: ...
+    with_s: float
+    without_s: float
+    from_peer_tokens: int
+    right: bool
 
 
 class TtftRow(Row, frozen=True, kw_only=True):
@@ -94,7 +94,7 @@ class TtftRow(Row, frozen=True, kw_only=True):
 
 
 def run(
-    engines: TtftEngines,
+    engines: ThrottledEngines,
     *,
     lengths: Sequence[int] = (),
     rates: Sequence[float] = (),
@@ -111,7 +111,7 @@ def run(
     rates = sorted(set(rates or (RATES_QUICK if quick else RATES)), reverse=True)
     repeats = REPEATS_QUICK if quick else REPEATS
     rng = random.Random(0)
-    samples: dict[tuple[int, float], list[TtftPair]] = {(tokens, rate): [] for rate in rates for tokens in lengths}
+    samples: dict[tuple[int, float], list[MeasuredPair]] = {(tokens, rate): [] for rate in rates for tokens in lengths}
     first: dict[tuple[int, float], float] = {}
     done = 0
     for rate in rates:
@@ -140,7 +140,7 @@ def run(
     )
 
 
-def needs_more_samples(samples: Sequence[TtftPair]) -> bool:
+def needs_more_samples(samples: Sequence[MeasuredPair]) -> bool:
     """Return whether a measurement is close enough to failing the benchmark to need more samples.
 
     More samples are needed if the median TTFT with p2pkv, divided by the median TTFT without p2pkv, exceeds
@@ -152,7 +152,7 @@ def needs_more_samples(samples: Sequence[TtftPair]) -> bool:
     return ratio(with_s, without_s) > RESAMPLE_RATIO
 
 
-def point(tokens: int, rate: float, samples: Sequence[TtftPair], first: float | None = None) -> TtftRow:
+def point(tokens: int, rate: float, samples: Sequence[MeasuredPair], first: float | None = None) -> TtftRow:
     """Summarize the samples of one prompt length and link speed as a result row."""
     with_s = percentile([each.with_s for each in samples], 50)
     without_s = percentile([each.without_s for each in samples], 50)
@@ -186,3 +186,125 @@ def check_targets(points: Sequence[TtftRow], cold_miss: TtftRow, requests: int, 
         at_most("ttft.cold_miss_questions", requests, 0, "requests", "sent to peers on cold misses"),
         at_most("ttft.wrong_answers", wrong, 0, "points", "points at which the output tokens differed"),
     ]
+
+
+class ThrottledEngines:
+    """The three engines of the TTFT benchmark: a holder that caches prompts, a reader that fetches their KV blocks, and
+    a baseline without p2pkv. The holder's network link has an adjustable rate limit.
+    """
+
+    def __init__(self, cluster: Cluster, network: Network, model: Path) -> None:
+        self._cluster = cluster
+        self._network = network
+        self._model = model.resolve().name
+        self._holder: Replica
+        self._reader: Replica
+        self._plain: Replica
+        self._rng = random.Random(time.time_ns())
+        self._seeds = iter(range(self._rng.randrange(1 << 40), 1 << 62))
+
+    def start(self, progress: Callable[[str], None]) -> None:
+        """Start the agents and engines, and warm them up."""
+        cluster = self._cluster
+        progress("starting two agents, each in its own network namespace")
+        cluster.start_agents(2)
+        progress("starting three vLLM engines (a minute or two on two cores)")
+        self._holder = cluster.start_replica(cluster.agents[HOLDER], name="holder")
+        self._reader = cluster.start_replica(cluster.agents[READER], name="reader")
+        self._plain = cluster.start_replica(None, name="without p2pkv")
+        cluster.wait_for(self._holder, self._reader, self._plain)
+        warm(self._holder, self._reader, self._plain, progress=progress)
+        for tokens in (256, 2048, 512, 1024, 4096):  # let the reader measure its prefill rate
+            prompt = self._new(tokens)
+            for replica in (self._reader, self._plain):
+                complete(replica.url, prompt, max_tokens=ANSWER_TOKENS)
+
+    def _new(self, tokens: int) -> list[int]:
+        return prompt_of(next(self._seeds), tokens + SUFFIX_TOKENS)
+
+    def _metrics(self, agent: int) -> dict[str, float]:
+        with netns.inside(self._network.names[agent]):
+            return scrape(self._cluster.agents[agent].http)
+
+    def set_rate(self, bits_per_s: float) -> None:
+        """Limit the egress bandwidth of the node that serves the KV blocks, in bits per second."""
+        self._network.rate(HOLDER, bits_per_s)
+
+    def measure_hit(self, tokens: int) -> MeasuredPair:
+        """Cache a new prompt on the engine behind the rate-limited link, then measure the prompt's TTFT on the other
+        two engines, with and without p2pkv.
+        """
+        prompt = self._new(tokens)
+        complete(self._holder.url, prompt, max_tokens=1)
+        with netns.inside(self._network.names[READER]):
+            http = self._cluster.agents[READER].http
+            wait_visible(http, self._model, prompt, tokens // CHUNK_TOKENS * CHUNK_TOKENS)
+        return self._both(prompt)
+
+    def measure_miss(self, tokens: int) -> MeasuredPair:
+        """Measure the TTFT of a prompt that no node has cached, with and without p2pkv."""
+        return self._both(self._new(tokens))
+
+    def _both(self, prompt: list[int]) -> MeasuredPair:
+        before = self._metrics(READER)
+        answers = {}
+        for replica in self._rng.sample([self._reader, self._plain], 2):
+            with self._alone(replica):
+                answers[replica.url] = complete(replica.url, prompt, max_tokens=ANSWER_TOKENS)
+        with_p2pkv, plain = answers[self._reader.url], answers[self._plain.url]
+        after = self._metrics(READER)
+        name = "p2pkv_get_blocks_total"
+        pulled = total(after, name, source="peer") - total(before, name, source="peer")
+        return MeasuredPair(
+            with_p2pkv.ttft_s, plain.ttft_s, round(pulled) * CHUNK_TOKENS, with_p2pkv.tokens == plain.tokens
+        )
+
+    @contextlib.contextmanager
+    def _alone(self, replica: Replica) -> Iterator[None]:
+        """A context manager that suspends all engines except ``replica``, so that their CPU usage does not disturb the
+        measurement.
+        """
+        others = [each for each in (self._holder, self._reader, self._plain) if each is not replica]
+        for each in others:
+            each.child.signal(signal.SIGSTOP)
+        try:
+            time.sleep(SETTLE_S)
+            yield
+        finally:
+            for each in others:
+                each.child.signal(signal.SIGCONT)
+
+    def peer_requests(self) -> int:
+        """Return the number of KV block requests that the serving agent has received from the fetching agent."""
+        samples = self._metrics(HOLDER)
+        return round(total(samples, "p2pkv_served_requests_total") + total(samples, "p2pkv_served_pins_total"))
+
+
+@contextlib.contextmanager
+def throttled(*, model_dir: Path, progress: Callable[[str], None]) -> Iterator[ThrottledEngines]:
+    """Start and warm up the TTFT benchmark's engines, and stop them on exit.
+
+    Raises:
+        ConfigError: vLLM is not installed.
+        Unavailable: rate-limited network namespaces cannot be created on this host.
+        ProcessFailed: an agent or engine did not start.
+    """
+    if why := netns.unavailable_reason(rates=True):
+        raise Unavailable("cannot create network namespaces", reason=why, hint="Run as root, with iproute2 installed.")
+    python = find_vllm_python()
+    model = make_model(python, model_dir, progress)
+    with (
+        Network(2) as network,
+        HostedCluster(
+            python=python,
+            model=model,
+            transport="tcp",
+            threads=THREADS,
+            progress=progress,
+            network=network,
+            engines_may_be_stopped=True,
+        ) as cluster,
+    ):
+        engines = ThrottledEngines(cluster, network, model)
+        engines.start(progress)
+        yield engines

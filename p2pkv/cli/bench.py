@@ -14,8 +14,8 @@ import typer
 from p2pkv.bench.harness.report import Report, write_tables
 from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
-from p2pkv.demo.cluster import Connector
 from p2pkv.errors import InvalidArgument
+from p2pkv.launch.engine import Connector
 
 app = application(
     help="Run benchmarks and compare them with baselines measured in the same run.",
@@ -346,12 +346,11 @@ def ttft(
     """Measure vLLM's TTFT with and without p2pkv, by prompt length and link speed. Needs `make vllm` and root."""
     from p2pkv.bench import ttft as bench
     from p2pkv.bench.harness.progress import Progress
-    from p2pkv.demo.ttft import throttled
 
     if any(length % 256 for length in tokens or ()):
         raise typer.BadParameter("must be a multiple of 256, the block size", param_hint="--tokens")
     progress, rates = Progress(), [rate * 1e6 for rate in mbit or ()]
-    with interruptible(), throttled(model_dir=model, progress=progress.say) as scene:
+    with interruptible(), bench.throttled(model_dir=model, progress=progress.say) as scene:
         measured = bench.run(scene, lengths=tokens or (), rates=rates, quick=quick, progress=progress)
     finish(measured, json=json, check=check)
 
@@ -370,14 +369,15 @@ def hit(
     """Compare the TTFT of hits from a peer and from the engine's own cache. Needs root and `make vllm`."""
     from p2pkv.bench import hit as bench
     from p2pkv.bench.harness.progress import Progress
-    from p2pkv.demo.cluster import find_vllm_python, make_model
-    from p2pkv.demo.hit import engine_pair, workload_of
+    from p2pkv.launch.engine import find_vllm_python
+    from p2pkv.launch.model import make_model
 
     progress, python = Progress(), find_vllm_python()
     with interruptible():
-        workload = workload_of(make_model(python, model, progress.say), tokens)
+        workload = bench.workload_of(make_model(python, model, progress.say), tokens)
         engines = {
-            each.value: engine_pair(python, model, workload, each, progress.say) for each in connector or Connector
+            each.value: bench.engine_pair(python, model, workload, each, progress.say)
+            for each in connector or Connector
         }
         measured = bench.run(engines, workload, quick=quick, progress=progress)
     finish(measured, json=json, check=check)
@@ -396,14 +396,11 @@ def busy(
     """Measure fetches from a node whose vLLM engine is idle, prefilling, stopped or dead. Needs `make vllm`."""
     from p2pkv.bench import busy as bench
     from p2pkv.bench.harness.progress import Progress
-    from p2pkv.demo.busy import busy_source
 
     progress = Progress()
     with (
         interruptible(),
-        busy_source(
-            transport=transport, prompt_tokens=bench.PROMPT_TOKENS, model_dir=model, progress=progress.say
-        ) as scene,
+        bench.busy_source(transport=transport, model_dir=model, progress=progress.say) as scene,
     ):
         measured = bench.run(scene, quick=quick, progress=progress)
     finish(measured, json=json, check=check)

@@ -8,16 +8,16 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from p2pkv.bench.fleet import measure
+from p2pkv.bench.fleet import deployment, measure
 from p2pkv.bench.fleet.aiperf import Frontend
 from p2pkv.bench.fleet.results import ALONE
 from p2pkv.bench.fleet.run import RunningSystem, Starter, parse_engines
+from p2pkv.bench.fleet.systems import SYSTEMS
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.demo.cluster import Connector, find_vllm_python, make_model
-from p2pkv.demo.fleet import deployment
-from p2pkv.demo.fleet.systems import SYSTEMS
 from p2pkv.errors import InvalidArgument
+from p2pkv.launch.engine import Connector, find_vllm_python
+from p2pkv.launch.model import make_model
 
 MODEL = Path(".cache/fleet-model")
 

@@ -11,29 +11,18 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.client import AgentClient
-from p2pkv.demo.cluster import (
-    CHUNK_TOKENS,
-    MODEL_TOKENS_MAX,
-    AgentNode,
-    Cluster,
-    Connector,
-    Replica,
-    context_tokens,
-    find_vllm_python,
-    make_model,
-)
-from p2pkv.demo.measure import complete, prompt_of, query_agent, scrape, total, wait_visible
-from p2pkv.demo.progress import Progress, working
 from p2pkv.demo.report import DemoReport, PromptRun, check_targets
 from p2pkv.errors import ConfigError
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.cluster import Cluster, Replica, block_tokens_of, warm
+from p2pkv.launch.completions import ANSWER_TOKENS, SUFFIX_TOKENS, complete, prompt_of
+from p2pkv.launch.engine import CHUNK_TOKENS, Connector, find_vllm_python
+from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.model import MODEL_TOKENS_MAX, context_tokens, make_model
+from p2pkv.launch.progress import Progress, working
+from p2pkv.launch.queries import query_agent, wait_visible
 
-SUFFIX_TOKENS: Final = 16
-"""Number of tokens appended to the shared prefix of each demo prompt. An engine always computes at least one prompt
-token, so without a suffix the last block of the prefix could not be reused.
-"""
-ANSWER_TOKENS: Final = 16
 PROMPT_TOKENS_MAX: Final = MODEL_TOKENS_MAX - SUFFIX_TOKENS - ANSWER_TOKENS
-WARM_TOKENS: Final = 512
 WARM_BYTES: Final = 1 << 30
 
 
@@ -182,25 +171,10 @@ def name_of(replica: int) -> str:
     return chr(ord("A") + replica)
 
 
-def block_tokens_of(agent: AgentNode) -> int:
-    """Return the KV block size, in tokens, of the engine that is connected to an agent. With ``P2PKVConnector``, the
-    size depends on the platform and the model.
-    """
-    namespaces = query_agent(agent.http, "/v1/blocks?limit=0")["namespaces"]
-    return max((int(each["layout"]["block_tokens"]) for each in namespaces), default=CHUNK_TOKENS)
-
-
-def transport_used(agent: AgentNode) -> str:
+def transport_used(agent: LocalAgent) -> str:
     """Return the transport that an agent uses for its first live peer, or "none" if it has no live peer."""
     peers = query_agent(agent.http, "/v1/nodes")["peers"]
     return next((str(peer["transport"]) for peer in peers if peer["state"] == "alive"), "none")
-
-
-def warm(*engines: Replica, progress: Progress = lambda _: None) -> None:
-    """Send each engine a short, unrelated request, because an engine's first request is unusually slow."""
-    with working(progress, "warming up"):
-        for engine in engines:
-            complete(engine.url, prompt_of(7, WARM_TOKENS))
 
 
 def measure_run(
@@ -208,7 +182,7 @@ def measure_run(
     how: str,
     name: str,
     engine: Replica,
-    agent: AgentNode | None,
+    agent: LocalAgent | None,
     prompt: list[int],
     *,
     salt: str | None = None,

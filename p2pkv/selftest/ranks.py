@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
-from p2pkv.bench.harness.processes import Child, ProcessFailed
+from p2pkv.launch.child import Child, ProcessFailed
 from p2pkv.selftest.messages import Failure, Message, SelfTestFailed
 
 REPLY_S: Final = 300.0

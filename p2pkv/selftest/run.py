@@ -18,17 +18,18 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from p2pkv.bench.harness.processes import ProcessFailed
 from p2pkv.client import AgentClient, Layout
 from p2pkv.client.cache import Cache
 from p2pkv.client.connection import Connection
 from p2pkv.config import Config, Store
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.pool import SharedPool
-from p2pkv.demo.progress import EVERY_S, Progress, working
 from p2pkv.errors import P2PKVError
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.child import ProcessFailed
+from p2pkv.launch.progress import EVERY_S, Progress, working
 from p2pkv.selftest import messages, traffic
-from p2pkv.selftest.agents import TemporaryAgent, temporary_agent
+from p2pkv.selftest.agents import temporary_agent
 from p2pkv.selftest.messages import SHAPES, Done, Group, SelfTestFailed, Timed
 from p2pkv.selftest.ranks import Ranks
 from p2pkv.types import Status, Tier
@@ -291,7 +292,7 @@ class _SelfTest:
                 hint = f"Run `p2pkv doctor --gpu --hold 600` on that node first, also with {len(self.ranks)} ranks."
                 raise SelfTestFailed(f"node {node} holds no test blocks", hint=hint)
 
-    def _attach(self, agent: AgentInfo | TemporaryAgent, shift: int = 0) -> _Engine:
+    def _attach(self, agent: AgentInfo | LocalAgent, shift: int = 0) -> _Engine:
         """Attach a simulated engine to an agent, with one worker per rank process. The engine's rank 0 runs in process
         number ``shift``.
         """
@@ -317,12 +318,11 @@ class _SelfTest:
                 raise SelfTestFailed(f"only {done} after {limit_s:.0f} s", hint=hint)
             self._progress(f"  {done}")
 
-    def _start_pair(self, transport_kind: Literal["tcp", "nixl"], capacity: int) -> list[TemporaryAgent]:
+    def _start_pair(self, transport_kind: Literal["tcp", "nixl"], capacity: int) -> list[LocalAgent]:
         transport = msgspec.structs.replace(self._options.config.transport, kind=transport_kind, serve_max="")
-        agents: list[TemporaryAgent] = []
+        agents: list[LocalAgent] = []
         for name in ("holder", "reader"):
-            seeds = tuple(each.address for each in agents)
-            agent = temporary_agent(self._directory, name, Store(capacity=str(capacity)), transport, seeds)
+            agent = temporary_agent(self._directory, name, Store(capacity=str(capacity)), transport, agents)
             agents.append(self._cleanup.enter_context(agent))
         return agents
 
@@ -383,7 +383,7 @@ class _SelfTest:
             self._await_registration(capacity)
             reader = self._attach(pair[1])
             self._await_registration(capacity)
-        name, transport = uuid.uuid4().hex, "nixl" if "nixl" in pair[1].transports else "tcp"
+        name, transport = uuid.uuid4().hex, "nixl" if "nixl" in pair[1].ready.transports else "tcp"
         for group, spec in enumerate(self._groups):
             self._publish(holder, group, _keys(name, spec))
             self._read(reader, group, "page to page", Peer(pair[0].node, transport), name)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, Final
 
-from p2pkv.demo.cluster import AgentNode
+from p2pkv.launch.agent import LocalAgent
 from p2pkv.testing.cell import Cell, metric, wait_until
 from p2pkv.testing.contract import BLOCK_BYTES, BLOCK_TOKENS, NotConformant, Prompt, Setup, Start
 
@@ -65,7 +65,7 @@ class _Trial(contextlib.ExitStack):
         self._random = random.Random(0)
         self.cell = cell
 
-    def engine(self, agent: AgentNode, **changes: Any) -> _Engine:
+    def engine(self, agent: LocalAgent, **changes: Any) -> _Engine:
         engine = _Engine(self._start, Setup(agent.socket, self._model)._replace(**changes))
         self.callback(engine.close)
         return engine

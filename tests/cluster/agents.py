@@ -17,11 +17,9 @@ import contextlib
 import http.client
 import json
 import os
-import select
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -31,17 +29,19 @@ from typing import Any, TypeVar
 import p2pkv
 from p2pkv.client import AgentClient, Layout
 from p2pkv.client.cache import Cache
+from p2pkv.launch import metrics
+from p2pkv.launch.agent import AGENT_S, PROGRAM, ReadyPipe, agent_arguments, agent_command
+from p2pkv.launch.child import clean_environment
 from p2pkv.types import Tier
 from tests.cluster.forked import Forked
 
-READY_S = 60.0
-"""Startup timeout in seconds. An agent needs 1 s on an idle machine and 5 s (10 s with NIXL) on a busy one."""
+READY_S = AGENT_S
 EXIT_S = 20.0
 FOREVER_MS = 600_000
 """A timeout in milliseconds that is far longer than any test, so a test that finishes did not wait for it."""
 POLL_S = 0.005
 POLL_S_MAX = 0.1
-COMMAND = ["-m", "p2pkv.cli", "agent"]
+COMMAND = list(PROGRAM)
 """A ``program`` value that runs the agent in a fresh interpreter instead of forking it."""
 
 T = TypeVar("T")
@@ -86,48 +86,36 @@ class AgentProcess:
         self._prefix = prefix or []  # command prefix, which must exec the rest
         self.program = program
         self._clients: list[AgentClient] = []
-        self._ready = -1
+        self._ready = ReadyPipe()
         self.launch()
 
     # --- lifecycle
 
     def launch(self) -> None:
         """Start the agent process, or restart it after it has exited. Do not wait for readiness."""
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("P2PKV_")}
+        environment = clean_environment()
         root = str(Path(p2pkv.__file__).parents[1])
         environment["PYTHONPATH"] = os.pathsep.join([root, *filter(None, [os.environ.get("PYTHONPATH")])])
-        self._ready, write_end = os.pipe()
-        arguments = ["--socket", self.socket, *self.arguments]
         self.process: Forked | subprocess.Popen[bytes]
-        if self.program or self._prefix or "LD_PRELOAD" in environment:
-            command = [*self._prefix, sys.executable, *(self.program or COMMAND), "--ready-fd", str(write_end)]
-            with open(self.log_path, "ab") as log:
-                self.process = subprocess.Popen(
-                    command + arguments, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                    pass_fds=(write_end,),
-                )  # fmt: skip
-        else:
-            self.process = Forked(["agent", *arguments], environment, self.log_path, write_end)
-        os.close(write_end)
+        with self._ready as fd:
+            if self.program or self._prefix or "LD_PRELOAD" in environment:
+                # Not a Child, which would exit with the thread that started it: tests restart agents from threads.
+                command = agent_command(self.socket, [*self.arguments, "--ready-fd", str(fd)], self.program or PROGRAM)
+                with open(self.log_path, "ab") as log:
+                    self.process = subprocess.Popen(
+                        self._prefix + command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                        pass_fds=(fd,),
+                    )  # fmt: skip
+            else:
+                self.process = Forked(
+                    ["agent", "--socket", self.socket, *self.arguments], environment, self.log_path, fd
+                )
 
     def ready(self) -> AgentProcess:
         """Wait until the agent has reported its node ID and ports."""
-        deadline = time.monotonic() + READY_S
-        line = b""
-        poller = select.poll()  # select() cannot handle descriptors above 1023
-        poller.register(self._ready, select.POLLIN)
-        while not line.endswith(b"\n"):
-            left = deadline - time.monotonic()
-            if not poller.poll(max(0.0, left) * 1000):
-                raise AssertionError(f"agent {self.name} was not ready within {READY_S} s\n{self.log()}")
-            chunk = os.read(self._ready, 4096)
-            if not chunk:
-                raise AssertionError(f"agent {self.name} ended with {self.wait()} before it was ready\n{self.log()}")
-            line += chunk
-        self._close_pipe()
-        announced = json.loads(line)
-        self.node, self.peer_port, self.http_port = announced["node"], announced["peer_port"], announced["http_port"]
-        self.transports = announced["transports"]
+        ready = self._ready.read(READY_S, f"agent {self.name}", self.log)
+        self.node, self.peer_port, self.http_port = ready.node, ready.peer_port, ready.http_port
+        self.transports = ready.transports
         return self
 
     @property
@@ -172,7 +160,7 @@ class AgentProcess:
         for pid in children:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self._close_pipe()
+        self._ready.close()
 
     def terminate(self, deadline_s: float = EXIT_S) -> int:
         """Send SIGTERM, wait for the agent to exit, and return its exit status."""
@@ -194,12 +182,7 @@ class AgentProcess:
         self._clients.clear()
         if self.alive:
             self.kill()
-        self._close_pipe()
-
-    def _close_pipe(self) -> None:
-        if self._ready >= 0:
-            os.close(self._ready)
-            self._ready = -1
+        self._ready.close()
 
     # --- requests
 
@@ -239,10 +222,7 @@ class AgentProcess:
         """Return a metric's value, or 0 if it is absent. ``name`` includes the labels, as in ``/metrics``."""
         status, body = self.http("/metrics")
         assert status == 200, body
-        for line in body.decode().splitlines():
-            if line.startswith(name + " "):
-                return float(line.rpartition(" ")[2])
-        return 0.0
+        return metrics.parse(body.decode(), name).get(name, 0.0)
 
     def pulls(self) -> float:
         """Wait until no pull is in flight, and return how many this agent has made."""
@@ -287,12 +267,8 @@ class Cluster:
         # Publish stored blocks to peers within milliseconds; the default of 0.3 s would dominate test time.
         # Disable prefaulting, because its short-lived child process confuses tests that inspect children.
         fast_defaults = {"peer.flush_ms": 5, "peer.hold_ms": 0, "store.prefault": 0}
-        pairs = {"state_dir": ":memory:", "http.enabled": str(http_on).lower(), **fast_defaults, **(settings or {})}
-        arguments = ["--capacity", capacity, "--transport", transport, "--peer-port", "0", "--http-port", "0"]
-        for key, value in pairs.items():
-            arguments += [] if value is None else ["--set", f"{key}={value}"]
-        for seed in seeds:
-            arguments += ["--seed", seed]
+        pairs = {"http.enabled": str(http_on).lower(), **fast_defaults, **(settings or {})}
+        arguments = agent_arguments(capacity=capacity, transport=transport, seeds=seeds, settings=pairs)
         agent = AgentProcess(self.directory, f"a{len(self.agents)}", arguments, program)
         self.agents.append(agent)
         return agent

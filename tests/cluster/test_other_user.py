@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import p2pkv
+from p2pkv.launch.child import ProcessFailed
 from tests.cluster.agents import AgentProcess, Cluster
 
 pytestmark = [
@@ -92,9 +93,10 @@ def test_engine_of_the_sockets_group_stores_and_loads_blocks(cluster: Cluster) -
 
 
 def test_group_that_the_agent_is_not_in_is_rejected_and_leaves_no_socket(cluster: Cluster) -> None:
-    with pytest.raises(AssertionError, match="ended with 2"):
+    with pytest.raises(ProcessFailed, match="exited"):
         start(cluster, "engine.socket_mode=0660", f"engine.socket_group={ENGINE}")
     [agent] = cluster.agents
+    assert agent.wait() == 2
     assert "SupplementaryGroups" in agent.log()
     assert not list(cluster.directory.glob("*.sock")) and not list(cluster.directory.glob(".p2pkv*"))
 

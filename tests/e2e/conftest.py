@@ -13,10 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.demo.busy import pinning
-from p2pkv.demo.cluster import Cluster, find_vllm_python, make_model
-from p2pkv.demo.run import transport_used, warm
+from p2pkv.bench.busy import pinning
+from p2pkv.demo.run import transport_used
 from p2pkv.errors import ConfigError
+from p2pkv.launch.cluster import Cluster, warm
+from p2pkv.launch.engine import find_vllm_python
+from p2pkv.launch.model import make_model
 from tests.e2e.pair import Pair, has_nixl, say, shm_files, unused_shm_files, voice
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -14,11 +14,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pkv.bench.harness.processes import running, shared_memory
 from p2pkv.client import AgentClient
-from p2pkv.demo.cluster import CHUNK_TOKENS, AgentNode, Cluster, Replica
-from p2pkv.demo.measure import Completion, complete, prompt_of, query_agent, scrape, total, wait_visible
-from p2pkv.demo.run import SUFFIX_TOKENS
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.cluster import Cluster, Replica
+from p2pkv.launch.completions import SUFFIX_TOKENS, Completion, complete, prompt_of
+from p2pkv.launch.engine import CHUNK_TOKENS
+from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.procfs import running, shared_memory
+from p2pkv.launch.queries import query_agent, wait_visible
 from p2pkv.types import Layout
 from tests.cluster.agents import eventually
 
@@ -54,7 +57,7 @@ def say(text: str) -> None:
 
 @dataclass
 class Pair:
-    """Agents and replicas A and B, pinned as :func:`p2pkv.demo.busy.pinning` says, one thread each."""
+    """Agents and replicas A and B, pinned as :func:`p2pkv.bench.busy.pinning` says, one thread each."""
 
     cluster: Cluster
     transport: str
@@ -69,11 +72,11 @@ class Pair:
         return self.cluster.replicas[1]
 
     @property
-    def agent_a(self) -> AgentNode:
+    def agent_a(self) -> LocalAgent:
         return self.cluster.agents[0]
 
     @property
-    def agent_b(self) -> AgentNode:
+    def agent_b(self) -> LocalAgent:
         return self.cluster.agents[1]
 
     @property
@@ -112,7 +115,7 @@ def unused_shm_files() -> set[Path]:
     return {path for path in shm_files() - shared_memory(running()) if path.exists()}
 
 
-def agent_metric(agent: AgentNode, name: str, **labels: str) -> int:
+def agent_metric(agent: LocalAgent, name: str, **labels: str) -> int:
     """Return the value of an agent metric, summed over the matching labels."""
     return round(total(scrape(agent.http), name, **labels))
 
@@ -133,7 +136,7 @@ def reset_caches(replica: Replica) -> None:
     eventually(lambda: json.loads(post(replica, "/reset_prefix_cache?reset_external=true"))["success"], 60)
 
 
-def complete_and_count(replica: Replica, prompt: list[int], *agents: AgentNode) -> Completion:
+def complete_and_count(replica: Replica, prompt: list[int], *agents: LocalAgent) -> Completion:
     """Run a prompt that the replica has not cached itself, and check that its agents count what vLLM counts."""
 
     def saved_tokens() -> int:
@@ -146,19 +149,19 @@ def complete_and_count(replica: Replica, prompt: list[int], *agents: AgentNode) 
     return answer
 
 
-def stored_blocks(agent: AgentNode) -> dict[Layout, set[bytes]]:
+def stored_blocks(agent: LocalAgent) -> dict[Layout, set[bytes]]:
     """Return the hashes of the blocks in an agent's arena."""
     listed = query_agent(agent.http, "/v1/blocks?limit=1000")["namespaces"]
     return {Layout(**each["layout"]): set(map(bytes.fromhex, each["hashes"])) for each in listed}
 
 
-def delete_blocks(agent: AgentNode, layout: Layout, hashes: set[bytes]) -> None:
+def delete_blocks(agent: LocalAgent, layout: Layout, hashes: set[bytes]) -> None:
     """Delete blocks in the whole cell."""
     with AgentClient(agent.socket) as client:
         assert hashes and all(client.open(layout).delete(list(hashes)))
 
 
-def matched_tokens(agent: AgentNode, model: str, prompt: list[int]) -> int:
+def matched_tokens(agent: LocalAgent, model: str, prompt: list[int]) -> int:
     """Return the longest cached prefix that an agent reports to routers."""
     answer = query_agent(agent.http, "/query", {"model": model, "token_ids": prompt})
     return max((found["longest_matched"] for nodes in answer.values() for found in nodes.values()), default=0)

@@ -11,7 +11,7 @@ from statistics import median
 
 import pytest
 
-from p2pkv.demo.busy import BusySource, pinning
+from p2pkv.bench.busy import BusySource, pinning
 from tests.e2e.pair import Pair, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]

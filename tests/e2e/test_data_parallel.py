@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.bench.harness.processes import free_ports
-from p2pkv.demo.cluster import Cluster
-from p2pkv.demo.measure import prompt_of
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.completions import prompt_of
+from p2pkv.launch.ports import free_ports
 from tests.cluster.agents import eventually
 from tests.e2e.pair import engine_metric
 from tests.router.process import RouterProcess, ask

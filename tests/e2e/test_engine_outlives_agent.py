@@ -8,8 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
-from p2pkv.demo.cluster import AgentNode, Replica
-from p2pkv.demo.measure import complete, query_agent
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.cluster import Replica
+from p2pkv.launch.completions import complete
+from p2pkv.launch.queries import query_agent
 from tests.e2e.pair import Pair, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
@@ -27,7 +29,7 @@ def wait(what: Callable[[], object], why: str, within_s: float = BACK_S) -> None
         time.sleep(0.05)
 
 
-def engine_is_back(pair: Pair, replica: Replica, agent: AgentNode) -> bool:
+def engine_is_back(pair: Pair, replica: Replica, agent: LocalAgent) -> bool:
     """Send a request to trigger a reconnect, and return whether the engine is connected to its agent."""
     complete(replica.url, pair.prompt(256), max_tokens=1)
     return bool(query_agent(agent.http, "/v1/nodes")["self"]["engines"])

@@ -11,9 +11,11 @@ import pytest
 import xxhash
 
 from p2pkv.client import AgentClient
-from p2pkv.demo.cluster import CHUNK_TOKENS, AgentNode
-from p2pkv.demo.measure import complete, query_agent
 from p2pkv.index.vllm_hashes import VllmHasher
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.completions import complete
+from p2pkv.launch.engine import CHUNK_TOKENS
+from p2pkv.launch.queries import query_agent
 from p2pkv.types import Layout
 from tests.e2e.pair import Pair, agent_metric, engine_metric, say
 
@@ -23,7 +25,7 @@ WINDOW = 1 << 18
 
 
 @contextlib.contextmanager
-def arena_of(agent: AgentNode) -> Iterator[mmap.mmap]:
+def arena_of(agent: LocalAgent) -> Iterator[mmap.mmap]:
     """Map an agent's arena for writing, to simulate memory corruption."""
     pid = agent.child.pid
     for entry in os.listdir(f"/proc/{pid}/fd"):

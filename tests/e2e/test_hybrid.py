@@ -5,8 +5,9 @@ import itertools
 import pytest
 
 from p2pkv.client import AgentClient
-from p2pkv.demo.cluster import Cluster, Connector
-from p2pkv.demo.measure import complete, prompt_of
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.engine import Connector
 from tests.cluster.agents import eventually
 from tests.e2e.pair import (
     agent_metric,

@@ -9,9 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from p2pkv.bench.harness.processes import free_ports
-from p2pkv.demo.cluster import Cluster, Connector
-from p2pkv.demo.measure import complete, prompt_of, query_agent
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.engine import Connector
+from p2pkv.launch.ports import free_ports
+from p2pkv.launch.queries import query_agent
 from tests.cluster.agents import eventually
 from tests.e2e.pair import (
     agent_metric,

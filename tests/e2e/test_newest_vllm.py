@@ -8,8 +8,10 @@ import re
 
 import pytest
 
-from p2pkv.demo.cluster import Cluster, make_model
-from p2pkv.demo.measure import complete, prompt_of, query_agent, wait_visible
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.model import make_model
+from p2pkv.launch.queries import query_agent, wait_visible
 from tests.cluster.agents import eventually
 from tests.e2e.pair import agent_metric, engine_metric, has_nixl, reset_caches, stored_blocks
 from tests.e2e.verify import verify

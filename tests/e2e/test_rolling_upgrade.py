@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from p2pkv.demo.cluster import AgentNode
-from p2pkv.demo.measure import complete
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.completions import complete
 from tests.cluster.agents import Cluster, eventually
 from tests.e2e.pair import Pair, say
 
@@ -45,7 +45,7 @@ class Load(threading.Thread):
         self.join()
 
 
-def restart(pair: Pair, agent: AgentNode) -> None:
+def restart(pair: Pair, agent: LocalAgent) -> None:
     """Stop an agent with SIGTERM and start it again."""
     agent.child.terminate()
     eventually(lambda: not agent.child.alive, 60, why="the agent exits")

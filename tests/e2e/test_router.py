@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from p2pkv.demo.measure import complete, prompt_of, scrape, total
+from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
 from tests.e2e.pair import SHORT_TOKENS, Pair, agent_metric, say
 from tests.router.process import RouterProcess

@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from p2pkv.demo.busy import pinning
-from p2pkv.demo.cluster import CHUNK_TOKENS, Replica
-from p2pkv.demo.measure import scrape, total, wait_visible
-from p2pkv.demo.run import warm
+from p2pkv.bench.busy import pinning
+from p2pkv.launch.cluster import Replica, warm
+from p2pkv.launch.engine import CHUNK_TOKENS
+from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.queries import wait_visible
 from tests.cluster.agents import eventually
 from tests.e2e.pair import Pair, agent_metric, engine_metric, say
 from tests.router.envoy import EnvoyProcess

@@ -6,7 +6,8 @@ import statistics
 
 import pytest
 
-from p2pkv.demo.measure import complete, scrape, total
+from p2pkv.launch.completions import complete
+from p2pkv.launch.metrics import scrape, total
 from tests.e2e.pair import SHORT_TOKENS, Pair, say
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]

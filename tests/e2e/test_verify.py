@@ -5,7 +5,7 @@ import pytest
 from p2pkv.cli.verification.engine import Engine
 from p2pkv.cli.verification.run import verify_pair
 from p2pkv.client import AgentClient
-from p2pkv.demo.cluster import CHUNK_TOKENS
+from p2pkv.launch.engine import CHUNK_TOKENS
 from tests.cluster.agents import eventually
 from tests.e2e.pair import delete_blocks, stored_blocks
 from tests.e2e.verify import verify

@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.harness.processes import responds_ok
 from p2pkv.cli.verification.engine import Engine
-from p2pkv.demo.cluster import IN_PROCESS_WORKER, Cluster, Connector, make_model
-from p2pkv.demo.measure import prompt_of
 from p2pkv.errors import InvalidArgument
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.completions import prompt_of
+from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector
+from p2pkv.launch.model import make_model
+from p2pkv.launch.queries import responds_ok
 from tests.cluster.agents import eventually
 from tests.e2e.verify import verify
 
@@ -116,7 +118,7 @@ def test_stopped_agent_and_then_an_agent_without_seeds_are_named(fleet):
     agent = fleet.agents[1]
     agent.child.stop()
     assert verify_last(fleet)["why"] == "no-agent"
-    command = [*agent.command[: agent.command.index("--seed")], "--set", "peer.cell=other"]
-    agent.child = fleet._start("lone agent", command, {})
+    agent.command = [*agent.command[: agent.command.index("--seed")], "--set", "peer.cell=other"]
+    agent.restart()
     eventually(lambda: responds_ok(f"{agent.http}/readyz"), 60)
     assert verify_last(fleet)["why"] == "not-joined"

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from transformers import PreTrainedTokenizerFast, Qwen3NextConfig, Qwen3NextForCausalLM
 
-from p2pkv.demo.tiny_model import SPECIAL_TOKENS, Shape, train_tokenizer
+from p2pkv.launch.tiny_model import SPECIAL_TOKENS, Shape, train_tokenizer
 
 
 def main(folder: Path) -> None:

@@ -22,7 +22,7 @@ import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from p2pkv.bench.harness.processes import free_ports
+from p2pkv.launch.ports import free_ports
 from tests.helm.charts import program
 
 READY_S = 90.0

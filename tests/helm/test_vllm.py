@@ -8,16 +8,13 @@ from pathlib import Path
 import pytest
 
 from p2pkv.bench.harness.netns import inside
-from p2pkv.demo.cluster import (
-    CHUNK_TOKENS,
-    REPLICA_S,
-    cpu_environment,
-    engine_environment,
-    find_vllm_python,
-    make_model,
-)
-from p2pkv.demo.measure import complete, prompt_of, scrape, total, wait_visible
 from p2pkv.errors import ConfigError
+from p2pkv.launch.cluster import REPLICA_S
+from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.engine import CHUNK_TOKENS, cpu_environment, engine_environment, find_vllm_python
+from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.model import make_model
+from p2pkv.launch.queries import wait_visible
 from tests.cluster.agents import eventually
 from tests.helm.cell import Cell, engine_spec
 from tests.helm.charts import ROOT, Object

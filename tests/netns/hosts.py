@@ -24,6 +24,8 @@ from p2pkv.client import Layout
 from p2pkv.client.cache import Cache
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
+from p2pkv.launch import metrics
+from p2pkv.launch.agent import agent_arguments
 from tests.cluster.agents import AgentProcess, Cluster, eventually, make_layout
 
 PORT = 7841
@@ -72,14 +74,13 @@ class Hosts:
         """Start a host's agent without waiting for it to become ready."""
         state = self.cluster.directory / f"state-{host}"
         pairs = {
-            "state_dir": state, "peer.host": self.network.address(host), "peer.port": PORT, "peer.keys": self._keys,
+            "state_dir": state, "peer.host": self.network.address(host), "peer.keys": self._keys,
             "peer.hold_ms": 0, **self._settings, **settings,
         }  # fmt: skip
-        arguments = ["--capacity", "32MiB", "--transport", self._transport, "--http-port", "0"]
-        for key, value in pairs.items():
-            arguments += ["--set", f"{key}={value}"]
-        for seed in (0, 1):
-            arguments += ["--seed", f"{self.network.address(seed)}:{PORT}"]
+        seeds = [f"{self.network.address(seed)}:{PORT}" for seed in (0, 1)]
+        arguments = agent_arguments(
+            capacity="32MiB", transport=self._transport, peer_port=PORT, seeds=seeds, settings=pairs
+        )
         name = self.network.names[host]
         agent = HostedAgent(
             name,
@@ -221,12 +222,9 @@ class Hosts:
     def counts(self, host: int) -> dict[str, float]:
         """Return the gossip event counters of a host's agent."""
         _, body = self.agent(host).http("/metrics")
-        found = {}
-        for line in body.decode().splitlines():
-            if line.startswith("p2pkv_cell_events_total{"):
-                name, _, value = line.partition("} ")
-                found[name.partition('event="')[2].rstrip('"')] = float(value)
-        return found
+        prefix = 'p2pkv_cell_events_total{event="'
+        samples = metrics.parse(body.decode(), prefix)
+        return {name.removeprefix(prefix).removesuffix('"}'): value for name, value in samples.items()}
 
     def describe(self) -> str:
         """Return every agent's view of its peers as JSON, for failure messages."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.process import RouterProcess, ask

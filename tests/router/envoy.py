@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from p2pkv.bench.harness.processes import free_ports
+from p2pkv.launch.ports import free_ports
 from tests.cluster.agents import eventually
 from tests.router.process import ask
 

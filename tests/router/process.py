@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any
 
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
 
 

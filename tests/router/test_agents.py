@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
 from p2pkv.scheduler.engines.read_rates import UNKNOWN
 from tests.cluster.agents import Cluster, eventually, make_layout, wait_for_holder
 from tests.cluster.blocks import blocks_of, new_keys

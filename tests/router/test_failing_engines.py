@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import Cluster, eventually
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess

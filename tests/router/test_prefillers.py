@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from p2pkv.bench.harness.processes import free_ports
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.ports import free_ports
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer, models
 
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
 from tests.router.conftest import Running
 from tests.router.engines import ORIGIN, Engine

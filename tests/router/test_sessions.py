@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from p2pkv.demo.measure import scrape, total
 from p2pkv.index.hashing import VllmHasher
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually, make_layout
 from tests.cluster.test_pool import SIZE, serve
 from tests.cluster.test_retention import LIMIT, cached, retained, turn_over

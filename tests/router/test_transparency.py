@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
 from tests.cluster.agents import eventually
 from tests.router.conftest import Running
 from tests.router.engines import Engine

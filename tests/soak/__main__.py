@@ -14,9 +14,9 @@ import time
 import traceback
 from pathlib import Path
 
-from p2pkv.bench.harness.processes import ProcessFailed
 from p2pkv.bench.harness.report import make_report, write_tables
 from p2pkv.errors import ConfigError
+from p2pkv.launch.child import ProcessFailed
 from tests.soak.cell import ROOT, Cell, own_mounts
 from tests.soak.claims import Record, Snapshot, after_faults, claims_of, rows_of
 from tests.soak.client import WORKLOADS

@@ -20,10 +20,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pkv.bench.harness.processes import Child, ProcessFailed, free_ports, responds_ok
-from p2pkv.demo.cluster import AGENT_S, Cluster, find_vllm_python, kv_transfer_config, make_model
-from p2pkv.demo.progress import Progress
-from p2pkv.demo.run import warm
+from p2pkv.launch.agent import AGENT_S, LocalAgent
+from p2pkv.launch.child import Child, ProcessFailed
+from p2pkv.launch.cluster import Cluster, warm
+from p2pkv.launch.engine import find_vllm_python, kv_transfer_config
+from p2pkv.launch.model import make_model
+from p2pkv.launch.ports import free_ports
+from p2pkv.launch.progress import Progress
+from p2pkv.launch.queries import responds_ok
 from tests.router.engines import Engine
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -116,6 +120,10 @@ class Cell(Cluster):
         self._children.remove(self.running[name])
         return self._start(name, *self._commands[name])
 
+    def wait_for_agent(self, agent: LocalAgent) -> None:
+        self.running[agent.name] = agent.child
+        super().wait_for_agent(agent)
+
     def wait_for_router(self, name: str) -> None:
         self.running[name].wait_until(lambda: responds_ok(f"{self.routers[name]}/readyz"), AGENT_S)
 
@@ -153,10 +161,10 @@ class Cell(Cluster):
         engines = [self._exits.enter_context(StandIn(name)) for name in "AB"]
         return [f"http://{engine.address}" for engine in engines]
 
-    def _settings(self, i: int) -> list[str]:
-        """Return the arguments of agent ``i``. Only the last agent gets a new node id on every start."""
+    def _settings(self, i: int) -> dict[str, object]:
+        """Return the settings of agent ``i``. Only the last agent gets a new node id on every start."""
         node = self.directory / f"node{i}"
-        settings = {
+        return {
             "state_dir": ":memory:" if i == len(DISK_WRITES) - 1 else node / "state",
             "disk.path": node / "disk",
             "disk.capacity": self.sizes.disk,
@@ -165,7 +173,6 @@ class Cell(Cluster):
             "shared.capacity": self.sizes.shared,
             "shared.write": SHARED_WRITES[i],
         }
-        return [argument for key, value in settings.items() for argument in ("--set", f"{key}={value}")]
 
     def _start(
         self,
@@ -179,10 +186,7 @@ class Cell(Cluster):
         if name not in self.running:
             log.unlink(missing_ok=True)  # left by an earlier run
         self._commands[name] = command, env, timer_slack_s
-        kind, _, number = name.partition(" ")
-        settings = self._settings(int(number)) if kind == "agent" else []
-        child = Child(name, [*command, *settings], log, env, timer_slack_s, may_be_stopped or kind == "agent")
-        self._children.append(child)
+        child = super()._start(name, command, env, timer_slack_s, may_be_stopped)
         self.running[name] = child
         return child
 

@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from p2pkv.bench.harness.processes import ProcessFailed
-from p2pkv.demo.cluster import AgentNode
+from p2pkv.launch.agent import LocalAgent
+from p2pkv.launch.child import ProcessFailed
 from tests.soak.cell import MIB, Cell
 from tests.soak.client import continued_file, replace
 
@@ -114,7 +114,7 @@ class Faults:
         self._cell.progress(f"the shared storage is full for {seconds:.1f} s")
         _keep_full(self._cell.shared_volume, seconds)
 
-    def _killable_agent(self) -> AgentNode:
+    def _killable_agent(self) -> LocalAgent:
         return self._rng.choice(self._cell.agents[1:])
 
 

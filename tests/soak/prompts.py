@@ -10,10 +10,9 @@ import threading
 import time
 from collections import Counter, deque
 
-from p2pkv.bench.harness.processes import ProcessFailed
-from p2pkv.demo.cluster import CHUNK_TOKENS
-from p2pkv.demo.measure import complete, prompt_of
-from p2pkv.demo.run import SUFFIX_TOKENS
+from p2pkv.launch.child import ProcessFailed
+from p2pkv.launch.completions import SUFFIX_TOKENS, complete, prompt_of
+from p2pkv.launch.engine import CHUNK_TOKENS
 from tests.e2e.test_router import ask as ask_engine
 from tests.router.process import ask
 from tests.soak.cell import Cell

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import msgspec
 
-from p2pkv.bench.harness.processes import group_of, responds_ok, running
-from p2pkv.demo.measure import scrape, total
+from p2pkv.launch.metrics import scrape, total
+from p2pkv.launch.procfs import group_of, running
+from p2pkv.launch.queries import responds_ok
 from tests.soak.cell import Cell
 from tests.soak.claims import Log, ResourceUsage, Snapshot
 from tests.soak.client import ClientCounters, counters_file

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from p2pkv.bench.harness.processes import free_ports
+from p2pkv.launch.ports import free_ports
 from p2pkv.store.backoff import ERRORS_IN_A_ROW
 from p2pkv.store.shared.blocks import SharedStore, object_name
 from p2pkv.store.shared.redis import PREFIX

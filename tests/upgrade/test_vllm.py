@@ -6,8 +6,10 @@ import subprocess
 
 import pytest
 
-from p2pkv.demo.cluster import Cluster, Connector
-from p2pkv.demo.measure import complete, prompt_of, wait_visible
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.engine import Connector
+from p2pkv.launch.queries import wait_visible
 from tests.upgrade.conftest import since_1_0
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]

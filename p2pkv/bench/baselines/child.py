@@ -31,8 +31,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import xxhash
 
-from p2pkv.bench.harness.child import Child, answer, requests
+from p2pkv.bench.harness.child import answer, requests
 from p2pkv.errors import DeadlineExceeded, IntegrityError, Unavailable
+from p2pkv.launch.child import Child
 
 UNAVAILABLE_PREFIX: Final = "cannot "
 WARM_SINGLES: Final = 8

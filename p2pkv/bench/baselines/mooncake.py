@@ -14,12 +14,11 @@ are reachable from the network even when the benchmark runs on loopback.
 from __future__ import annotations
 
 import os
-import signal
 import socket
-import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 from p2pkv.bench.baselines.child import (
@@ -34,7 +33,8 @@ from p2pkv.bench.baselines.child import (
     serve,
 )
 from p2pkv.bench.baselines.pair import Baseline
-from p2pkv.bench.harness.child import answer, die_with_parent, requests, stop
+from p2pkv.bench.harness.child import answer, requests
+from p2pkv.launch.child import Child
 
 BASELINE: Final = Baseline(
     "mooncake",
@@ -52,21 +52,16 @@ into registered buffers.
 LOG_TAIL: Final = 500
 
 
-def start_master(host: str) -> tuple[subprocess.Popen[bytes], str]:
+def start_master(host: str) -> tuple[Child, str]:
     """Start ``mooncake_master``, wait until it accepts connections, and return the process and its address."""
     port = free_port(host)
     flags = [f"-rpc_address={host}", f"-rpc_port={port}", f"-metrics_host={host}", f"-metrics_port={free_port(host)}"]
-    master = subprocess.Popen(
-        [sys.executable, "-m", "mooncake.cli", *flags],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        preexec_fn=die_with_parent,
-    )
+    command = [sys.executable, "-m", "mooncake.cli", *flags]
+    master = Child("mooncake_master", command, Path(os.devnull), may_be_stopped=True)
 
     def is_listening() -> bool:
-        if master.poll() is not None:
-            exit_unavailable(f"mooncake_master exited with code {master.returncode}; its port may be in use")
+        if not master.alive:
+            exit_unavailable(f"mooncake_master exited with code {master.wait(0)}; its port may be in use")
         with socket.socket() as probe:
             return probe.connect_ex((host, port)) == 0
 
@@ -113,7 +108,7 @@ def holder(host: str, shape: BaselineWorkload) -> None:
     answer(master)
     for _ in requests():
         pass
-    stop(process, number=signal.SIGTERM)
+    process.stop()
     os._exit(0)  # exit before the store notices that its master has stopped
 
 

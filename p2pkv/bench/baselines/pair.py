@@ -12,8 +12,9 @@ from types import TracebackType
 from typing import NamedTuple
 
 from p2pkv.bench.baselines.child import BaselineWorkload, first_line, parse_reply
-from p2pkv.bench.harness.child import Child
+from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.hosts import Host, Hosts
+from p2pkv.launch.child import Child
 
 
 class Baseline(NamedTuple):
@@ -45,7 +46,7 @@ class Baseline(NamedTuple):
 
     def child(self, *arguments: str, host: Host | None = None) -> Child:
         """Start one of the baseline's processes."""
-        return Child(
+        return start_module(
             f"baselines.{self.name}", *arguments, env=self.env, prefix=host.prefix if host else (), python=self.python
         )
 
@@ -79,7 +80,7 @@ class BaselinePair:
 
         Raises:
             IntegrityError: the reader received corrupt data.
-            Unavailable, DeadlineExceeded: the reader process exited or is unresponsive.
+            ProcessFailed: the reader process exited or is unresponsive.
         """
         self._signal(signal.SIGCONT)
         try:
@@ -93,4 +94,4 @@ class BaselinePair:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._signal(signal.SIGCONT)
         for child in reversed(self.children):
-            child.__exit__(kind, error, at)
+            child.stop()

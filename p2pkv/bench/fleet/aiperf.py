@@ -15,8 +15,8 @@ import msgspec
 import xxhash
 
 from p2pkv.bench.fleet.workloads import Phase, Shape, prompts
-from p2pkv.bench.harness.processes import Child, ProcessFailed
 from p2pkv.errors import ConfigError
+from p2pkv.launch.child import Child, ProcessFailed
 
 REQUEST_S: Final = 600.0
 POLLS_PER_CPU_S: Final = 100

@@ -18,9 +18,9 @@ import msgspec
 from p2pkv.bench.fleet import workloads
 from p2pkv.bench.fleet.aiperf import REQUEST_S, Frontend, Record, Replay, request_body
 from p2pkv.bench.fleet.workloads import TOKEN_IDS, Phase, Shape
-from p2pkv.bench.harness.processes import ProcessFailed
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.errors import ConfigError, Unavailable
+from p2pkv.launch.child import ProcessFailed
 
 POLL_S: Final = 0.2
 STALL_S: Final = 2 * REQUEST_S

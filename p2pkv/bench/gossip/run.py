@@ -20,12 +20,13 @@ from p2pkv.bench.gossip.agent import GossipStats
 from p2pkv.bench.gossip.cell import EmulatedPeers
 from p2pkv.bench.gossip.join import JoinSimulation
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.child import Child
+from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most
 from p2pkv.errors import Unavailable
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
+from p2pkv.launch.child import Child
 
 NODES: Final = 1_000
 NODES_QUICK: Final = 100
@@ -84,7 +85,7 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
             path = Path(directory) / "keys"
             keyfile.write(path, ring)
             first = cpus[0] if len(cpus) > 1 else -1
-            with Child("gossip.agent", str(path), str(first), str(CHANGES_PER_S)) as agent:
+            with start_module("gossip.agent", str(path), str(first), str(CHANGES_PER_S)) as agent:
                 rows = measure(agent, ring, nodes, blocks, seconds, progress)
     finally:
         os.sched_setaffinity(0, set(cpus))

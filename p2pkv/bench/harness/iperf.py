@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.bench.harness.hosts import Hosts
-from p2pkv.bench.harness.processes import Child, ProcessFailed, free_ports
+from p2pkv.launch.child import Child, ProcessFailed
+from p2pkv.launch.ports import free_ports
 
 STREAMS: Final = (1, 2, 4)
 DURATION_S: Final = 1

@@ -18,9 +18,11 @@ import time
 from types import TracebackType
 from typing import Any, Final
 
-from p2pkv.bench.harness.child import Child, answer, process_seconds, requests
+from p2pkv.bench.harness.child import answer, requests, start_module
 from p2pkv.bench.harness.hosts import Hosts
 from p2pkv.errors import DeadlineExceeded
+from p2pkv.launch.child import Child
+from p2pkv.launch.procfs import process_seconds
 from p2pkv.transport.nixl.worker import PACKAGES, load_nixl
 from p2pkv.transport.rails import ucx_tcp_settings
 
@@ -43,12 +45,12 @@ class RawNixl:
     """A pair of connected, warmed-up processes that transfer blocks using NIXL directly, without p2pkv."""
 
     def __init__(self, bytes_max: int, hosts: Hosts) -> None:
-        self._owner = Child("harness.raw_nixl", "owner", str(bytes_max), env=NETWORK, prefix=hosts.owner.prefix)
+        self._owner = start_module("harness.raw_nixl", "owner", str(bytes_max), env=NETWORK, prefix=hosts.owner.prefix)
         self._reader: Child | None = None
         try:
             address, metadata = self._owner.line().split()
             arguments = ("reader", str(bytes_max), address, metadata)
-            self._reader = Child("harness.raw_nixl", *arguments, env=NETWORK, prefix=hosts.reader.prefix)
+            self._reader = start_module("harness.raw_nixl", *arguments, env=NETWORK, prefix=hosts.reader.prefix)
             self._owner.send("progress")  # connection setup needs both sides to make progress
             self._inline = self._reader.line() == "inline"
             self._owner.send("rest")

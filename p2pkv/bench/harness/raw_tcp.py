@@ -22,9 +22,10 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from p2pkv import _native, memfd
-from p2pkv.bench.harness.child import Child, answer, process_seconds, requests
+from p2pkv.bench.harness.child import answer, requests, start_module
 from p2pkv.bench.harness.hosts import Hosts
 from p2pkv.errors import Unavailable
+from p2pkv.launch.procfs import process_seconds
 from p2pkv.transport.tcp.congestion import avoid_bbr
 
 REQUEST: Final = struct.Struct("<QQi?")
@@ -73,7 +74,7 @@ class RawTcp:
         self._cpus, owner = sorted(os.sched_getaffinity(0)), hosts.owner
         with contextlib.ExitStack() as exits:
             self._child = exits.enter_context(
-                Child("harness.raw_tcp", str(bytes_max), owner.address, prefix=owner.prefix)
+                start_module("harness.raw_tcp", str(bytes_max), owner.address, prefix=owner.prefix)
             )
             self._threads = [exits.enter_context(ThreadPoolExecutor(1)) for _ in range(max(STREAMS) - 1)]
             address = owner.address, int(self._child.line())

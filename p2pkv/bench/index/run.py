@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.bench.harness import http_client, report
-from p2pkv.bench.harness.child import Child
+from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, percentile, ratio, rounded
 from p2pkv.bench.index.concurrent_writes import ENTRIES_PER_S, ConcurrentResult
@@ -198,7 +198,7 @@ def run(*, quick: bool = False, rival: str = "", progress: Progress | None = Non
 def measure(way: str, workload: str, nodes: int, blocks: int, event: int, progress: Progress) -> list[Row]:
     """Measure one workload with one index implementation in a child process, and return its rows."""
     progress.say(f"index: {workload}, {way}, {nodes} nodes x {blocks} blocks in events of {event}")
-    with Child("index.workload_process", way, workload, str(nodes), str(blocks), str(event)) as child:
+    with start_module("index.workload_process", way, workload, str(nodes), str(blocks), str(event)) as child:
         found = msgspec.json.decode(child.line(CHILD_S), type=WorkloadResult)
     rows: list[Row] = [
         StoreRow(
@@ -237,7 +237,7 @@ def measure(way: str, workload: str, nodes: int, blocks: int, event: int, progre
 def measure_concurrent(samples: int, progress: Progress) -> list[Row]:
     """Measure lookup latency with a concurrent writer."""
     progress.say(f"index: {samples} lookups with a concurrent writer at {ENTRIES_PER_S} entries/s")
-    with Child("index.concurrent_writes", str(samples)) as child:
+    with start_module("index.concurrent_writes", str(samples)) as child:
         found = msgspec.json.decode(child.line(CHILD_S), type=ConcurrentResult)
     return [
         ConcurrentRow(
@@ -257,7 +257,7 @@ def measure_http(quick: bool, progress: Progress) -> HttpRow:
     """Measure the latency and throughput of prefix queries over HTTP."""
     progress.say(f"index: /query_by_hash with {CHAIN} hashes and {HTTP_OWNERS} owners")
     before = os.sched_getaffinity(0)
-    with Child("index.http_server", str(HTTP_OWNERS), str(HTTP_CHAINS)) as child:
+    with start_module("index.http_server", str(HTTP_OWNERS), str(HTTP_CHAINS)) as child:
         served = msgspec.json.decode(child.line(CHILD_S), type=ServerInfo)
         lookups = [http_client.post("/query_by_hash", body.encode()) for body in served.bodies]
         os.sched_setaffinity(0, {min(before)})
@@ -288,7 +288,7 @@ def measure_http(quick: bool, progress: Progress) -> HttpRow:
 def measure_size(entries: int, progress: Progress) -> LargeIndexRow:
     """Measure the memory and lookup latency of an index with ``entries`` entries."""
     progress.say(f"index: {entries} entries")
-    with Child("index.large", str(entries), str(NODES)) as child:
+    with start_module("index.large", str(entries), str(NODES)) as child:
         found = msgspec.json.decode(child.line(CHILD_S), type=LargeIndexResult)
     return LargeIndexRow(
         entries=found.entries,
@@ -307,7 +307,7 @@ def measure_size(entries: int, progress: Progress) -> LargeIndexRow:
 def measure_log(event: int, blocks: int, progress: Progress) -> LogRow:
     """Measure the cost of gossiping KV block insertions and evictions to a peer, in batches of ``event`` blocks."""
     progress.say(f"index: ownership log, events of {event} blocks")
-    with Child("index.ownership_log", str(event), str(blocks)) as child:
+    with start_module("index.ownership_log", str(event), str(blocks)) as child:
         found = msgspec.json.decode(child.line(CHILD_S), type=LogResult)
     return LogRow(
         event_blocks=event,

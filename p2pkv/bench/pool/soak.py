@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from p2pkv.bench.harness.agents import AgentProcess, Fleet, fleet, wait_until
+from p2pkv.bench.harness.agents import Fleet, fleet, wait_until
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, ratio, rounded
 from p2pkv.bench.pool.workload import (
@@ -26,6 +26,7 @@ from p2pkv.bench.pool.workload import (
     total_metrics,
 )
 from p2pkv.errors import DeadlineExceeded, P2PKVError
+from p2pkv.launch.agent import LocalAgent
 
 FAULTS: Final = ("kill", "pause", "restart")
 PAUSE_MAX_S: Final = 6.0
@@ -146,9 +147,9 @@ class FaultyCell:
         return not any(total[name] for name in IN_FLIGHT)
 
     def _forwarded(self, number: int) -> float:
-        return self.nodes[number].metrics()[FORWARDED]
+        return self.nodes[number].metrics(FORWARDED)[FORWARDED]
 
-    def _start(self, number: int) -> AgentProcess:
+    def _start(self, number: int) -> LocalAgent:
         settings = {"state_dir": f"{self._state_dir}/{number}", "pool.bandwidth": BANDWIDTH}
         return start_agent(self._agents, f"node{number}", settings)
 

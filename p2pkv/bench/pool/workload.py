@@ -9,8 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.bench.harness.agents import AgentProcess, Fleet, layout_of
+from p2pkv.bench.harness.agents import Fleet, layout_of
 from p2pkv.client import Cache
+from p2pkv.launch.agent import LocalAgent
 
 NODES: Final = 4
 BLOCK_BYTES: Final = 64 << 10
@@ -51,13 +52,13 @@ def block_of(key: bytes) -> bytes:
     return key * (BLOCK_BYTES // len(key))
 
 
-def start_agent(agents: Fleet, name: str, settings: Mapping[str, str]) -> AgentProcess:
+def start_agent(agents: Fleet, name: str, settings: Mapping[str, str]) -> LocalAgent:
     """Start one node of a cell."""
     capacity = ARENA_BLOCKS * BLOCK_BYTES
     return agents.start(name, capacity_bytes=capacity, transport="tcp", http=True, settings=SETTINGS | dict(settings))
 
 
-def total_metrics(agents: Iterable[AgentProcess]) -> Counter[str]:
+def total_metrics(agents: Iterable[LocalAgent]) -> Counter[str]:
     """Return the sum of each metric over some agents."""
     total: Counter[str] = Counter()
     for agent in agents:

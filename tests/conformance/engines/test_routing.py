@@ -15,7 +15,7 @@ import psutil
 import pytest
 import requests
 
-from p2pkv.demo.measure import query_agent
+from p2pkv.launch.queries import query_agent
 from p2pkv.scheduler.engines.load import read_load
 from p2pkv.testing import BLOCK_TOKENS, Prompt
 from p2pkv.testing.cell import wait_until

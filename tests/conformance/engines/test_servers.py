@@ -11,9 +11,11 @@ from pathlib import Path
 import pytest
 import requests
 
-from p2pkv.bench.harness.processes import Child, free_ports
-from p2pkv.demo.cluster import Cluster, responds_ok
-from p2pkv.demo.measure import complete, prompt_of
+from p2pkv.launch.child import Child
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.ports import free_ports
+from p2pkv.launch.queries import responds_ok
 from p2pkv.scheduler.engines.load import read_load
 from p2pkv.testing.cell import metric, wait_until
 

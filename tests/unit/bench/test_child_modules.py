@@ -13,14 +13,12 @@ from p2pkv.bench.baselines.registry import BASELINES
 
 
 def child_modules() -> list[str]:
-    """Return the baselines' modules, and every literal module name that a benchmark passes to ``Child``."""
+    """Return the baselines' modules, and every literal module name that a benchmark passes to ``start_module``."""
     names = {f"baselines.{name}" for name in BASELINES}
     for path in Path(p2pkv.bench.__file__).parent.rglob("*.py"):
-        if "harness.processes import Child" in (source := path.read_text()):
-            continue  # that class runs programs, not modules
-        for node in ast.walk(ast.parse(source)):
+        for node in ast.walk(ast.parse(path.read_text())):
             match node:
-                case ast.Call(func=ast.Name(id="Child"), args=[ast.Constant(value=str(name)), *_]):
+                case ast.Call(func=ast.Name(id="start_module"), args=[ast.Constant(value=str(name)), *_]):
                     names.add(name)
     return sorted(names)
 

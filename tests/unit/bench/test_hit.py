@@ -6,8 +6,7 @@ import pytest
 
 from p2pkv.bench import hit
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.hit import Sample, Workload
-from p2pkv.demo.hit import workload_of
+from p2pkv.bench.hit import Sample, Workload, workload_of
 from p2pkv.errors import InvalidArgument
 
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from p2pkv.bench.harness import http_client
-from p2pkv.bench.harness.child import Child
+from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.index import concurrent_writes
 from p2pkv.bench.index import run as bench
 from p2pkv.bench.index.http_server import ServerInfo
@@ -54,7 +54,7 @@ def test_lookups_are_correct_with_a_concurrent_writer() -> None:
 
 
 def test_http_responses_match_the_reference() -> None:
-    with Child("index.http_server", "5", "3") as child:
+    with start_module("index.http_server", "5", "3") as child:
         served = msgspec.json.decode(child.line(), type=ServerInfo)
         latencies = [http_client.post("/query_by_hash", body.encode()) for body in served.bodies]
         taken, answers = http_client.measure_latency(served.port, latencies, 7)

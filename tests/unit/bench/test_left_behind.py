@@ -14,15 +14,16 @@ from click.testing import CliRunner
 
 from p2pkv.bench import faults
 from p2pkv.bench.harness import netns
-from p2pkv.bench.harness.processes import Child, group_of
 from p2pkv.bench.harness.report import Report
 from p2pkv.cli.app import command
 from p2pkv.errors import P2PKVError
+from p2pkv.launch.child import Child
+from p2pkv.launch.procfs import group_of
 
 PARENT = """
 import os, signal, sys, time
 from pathlib import Path
-from p2pkv.bench.harness.processes import Child
+from p2pkv.launch.child import Child
 
 log = Path(sys.argv[1])
 child = Child("engine", ["sh", "-c", "sleep 600 & echo $!; wait"], log, may_be_stopped=sys.argv[2] == "stopped")

@@ -10,12 +10,12 @@ import pytest
 from click.testing import CliRunner
 
 from p2pkv.bench import fetch
-from p2pkv.bench.harness.child import Child, environment
+from p2pkv.bench.harness.child import start_module
 from p2pkv.bench.harness.hosts import Hosts
 from p2pkv.bench.harness.raw_tcp import STREAMS, Placement, RawTcp, Setup
 from p2pkv.bench.harness.report import Report, at_most, make_report
 from p2pkv.cli.app import command
-from p2pkv.errors import Unavailable
+from p2pkv.launch.child import ProcessFailed
 
 
 def test_raw_tcp_fills_the_callers_buffers_with_every_setup() -> None:
@@ -37,14 +37,8 @@ def test_raw_tcp_keeps_the_fastest_setup(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_exited_child_raises_instead_of_hanging() -> None:
-    with Child("harness.raw_tcp", "not a number") as child, pytest.raises(Unavailable, match="exited"):
+    with start_module("harness.raw_tcp", "not a number") as child, pytest.raises(ProcessFailed, match="exited"):
         child.line()
-
-
-def test_p2pkv_variables_are_not_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("P2PKV_STORE_CAPACITY", "1MiB")
-    assert "P2PKV_STORE_CAPACITY" not in environment()
-    assert environment({"A": "b"})["A"] == "b"
 
 
 @pytest.mark.parametrize(("value", "check", "code"), [(1.0, True, 0), (3.0, True, 1), (3.0, False, 0)])

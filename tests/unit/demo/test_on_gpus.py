@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.demo import cluster
-from p2pkv.demo.cluster import AgentNode, Cluster, Connector, kv_cache_bytes
 from p2pkv.demo.report import PromptRun
 from p2pkv.demo.run import make_report
+from p2pkv.launch import cluster
+from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.engine import Connector
+from p2pkv.launch.model import kv_cache_bytes
 
 
 @pytest.mark.parametrize("connector", Connector)
@@ -20,7 +23,7 @@ def test_replicas_fit_on_one_gpu_and_fetch_regardless_of_cost(
     monkeypatch.setattr(cluster, "gpus", lambda: 1)
     (tmp_path / "config.json").write_text("{}")
     with Cluster(Path("echo"), tmp_path, connector=connector) as running:
-        replica = running.start_replica(AgentNode(None, "agent.sock", "", 0, []), name="replica")
+        replica = running.start_replica(SimpleNamespace(socket="agent.sock"), name="replica")
         replica.child.wait(10)
         command = replica.child.tail()
     words = command.split()

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.harness.processes import free_ports
 from p2pkv.cli.commands import COMMANDS
+from p2pkv.launch.ports import free_ports
 from tests.unit.docs.fences import blocks
 
 ROOT = Path(__file__).resolve().parents[3]

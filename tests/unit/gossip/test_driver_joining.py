@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pkv.bench.harness.processes import free_ports
 from p2pkv.gossip import driver, joining
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import Key, Keyring
 from p2pkv.gossip.joining import JoinFailure
 from p2pkv.gossip.own_address import own_host
+from p2pkv.launch.ports import free_ports
 from p2pkv.types import Tier
 from p2pkv.wire.peer import LAYOUTS_MAX
 from tests.unit.gossip.network import Node

@@ -1,23 +1,24 @@
-"""HTTP client helpers that time completions on vLLM replicas, scrape Prometheus metrics and query an agent's block
-index.
-"""
+"""Sends completion requests to vLLM replicas, and times them."""
 
 from __future__ import annotations
 
 import http.client
 import json
 import random
-import re
 import time
 import urllib.parse
 import urllib.request
 from dataclasses import dataclass
 from typing import Any, Final
 
-from p2pkv.bench.harness.processes import ProcessFailed
+from p2pkv.launch.child import ProcessFailed
 
 REQUEST_S: Final = 300.0
-_SAMPLE: Final = re.compile(r"^([a-zA-Z_:][\w:]*)(\{[^}]*\})? ([0-9.eE+-]+|NaN)$")
+SUFFIX_TOKENS: Final = 16
+"""Number of tokens appended to the shared prefix of each prompt. An engine always computes at least one prompt
+token, so without a suffix the last block of the prefix could not be reused.
+"""
+ANSWER_TOKENS: Final = 16
 
 
 @dataclass(frozen=True)
@@ -86,54 +87,3 @@ def complete(url: str, prompt: list[int], *, max_tokens: int = 16, salt: str | N
         int(details.get("cached_tokens") or 0),
         int(usage.get("prompt_tokens") or 0),
     )
-
-
-def scrape(url: str) -> dict[str, float]:
-    """Scrape a Prometheus endpoint and return all sample values. Each key is the metric name followed by its labels,
-    exactly as they appear in the text format.
-    """
-    with urllib.request.urlopen(f"{url}/metrics", timeout=10.0) as response:
-        text = response.read().decode()
-    samples = {}
-    for line in text.splitlines():
-        if match := _SAMPLE.match(line):
-            samples[match[1] + (match[2] or "")] = float(match[3])
-    return samples
-
-
-def total(samples: dict[str, float], name: str, **labels: str) -> float:
-    """Sum the samples of a metric that have the given labels."""
-    wanted = [f'{key}="{value}"' for key, value in labels.items()]
-    return sum(
-        value
-        for sample, value in samples.items()
-        if sample.split("{")[0] == name and all(label in sample for label in wanted)
-    )
-
-
-def query_agent(url: str, path: str, body: dict[str, Any] | None = None) -> Any:
-    """Send a GET request to an agent, or a POST if ``body`` is given, and return the decoded JSON response."""
-    data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url + path, data, {"Content-Type": "application/json"})
-    with urllib.request.urlopen(request, timeout=10.0) as response:
-        return json.loads(response.read())
-
-
-def wait_visible(agent_url: str, model: str, prompt: list[int], tokens: int, timeout_s: float = 30.0) -> float:
-    """Wait until an agent reports that some node has cached the first ``tokens`` tokens of the prompt. Return the time
-    waited in seconds.
-
-    Raises:
-        ProcessFailed: the prefix was not reported as cached within ``timeout_s``.
-    """
-    started = time.monotonic()
-    while True:
-        answer = query_agent(agent_url, "/query", {"model": model, "token_ids": prompt, "block_size": None})
-        best = max((found["longest_matched"] for nodes in answer.values() for found in nodes.values()), default=0)
-        if best >= tokens:
-            return time.monotonic() - started
-        if time.monotonic() - started > timeout_s:
-            raise ProcessFailed(
-                f"only {best} of {tokens} prompt tokens were indexed within {timeout_s:.0f} s: {answer}"
-            )
-        time.sleep(0.05)

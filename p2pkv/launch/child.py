@@ -1,36 +1,30 @@
-"""Runs child processes that log to files. Every child is stopped when the parent exits, by signaling its process ID."""
+"""Runs child processes. A child never outlives the thread that started it."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
-import itertools
 import os
-import random
+import select
 import signal
-import socket
 import subprocess
 import time
-import urllib.error
-import urllib.request
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 from p2pkv.errors import P2PKVError
+from p2pkv.launch.procfs import group_of, running, shared_memory
 
 STOP_S: Final = 20.0
+REPLY_S: Final = 60.0
+LINE_BYTES_MAX: Final = 16 << 20
 LOG_LINES: Final = 30
 LOG_CAUSES: Final = 8
 """Maximum number of earlier error lines to show in addition to the tail of a child process's log. vLLM often logs the
 root cause of a failure long before it exits.
 """
-PORTS: Final = range(10_000, 30_000)
-"""The port range from which free ports are chosen. It lies above the ports of most well-known services and below the
-Kubernetes NodePort range.
-"""
-PORTS_TRIED: Final = 1_000
 PR_SET_PDEATHSIG: Final = 1
 PR_SET_TIMERSLACK: Final = 29
 _libc: Final = ctypes.CDLL(None, use_errno=True)  # loaded here: nothing may be loaded between fork and exec
@@ -69,11 +63,45 @@ def guard(group: int) -> subprocess.Popen[bytes]:
     )
 
 
+class LineReader:
+    """Reads lines from a pipe, with a timeout. The caller keeps ownership of the descriptor."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._pending = b""
+        self._poller = select.poll()  # select() cannot handle descriptors above 1023
+        self._poller.register(descriptor, select.POLLIN)
+
+    def read(self, timeout_s: float, name: str, log_tail: Callable[[], str]) -> str:
+        """Return the next line. ``name`` and ``log_tail`` describe the writing process in an error.
+
+        Raises:
+            ProcessFailed: the process exited, or wrote no complete line in time.
+        """
+
+        def failure(cause: str) -> ProcessFailed:
+            return ProcessFailed(f"{name} {cause}:\n{log_tail()}")
+
+        deadline = time.monotonic() + timeout_s
+        while b"\n" not in self._pending:
+            if len(self._pending) > LINE_BYTES_MAX:
+                raise failure(f"wrote a line of more than {LINE_BYTES_MAX} bytes")
+            if not self._poller.poll(max(0.0, deadline - time.monotonic()) * 1000):
+                raise failure(f"did not respond within {timeout_s:.0f} s")
+            if not (chunk := os.read(self._descriptor, 65_536)):
+                raise failure("exited")
+            self._pending += chunk
+        line, _, self._pending = self._pending.partition(b"\n")
+        return line.decode()
+
+
 class Child:
     """A child process that runs in its own process group, so that the child and its descendants can be terminated
-    together.
+    together. As a context manager, it stops the child on exit.
 
     Args:
+        log: the file to which the child's output is appended. With None, the caller exchanges lines with the child
+            (:meth:`ask`), which shares the caller's standard error and must exit when its standard input closes.
         timer_slack_s: maximum delay in seconds that the kernel may add to the timers of the child and its descendants
             in order to coalesce wakeups. With 0, the child inherits the parent's timer slack.
         may_be_stopped: whether the child might be suspended (SIGSTOP) at the moment the parent dies. If True, a
@@ -86,7 +114,7 @@ class Child:
         self,
         name: str,
         command: Sequence[str],
-        log: Path,
+        log: Path | None,
         env: Mapping[str, str] | None = None,
         timer_slack_s: float = 0.0,
         may_be_stopped: bool = False,
@@ -96,60 +124,98 @@ class Child:
         self.log = log
         self._group_killed = False
         self._shared: set[Path] = set()
-        with log.open("ab") as output:
-            self._process = subprocess.Popen(
+        with log.open("ab") if log else contextlib.nullcontext() as output:
+            self.process = subprocess.Popen(
                 list(command),
                 env=clean_environment() | dict(env or {}),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
+                stdin=subprocess.DEVNULL if log else subprocess.PIPE,
+                stdout=output or subprocess.PIPE,
+                stderr=output,
                 start_new_session=True,
                 pass_fds=pass_fds,
                 preexec_fn=partial(
                     before_exec, int(timer_slack_s * 1e9), signal.SIGKILL if may_be_stopped else signal.SIGTERM
                 ),
             )
-        self._guard = guard(self._process.pid) if may_be_stopped else None
+        self._guard = guard(self.process.pid) if may_be_stopped else None
+        self._replies = LineReader(self.process.stdout.fileno()) if self.process.stdout else None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
 
     @property
     def pid(self) -> int:
         """The child's process id."""
-        return self._process.pid
+        return self.process.pid
 
     @property
     def alive(self) -> bool:
         """Whether the child is still running."""
-        return self._process.poll() is None
+        return self.process.poll() is None
+
+    def ask(self, line: str) -> str:
+        """Send a line to the child, and return its reply."""
+        self.send(line)
+        return self.line()
+
+    def send(self, line: str) -> None:
+        """Send a line to the child without waiting for a reply."""
+        assert self.process.stdin is not None
+        try:
+            self.process.stdin.write(line.encode() + b"\n")
+            self.process.stdin.flush()
+        except OSError as error:
+            raise ProcessFailed(f"cannot write to {self.name}", reason=error) from error
+
+    def line(self, timeout_s: float = REPLY_S) -> str:
+        """Return the child's next output line.
+
+        Raises:
+            ProcessFailed: the child exited, or printed no line within ``timeout_s``.
+        """
+        assert self._replies is not None
+        return self._replies.read(timeout_s, self.name, self.tail)
 
     def signal(self, number: int) -> None:
         """Send a signal to the child's process group."""
         if self.alive:
-            os.killpg(self._process.pid, number)
+            os.killpg(self.process.pid, number)
 
     def kill(self) -> None:
         """Send SIGKILL to the child's process group, and reap the child."""
         self._kill_group()
-        self._process.wait(STOP_S)
+        self._close_pipes()
+        self.process.wait(STOP_S)
 
     def terminate(self) -> None:
-        """Send SIGTERM to the child process, resuming it first if it is suspended. Unlike :meth:`stop`, this method
-        does not wait for the child to exit.
+        """Resume the child if it is suspended, and send it SIGTERM or, if it has no log, close its pipes. Unlike
+        :meth:`stop`, this method does not wait for the child to exit.
         """
         if self.alive:
             # Record the shared memory before the child unmaps it. Python's resource tracker may not get to unlink it.
             self._shared |= self._shared_now()
             self.signal(signal.SIGCONT)
-            self._process.terminate()
+            if self.log:
+                self.process.terminate()
+        self._close_pipes()
+
+    def _close_pipes(self) -> None:
+        for pipe in filter(None, (self.process.stdin, self.process.stdout)):
+            with contextlib.suppress(OSError):  # flushing fails if the child has exited
+                pipe.close()
 
     def stop(self, timeout_s: float = STOP_S) -> int:
-        """Stop the child with SIGTERM, then SIGKILL after ``timeout_s``, and return its exit code."""
+        """Terminate the child, send SIGKILL after ``timeout_s``, and return its exit code."""
         self.terminate()
         try:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(timeout_s)
+                self.process.wait(timeout_s)
         finally:  # a second Ctrl-C skips the wait but still kills the group
             self._kill_group()
-        return self._process.wait(timeout_s)
+        return self.process.wait(timeout_s)
 
     def wait(self, timeout_s: float) -> int:
         """Wait for the child to exit, and return its exit code.
@@ -158,7 +224,7 @@ class Child:
             ProcessFailed: the child did not exit within ``timeout_s``.
         """
         try:
-            return self._process.wait(timeout_s)
+            return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             raise ProcessFailed(f"{self.name} did not exit within {timeout_s:.0f} s:\n{self.tail()}") from None
 
@@ -173,22 +239,24 @@ class Child:
         self._group_killed = True
         shared = self._shared | self._shared_now()
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+            os.killpg(self.process.pid, signal.SIGKILL)
         if shared:  # remove the files that the processes would have removed on a clean exit
             deadline = time.monotonic() + STOP_S
-            while any(group_of(pid) == self._process.pid for pid in running()) and time.monotonic() < deadline:
-                self._process.poll()
+            while any(group_of(pid) == self.process.pid for pid in running()) and time.monotonic() < deadline:
+                self.process.poll()
                 time.sleep(0.01)
             for path in shared - shared_memory(running()):
                 path.unlink(missing_ok=True)
 
     def _shared_now(self) -> set[Path]:
-        return shared_memory({pid for pid in running() if group_of(pid) == self._process.pid})
+        return shared_memory({pid for pid in running() if group_of(pid) == self.process.pid})
 
     def tail(self) -> str:
         """Return the last lines of the child process's log. The most recent error lines from earlier in the log are
         prepended.
         """
+        if self.log is None:
+            return "see its messages on standard error"
         lines = self.log.read_text(errors="replace").splitlines()
         before, last = lines[:-LOG_LINES], lines[-LOG_LINES:]
         causes = [line for line in before if "Error: " in line or line.rstrip().endswith("Error")][-LOG_CAUSES:]
@@ -203,84 +271,8 @@ class Child:
         deadline = time.monotonic() + timeout_s
         while not ready():
             if not self.alive:
-                raise ProcessFailed(f"{self.name} exited with code {self._process.returncode}:\n{self.tail()}")
+                raise ProcessFailed(f"{self.name} exited with code {self.process.returncode}:\n{self.tail()}")
             if time.monotonic() > deadline:
                 raise ProcessFailed(f"{self.name} was not ready within {timeout_s:.0f} s:\n{self.tail()}")
             tick()
             time.sleep(0.1)
-
-
-def responds_ok(url: str) -> bool:
-    """Return whether a GET request to ``url`` returns status 200."""
-    try:
-        with urllib.request.urlopen(url, timeout=2.0) as response:
-            return bool(response.status == 200)
-    except (OSError, urllib.error.URLError):
-        return False
-
-
-def free_ports(count: int, proc: Path = Path("/proc")) -> list[int]:
-    """Return ``count`` distinct free ports, outside the kernel's ephemeral port range if possible.
-
-    Ephemeral ports are avoided because a vLLM engine binds its port only about a minute after it starts. In the
-    meantime, the kernel could assign an ephemeral port to one of the engine's other sockets.
-    """
-    first, last = map(int, (proc / "sys/net/ipv4/ip_local_port_range").read_text().split())
-    ports = [port for port in PORTS if not first <= port <= last]
-    ports = ports if len(ports) >= PORTS_TRIED else list(PORTS)
-    found = list(itertools.islice(filter(_is_free, random.SystemRandom().sample(ports, PORTS_TRIED)), count))
-    if len(found) < count:
-        raise ProcessFailed(f"fewer than {count} of {PORTS_TRIED} ports from {ports[0]} to {ports[-1]} are free")
-    return found
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe, contextlib.suppress(OSError):
-        probe.bind(("127.0.0.1", port))
-        return True
-    return False
-
-
-def running(proc: Path = Path("/proc")) -> set[int]:
-    """Return the IDs of all processes visible in ``/proc``."""
-    return {int(entry.name) for entry in proc.iterdir() if entry.name.isdigit()}
-
-
-def group_of(pid: int, proc: Path = Path("/proc")) -> int | None:
-    """Return a process's group ID, or None if the process has exited or is a zombie."""
-    try:
-        state, _, group = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()[:3]
-    except (OSError, ValueError):
-        return None
-    return None if state in "ZX" else int(group)
-
-
-def shared_memory(pids: Iterable[int], proc: Path = Path("/proc"), shm: Path = Path("/dev/shm")) -> set[Path]:
-    """Return the files in /dev/shm that the given processes have mapped. Inaccessible processes are skipped.
-
-    Files are matched by inode rather than by name, because glibc maps a semaphore file under a temporary name and then
-    gives the file its final name.
-    """
-    inodes = set()
-    for pid in pids:
-        with contextlib.suppress(OSError):
-            for line in (proc / str(pid) / "maps").read_text(errors="replace").splitlines():
-                if f" {shm}/" in line:
-                    inodes.add(int(line.split(maxsplit=5)[4]))
-    found = set()
-    for path in shm.iterdir() if shm.is_dir() else ():
-        with contextlib.suppress(OSError):
-            if path.stat().st_ino in inodes:
-                found.add(path)
-    return found
-
-
-def cpu_seconds(pid: int, proc: Path = Path("/proc")) -> float:
-    """Return the user and system CPU seconds used so far by a process and its running descendants."""
-    used = 0.0
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process may exit meanwhile
-        fields = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()
-        used += (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        for task in (proc / str(pid) / "task").iterdir():
-            used += sum(cpu_seconds(int(child), proc) for child in (task / "children").read_text().split())
-    return used

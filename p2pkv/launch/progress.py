@@ -1,4 +1,4 @@
-"""Progress messages for the demo, repeated periodically during long steps."""
+"""Progress messages, repeated periodically during long steps."""
 
 from __future__ import annotations
 

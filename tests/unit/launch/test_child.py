@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.bench.harness.processes import LOG_LINES, Child, ProcessFailed, cpu_seconds, free_ports, group_of, running
+from p2pkv.launch.child import LOG_LINES, Child, ProcessFailed
+from p2pkv.launch.ports import free_ports
+from p2pkv.launch.procfs import cpu_seconds, group_of, running
 
 LEAVER = """
 import multiprocessing, time
@@ -167,7 +169,7 @@ def test_free_ports_avoid_the_ephemeral_range(tmp_path, kernels, ours):
 
 def test_port_in_use_is_not_free(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        monkeypatch.setattr("p2pkv.bench.harness.processes.PORTS", [taken.getsockname()[1]])
-        monkeypatch.setattr("p2pkv.bench.harness.processes.PORTS_TRIED", 1)
+        monkeypatch.setattr("p2pkv.launch.ports.PORTS", [taken.getsockname()[1]])
+        monkeypatch.setattr("p2pkv.launch.ports.PORTS_TRIED", 1)
         with pytest.raises(ProcessFailed, match="fewer than 1 of 1 ports"):
             free_ports(1)

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.demo import cluster
-from p2pkv.demo.cluster import find_vllm_python
 from p2pkv.errors import ConfigError
+from p2pkv.launch import engine
+from p2pkv.launch.engine import find_vllm_python
 
 
 @pytest.fixture(autouse=True)
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Emulate a wheel install, with no checkout around the package or in the working directory."""
     monkeypatch.delenv("P2PKV_VLLM_PYTHON", raising=False)
-    monkeypatch.setattr(cluster, "__file__", str(tmp_path / "site-packages" / "p2pkv" / "demo" / "cluster.py"))
+    monkeypatch.setattr(engine, "__file__", str(tmp_path / "site-packages" / "p2pkv" / "demo" / "cluster.py"))
     monkeypatch.chdir(tmp_path)
 
 
@@ -43,7 +43,7 @@ def test_missing_vllm_has_an_install_hint() -> None:
 
 def test_missing_modules_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PKV_VLLM_PYTHON", sys.executable)
-    monkeypatch.setattr(cluster, "ENGINE_MODULES", ("json", "not_there", "p2pkv"))
+    monkeypatch.setattr(engine, "ENGINE_MODULES", ("json", "not_there", "p2pkv"))
     with pytest.raises(ConfigError, match="lacks not_there"):
         find_vllm_python()
 

@@ -16,16 +16,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from p2pkv.bench.fleet import systems
 from p2pkv.bench.fleet.aiperf import Frontend
+from p2pkv.bench.fleet.systems import BLOCK_TOKENS, COORDINATOR_PORT, SYSTEMS, Node, Setup
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
-from p2pkv.bench.harness.processes import Child, ProcessFailed, cpu_seconds, responds_ok
-from p2pkv.demo import cluster
-from p2pkv.demo.cluster import AGENT_S, REPLICA_S, SHM, Connector
-from p2pkv.demo.fleet import systems
-from p2pkv.demo.fleet.systems import BLOCK_TOKENS, COORDINATOR_PORT, SYSTEMS, Node, Setup
 from p2pkv.errors import Unavailable
+from p2pkv.launch.agent import AGENT_S, cell_arguments
+from p2pkv.launch.child import Child, ProcessFailed
+from p2pkv.launch.cluster import REPLICA_S, SHM
+from p2pkv.launch.engine import API_SERVER, IN_PROCESS_WORKER, Connector, engine_environment
+from p2pkv.launch.model import token_bytes
+from p2pkv.launch.procfs import cpu_seconds
+from p2pkv.launch.queries import responds_ok
 
 ENGINE_PORT: Final = 8000
 ROUTER_PORT: Final = 8080
@@ -104,7 +108,7 @@ class Deployment:
         self._joiner, self._client = hardware.replicas, hardware.replicas + 1
         self._seeds = [network.address(host) for host in range(hardware.replicas)]
         self._context_tokens = shape.prompt_tokens + shape.output_tokens
-        self._token_bytes = cluster.token_bytes(hardware.model)
+        self._token_bytes = token_bytes(hardware.model)
         self._children: dict[tuple[str, int], Child] = {}
         self._joined_by = 0.0
         self._setups = [self._setup(host) for host in range(self._client)]
@@ -173,7 +177,8 @@ class Deployment:
             command = [sys.executable, "-m", "p2pkv.cli", "router", "--port", str(ROUTER_PORT)]
             command += [argument for host in range(self._client) for argument in ("--endpoint", self._url(host))]
             if SYSTEMS[self._system].routed:
-                command += systems.cell_arguments(self._network.address(self._client), self._seeds)
+                address = self._network.address(self._client)
+                command += cell_arguments(address, systems.seeds_of(address, self._seeds))
             else:
                 (policy := self._scratch / "policy.json").write_text(json.dumps(CACHE_BLIND_POLICY))
                 command += ["--set", f"router.policy={policy}"]
@@ -238,7 +243,7 @@ class Deployment:
         hardware, setup = self._hardware, self._setups[host]
         tokens = max(self._node_tokens // HOST_OVER_ENGINE, self._context_tokens + 2 * BLOCK_TOKENS)
         command = [
-            str(hardware.python), "-m", cluster.API_SERVER, "--model", str(hardware.model),
+            str(hardware.python), "-m", API_SERVER, "--model", str(hardware.model),
             "--served-model-name", MODEL_NAME, "--host", self._network.address(host), "--port", str(ENGINE_PORT),
             "--dtype", "float32", "--enforce-eager", "--max-model-len", str(self._context_tokens),
             "--block-size", str(BLOCK_TOKENS), "--kv-cache-memory-bytes", str(tokens * self._token_bytes),
@@ -251,8 +256,8 @@ class Deployment:
 
     def _start(self, role: str, host: int, command: Sequence[str], variables: Mapping[str, str]) -> Child:
         (directory := self._scratch / str(host)).mkdir(exist_ok=True)
-        common = cluster.engine_environment() | {
-            **cluster.IN_PROCESS_WORKER,
+        common = engine_environment() | {
+            **IN_PROCESS_WORKER,
             "TMPDIR": str(directory),
             "VLLM_HOST_IP": self._network.address(host),
             "VLLM_CPU_OMP_THREADS_BIND": "nobind",

@@ -5,14 +5,14 @@ including its staging buffers. Each node has a network namespace of its own, so 
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.fleet.results import ALONE, P2PKV, ROUTED
 from p2pkv.connectors.vllm.common import sizes
-from p2pkv.demo.cluster import CHUNK_TOKENS, Connector, kv_transfer_config
+from p2pkv.launch.agent import agent_arguments, agent_command
+from p2pkv.launch.engine import CHUNK_TOKENS, Connector, kv_transfer_config
 
 COORDINATOR_PORT: Final = 7000
 PEER_PORT: Final = 7001
@@ -134,19 +134,17 @@ def _lmcache(node: Node) -> Setup:
 def _p2pkv(node: Node) -> Setup:
     socket = str(node.directory / "agent.sock")
     capacity = node.memory_bytes - (node.staging_bytes if node.connector is Connector.TIER else 0)
-    agent = [
-        sys.executable, "-m", "p2pkv.cli", "agent", "--socket", socket, "--capacity", str(capacity),
-        "--peer-port", str(PEER_PORT), "--http-port", str(CACHE_HTTP_PORT), "--set", "state_dir=:memory:",
-        *cell_arguments(node.address, node.seeds),
-    ]  # fmt: skip
+    seeds = seeds_of(node.address, node.seeds)
+    arguments = agent_arguments(
+        capacity=capacity, host=node.address, peer_port=PEER_PORT, http_port=CACHE_HTTP_PORT, seeds=seeds
+    )
     config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
-    return Setup(config, agent, f"http://127.0.0.1:{CACHE_HTTP_PORT}/readyz")
+    return Setup(config, agent_command(socket, arguments), f"http://127.0.0.1:{CACHE_HTTP_PORT}/readyz")
 
 
-def cell_arguments(address: str, seeds: Sequence[str]) -> list[str]:
-    """Return the arguments with which an agent or router at ``address`` joins the cell."""
-    others = [argument for seed in seeds if seed != address for argument in ("--seed", f"{seed}:{PEER_PORT}")]
-    return ["--set", f"peer.host={address}", "--set", "peer.insecure=true", *others]
+def seeds_of(address: str, hosts: Sequence[str]) -> list[str]:
+    """Return the seeds of an agent or router at ``address``: the agents on the other ``hosts``."""
+    return [f"{host}:{PEER_PORT}" for host in hosts if host != address]
 
 
 def _engine_id(node: Node) -> str:

@@ -1,1 +1,0 @@
-"""Runs the fleets that ``p2pkv bench fleet`` compares on this machine, with each node in a network namespace."""

@@ -1,0 +1,70 @@
+"""Reads the relatives, CPU time and shared memory of running processes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+CPUCLOCK_SCHED: Final = 2  # linux/posix-timers.h
+
+
+def running(proc: Path = Path("/proc")) -> set[int]:
+    """Return the IDs of all processes visible in ``/proc``."""
+    return {int(entry.name) for entry in proc.iterdir() if entry.name.isdigit()}
+
+
+def group_of(pid: int, proc: Path = Path("/proc")) -> int | None:
+    """Return a process's group ID, or None if the process has exited or is a zombie."""
+    try:
+        state, _, group = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()[:3]
+    except (OSError, ValueError):
+        return None
+    return None if state in "ZX" else int(group)
+
+
+def descendants(pid: int, proc: Path = Path("/proc")) -> Iterator[int]:
+    """Yield the process IDs of all descendants of a process."""
+    for task in sorted((proc / str(pid) / "task").iterdir()):
+        for child in (task / "children").read_text().split():
+            yield int(child)
+            yield from descendants(int(child), proc)
+
+
+def shared_memory(pids: Iterable[int], proc: Path = Path("/proc"), shm: Path = Path("/dev/shm")) -> set[Path]:
+    """Return the files in /dev/shm that the given processes have mapped. Inaccessible processes are skipped.
+
+    Files are matched by inode rather than by name, because glibc maps a semaphore file under a temporary name and then
+    gives the file its final name.
+    """
+    inodes = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            for line in (proc / str(pid) / "maps").read_text(errors="replace").splitlines():
+                if f" {shm}/" in line:
+                    inodes.add(int(line.split(maxsplit=5)[4]))
+    found = set()
+    for path in shm.iterdir() if shm.is_dir() else ():
+        with contextlib.suppress(OSError):
+            if path.stat().st_ino in inodes:
+                found.add(path)
+    return found
+
+
+def cpu_seconds(pid: int, proc: Path = Path("/proc")) -> float:
+    """Return the user and system CPU seconds used so far by a process and its running descendants."""
+    used = 0.0
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process may exit meanwhile
+        fields = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()
+        used += (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        for task in (proc / str(pid) / "task").iterdir():
+            used += sum(cpu_seconds(int(child), proc) for child in (task / "children").read_text().split())
+    return used
+
+
+def process_seconds(pid: int) -> float:
+    """Return the CPU seconds used by all threads of a process, including threads that have exited."""
+    return time.clock_gettime(~pid << 3 | CPUCLOCK_SCHED)  # the clock ID of clock_getcpuclockid(3)
