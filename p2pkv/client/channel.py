@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import select
 import socket
 import threading
@@ -23,6 +24,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from p2pkv.client.silence import PROBE_ID, PROBE_INTERVAL_S, Silence
 from p2pkv.errors import (
     AgentUnavailable,
     Busy,
@@ -32,7 +34,7 @@ from p2pkv.errors import (
     P2PKVError,
     RemoteProtocolError,
 )
-from p2pkv.wire.engine import CODEC, EngineError, Got, ReleaseLease
+from p2pkv.wire.engine import CODEC, EngineError, Got, MatchKeys, ReleaseLease, UnmapRegion
 from p2pkv.wire.frame import FrameDecoder
 
 RECV_BYTES: Final = 16 << 10
@@ -45,6 +47,8 @@ SEND_RETRY_S: Final = 0.01
 """Seconds between attempts to send the rest of a partially sent frame, while another thread is reading the socket."""
 RELEASE_S: Final = 0.05
 """Timeout in seconds for sending the message that releases a read lease. Unreleased leases eventually expire."""
+PROBE: Final = CODEC.encode(UnmapRegion(0), PROBE_ID)
+"""A request that agents of every version answer, and that has no effect because region IDs start at 1."""
 
 A = TypeVar("A", bound=msgspec.Struct)
 
@@ -75,6 +79,8 @@ class Channel:
         self._inboxes: dict[int, deque[msgspec.Struct]] = {}  # of blocking requests
         self._callbacks: dict[int, OnAnswer] = {}
         self._orphan_leases: list[int] = []  # leases in responses that no caller waits for
+        self._silence = Silence()  # guarded by the lock
+        self._hang_timeout_s = math.inf
         self.broken: AgentUnavailable | None = None
         self.ended = False
         self._poll = select.poll()
@@ -149,11 +155,14 @@ class Channel:
         with self._lock:
             request_id = self._new_id()
             self._callbacks[request_id] = on_answer
+            if isinstance(message, MatchKeys):
+                self._silence.expect(request_id, time.monotonic())
         try:
             self._send(CODEC.encode(message, request_id), (), deadline=0.0)
         except BaseException as error:
             with self._lock:
                 still_pending = self._callbacks.pop(request_id, None) is not None
+                self._silence.discard(request_id)
             if not isinstance(error, P2PKVError):
                 # A signal handler raised. The agent may have received the request while the caller reuses its memory,
                 # so break the connection: the agent stores nothing for a disconnected engine.
@@ -219,6 +228,54 @@ class Channel:
         with self._lock:
             self._end(reason)
 
+    # --- hangs ---
+
+    def silent_s(self) -> float:
+        """Return how long the agent has been silent with a submitted lookup or a probe unanswered. Never blocks."""
+        if self._silence.seconds(time.monotonic()):
+            self.pump()  # an unread response is not the agent's fault
+            self._send_probe()
+        with self._lock:
+            return 0.0 if self.ended else self._silence.seconds(time.monotonic())
+
+    def probe(self, waiting_since: float) -> None:
+        """Send a probe if one is due. Call this repeatedly while waiting for a submitted transfer. Never blocks."""
+        with self._lock:
+            self._silence.on_waiting(waiting_since, time.monotonic())
+        self._send_probe()
+
+    def watch(self, hang_timeout_s: float) -> None:
+        """Make blocking requests send probes, and time out early once the agent has been silent for this long.
+
+        The connection stays open, because closing it would end the leases of blocks that other threads are copying.
+        """
+        self._hang_timeout_s = hang_timeout_s
+        self._silence.probe_interval_s = min(PROBE_INTERVAL_S, hang_timeout_s / 4)
+
+    def agent_hangs(self) -> bool:
+        """Return whether the agent has been silent for longer than :meth:`watch` allows. Never blocks."""
+        return self.silent_s() > self._hang_timeout_s
+
+    def _send_probe(self) -> None:
+        with self._lock:
+            due, self._silence.probe_unsent = self._silence.probe_unsent, False
+        try:
+            if due:
+                self._send(PROBE, (), deadline=0.0)
+        except BaseException as error:  # includes exceptions from signal handlers
+            with self._lock:
+                self._silence.probe_unsent = True
+            if not isinstance(error, P2PKVError):
+                raise
+
+    def _next_wait_s(self, started: float, deadline: float) -> float:
+        """Return how long a blocking call may sleep now, or at most 0 if it has timed out. Sends a probe if due."""
+        left_s = deadline - time.monotonic()
+        if left_s <= 0 or self._hang_timeout_s == math.inf:
+            return left_s
+        self.probe(started)
+        return 0.0 if self.agent_hangs() else min(left_s, self._silence.probe_interval_s)
+
     # --- internals ---
 
     def _new_id(self) -> int:
@@ -227,7 +284,7 @@ class Channel:
         if len(self._inboxes) + len(self._callbacks) >= IN_FLIGHT_MAX:
             raise Busy("too many requests to the agent are in flight", limit=IN_FLIGHT_MAX)
         while True:
-            request_id = next(self._ids) & 0xFFFFFFFF
+            request_id = next(self._ids) % PROBE_ID
             if request_id and request_id not in self._inboxes and request_id not in self._callbacks:
                 return request_id
 
@@ -238,6 +295,7 @@ class Channel:
         A partial send must not close the connection. Closing would report all jobs as lost, so the engine would reuse
         their memory. A stalled agent could then resume its load jobs and overwrite that memory.
         """
+        started = time.monotonic()
         while True:
             with self._send_lock:
                 if self._flush():
@@ -250,15 +308,19 @@ class Channel:
                             self._unsent = memoryview(b"")
                     if begun:
                         return
-            left = deadline - time.monotonic()
-            if left <= 0 or not _writable(self._sock, left):
+            if (left := self._next_wait_s(started, deadline)) <= 0:
                 raise Busy("the socket is full: the agent is not reading requests")
+            _wait_writable(self._sock, left)
 
     def _send_rest(self) -> None:
         """Continue sending a partially sent frame, without blocking."""
         if self._unsent and self.broken is None and self._send_lock.acquire(blocking=False):
             try:
+                unsent_bytes = len(self._unsent)
                 self._flush()
+                if len(self._unsent) < unsent_bytes:  # the agent has made room, and could not answer any earlier
+                    with self._lock:
+                        self._silence.on_activity(time.monotonic())
             except AgentUnavailable:
                 pass  # waiters will see that the channel is broken
             finally:
@@ -293,14 +355,15 @@ class Channel:
                 self.release(lease)
 
     def _wait(self, inbox: deque[msgspec.Struct], deadline: float) -> msgspec.Struct:
+        started = time.monotonic()
         while True:
             self._send_rest()
+            left = self._next_wait_s(started, deadline)
             with self._lock:
                 if inbox:
                     return inbox.popleft()
                 if self.broken is not None:
                     raise self._unavailable()
-                left = deadline - time.monotonic()
                 if left <= 0:
                     raise DeadlineExceeded("the agent did not answer in time")
                 if self._reading:
@@ -377,8 +440,10 @@ class Channel:
     def _dispatch(self, data: bytes) -> None:
         if self._decoder is None:
             return
+        self._silence.on_activity(time.monotonic())
         try:
             for frame in self._decoder.feed(data):
+                self._silence.discard(frame.request_id)
                 message = CODEC.decode(frame)
                 if (inbox := self._inboxes.get(frame.request_id)) is not None:
                     inbox.append(message)
@@ -406,10 +471,10 @@ def to_error(error: EngineError) -> P2PKVError:
     return P2PKVError(error.message)
 
 
-def _writable(sock: socket.socket, timeout_s: float) -> bool:
+def _wait_writable(sock: socket.socket, timeout_s: float) -> None:
     poll = select.poll()
     try:
         poll.register(sock, select.POLLOUT)
     except ValueError:  # closed by another thread; the next send reports the error
-        return True
-    return bool(poll.poll(timeout_s * 1000))
+        return
+    poll.poll(timeout_s * 1000)

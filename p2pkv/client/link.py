@@ -7,11 +7,13 @@ with the new agent. A forked child opens its own connection on its first call.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
 import threading
 import time
 import weakref
+from collections.abc import Iterator
 from typing import Final, Protocol, Self
 
 import msgspec
@@ -49,6 +51,14 @@ suspended with SIGSTOP, load jobs therefore stay pending until the agent is resu
 """
 
 
+def retry_delays_s() -> Iterator[float]:
+    """Yield the delay after each consecutive failure to connect to the agent."""
+    delay_s, delay_max_s = BACKOFF_S
+    while True:
+        yield delay_s
+        delay_s = min(2 * delay_s, delay_max_s)
+
+
 class Announceable(Protocol):
     """An object that must be registered with the agent again after a reconnect."""
 
@@ -75,6 +85,7 @@ class Link:
         self._caches: weakref.WeakValueDictionary[int, Announceable] = weakref.WeakValueDictionary()
         self._regions: dict[int, MappedRegion] = {}
         self._next_region = 1
+        self._hang_timeout_s = math.inf
         self._closed = False
         self._reset()
         _links.add(self)
@@ -84,7 +95,7 @@ class Link:
         self._lock = threading.RLock()
         self._connection: Connection | None = None
         self._retry_at = 0.0
-        self._backoff_s = BACKOFF_S[0]
+        self._delays_s = retry_delays_s()
         self._connecting: threading.Thread | None = None
         self.staging: dict[int, Releasable] = {}
         """The shared-memory staging buffers for put requests, keyed by the page-aligned block size."""
@@ -156,6 +167,21 @@ class Link:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    # --- for connectors ---
+
+    def watch(self, hang_timeout_s: float) -> None:
+        """Apply :meth:`Connection.watch` to every later connection."""
+        self._hang_timeout_s = hang_timeout_s
+
+    def silent_s(self) -> float:
+        """Return :meth:`Connection.silent_s` of the current connection, or 0 if there is none."""
+        return 0.0 if (connection := self._connection) is None else connection.silent_s()
+
+    def probe(self, waiting_since: float) -> None:
+        """Call :meth:`Connection.probe` on the current connection, if there is one."""
+        if (connection := self._connection) is not None:
+            connection.probe(waiting_since)
 
     # --- for Cache and Region ---
 
@@ -322,10 +348,10 @@ class Link:
         except P2PKVError:
             if connection is not None:
                 connection.close("registering the open layouts and regions failed")
-            self._retry_at = time.monotonic() + self._backoff_s
-            self._backoff_s = min(self._backoff_s * 2, BACKOFF_S[1])
+            self._retry_at = time.monotonic() + next(self._delays_s)
             raise
-        self._backoff_s = BACKOFF_S[0]
+        self._delays_s = retry_delays_s()
+        connection.watch(self._hang_timeout_s)
         self._connection = connection
         watcher = threading.Thread(
             target=_watch, args=(weakref.ref(self), connection.hangup), name="p2pkv-watch", daemon=True

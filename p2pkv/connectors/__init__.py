@@ -10,6 +10,7 @@ vLLM.
 The remaining modules are shared between connectors:
 
 * ``store`` stores and loads KV blocks for all connectors except vLLM's.
+* ``reconnect`` keeps a connector connected to its agent.
 * ``options`` parses connector options.
 * ``identity`` and ``weights`` identify the model.
 * ``adapter_files`` identifies a LoRA adapter, and ``adapter_publisher`` tells routers the result.

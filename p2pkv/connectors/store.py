@@ -6,7 +6,6 @@ import ctypes
 import hashlib
 import itertools
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -14,17 +13,13 @@ from p2pkv import _native
 from p2pkv.client import AgentClient, Cache, Hold
 from p2pkv.connectors.agent_metric import AgentMetric
 from p2pkv.connectors.options import StoreOptions
-from p2pkv.errors import Busy, DeadlineExceeded, InvalidArgument, LayoutMismatch, P2PKVError
+from p2pkv.errors import DeadlineExceeded, InvalidArgument, LayoutMismatch, P2PKVError
 from p2pkv.index.key_recipe import KeyRecipe
 from p2pkv.types import Layout, Status
 from p2pkv.wire.limits import KEYS_MAX
 
 log = logging.getLogger("p2pkv.connectors")
 
-BACKOFF_S: Final = 2.0
-"""Backoff period in seconds after a request to the agent times out. During this period, calls fail immediately. Some
-engines call the connector on their scheduler thread, so repeated timeouts would stall the engine.
-"""
 HOLD_BYTES: Final = 128 << 20
 """Maximum total size of the KV blocks stored or loaded in one request to the agent."""
 
@@ -71,12 +66,12 @@ class Store:
 
     def __init__(self, options: StoreOptions, name: str, metric: AgentMetric | None = None) -> None:
         self.client = AgentClient(options.socket, name=name)
+        self.client.watch(options.deadline_ms / 1000)
         self.close = self.client.close
         self._deadline_ms = options.deadline_ms
         self._caches: dict[Layout, Cache] = {}
         self._recipes: dict[Layout, bool] = {}  # each recipe, encoded as a layout -> whether it has been sent
         self._metric = metric
-        self._backoff_until = 0.0
         self._healthy = True
 
     def open(self, layout: Layout) -> Layout:
@@ -171,8 +166,10 @@ class Store:
             self._on_failure(error)
 
     def _cache(self, layout: Layout) -> Cache:
-        if time.monotonic() < self._backoff_until:
-            raise Busy("calls to the agent are paused because it recently timed out")
+        # Some engines call on their scheduler thread, so only one call may wait for a hung agent. Probes start at a
+        # quarter of the timeout at the latest, so that call leaves the agent silent for more than half of it.
+        if self.client.silent_s() > self._deadline_ms / 1000 / 2:
+            raise DeadlineExceeded("the agent is not responding, and is skipped until it does")
         if (cache := self._caches.get(layout)) is None:
             cache = self._caches[layout] = self.client.open(layout, deadline_ms=self._deadline_ms)
         for recipe in [recipe for recipe, sent in self._recipes.copy().items() if not sent]:
@@ -210,8 +207,6 @@ class Store:
             log.warning("p2pkv: continuing without the agent: %s", error)
         self._healthy = False
         if isinstance(error, DeadlineExceeded):
-            self._backoff_until = time.monotonic() + BACKOFF_S
-        if time.monotonic() < self._backoff_until:
             return Status.TIMEOUT
         return Status.INVALID if isinstance(error, LayoutMismatch | InvalidArgument) else Status.LOST
 

@@ -82,6 +82,10 @@ def test_connector_counts_unanswered_lookups(cluster):
         assert eventually(lambda: (offer := lookups.find(request, 0, Limits())) is not None and [offer]) == [0]
         assert lookups.find(request, 0, Limits()) == 0
         assert lookups.unanswered_blocks == {"timeout": 10}
+        eventually(lambda: pool.connection.silent_s() > 0.02)
+        request.request_id = "next"
+        assert lookups.find(request, 0, Limits()) == 0
+        assert not lookups.result("next").in_flight, "only the first request waits for a hung agent"
     finally:
         agent.continue_tree()
         pool.close()

@@ -5,5 +5,5 @@
 * ``device`` copies between pages and the agent's arena.
 * ``direct`` reads pages from peer engines over NIXL.
 * ``runs`` computes the byte ranges to copy.
-* ``attached`` maintains the connection to the agent.
+* ``attached`` connects a pool or a worker to the agent.
 """

@@ -14,8 +14,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from p2pkv.client.connection import Connection
-from p2pkv.connectors.pages.attached import POLL_INTERVAL_S, ReconnectThread, log, request_deadline
+from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.generations import Generations
+from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Ok, Open, Opened
 from p2pkv.wire.pages import PAGES_MAX, AttachPool, FilledPage, PagesChanged
@@ -62,7 +63,7 @@ class PoolPublisher:
         """The connection to the agent. None until the client has connected and registered the current KV cache layouts
         (:attr:`layouts`) with the agent.
         """
-        self._reconnect = ReconnectThread(socket, name, self._serve)
+        self._reconnect = keep_attached(socket, name, self._serve)
         self._reconnect.start()
 
     def publish(self, pages: Iterable[tuple[int, int, int, bytes]]) -> None:

@@ -24,11 +24,11 @@ import msgspec
 from p2pkv import _native
 from p2pkv.client.connection import Connection
 from p2pkv.client.gets import get_through_agent
-from p2pkv.connectors.pages.attached import POLL_INTERVAL_S, REQUEST_TIMEOUT_S, ReconnectThread, log, request_deadline
+from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
 from p2pkv.connectors.pages.device import Device
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.runs import in_arena, runs_of
-from p2pkv.connectors.pages.watched import WatchedConnection
+from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
 from p2pkv.transport.rails import ucx_settings
 from p2pkv.types import Layout, Status
@@ -48,7 +48,7 @@ class _Agent:
     of this object.
     """
 
-    def __init__(self, connection: WatchedConnection, fd: int, device: Device) -> None:
+    def __init__(self, connection: Connection, fd: int, device: Device) -> None:
         self.connection = connection
         self.arena = arena = _native.Mapping(fd, connection.ready.arena_bytes, True)
         self.opened: dict[int, Layout] = {}  # by group
@@ -96,7 +96,7 @@ class PageWorker:
         self._unregistered = allocations
         self._direct: DirectReader | None = None
         self._agent: _Agent | None = None
-        self._reconnect = ReconnectThread(socket_path, name, self._serve, hang_timeout_s)
+        self._reconnect = keep_attached(socket_path, name, self._serve, hang_timeout_s)
         self._reconnect.start()
         self.close = self._reconnect.close
 
@@ -223,7 +223,7 @@ class PageWorker:
 
     # --- orders
 
-    def _serve(self, connection: WatchedConnection) -> None:
+    def _serve(self, connection: Connection) -> None:
         self._device.enter()
         self._register(connection.request(wire.AskFabric(), wire.Fabric, deadline=request_deadline()))
         direct = None if self._direct is None or self._direct.abandoned else self._direct

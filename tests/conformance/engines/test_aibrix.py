@@ -13,7 +13,7 @@ from aibrix_kvcache.memory import ExternalMemoryRegion
 from aibrix_kvcache.status import StatusCodes
 from vllm.config import LoRAConfig, MultiModalConfig, WeightTransferConfig, set_current_vllm_config
 
-from p2pkv.connectors import aibrix, priskv, store
+from p2pkv.connectors import aibrix, priskv
 from p2pkv.errors import ConfigError
 from p2pkv.testing import BLOCK_BYTES, check
 from p2pkv.testing.cell import metric, wait_until
@@ -108,7 +108,6 @@ def test_connector_created_outside_a_cache_is_rejected(start, cell):
 
 
 def test_every_status_code_is_returned(start, cell, monkeypatch):
-    monkeypatch.setattr(store, "BACKOFF_S", 0.0)
     patient, hasty, met = start(AIBrix, "a"), start(AIBrix, "a", deadline_ms=300), {}
     backend = patient.manager._l2_cache._backend
     met["NOT_FOUND"] = run(patient, backend.get(b"key", region()))

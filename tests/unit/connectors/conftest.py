@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from p2pkv.client.silence import Silence
 from p2pkv.errors import AgentUnavailable, Busy, P2PKVError
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine_types import PrefillRate
@@ -70,9 +71,11 @@ class FakeCache:
         self.agent.questions.append(list(keys))
         sources = [None if key in self.agent.sooner_computed else self._source(key) for key in keys]
         statuses = self._statuses(keys, sources)
-        return self.agent.begin(
+        job = self.agent.begin(
             lambda job: Update(job, "match", [s is not None for s in sources], sources, statuses=statuses)
         )
+        self.agent.silence.expect(job, self.agent.now())
+        return job
 
     def submit_prefetch(self, keys: Sequence[bytes], *, deadline_ms: int) -> int:
         self.agent.prefetched.append(list(keys))
@@ -142,11 +145,19 @@ class FakeAgent:
     open_refusal: P2PKVError | None = None
     on_open: Callable[[], None] = lambda: None
     closed: bool = False
+    silence: Silence = field(default_factory=Silence)
+    now: Callable[[], float] = lambda: 0.0
     _next_job: int = 0
     _waiting: deque[tuple[int, Callable[[int], Update]]] = field(default_factory=deque)
     _done: list[Update] = field(default_factory=list)
 
-    connected = False  # so the tier never tries to reconnect it
+    connected = True  # so the tier never tries to reconnect it
+
+    def silent_s(self) -> float:
+        return self.silence.seconds(self.now())
+
+    def probe(self, waiting_since: float) -> None:
+        self.silence.on_waiting(waiting_since, self.now())
 
     def open(self, layout: Layout) -> FakeCache:
         self.on_open()
@@ -174,12 +185,14 @@ class FakeAgent:
 
     def run(self) -> None:
         """Finish every job that was submitted; the results come with the next poll."""
+        self.silence = Silence()
         while self._waiting:
             job, work = self._waiting.popleft()
             self._done.append(work(job))
 
     def die(self) -> None:
         """Simulate an agent crash, which loses every unfinished job."""
+        self.silence = Silence()
         while self._waiting:
             job, work = self._waiting.popleft()
             answer = work(job)

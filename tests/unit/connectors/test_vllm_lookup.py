@@ -152,18 +152,7 @@ def test_waits_for_rechecks_are_bounded_in_time_and_number(table: LookupTable) -
         table.record_response(number, [None], now + 0.06)
 
 
-def test_hung_agent_is_skipped_until_it_responds(table: LookupTable) -> None:
-    ask(table, KEYS[0], question=1, now=0.0)
-    assert not table.agent_hangs(0.05)
-    assert table.agent_hangs(0.051)
-    table.finished("a")
-    assert table.agent_hangs(9.0), "whoever asked, the agent owes the answer"
-    table.record_response(1, ["local"] * 6, 9.0)
-    assert not table.agent_hangs(9.0)
-
-
 def test_lookup_timeout_is_bounded_by_prefill_time(table: LookupTable) -> None:
     table.query_sent("a", KEYS[:1], 1, 0.0, 0.01)
     assert table.check("a", KEYS[0], 0.009) is LookupState.PENDING
     assert table.check("a", KEYS[0], 0.011) is LookupState.MISS
-    assert not table.agent_hangs(0.011), "the agent has its time all the same"

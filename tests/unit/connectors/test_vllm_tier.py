@@ -16,6 +16,7 @@ import pytest
 from p2pkv import memfd
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, InvalidArgument, LayoutMismatch
 from p2pkv.types import Layout
+from tests.cluster.agents import eventually
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
@@ -124,6 +125,7 @@ def start(
     agent: Any, clock: Clock, region: tuple[int, mmap.mmap], make_layout: Callable[..., Layout]
 ) -> Iterator[Callable[..., Engine]]:
     tiers: list[P2PKVTier] = []
+    agent.now = clock.monotonic
 
     def make(*, groups: int = 1, windowed: Sequence[int] = (), **options: Any) -> Engine:
         _, memory = region
@@ -420,7 +422,7 @@ def test_reset_with_unknown_weights_hides_older_blocks(start: Callable[..., Engi
     engine.tier.drain_jobs()
     engine.lookups(engine.request("a"))
     assert opened.wait(10)
-    engine.tier._session._thread.join(10)
+    eventually(lambda: engine.tier._session.current)
     before, after = (layout.revision for layout in agent.opened)
     assert (before, after[:4]) == ("r", "own-")
     assert len(agent.regions) == 1
@@ -449,7 +451,7 @@ def test_weight_change_never_blocks_on_a_hung_agent_and_is_logged(
         assert opening.wait(10)
     assert not answers.is_set()
     answers.set()
-    engine.tier._session._thread.join(10)
+    eventually(lambda: engine.tier._session.current)
     assert engine.tier._session.current.caches[0].layout == agent.opened[-1]
     assert len({layout.revision for layout in agent.opened}) == 3, "the weights of the start, and twice others"
     assert told == [session.SHARED_MESSAGE, session.PRIVATE_MESSAGE]
@@ -493,7 +495,7 @@ def test_an_engine_starts_without_its_agent_and_finds_it_later(start, agent, ref
 
     agent.on_open = come_up
     assert tried_again.wait(10)
-    engine.tier._session._thread.join(10)
+    eventually(lambda: engine.tier._session.current)
     engine.hold_everywhere(HASHES)
     request = engine.request("b")
     engine.lookups(request)

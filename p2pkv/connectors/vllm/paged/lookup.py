@@ -131,7 +131,6 @@ class Lookups:
         """
         self._step = 0
         self._wait_left_s = options.lookup_wait_ms / 1000
-        self._oldest_pending: tuple[int, Lookup] | None = None  # with the id of its connection
 
     def find(self, request: Any, have: int, limits: Limits) -> int | None:
         """Return the number of tokens that the cache has for a request beyond its first ``have`` tokens, or None if
@@ -293,12 +292,9 @@ class Lookups:
         """Send a prefix lookup's unsent queries to the agent, stopping early if the socket is full.
 
         Returns the failure reason if the lookup must be abandoned, and an empty string otherwise. A lookup is abandoned
-        immediately if the response to an earlier lookup is overdue, so that requests do not wait for a hung agent.
+        immediately if the agent has been silent for ``lookup_deadline_ms``, so that requests do not wait for it.
         """
-        oldest = self._oldest_pending
-        if oldest is None or oldest[0] != id(connection) or not oldest[1].pending:
-            self._oldest_pending = id(connection), lookup
-        elif time.monotonic() > oldest[1].until + self._options.lookup_deadline_ms / 1000:
+        if connection.silent_s() > self._options.lookup_deadline_ms / 1000:
             return "timeout"
         for group, runs in list(lookup.unsent.items()):
             query, shard = self._build_query(request, lookup, group, runs), lookup.layouts[group].rank

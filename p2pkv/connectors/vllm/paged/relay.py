@@ -7,6 +7,7 @@ before it runs that step, so a page is invalidated before any worker overwrites 
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import threading
 import time
@@ -161,8 +162,6 @@ class PoolMirror:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()  # under Ray, a reset can run on another thread and overtake a step
         self._last_update = 0
-        self._unanswered_since: float | None = None
-        self._agent_epoch: tuple[int, int] | None = None
 
     def apply(self, update: PoolUpdate) -> None:
         """Update the generation counters, and queue the changes for the agent."""
@@ -187,26 +186,18 @@ class PoolMirror:
 
     def relay(self, lookups: Iterable[tuple[int, MatchKeys]]) -> None:
         """Repeat the scheduler's lookups at this shard's agent, whose eviction policy and statistics need them."""
-        if (connection := self._current_connection()) is None:
+        if self._publisher is None or (connection := self._publisher.connection) is None:
             return
         for shard, lookup in lookups:
             if shard == self._shard:
-                before = self._unanswered_since
-                self._unanswered_since = before or time.monotonic()
-                try:
-                    connection.submit(lookup, self._on_response)
-                except P2PKVError:  # the agent is gone or has earlier lookups to answer; agent_hangs reports both
-                    self._unanswered_since = self._unanswered_since and before
+                with contextlib.suppress(P2PKVError):  # the agent is gone or busy with earlier lookups
+                    connection.submit(lookup, lambda response: None)
 
     def agent_hangs(self) -> bool:
         """Return whether the shard's agent is disconnected, or has stopped answering the relayed lookups."""
         if self._publisher is None:
             return False
-        if (connection := self._current_connection()) is None:
-            return True
-        if self._unanswered_since is not None:
-            connection.pump()
-        return (since := self._unanswered_since) is not None and time.monotonic() - since > self._timeout_s
+        return (connection := self._publisher.connection) is None or connection.silent_s() > self._timeout_s
 
     def close(self) -> None:
         """Invalidate all pages, and disconnect from the agent."""
@@ -214,16 +205,6 @@ class PoolMirror:
         if self._publisher is not None:
             self._publisher.close()
         self._generations.close()
-
-    def _current_connection(self) -> Connection | None:
-        connection = None if self._publisher is None else self._publisher.connection
-        epoch = None if connection is None else (connection.ready.node, connection.ready.epoch)
-        if epoch != self._agent_epoch:
-            self._agent_epoch, self._unanswered_since = epoch, None
-        return connection
-
-    def _on_response(self, response: object) -> None:
-        self._unanswered_since = None
 
     def _write_generations(self, update: PoolUpdate) -> None:
         if update.reset_layouts is not None:

@@ -7,8 +7,7 @@ once per request and range of keys, and serves repeated lookups from this cache.
 1. A hit is valid until the request is scheduled, preempted or finished. After that, a new query is sent.
 
 2. A query's timeout is ``min(estimated prefill time of its blocks, lookup deadline)``. After the timeout, its keys are
-   misses for the request, even if the response arrives later. While any query is unanswered past the lookup deadline,
-   the agent is considered hung and no new queries are sent (:meth:`LookupTable.agent_hangs`).
+   misses for the request, even if the response arrives later.
 
 3. A key that failed to load stays a miss until the request finishes. Otherwise vLLM would retry the load forever.
 
@@ -95,7 +94,7 @@ class LookupTable:
     vLLM's scheduler thread.
 
     Args:
-        deadline_s: time in seconds without a response after which the agent is considered hung.
+        deadline_s: the maximum timeout of a query, in seconds.
         requests_max: maximum number of tracked requests. On overflow, the oldest request's results are dropped.
         queries_max: maximum number of in-flight queries to the agent.
     """
@@ -159,16 +158,9 @@ class LookupTable:
             and not (k in request.answers or k in request.deadlines or k in request.failed)
         ]
 
-    def expects_response(self, now: float) -> bool:
-        """Return whether at least one lookup query to the agent is in flight and no query has exceeded the lookup
-        deadline.
-        """
-        return bool(self._queries) and not self.agent_hangs(now)
-
-    def agent_hangs(self, now: float) -> bool:
-        """Return whether the agent has left a query unanswered for longer than the deadline."""
-        oldest = next(iter(self._queries.values()), None)
-        return oldest is not None and now - oldest.sent_at > self._deadline_s
+    def expects_response(self) -> bool:
+        """Return whether a query to the agent is in flight."""
+        return bool(self._queries)
 
     def query_sent(
         self, request_id: str, keys: Iterable[bytes], query_id: int, now: float, wait_s: float = math.inf
@@ -228,7 +220,7 @@ class LookupTable:
         request = self._requests.get(request_id)
         if request is None or request.rechecks or request.outdated:
             return False
-        return now - request.answered_at > RECHECK_S and not self.agent_hangs(now)
+        return now - request.answered_at > RECHECK_S
 
     def misses(self, request_id: str, keys: Iterable[bytes]) -> list[bytes]:
         """Return those ``keys`` that the agent did not find for a request, or did not answer for."""

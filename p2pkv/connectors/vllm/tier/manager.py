@@ -28,7 +28,7 @@ import inspect
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
 from vllm.logger import init_logger
@@ -47,6 +47,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult as TierJobResult
 from vllm.v1.kv_offload.tiering.base import SecondaryTierManager, TransferJob
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
+from p2pkv.client import AgentClient, JobResult
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.options import parse_options
 from p2pkv.connectors.vllm.common import metrics, versions
@@ -64,16 +65,13 @@ from p2pkv.connectors.vllm.tier.planner import LoadPlanner, PlannedTier
 from p2pkv.connectors.vllm.tier.region import region_files
 from p2pkv.connectors.vllm.tier.restore import LostChunks, PooledChunks
 from p2pkv.connectors.vllm.tier.self_test import run_self_test
-from p2pkv.connectors.vllm.tier.session import AgentWatch, SessionOpener, TierSession, connect
+from p2pkv.connectors.vllm.tier.session import SessionOpener, TierSession
 from p2pkv.connectors.vllm.tier.transfers import Transfers
 from p2pkv.errors import AgentUnavailable, Busy, ConfigError, P2PKVError
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pages import PagesChanged
-
-if TYPE_CHECKING:
-    from p2pkv.client import AgentClient, JobResult
 
 logger = init_logger("vllm.p2pkv")
 
@@ -155,7 +153,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         self._prefetches: set[int] = set()
         self._retention = RetentionHints(self._agent_session)
         self._notice = SharingNotice(self._options.socket, f"vllm {self._spec.config.engine_id}")
-        self._client = client or connect(self._options.socket, self._spec.config.engine_id)
+        self._client = client or AgentClient(self._options.socket, name=f"vllm {self._spec.config.engine_id}")
         self._planner: LoadPlanner | None = None
         self._disabled, cache = False, ""
         try:
@@ -176,7 +174,6 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             on_loaded=self._on_loaded,
             shares=self._shares,
         )
-        self._agent_watch = AgentWatch(self._client)
 
     def _start(self, given: Mapping[str, Any], layouts: dict[int, Layout] | None) -> None:
         """Run the startup checks, connect to the agent, and install the planner. ``given`` has vLLM's arguments."""
@@ -279,7 +276,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
     def confirm_misses(self, misses: Mapping[int, Sequence[OffloadKey]], req_context: ReqContext) -> bool:
         """Return whether a request may go on without these chunks. If it has waited, look them up again."""
         request_id, now = req_context.req_id, time.monotonic()
-        if self._lookups.recheck_is_due(request_id, now) and (session := self._current_session()) is not None:
+        is_due = self._lookups.recheck_is_due(request_id, now) and not self._skips_lookups()
+        if is_due and (session := self._current_session()) is not None:
             with contextlib.suppress(P2PKVError):  # the earlier answers remain
                 for group, keys in misses.items():
                     if hashes := [get_offload_block_hash(key) for key in self._lookups.misses(request_id, keys)]:
@@ -414,7 +412,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         try:
             if session is None:
                 raise AgentUnavailable("the offloading tier is not connected to the agent")
-            if self._lookups.agent_hangs(now):
+            if self._skips_lookups():
                 raise Busy("the agent has not responded to an earlier lookup")
             pace = self._rate_from(key, req_context) if is_chain else PrefillRate()
             before = _preceding_hashes(key, positions, first) if is_chain else []
@@ -423,8 +421,8 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
                 hashes, pace=pace, first=first, before=before, counted=counted
             )
         except P2PKVError as error:
-            if isinstance(error, Busy) and self._lookups.expects_response(now):  # earlier queries fill the socket
-                self._postponed.add((request_id, group))
+            if isinstance(error, Busy) and self._lookups.expects_response() and not self._skips_lookups():
+                self._postponed.add((request_id, group))  # earlier queries fill the socket
                 return False
             self._stats.count(metrics.LOOKUP_FAILURES, len(keys), self._stats.failure_reason(error))
             self._lookups.query_not_sent(request_id, keys)
@@ -436,6 +434,10 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
             )
             self._lookups.query_sent(request_id, keys, query_id, now, prefill_s)
         return True
+
+    def _skips_lookups(self) -> bool:
+        """Return whether the agent has been silent for so long that no further request should wait for it."""
+        return self._client.silent_s() > self._options.lookup_deadline_ms / 1000
 
     def _wait_while(self, is_pending: Callable[[float], bool], now: float) -> float:
         """Wait for the agent's responses while ``is_pending`` holds for the current time, and return that time. The
@@ -567,7 +569,6 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         unfinished jobs.
         """
         self._drain(until=time.monotonic() + SHUTDOWN_DRAIN_S)
-        self._agent_watch.close()
         self._notice.close()
         if not self._disabled:
             self._identity.close()
@@ -584,7 +585,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         updates = self._client.poll(timeout_ms)
         self._polled_at = now = time.monotonic()
         for update in updates:
-            if self._transfers.on_response(update, now) or self._lost.on_response(update):
+            if self._lost.on_response(update):
                 continue
             if update.kind == "match":
                 self._on_lookup_response(update, now)
@@ -594,7 +595,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
                 self._stats.record_agent_state(not update.lost, self._client.node)
                 self._transfers.on_job_result(update, now)
         if self._transfers:
-            self._transfers.fail_overdue_loads(self._session.current, now)
+            self._transfers.fail_overdue_loads(self._client, now)
 
     def _on_lookup_response(self, update: JobResult, now: float) -> None:
         self._stats.record_agent_state(not update.lost, self._client.node)

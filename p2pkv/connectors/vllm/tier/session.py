@@ -4,70 +4,23 @@ and shared memory region. If the agent is down, the attempt is retried in the ba
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import threading
+import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from p2pkv.errors import DeadlineExceeded, InvalidArgument, LayoutMismatch, P2PKVError, Unavailable
+from p2pkv.client import AgentClient, Cache, Region
+from p2pkv.client.link import CONNECT_MS
+from p2pkv.connectors.reconnect import POLL_INTERVAL_S, ReconnectThread
+from p2pkv.errors import AgentUnavailable
 from p2pkv.types import Layout
-
-if TYPE_CHECKING:
-    from p2pkv.client import AgentClient, Cache, Region
 
 logger = logging.getLogger("vllm.p2pkv")
 
 SHARED_MESSAGE: Final = "p2pkv: agent found, the KV cache is shared"
 PRIVATE_MESSAGE: Final = "p2pkv: agent found, but the KV cache is private to this engine because its weights changed"
-RETRY_S_MIN: Final = 0.25
-RETRY_S_MAX: Final = 5.0
-"""Maximum delay in seconds between attempts to open a session with the agent. Retrying at this interval is cheap, and
-detects a newly started agent within seconds.
-"""
-WATCH_S: Final = 0.5
-
-
-def connect(socket: str | None, engine_id: str) -> AgentClient:
-    """Create an engine's agent client, which connects on first use."""
-    # Imported here, so that vLLM's front-end process, which needs only the metric definitions, does not load it.
-    from p2pkv.client import AgentClient
-
-    return AgentClient(socket, name=f"vllm {engine_id}")
-
-
-class AgentWatch:
-    """A background thread that reconnects the agent client after the agent restarts.
-
-    Without this thread, the client reconnects only when it is next used, and the lookup that triggers the reconnection
-    is a cache miss. Reconnecting in advance lets an idle engine's next request hit the cache.
-    """
-
-    def __init__(self, client: AgentClient) -> None:
-        self._client = client
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="p2pkv-agent-watch", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """Stop the background thread that reconnects to the agent."""
-        self._closed.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        was_connected, lost = self._client.connected, False
-        while not self._closed.wait(WATCH_S):
-            if self._client.connected:
-                if lost:
-                    logger.info("p2pkv: reconnected to the agent")
-                was_connected, lost = True, False
-            elif was_connected:
-                if not lost:
-                    logger.warning("p2pkv: lost the connection to the agent; prompts are recomputed until it is back")
-                lost = True
-                with contextlib.suppress(P2PKVError):  # it connects in the background
-                    self._client.connection_now()
 
 
 class TierSession:
@@ -85,9 +38,9 @@ class TierSession:
 class SessionOpener:
     """Opens the offloading tier's session with the agent, retrying in a background thread if the agent is not running.
 
-    ``current`` holds the session, or None until the session is open. It may be read from any thread. The retry thread
-    exits once the session is open. After an agent restart, :class:`AgentWatch` reconnects the client, which restores
-    the session.
+    ``current`` holds the session, or None until the session is open. It may be read from any thread. After an agent
+    restart, the background thread reconnects the client, which restores the session. Otherwise an idle engine's next
+    lookup would trigger the reconnection, and miss.
 
     Args:
         client: the agent client. The caller retains ownership.
@@ -99,12 +52,13 @@ class SessionOpener:
     def __init__(self, client: AgentClient, *, files: Sequence[tuple[int, int]], slot_bytes: int) -> None:
         self._client = client
         self._files = [(os.dup(fd), slots) for fd, slots in files]
+        self._files_lock = threading.Lock()  # held while the descriptors are sent
         self._slot_bytes = slot_bytes
         self._region: Region | None = None  # registered once; the client registers it again after an agent restart
-        self._changed = threading.Condition()
-        self._wanted: Mapping[int, Layout] | None = None  # the layouts to open; None if no thread is running
+        self._lock = threading.Lock()
+        self._wanted: Mapping[int, Layout] = {}  # the layouts to open
         self._success_message = SHARED_MESSAGE  # the message to log on success
-        self._thread: threading.Thread | None = None
+        self._reconnect = ReconnectThread("the engine continues without an agent", self._serve)
         self.current: TierSession | None = None
 
     def start(self, layouts: Mapping[int, Layout]) -> None:
@@ -114,14 +68,8 @@ class SessionOpener:
         Raises:
             InvalidArgument: the agent rejected the engine's configuration, so retrying would not help.
         """
-        try:
-            self.current = self._open(layouts)
-            logger.info(SHARED_MESSAGE)
-        except (Unavailable, DeadlineExceeded) as error:
-            logger.warning("p2pkv: no agent yet, starting without it: %s", error)
-            self.restart(layouts)
-        except LayoutMismatch:  # in a rolling update, the other engine exits only once this one is ready
-            self.restart(layouts)
+        self._wanted = layouts
+        self._reconnect.start()
 
     def restart(self, layouts: Mapping[int, Layout], *, shared: bool = True) -> None:
         """Drop the current agent session, if any, and open a new session for ``layouts`` in the background. Does not
@@ -129,57 +77,45 @@ class SessionOpener:
 
         ``shared`` indicates whether other engines may use these KV cache layouts too. It affects only the log message.
         """
-        with self._changed:
-            idle = self._wanted is None
+        with self._lock:
             self.current, self._wanted = None, dict(layouts)
             self._success_message = SHARED_MESSAGE if shared else PRIVATE_MESSAGE
-            self._changed.notify()
-            if idle:
-                self._thread = threading.Thread(target=self._retry, name="p2pkv-session", daemon=True)
-                self._thread.start()
+            self._reconnect.wake()
 
     def close(self) -> None:
         """Stop the retry thread and drop the agent session. The caller remains responsible for closing the agent
         client.
         """
-        with self._changed:
-            self.current = self._wanted = None
-            self._changed.notify()
-        if self._thread is not None:
-            self._thread.join()  # it may be sending the descriptors
-        while self._files:
-            os.close(self._files.pop()[0])
+        self._reconnect.close()
+        with self._lock:
+            self.current, self._wanted = None, {}
+        with self._files_lock:
+            while self._files:
+                os.close(self._files.pop()[0])
 
     def _open(self, layouts: Mapping[int, Layout]) -> TierSession:
         caches = {group: self._client.open(layout) for group, layout in layouts.items()}
         if self._region is None:
-            (fd, slots), *more = self._files
-            first = next(iter(caches.values()))
-            self._region = first.map_region(fd, slots=slots, slot_bytes=self._slot_bytes, more=more)
+            with self._files_lock:
+                (fd, slots), *more = self._files
+                first = next(iter(caches.values()))
+                self._region = first.map_region(fd, slots=slots, slot_bytes=self._slot_bytes, more=more)
         return TierSession(caches, self._region)
 
-    def _retry(self) -> None:
-        delay, conflict = RETRY_S_MIN, ""
-        while (wanted := self._wanted) is not None:
-            session, rejected = None, False
-            try:
-                session = self._open(wanted)
-            except (Unavailable, DeadlineExceeded):
-                pass
-            except LayoutMismatch as error:
-                if conflict != str(error):
-                    conflict = str(error)
-                    logger.error("p2pkv: the KV cache is not shared while %s", conflict)
-            except InvalidArgument as error:
-                logger.error("p2pkv: the agent rejected this engine, so its KV cache is not shared: %s", error)
-                rejected = True
-            except (P2PKVError, OSError) as error:
-                logger.warning("p2pkv: cannot open the cache at the agent, retrying: %s", error)
-            with self._changed:
-                if self._wanted is wanted and (session is not None or rejected):
-                    self.current, self._wanted = session, None
-                    if session is not None:
-                        logger.info(self._success_message)
-                    return
-                self._changed.wait_for(lambda: self._wanted is not wanted, delay)
-            delay = min(2 * delay, RETRY_S_MAX)
+    def _serve(self) -> None:
+        with self._lock:
+            self._reconnect.changed.clear()
+            wanted, session = self._wanted, self.current
+        if session is None:
+            session = self._open(wanted)
+        else:
+            self._client.connection(time.monotonic() + CONNECT_MS / 1000)
+        with self._lock:
+            if wanted is not self._wanted:  # the weights changed meanwhile
+                return
+            logger.info(self._success_message)
+            self.current = session
+        self._reconnect.ready()
+        while not (self._reconnect.closed.is_set() or self._reconnect.changed.wait(POLL_INTERVAL_S)):
+            if not self._client.connected:
+                raise AgentUnavailable("the connection to the agent was lost")

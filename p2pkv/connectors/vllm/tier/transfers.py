@@ -4,13 +4,11 @@ Each vLLM job is split into one or more agent requests per KV cache group. The j
 offloading tier stay reserved until the agent has finished the job, because the agent may still access that memory.
 
 With vLLM 0.34 and later, a load that times out or whose agent hangs is reported as failed without waiting for the
-agent. The inference request can then continue, while the slots stay reserved. During a long load, empty lookups serve
-as *probes* that tell a slow load from a hung agent.
+agent. The inference request can then continue, while the slots stay reserved.
 """
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
 from collections import defaultdict, deque
@@ -23,7 +21,6 @@ from vllm.logger import init_logger
 from vllm.v1.kv_offload.base import OffloadKey, get_offload_block_hash, get_offload_group_idx
 from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 
-from p2pkv.connectors.pages.watched import PROBE_INTERVAL_S
 from p2pkv.connectors.vllm.common import metrics
 from p2pkv.connectors.vllm.common.options import TierOptions
 from p2pkv.connectors.vllm.tier.internals import DEFERS_RELEASE
@@ -34,6 +31,7 @@ from p2pkv.types import Status
 from p2pkv.wire.engine_types import PrefillRate
 
 if TYPE_CHECKING:
+    from p2pkv.client import AgentClient
     from p2pkv.client import JobResult as Update
 
 # A child of the "vllm" logger, so that vLLM's logging configuration applies.
@@ -106,9 +104,6 @@ class Transfers:
         self._on_loaded = on_loaded
         self._parts: dict[int, _Part] = {}
         self._loads: dict[int, _Job] = {}  # those that vLLM is waiting for
-        self._responded_at = 0.0
-        self._probe_id: int | None = None  # the probe in flight
-        self._unanswered_since: float | None = None  # the first attempt to probe since the agent last responded
         self.finished: list[JobResult] = []
         """The results of finished jobs that vLLM has not collected yet."""
 
@@ -220,34 +215,14 @@ class Transfers:
             self._stats.observe(metrics.LOAD_SECONDS if job.is_load else metrics.STORE_SECONDS, now - job.submitted)
             self._finish(job)
 
-    def on_response(self, update: Update, now: float) -> bool:
-        """Record that the agent has responded to a request of any kind. Return whether that request was a probe."""
-        self._responded_at, self._unanswered_since = now, None
-        if update.job_id != self._probe_id:
-            return False
-        self._probe_id = None
-        return True
-
-    def _probe(self, session: TierSession | None, now: float) -> None:
-        """Send a probe if a load is waiting, and the agent has been silent for a while."""
-        oldest = next(iter(self._loads.values()), None)
-        if oldest is None or session is None or now - max(oldest.submitted, self._responded_at) < PROBE_INTERVAL_S:
-            return
-        if self._unanswered_since is None:
-            self._unanswered_since = now
-        if self._probe_id is None:
-            with contextlib.suppress(P2PKVError):  # the agent is gone or does not read its socket
-                # Traces and the eviction policy ignore a lookup that omits the first block of its prompt.
-                cache = next(iter(session.caches.values()))
-                self._probe_id = cache.submit_match([], pace=PrefillRate(), first=1, before=[])
-
-    def fail_overdue_loads(self, session: TierSession | None, now: float) -> None:
+    def fail_overdue_loads(self, client: AgentClient, now: float) -> None:
         """Report overdue KV loads as failed, or all of them if the agent hangs, so that their requests can continue.
         The loads' slots in vLLM's CPU tier stay reserved until the agent responds.
         """
-        hangs = self._unanswered_since is not None and now - self._unanswered_since > self._options.hang_timeout_s
-        if DEFERS_RELEASE:
-            self._probe(session, now)
+        hangs = False
+        if DEFERS_RELEASE and self._loads:
+            client.probe(waiting_since=next(iter(self._loads.values())).submitted)
+            hangs = client.silent_s() > self._options.hang_timeout_s
         for job in [job for job in self._loads.values() if DEFERS_RELEASE and (hangs or now > job.due)]:
             late = [key for part in self._parts.values() if part.job is job for key in part.keys]
             late += [key for keys, _ in job.unsent for key in keys]
