@@ -8,6 +8,7 @@ import socket
 import sys
 import tempfile
 import threading
+import time
 
 import pytest
 
@@ -95,7 +96,18 @@ def test_groups_with_one_namespace_are_refused():
         Pool(AttachPool([1, 1], ["w"], 1, 1, True), fd, lambda: True, PageTable())
 
 
-def test_a_prefill_step_is_one_order_and_no_python_call_per_block():
+def hold_timers(patch):
+    """Postpone the running loop's pending and future timers by an hour or more.
+
+    Gossip, maintenance and stall checks make calls in proportion to the elapsed time, not to the saved blocks.
+    """
+    loop = asyncio.get_running_loop()
+    call_at = loop.call_at
+    patch.setattr(loop, "time", lambda: time.monotonic() - 3600)
+    patch.setattr(loop, "call_at", lambda when, *rest, **named: call_at(when + 3600, *rest, **named))
+
+
+def test_a_prefill_step_is_one_order_and_no_python_call_per_block(monkeypatch):
     calls = 0
 
     def count(frame, event, argument):
@@ -113,7 +125,9 @@ def test_a_prefill_step_is_one_order_and_no_python_call_per_block():
         await agent.start()
         replica = await asyncio.to_thread(Replica, path, SMALL, pages=1024)
         try:
-            for _ in range(9):
+            await asyncio.to_thread(step, replica)  # may poll until the workers have attached
+            hold_timers(monkeypatch)
+            for _ in range(8):
                 await asyncio.to_thread(step, replica)
             evicted, orders = agent.plane.store.stats().evictions_total, replica.device.orders
             sys.setprofile(count)
@@ -124,6 +138,7 @@ def test_a_prefill_step_is_one_order_and_no_python_call_per_block():
             assert replica.device.orders - orders == 4 * SMALL.ranks
         finally:
             sys.setprofile(None)
+            monkeypatch.undo()
             await asyncio.to_thread(replica.close)
             await agent.stop()
             gc.unfreeze()

@@ -47,12 +47,14 @@ def content() -> bytes:
 
 class Outcome(NamedTuple):
     """The result of a read. ``landed`` lists the received ranges in order of arrival. ``unsafe`` has those that may
-    be written to until ``token`` is cleared."""
+    be written to until ``token`` is cleared. ``quarantined_bytes`` is taken when the read ends, because it shrinks
+    with each batch that still arrives."""
 
     landed: list[int]
     error: P2PKVError | None
     unsafe: frozenset[int]
     token: int
+    quarantined_bytes: int
 
 
 class Node:
@@ -91,7 +93,7 @@ class Node:
             return await self.endpoints.get()
 
     async def next_clear(self) -> int:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(60):
             return await self.cleared.get()
 
     async def read(
@@ -108,10 +110,14 @@ class Node:
             landed.extend(some)
             on_received(some)
 
-        read = self.reads.begin(owner, runs, hear)
+        read = self.last_read = self.reads.begin(owner, runs, hear)
         await asyncio.wait([read.over], timeout=deadline_s)
         read.end(DeadlineExceeded("late"))
-        return Outcome(landed, read.over.result(), read.leave(), read.token)
+        return Outcome(landed, read.over.result(), read.leave(), read.token, self.reads.quarantined_bytes)
+
+    def expire(self) -> None:
+        """End the latest read as its deadline would."""
+        self.last_read.end(DeadlineExceeded("late"))
 
 
 @asynccontextmanager
@@ -171,20 +177,22 @@ async def read_until_it_works(owning: Node, reading: Node, runs: list[ReadRange]
                 await asyncio.sleep(0.05)
 
 
-async def start_and_stall(
-    owning: Node, reading: Node, runs: list[ReadRange], deadline_s: float
-) -> asyncio.Task[Outcome]:
-    """Start a read, and stop the owner's process once the first bytes have arrived."""
+async def start_and_stall(owning: Node, reading: Node, runs: list[ReadRange]) -> asyncio.Task[Outcome]:
+    """Start a read, and stop the owner's process once the first batch has arrived.
+
+    The read requests another batch after that, which stays in flight until the owner resumes.
+    """
     stopped = asyncio.Event()
-    assert (await reading.read(owning.endpoint, runs[:1])).error is None  # the handshake is not within the deadline
+    assert (await reading.read(owning.endpoint, runs[:1])).error is None  # completes the handshake
 
     def stop(_: range) -> None:
         if not stopped.is_set():
             os.kill(owning.pid, signal.SIGSTOP)
+            eventually(lambda: state_of(owning.pid) == "T", 60, why="the owner is stopped")
             stopped.set()
 
-    task = asyncio.create_task(reading.read(owning.endpoint, runs, deadline_s, stop))
-    async with asyncio.timeout(10):
+    task = asyncio.create_task(reading.read(owning.endpoint, runs, 600, stop))
+    async with asyncio.timeout(60):
         await stopped.wait()
     return task
 
@@ -257,7 +265,7 @@ async def test_when_the_process_dies_reads_fail_at_once_and_a_new_incarnation_ta
     async with nodes(owner={"ucx": TCP}, reader={"ucx": TCP}) as (owning, reading):
         first = await reading.next_endpoint()
         pid = reading.pid
-        read = await start_and_stall(owning, reading, scattered(64, MIB), 600)
+        read = await start_and_stall(owning, reading, scattered(64, MIB))
         os.kill(pid, signal.SIGKILL)
         outcome = await read
         assert isinstance(outcome.error, TransportUnavailable)
@@ -290,13 +298,15 @@ async def test_a_restarted_owner_is_read_again_under_its_new_name(ucx: dict[str,
 
 @needs_nixl
 async def test_late_bytes_of_a_stopped_owner_only_land_in_quarantine_until_it_is_cleared() -> None:
-    async with nodes(owner={"ucx": TCP}, reader={"ucx": TCP}) as (owning, reading):
+    async with nodes(owner={"ucx": TCP}, reader={"ucx": TCP, "hang_s": 600, "quarantine_s": 600}) as (owning, reading):
         runs = scattered(64, MIB)
-        outcome = await (await start_and_stall(owning, reading, runs, 1.0))
+        read = await start_and_stall(owning, reading, runs)
+        reading.expire()
+        outcome = await read
         assert isinstance(outcome.error, DeadlineExceeded)
         assert 0 < len(outcome.landed) < 64
         assert outcome.unsafe, "nothing was in flight: the owner was not stopped in mid read"
-        assert reading.reads.quarantined_bytes == len(outcome.unsafe) * MIB
+        assert outcome.quarantined_bytes == len(outcome.unsafe) * MIB
 
         # Reuse all memory that is not marked unsafe, then resume the owner.
         parked = {runs[i].local_offset for i in outcome.unsafe}
@@ -326,7 +336,9 @@ async def test_quarantine_beyond_its_bound_is_ended_by_killing_the_process(bound
     async with nodes(owner={"ucx": TCP}, reader={"ucx": TCP, **bound}) as (owning, reading):
         await reading.next_endpoint()
         pid = reading.pid
-        outcome = await (await start_and_stall(owning, reading, scattered(64, MIB), 2.0))
+        read = await start_and_stall(owning, reading, scattered(64, MIB))
+        reading.expire()
+        outcome = await read
         assert isinstance(outcome.error, DeadlineExceeded)
         assert await reading.next_clear() == outcome.token
         assert not Path(f"/proc/{pid}").exists()
@@ -368,10 +380,11 @@ async def test_peer_can_reconnect_once_nothing_is_in_flight() -> None:
     async with nodes(owner={"ucx": TCP}, reader={"ucx": TCP}) as (owning, reading):
         owner = owning.endpoint
         await asyncio.gather(*(reading.process.connect(owner, 10) for _ in range(3)))
-        read = await start_and_stall(owning, reading, scattered(64, MIB), 2.0)
+        read = await start_and_stall(owning, reading, scattered(64, MIB))
         reading.process.disconnect(owner)
         with pytest.raises(PeerUnavailable, match="in flight"):
             await reading.process.connect(owner, 10)
+        reading.expire()
         outcome = await read
         os.kill(owning.pid, signal.SIGCONT)
         assert await reading.next_clear() == outcome.token
