@@ -2,6 +2,8 @@
 
 A clone must build wherever pip is configured to find packages, so no file may name an index, a link page or a path
 outside the repository. `make test` must pass on a busy machine, so its tests may not assert a maximum duration.
+
+Also reject import cycles in fetch/, including those under ``TYPE_CHECKING``, which the import contracts ignore.
 """
 
 from __future__ import annotations
@@ -12,6 +14,8 @@ import subprocess
 import sys
 from itertools import pairwise
 from pathlib import Path
+
+import grimp
 
 ROOT = Path(__file__).resolve().parent.parent
 SKIPPED = ("third_party/", "LICENSE")
@@ -86,9 +90,20 @@ def find_problems(path: Path) -> list[str]:
     return found
 
 
+def import_cycles(package: str) -> list[str]:
+    """Return the import cycles through the modules of a package, counting imports that only type checkers run."""
+    graph = grimp.build_graph(package.partition(".")[0], cache_dir=None)
+    return [
+        f"import cycle: {' -> '.join((module, *chain))}"
+        for module in sorted({package, *graph.find_descendants(package)})
+        for imported in sorted(graph.find_modules_directly_imported_by(module) - {module})
+        if (chain := graph.find_shortest_chain(imported, module))
+    ]
+
+
 def main() -> int:
     """Print the problems in all files, and return 1 if there are any."""
-    found = [line for path in tracked_files() for line in find_problems(path)]
+    found = [line for path in tracked_files() for line in find_problems(path)] + import_cycles("p2pkv.fetch")
     for line in found:
         print(line, file=sys.stderr)
     return 1 if found else 0

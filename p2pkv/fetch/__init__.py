@@ -9,5 +9,5 @@ A *fetch* reads a set of KV blocks from any number of sources. A *pull* is one b
   recompute).
 * Tracking the health and speed of sources: :mod:`.health`, :mod:`.estimates`, :mod:`.estimates_file`, :mod:`.breaker`,
   :mod:`.exclusions`.
-* Interfaces and counters: :mod:`.destination`, :mod:`.stats`.
+* Interfaces and counters: :mod:`.context`, :mod:`.destination`, :mod:`.stats`.
 """

@@ -13,8 +13,9 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic
+from typing import Final, Generic
 
+from p2pkv.fetch.context import FetchContext
 from p2pkv.fetch.destination import HoldersOf, OnFetched, P
 from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.schedule import Batch, Schedule
@@ -22,9 +23,6 @@ from p2pkv.fetch.single_flight import SingleFlight
 from p2pkv.fetch.stats import PullCounts, Pulled
 from p2pkv.transport.base import CancelToken, PullRequest, PullResult, Transport
 from p2pkv.types import Status
-
-if TYPE_CHECKING:
-    from p2pkv.fetch.fetcher import Fetcher
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +77,7 @@ class FetchRequest(Generic[P]):
 
     def __init__(
         self,
-        fetcher: Fetcher[P],
+        fetcher: FetchContext[P],
         namespace: int,
         hashes: Sequence[bytes],
         positions: Sequence[int],

@@ -9,14 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import groupby, repeat
-from typing import TYPE_CHECKING, Any, Final, Generic
+from typing import Final, Protocol
 
-from p2pkv.fetch.destination import Fetched, HoldersOf, OnFetched, P
+from p2pkv.fetch.admission import Admission
+from p2pkv.fetch.destination import Fetched, HoldersOf, OnFetched
+from p2pkv.fetch.exclusions import Exclusions
+from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.schedule import Schedule
+from p2pkv.fetch.stats import FetchStats
 from p2pkv.types import Status
-
-if TYPE_CHECKING:
-    from p2pkv.fetch.fetcher import Fetcher
 
 BACKGROUND_SHARE: Final = 0.5
 """Fraction of the maximum number of in-flight KV blocks that background fetches may use. The remainder is reserved for
@@ -27,11 +28,25 @@ CLAIM_BLOCKS: Final = 512
 occupies the event loop for about 5 ms.
 """
 
-Flights = dict[tuple[int, bytes], "SingleFlight[Any]"]
+Flights = dict[tuple[int, bytes], "SingleFlight"]
 """Maps the (namespace, hash) of each in-flight block to the fetch that is responsible for requesting the block."""
 
 
-class SingleFlight(Generic[P]):
+class FlightTable(Protocol):
+    """A fetcher's blocks in flight, and the state that decides whether a fetch may add a block to them."""
+
+    flights: Flights
+    blocks_max: int
+    admission: Admission
+    exclusions: Exclusions
+    peers: PeerHealth
+    stats: FetchStats
+
+    @property
+    def beside(self) -> FlightTable | None: ...
+
+
+class SingleFlight:
     """Deduplicates one fetch's block requests against concurrent fetches.
 
     Tracks the blocks that the fetch requests itself, the blocks that it awaits from other fetches, and the blocks whose
@@ -43,7 +58,7 @@ class SingleFlight(Generic[P]):
 
     def __init__(
         self,
-        fetcher: Fetcher[P],
+        fetcher: FlightTable,
         namespace: int,
         hashes: Sequence[bytes],
         positions: Sequence[int],

@@ -1,0 +1,31 @@
+"""The interface through which a running fetch uses its :class:`~p2pkv.fetch.fetcher.Fetcher`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from p2pkv.fetch.destination import Destination, P, PickTransport
+from p2pkv.fetch.plan import Estimate, Source
+from p2pkv.fetch.single_flight import FlightTable
+from p2pkv.fetch.stats import PullCounts, Pulled
+
+
+class FetchContext(FlightTable, Protocol[P]):
+    """The settings, callbacks and state that all fetches of one fetcher share. The fetcher documents each member."""
+
+    destination: Destination[P]
+    transport: PickTransport
+    estimate: Callable[[Source], Estimate]
+    lower_sources: Callable[[Source], Sequence[Source]]
+    label: Callable[[int], str]
+    on_pulled: Callable[[Pulled], None]
+    on_rejected: Callable[[int, int, list[bytes]], None]
+    salt: int
+    stall_s: float
+    lost_s: float
+
+    def batch_bytes_max(self) -> int: ...
+    def on_peer_recovered(self, node: int) -> None: ...
+    def record_success(self, node: int) -> None: ...
+    def count_failures(self, node: int, counts: PullCounts, reason: str) -> None: ...
