@@ -64,6 +64,7 @@ from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.monitor.examiner import FEATURE as EXAMINE
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
+from p2pkv.wire.hand_over import FEATURE as HAND_OVER
 from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
 from p2pkv.wire.prefetch import FEATURE as PREFETCH
@@ -154,10 +155,12 @@ class Agent:
             index=index,
             renew=identity.renew,
         )
+        tenants = Tenants(config.engine.tenants)
         tiers = await open_tiers(
             config,
             exits,
             state_dir=identity.directory,
+            tenants=tenants.names,
             index=index,
             ownership=ownership,
             network=network,
@@ -172,13 +175,14 @@ class Agent:
             config,
             exits,
             identity=identity,
+            state=self.state,
             network=network,
             tiers=tiers,
             pages=pages,
             on_transports_changed=self._publish_metadata,
         )
-        pool = join_pool(config, state=self.state, network=network, index=index, tiers=tiers, transfers=transfers)
-        retention = Retention(config, state=self.state, network=network, tiers=tiers, fetcher=transfers.fetcher)
+        pool = join_pool(config, network=network, index=index, tiers=tiers, transfers=transfers)
+        retention = Retention(config, state=self.state, network=network, tiers=tiers, transfers=transfers)
         service = CacheService(
             node=node,
             state=self.state,
@@ -194,8 +198,8 @@ class Agent:
         )
         hbm = HbmTier(service, network, transfers, pages)
         exits.callback(hbm.stop)
-        prefetcher = Prefetcher(service, network)
-        warmup = WarmUp(service, network, prefetcher, usable=transfers.sources.peers.usable)
+        prefetcher = Prefetcher(service, network, transfers.intake)
+        warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
         context = EngineContext(
             state=self.state,
             service=service,
@@ -204,7 +208,7 @@ class Agent:
             prefetcher=prefetcher,
             warmup=warmup,
             retention=retention,
-            tenants=Tenants(config.engine.tenants),
+            tenants=tenants,
             directory=tiers.directory,
             epoch=identity.epoch,
             deadline_ms=config.transport.deadline_ms,
@@ -398,7 +402,7 @@ class Agent:
 
     def _on_peer_change(self, peer: PeerView) -> None:
         self.plane.transfers.on_peer_change(peer)
-        if not peer.alive and POOL in peer.card.features and peer.card.rack == self.config.peer.rack:
+        if not peer.alive and self.plane.network.in_pool(peer):
             self.plane.pool.on_peer_gone(int(peer.node))
 
     def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
@@ -441,7 +445,7 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         _host_id(),
         [],
         ["tcp"],
-        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT, RETENTION, PREFETCH]
+        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT, RETENTION, PREFETCH, HAND_OVER]
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + [POOL] * takes_part(config),

@@ -15,8 +15,6 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-import msgspec
-
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.wire.peer import PULLS_MAX, NodeStats, NodeStatsRequest
@@ -122,7 +120,7 @@ class ClusterStats:
 
     async def _poll_while_read(self) -> None:
         while (now := time.monotonic()) - self._read_at < KEEP_POLLING_S:
-            peers = {int(peer.node) for peer in self._network.peers() if peer.alive and FEATURE in peer.card.features}
+            peers = {int(peer.node) for peer in self._network.live_with(FEATURE)}
             self._samples = {node: known for node, known in self._samples.items() if node in peers or node == self._me}
             self._polled_at = {node: at for node, at in self._polled_at.items() if node in peers}
             longest_ago = sorted((self._polled_at.get(node, -math.inf), node) for node in peers)[:BATCH]
@@ -134,13 +132,11 @@ class ClusterStats:
 
     async def _poll(self, node: int) -> None:
         try:
-            link = await self._network.reach(node, TIMEOUT_S)
-            answer: msgspec.Struct = await link.request(NodeStatsRequest(), TIMEOUT_S)
+            answer = await self._network.call(node, NodeStatsRequest(), NodeStats, TIMEOUT_S)
         except P2PKVError as error:
             log.debug("cannot get stats from node %016x: %s", node, error)
             return
-        if isinstance(answer, NodeStats):
-            self._record(node, answer)
+        self._record(node, answer)
 
     def _record(self, node: int, vitals: NodeStats) -> None:
         before, now = self._samples.get(node), time.monotonic()

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import pages, pool, prefetch, retention
+from p2pkv.wire import hand_over, pages, pool, prefetch, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX
@@ -92,6 +92,8 @@ class PeerType(enum.IntEnum):
     RETENTION_ENDED = 57
     PREFETCH_BLOCKS = 58
     BLOCKS_PREFETCHED = 59
+    HAND_OVER = 62
+    HANDED_OVER = 63
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -519,6 +521,8 @@ CODEC: Final = Codec(
         PeerType.RETENTION_ENDED: retention.RetentionEnded,
         PeerType.PREFETCH_BLOCKS: prefetch.PrefetchBlocks,
         PeerType.BLOCKS_PREFETCHED: prefetch.BlocksPrefetched,
+        PeerType.HAND_OVER: hand_over.HandOver,
+        PeerType.HANDED_OVER: hand_over.HandedOver,
     }
 )
 

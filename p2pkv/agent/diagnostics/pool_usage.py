@@ -91,7 +91,7 @@ class PoolMeter:
 
     async def _measure(self) -> float:
         plane = self._plane
-        peers = [peer for peer in plane.network.peers() if peer.alive and FEATURE in peer.card.features]
+        peers = plane.network.live_with(FEATURE)
         stride = max((peer.card.index_stride for peer in peers if peer.card.samples_memory), default=1.0)
         weights = plane.tiers.blocks.sample.weights(stride)
         holding = plane.index.presence(pack_keys(weights))

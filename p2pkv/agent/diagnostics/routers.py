@@ -42,8 +42,7 @@ class RouterFindings:
         """Return the diagnostic findings reported by the routers, each prefixed with the router's name."""
         async with self._lock:
             if time.monotonic() - self._cached_at > CACHE_S:
-                peers = self._network.peers()
-                routers = [peer for peer in peers if peer.alive and {FEATURE, OBSERVER} <= set(peer.card.features)]
+                routers = [peer for peer in self._network.live_with(OBSERVER) if FEATURE in peer.card.features]
                 answers = await asyncio.gather(*map(self._query, routers[:ROUTERS_MAX]))
                 self._cached = [finding for answer in answers for finding in answer]
                 self._cached_at = time.monotonic()
@@ -51,10 +50,8 @@ class RouterFindings:
 
     async def _query(self, router: PeerView) -> list[Finding]:
         try:
-            link = await self._network.reach(int(router.node), TIMEOUT_S)
-            answer = await link.request(Examine(), TIMEOUT_S)
+            answer = await self._network.call(int(router.node), Examine(), Examined, TIMEOUT_S)
         except P2PKVError as error:
             text = f"{name_of(router)} did not report its state: {error.problem}"
             return [Finding("router-degraded", WARNING, text, CLUSTER)]
-        assert isinstance(answer, Examined)  # the link checks the type of each answer
         return [Finding(each.name, WARNING, f"{name_of(router)}: {each.text}", each.todo) for each in answer.ailments]

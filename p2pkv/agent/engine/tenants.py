@@ -45,6 +45,11 @@ class Tenants:
                 raise ConfigError("engine.tenants names an unknown user", user=name, hint=hint) from error
             self._tenants_by_user.setdefault(user, set()).add("" if tenant == DEFAULT_TENANT else tenant)
 
+    @property
+    def names(self) -> set[str]:
+        """The tenants that some user may use. The set is empty if all are allowed."""
+        return set[str]().union(*self._tenants_by_user.values())
+
     def check(self, user: int, layout: Layout) -> None:
         """Check that an engine running as ``user`` may open the cache of ``layout``.
 

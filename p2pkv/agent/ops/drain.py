@@ -1,9 +1,8 @@
 """Drains a node before shutdown. The node stops storing new KV blocks, and replicates to peers the hot blocks that
 exist nowhere else.
 
-The node keeps serving engines and peers until it is stopped. It offers blocks to peers with REPLICATE requests, most
-recently used first. Blocks in the arena are offered before blocks on disk. Peers fetch the accepted blocks in the
-background, and the node watches the block index to see which transfers have completed. Finally, the agent counts the
+The node keeps serving engines and peers until it is stopped. It offers blocks to peers, most recently used first, and
+those in the arena before those on disk. Its retention leases move at the same time. Finally, the agent counts the
 blocks in each storage tier that still exist only on this node.
 """
 
@@ -21,17 +20,17 @@ from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.ops.drain_copies import STEP_BLOCKS, OtherCopies
+from p2pkv.agent.ops.drain_offers import Offers
 from p2pkv.agent.ops.types import DrainRequest, DrainState
-from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysServer, next_page
+from p2pkv.agent.prefetch.hot_keys import HotKeysServer, next_page
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.types import Layout, mix64
+from p2pkv.types import Layout
 from p2pkv.wire.engine import Warm
-from p2pkv.wire.peer import HOT_MAX
 
 log = logging.getLogger(__name__)
 
@@ -41,26 +40,9 @@ TOP_SHARE: Final = 0.25
 Only the most recently used blocks are copied. Copying colder blocks would evict more valuable blocks from the peers'
 caches.
 """
-OFFER_BYTES: Final = 1 << 30
-PENDING_BYTES: Final = 4 << 30
-"""Maximum number of bytes that one peer may have accepted from a draining node but not yet fetched.
-
-A completed transfer appears in the block index only after about 0.3 s. The limit equals a few seconds of transfer on a
-fast link, so the peer does not run out of work during that delay.
-"""
-PENDING_BLOCKS: Final = 2 * HOT_MAX
-"""Maximum number of KV blocks that one peer may have accepted from a draining node but not yet fetched. The limit
-bounds the cost of polling the block index for their arrival.
-"""
-PEERS_MAX: Final = 16
-"""Maximum number of peers that receive a draining node's KV blocks concurrently. A peer that runs out of space is
-replaced by another peer.
-"""
-POLL_INTERVAL_S: Final = 0.1
-STALL_S: Final = 10.0
-"""Stall timeout in seconds for a node drain. The drain is considered stalled if no peer has received a KV block for
-this long.
-"""
+LEASES_FIRST_SHARE: Final = 0.1
+"""Fraction of a drain's time for which retention leases move alone. Hot blocks then follow, even if leases stall."""
+GRACE_S: Final = 0.1
 RESTARTS_MAX: Final = 8
 """Maximum number of times that a drain restarts its scan of the most recently used KV blocks. The scan restarts when
 the block at its cursor has been evicted.
@@ -90,20 +72,10 @@ class _DrainProgress:
     top_bytes: int
     began_at: float
     copies: OtherCopies
+    offers: Offers
     ended_at: float | None = None
     why: str = ""
-    asked: int = 0
-    came: int = 0
-    came_bytes: int = 0
     elsewhere: int = 0
-    refused: int = 0
-    progress_at: float = 0.0
-    """Monotonic time at which a peer last accepted or finished fetching KV blocks during the drain."""
-    pending: dict[int, list[tuple[int, list[bytes]]]] = field(default_factory=dict)
-    """The KV blocks that each peer has accepted during the drain but not yet fetched, as (namespace, keys) pairs."""
-    accepted: dict[int, set[bytes]] = field(default_factory=dict)
-    """The KV blocks that peers have accepted in any pass, by namespace."""
-    full: set[int] = field(default_factory=set)
     budget_bytes: int = 0
     """Number of bytes that may still be offered to peers in the current drain pass, out of the ``top_bytes`` limit."""
     seen: set[tuple[int, bytes]] = field(default_factory=set)
@@ -161,7 +133,9 @@ class Drain:
         elif self._run is None:
             capacity = self._service.store.stats().capacity_bytes
             top_bytes = int(TOP_SHARE * capacity) if request.top_bytes is None else request.top_bytes
-            self._run = _DrainProgress(top_bytes, time.monotonic(), OtherCopies(self._service, self._network))
+            copies = OtherCopies(self._service, self._network)
+            offers = Offers(self._service, self._network, self._prefetcher, copies)
+            self._run = _DrainProgress(top_bytes, time.monotonic(), copies, offers)
             self._state.begin_drain()
             self._warmup.warm(Warm(0, 0, stop=True))
             self._task = asyncio.get_running_loop().create_task(self._drain(self._run, request.within_s))
@@ -173,7 +147,7 @@ class Drain:
         """
         self.apply(DrainRequest(within_s=within_s))
         assert self._task is not None
-        await asyncio.wait([self._task], timeout=within_s + POLL_INTERVAL_S)  # the task has its own timeout
+        await asyncio.wait([self._task], timeout=within_s + GRACE_S)  # the task has its own timeout
 
     def progress(self) -> DrainState:
         """Return the drain's current progress."""
@@ -186,11 +160,11 @@ class Drain:
             can_go=done,
             why=run.why,
             took_s=round((run.ended_at or time.monotonic()) - run.began_at, 3),
-            asked=run.asked,
-            came=run.came,
-            came_bytes=run.came_bytes,
+            asked=run.offers.asked,
+            came=run.offers.came,
+            came_bytes=run.offers.came_bytes,
             elsewhere=run.elsewhere,
-            refused=run.refused,
+            refused=run.offers.refused,
             left_behind=dict(+run.left_behind) if done else {},
             leases_left=self._retention.leases_left() if done else 0,
         )
@@ -206,14 +180,14 @@ class Drain:
     async def _drain(self, run: _DrainProgress, within_s: float) -> None:
         try:
             async with asyncio.timeout(within_s):
-                run.why = await self._hand_over(run)
+                run.why = await self._hand_over(run, within_s)
         except TimeoutError:
-            self._update_pending(run)
             run.why = "timed out before peers had fetched all blocks"
         except Exception as error:  # whatever the cause, the drain must finish so that callers stop waiting
             run.why = f"internal error: {error!r}"
             log.exception("drain failed while handing blocks over to peers")
         try:
+            await run.copies.reconfirm()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(COUNT_S):
                     await run.copies.count_left_behind(run.left_behind)
@@ -223,8 +197,8 @@ class Drain:
         left = ", ".join(f"{blocks} in {tier}" for tier, blocks in (+run.left_behind).items()) or "none"
         log.info(
             "drained: peers took %d of %d blocks: %s; blocks left without another copy: %s; retention leases left: %d",
-            run.came,
-            run.asked,
+            run.offers.came,
+            run.offers.asked,
             run.why,
             left,
             self._retention.leases_left(),
@@ -233,32 +207,41 @@ class Drain:
     async def _recount(self, run: _DrainProgress) -> None:
         """Count each accepted block once, and as handed over only if it still has another copy."""
         came = came_bytes = 0
-        for namespace, accepted in run.accepted.items():
-            keys = list(accepted)
+        for layout, accepted in run.offers.accepted.items():
+            namespace, keys = layout.namespace, list(accepted)
             for first in range(0, len(keys), STEP_BLOCKS):
                 batch = keys[first : first + STEP_BLOCKS]
                 kept = len(batch) - len(run.copies.without_copy(namespace, batch))
                 came += kept
-                came_bytes += kept * self._service.store.block_bytes(namespace)
+                came_bytes += kept * layout.block_bytes
                 await asyncio.sleep(0)
-        run.asked, run.came, run.came_bytes = sum(map(len, run.accepted.values())), came, came_bytes
-        if run.came < run.asked and run.why == COMPLETE:
+        run.offers.came, run.offers.came_bytes = came, came_bytes
+        if run.offers.came < run.offers.asked and run.why == COMPLETE:
             run.why = "peers did not keep all blocks that they had fetched"
 
-    async def _hand_over(self, run: _DrainProgress) -> str:
+    async def _hand_over(self, run: _DrainProgress, within_s: float) -> str:
         """Hand this draining node's hot KV blocks over to peers, and return a message that explains why the hand-over
         ended.
         """
         await self._withdraw()
         if not run.top_bytes:
             return "no blocks were to be handed over"
-        await self._retention.hand_over()
-        await run.copies.check_shared()
-        for _ in range(PASSES_MAX):
-            why = await self._hand_over_tiers(run)
-            if not await run.copies.recheck():
-                break
+        async with asyncio.TaskGroup() as group:
+            leases = group.create_task(self._retention.hand_over())
+            await asyncio.wait([leases], timeout=LEASES_FIRST_SHARE * within_s)
+            await run.copies.check_shared()
+            for _ in range(PASSES_MAX):
+                why = await self._hand_over_tiers(run)
+                if not await self._copies_lost(run, leases):
+                    break
         return why
+
+    async def _copies_lost(self, run: _DrainProgress, leases: asyncio.Task[None]) -> bool:
+        """Return whether copies that the drain relies on have become unreliable, now or until the leases have moved."""
+        if not leases.done() and await run.copies.recheck():
+            return True
+        await leases
+        return await run.copies.recheck()
 
     async def _hand_over_tiers(self, run: _DrainProgress) -> str:
         """Offer peers the KV blocks in the arena, then the blocks on disk. Return a message that explains why the
@@ -267,23 +250,15 @@ class Drain:
         Disk blocks are offered only after peers have fetched the arena's blocks. Disk reads are staged in the arena,
         and could otherwise evict blocks that have not been fetched yet.
         """
-        run.budget_bytes, run.elsewhere, run.refused = run.top_bytes, 0, 0
+        run.budget_bytes, run.elsewhere, run.offers.refused, run.offers.stalled = run.top_bytes, 0, 0, 0
         run.seen.clear()
-        run.pending.clear()  # stalled offers of an earlier pass would end this one at once
         disk = self._service.blocks.disk
         disks: list[_Pages] = [partial(next_page, each) for each in disk.store.all if not each.paused] if disk else []
-        arena: list[_Pages] = [self._hot.page]
-        for stores in (arena, disks):
-            offers = await self._list_offers(run, stores)
-            for n, (layout, keys) in enumerate(offers):
-                if not await self._offer(run, layout, keys):
-                    run.refused += sum(len(others) for _, others in offers[n + 1 :])
-                    await self._wait_for_pending(run)
-                    return "no peer accepts more blocks" if run.asked else "no peer accepts blocks"
-            await self._wait_for_pending(run)
-            if run.pending:
-                return "peers stalled before fetching all accepted blocks"
-        return COMPLETE
+        await run.offers.offer(await self._list_offers(run, [self._hot.page]), on_disk=False)
+        await run.offers.offer(await self._list_offers(run, disks), on_disk=True)
+        if run.offers.refused:
+            return "no peer accepts more blocks" if run.offers.asked else "no peer accepts blocks"
+        return "peers stalled before fetching all accepted blocks" if run.offers.stalled else COMPLETE
 
     async def _list_offers(self, run: _DrainProgress, stores: list[_Pages]) -> list[tuple[Layout, list[bytes]]]:
         """Return batches of the most recently used KV blocks that exist only on this node, to be offered to peers
@@ -319,121 +294,6 @@ class Drain:
             run.elsewhere += len(new) - len(unique)
             unique = unique[: -(-run.budget_bytes // layout.block_bytes)]
             run.budget_bytes -= len(unique) * layout.block_bytes
-            step = max(1, min(HOT_MAX, OFFER_BYTES // layout.block_bytes))
-            offers += [(layout, unique[first : first + step]) for first in range(0, len(unique), step)]
+            offers.append((layout, unique))
             active.append((layout, pages, page[-1]))
         return offers
-
-    async def _offer(self, run: _DrainProgress, layout: Layout, keys: list[bytes]) -> bool:
-        """Offer KV blocks to peers until every block has been accepted. Return False if some blocks remain that no peer
-        accepts.
-        """
-        namespace = layout.namespace
-        while keys:
-            peer = await self._next_peer(run, namespace)
-            if peer is None:
-                run.refused += len(keys)
-                return False
-            present, started, _ = await self._prefetcher.propose(peer, namespace, keys, leaving=True)
-            run.asked += present + started
-            if present + started:
-                run.copies.accepted_by(peer)
-            if present and present + started < len(keys):
-                keys = await self._not_taken(run, layout, peer, keys, present + started)
-                continue
-            taken, keys = keys[: present + started], keys[present + started :]
-            if taken:
-                run.accepted.setdefault(namespace, set()).update(taken)
-                run.pending.setdefault(peer, []).append((namespace, taken))
-                run.progress_at = time.monotonic()
-            elif not run.pending.get(peer):
-                run.full.add(peer)
-            if keys:
-                await asyncio.sleep(POLL_INTERVAL_S)
-        return True
-
-    async def _not_taken(
-        self, run: _DrainProgress, layout: Layout, peer: int, keys: list[bytes], taken: int
-    ) -> list[bytes]:
-        """Return the KV blocks that a peer did not accept from a replication request.
-
-        The peer reports only how many blocks it accepted. To identify them, this method polls the block index and
-        watches which blocks appear on other nodes.
-        """
-        left, progress_at = keys, time.monotonic()
-        while len(keys) - len(left) < taken and time.monotonic() - progress_at < STALL_S:
-            await asyncio.sleep(POLL_INTERVAL_S)
-            unique = run.copies.without_copy(layout.namespace, left)
-            if came := len(left) - len(unique):
-                run.accepted.setdefault(layout.namespace, set()).update(set(left).difference(unique))
-                run.came += came
-                run.came_bytes += came * layout.block_bytes
-                left, progress_at = unique, time.monotonic()
-        if len(left) == len(keys):
-            run.full.add(peer)
-        run.progress_at = time.monotonic()
-        return left
-
-    async def _next_peer(self, run: _DrainProgress, namespace: int) -> int | None:
-        """Wait until the least loaded peer can accept more KV blocks, and return its id. Return None if all peers are
-        full or the transfers have stalled.
-        """
-        while True:
-            await self._poll_pending(run)
-            peers = self._peers(run, namespace)
-            if not peers or (run.pending and time.monotonic() - run.progress_at > STALL_S):
-                return None
-            blocks, size, least = min((*self._pending(run, node), node) for node in peers)
-            if blocks < PENDING_BLOCKS and size < PENDING_BYTES:
-                return least
-            await asyncio.sleep(POLL_INTERVAL_S)
-
-    def _peers(self, run: _DrainProgress, namespace: int) -> list[int]:
-        """Return the peers to which a draining node offers a namespace's KV blocks. Peers that already advertise the
-        namespace's layout are preferred.
-        """
-        eligible = [
-            peer
-            for peer in self._network.peers()
-            if peer.alive and FEATURE in peer.card.features and int(peer.node) not in run.full
-        ]
-        preferred = [peer for peer in eligible if any(layout.namespace == namespace for layout in peer.card.layouts)]
-        nodes = [int(peer.node) for peer in preferred or eligible]
-        return sorted(nodes, key=lambda node: mix64(node ^ self._service.node))[:PEERS_MAX]
-
-    def _pending(self, run: _DrainProgress, node: int) -> tuple[int, int]:
-        """Return the number and total size in bytes of the KV blocks that a peer has accepted from this draining node
-        but not yet fetched.
-        """
-        block_bytes, offers = self._service.store.block_bytes, run.pending.get(node, ())
-        return sum(len(keys) for _, keys in offers), sum(len(keys) * block_bytes(each) for each, keys in offers)
-
-    async def _wait_for_pending(self, run: _DrainProgress) -> None:
-        """Wait until peers have fetched all accepted blocks, or the hand-over stalls."""
-        while run.pending and time.monotonic() - run.progress_at < STALL_S:
-            await self._poll_pending(run)
-            await asyncio.sleep(POLL_INTERVAL_S)
-
-    async def _poll_pending(self, run: _DrainProgress) -> None:
-        """Update the drain's progress, after asking the peers whose new blocks the block index does not show."""
-        await asyncio.gather(*(run.copies.confirm(peer, offers) for peer, offers in run.pending.items()))
-        self._update_pending(run)
-
-    def _update_pending(self, run: _DrainProgress) -> None:
-        """Update the drain's progress: KV blocks that the block index now shows on other nodes are no longer
-        pending."""
-        service = self._service
-        for peer, offers in list(run.pending.items()):
-            left = []
-            for namespace, keys in offers:
-                missing = run.copies.without_copy(namespace, keys)
-                if came := len(keys) - len(missing):
-                    run.came += came
-                    run.came_bytes += came * service.store.block_bytes(namespace)
-                    run.progress_at = time.monotonic()
-                if missing:
-                    left.append((namespace, missing))
-            if left:
-                run.pending[peer] = left
-            else:
-                del run.pending[peer]

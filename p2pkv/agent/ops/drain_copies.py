@@ -7,8 +7,8 @@ Two nodes that drain at the same time must not each rely on the other's copy. To
 peers only after marking itself as draining. At least one of the two nodes then sees that the other is draining, and
 replicates the blocks that they have in common.
 
-Entries that the index only infers are never counted. A peer that announces a sample of its blocks is instead asked to
-confirm the blocks that it has accepted.
+Entries that the index only infers are never counted. A copy that a peer has confirmed counts although the index may
+not show it, because gossip lags or because the peer announces only a sample.
 
 The agent also probes shared storage, because the block index does not immediately reflect a storage failure or data
 loss.
@@ -35,15 +35,16 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.monitor.cluster_stats import FEATURE
 from p2pkv.store.shared.blocks import NOTE, object_name
-from p2pkv.types import Tier
-from p2pkv.wire.peer import NodeStats, NodeStatsRequest, Prepare, Prepared
+from p2pkv.types import Layout, Status, Tier
+from p2pkv.wire.hand_over import FEATURE as HAND_OVER
+from p2pkv.wire.hand_over import HandedOver, HandOver
+from p2pkv.wire.peer import NodeStats, NodeStatsRequest
 
 log = logging.getLogger(__name__)
 
-TIMEOUT_S: Final = 1.0
-"""Timeout in seconds for asking a peer whether it is draining. It applies separately to connecting and to waiting for
-the response. Block copies on an unresponsive peer are treated as unavailable.
-"""
+TIMEOUT_S: Final = 2.0
+"""Timeout in seconds for asking a peer whether it is draining. Copies on an unresponsive peer do not count."""
+RECONFIRM_S: Final = 3.0
 QUERIES_MAX: Final = 32
 """Maximum number of peers that are concurrently asked whether they are draining."""
 STEP_BLOCKS: Final = 1_024
@@ -64,7 +65,8 @@ class OtherCopies:
         self._service = service
         self._network = network
         self._stays: dict[int, bool] = {}
-        self._confirmed: dict[int, int] = {}  # by index key, the peer that confirmed its unannounced copy
+        self._confirmed: dict[int, int] = {}  # by index key, the peer that confirmed its copy
+        self._batches: dict[int, list[tuple[Layout, list[bytes]]]] = {}  # the same blocks, by peer
         self._shared_failed = False
 
     def without_copy(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
@@ -84,21 +86,28 @@ class OtherCopies:
         """Record that a peer has accepted KV blocks for replication, which proves that the peer is not draining."""
         self._stays[node] = True
 
-    async def confirm(self, node: int, offers: Sequence[tuple[int, Sequence[bytes]]]) -> None:
-        """Ask a peer that does not announce all its blocks in memory whether it has fetched the accepted blocks.
+    def confirm(self, node: int, layout: Layout, keys: list[bytes]) -> None:
+        """Record that a peer has reported that it has blocks."""
+        self.accepted_by(node)
+        self._confirmed.update(dict.fromkeys(unpack_keys(index_keys(layout.namespace, keys)), node))
+        self._batches.setdefault(node, []).append((layout, keys))
 
-        ``offers`` has (namespace, block hashes) pairs, oldest first. An offer counts once all its blocks have arrived.
-        """
+    async def reconfirm(self) -> None:
+        """Ask peers whether they still have the blocks that they confirmed. The index decides for all other blocks."""
+        batches, self._batches, self._confirmed = self._batches, {}, {}
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECONFIRM_S):
+                await asyncio.gather(*(self._reconfirm(*each) for each in batches.items() if self._stays[each[0]]))
+
+    async def _reconfirm(self, node: int, batches: list[tuple[Layout, list[bytes]]]) -> None:
         card = self._network.card_of(node)
-        if card is None or not card.samples_memory:
-            return
-        with contextlib.suppress(P2PKVError):  # the blocks stay pending, and the drain reports a stall
-            for namespace, keys in offers:
-                link = await self._network.reach(node, TIMEOUT_S)
-                answer = await link.request(Prepare(namespace, list(keys), int(TIMEOUT_S * 1000)), TIMEOUT_S)
-                if not isinstance(answer, Prepared) or answer.here < len(keys):
-                    return
-                self._confirmed.update(dict.fromkeys(unpack_keys(index_keys(namespace, keys)), node))
+        with contextlib.suppress(P2PKVError):
+            for layout, keys in batches:
+                if card is not None and HAND_OVER not in card.features:  # an agent up to 1.1.0 cannot be asked
+                    self.confirm(node, layout, keys)
+                    continue
+                response = await self._network.call(node, HandOver(layout, keys), HandedOver, RECONFIRM_S)
+                self.confirm(node, layout, list(compress(keys, (each == Status.OK for each in response.statuses))))
 
     async def recheck(self) -> bool:
         """Check whether the block copies that this node's drain relies on are still available, by probing shared
@@ -221,10 +230,10 @@ class OtherCopies:
         if card is None or FEATURE not in card.features:
             return card is not None
         try:
-            answer = await (await self._network.reach(node, TIMEOUT_S)).request(NodeStatsRequest(), TIMEOUT_S)
+            answer = await self._network.call(node, NodeStatsRequest(), NodeStats, TIMEOUT_S)
         except P2PKVError:
             return False
-        return isinstance(answer, NodeStats) and not answer.draining
+        return not answer.draining
 
 
 def _probe(shared: SharedTier, names: Sequence[str]) -> str:

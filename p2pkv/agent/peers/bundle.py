@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
 from p2pkv.agent.peers.corruption import CorruptionReports
@@ -11,12 +11,14 @@ from p2pkv.agent.peers.probes import SourceMonitor
 from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.staging import Stager
 from p2pkv.agent.peers.transports import Transports, known_link_bytes_per_s
+from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
+from p2pkv.agent.tiers.intake import Intake
 from p2pkv.config import Config, parse_size
 from p2pkv.fetch.cost_model import CostModel
 from p2pkv.fetch.estimates_file import EstimatesFile
-from p2pkv.fetch.fetcher import Fetcher
+from p2pkv.fetch.fetcher import Fetcher, wait_for_fetch
 from p2pkv.fetch.plan import IN_SHARED, ON_DISK, Source
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
@@ -43,6 +45,7 @@ class Transfers:
         exits: AsyncExitStack,
         *,
         identity: Identity,
+        state: NodeState,
         network: PeerNetwork,
         tiers: Tiers,
         pages: Transport,
@@ -98,6 +101,13 @@ class Transfers:
             salt=node,
         )
         exits.push_async_callback(self.sources.stop)
+        self.intake = Intake(
+            state=state,
+            store=tiers.store,
+            layouts=tiers.blocks.layouts,
+            quotas=tiers.quotas,
+            fetch=self._fetch_admitted,
+        )
         self.cost_model = CostModel(
             self.sources.peers,
             link_bytes_per_s=known_link_bytes_per_s(host, self.transports.rdma) or math.inf,
@@ -122,6 +132,13 @@ class Transfers:
         """
         leased = self._tiers.store.core.leased_bytes()
         return sum(size for holder, size in leased if self._network.peer(holder) is not None)
+
+    async def _fetch_admitted(
+        self, namespace: int, hashes: Sequence[bytes], timeout_s: float, source: Source | None
+    ) -> None:
+        await wait_for_fetch(
+            self.fetcher.fetch(namespace, hashes, timeout_s, lambda _: None, background=True, source=source)
+        )
 
     def _on_probe_answered(self, node: int) -> None:
         self.fetcher.on_peer_recovered(node)

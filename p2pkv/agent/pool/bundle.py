@@ -9,7 +9,6 @@ from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.pool.member import Handler, PoolMember
 from p2pkv.agent.pool.peers import NetworkPeers
 from p2pkv.agent.pool.reuse import ReuseMarks
-from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
@@ -24,7 +23,7 @@ def takes_part(config: Config) -> bool:
 
 
 def join_pool(
-    config: Config, *, state: NodeState, network: PeerNetwork, index: PrefixIndex, tiers: Tiers, transfers: Transfers
+    config: Config, *, network: PeerNetwork, index: PrefixIndex, tiers: Tiers, transfers: Transfers
 ) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
     link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
@@ -32,9 +31,8 @@ def join_pool(
     member = PoolMember(
         store=tiers.store,
         eviction=tiers.eviction,
-        peers=NetworkPeers(network, index, transfers.fetcher, tiers.blocks.layouts),
-        state=state,
-        quotas=tiers.quotas,
+        peers=NetworkPeers(network, index, transfers.sources.peers.usable),
+        intake=transfers.intake,
         enabled=takes_part(config),
         bytes_per_s=max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s)),
         reuse=ReuseMarks(tiers.store, tiers.recently_evicted, disk) if tiers.blocks.below else None,

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from itertools import compress
+from typing import Final
 
 from p2pkv.agent.pool.forward import GAIN_MIN
-from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.pool.peers import PULL_TIMEOUT_S, Peers
 from p2pkv.agent.pool.reuse import ReuseMarks
-from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.eviction import Eviction
-from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.intake import Intake, Room
 from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.fetch.plan import Source
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor
+from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Kept, Offer, Offered, Price
+
+BY_PRICE: Final = Room(arena_bytes=math.inf)
+"""The eviction policy has already made room for the blocks that it tracks."""
 
 
 class Home:
-    """The handlers of the pool's requests. Each takes the sending node, and raises Busy while this node is draining.
+    """The handlers of the pool's requests. Each takes the sending node, and raises if the intake refuses it.
 
     Args:
         on_promised: callback invoked with the blocks that a peer may now rely on this node to keep.
@@ -32,8 +38,7 @@ class Home:
         store: DramStore,
         eviction: Eviction,
         peers: Peers,
-        state: NodeState,
-        quotas: Quotas,
+        intake: Intake,
         reuse: ReuseMarks | None,
         on_promised: Callable[[int, Sequence[bytes]], None],
     ) -> None:
@@ -41,8 +46,7 @@ class Home:
         self._store = store
         self._eviction = eviction
         self._peers = peers
-        self._state = state
-        self._quotas = quotas
+        self._intake = intake
         self._reuse = reuse
         self._on_promised = on_promised
 
@@ -54,7 +58,8 @@ class Home:
         owned = self._store.core.owned(namespace, keep.hashes)
         if not keep.hashes or (owned + b"\0").index(0) < keep.depth_min:
             return Kept(b"")
-        if not self._within_quota(namespace, self._store.present(namespace, keep.hashes).count(0)):
+        missing = self._store.present(namespace, keep.hashes).count(0)
+        if not self._intake.within_quota(self._layout(node, namespace), missing):
             return Kept(b"")
         if self._reuse is not None:  # the peer may read its own copy
             self._reuse.add(namespace, list(compress(keep.hashes, owned)))
@@ -80,7 +85,7 @@ class Home:
         accepted = (
             (not price or advisor.value(offer.usage[-1]) > GAIN_MIN * price)
             and missing < advisor.room(namespace).capacity
-            and self._within_quota(namespace, missing)
+            and self._intake.within_quota(self._layout(node, namespace), missing)
         )
         if accepted:
             self._on_promised(namespace, offer.hashes)
@@ -92,27 +97,25 @@ class Home:
         """Pull the blocks that the policy wants, and report which of the requested blocks this node owns."""
         advisor, namespace, hashes = self._advisor(node, collect.namespace), collect.namespace, collect.hashes
         wanted = list(compress(hashes, advisor.tracks(namespace, hashes)))
-        present = self._store.present(namespace, wanted)
-        missing = [key for key, here in zip(wanted, present, strict=True) if not here]
         if self._reuse is not None:
             self._reuse.add(namespace, list(compress(hashes, collect.reused)))
-        if missing and self._within_quota(namespace, len(missing)):
-            await self._peers.pull(node, namespace, missing)
+        admitted = self._intake.admit(self._layout(node, namespace), wanted, BY_PRICE)
+        await self._intake.pull(admitted, PULL_TIMEOUT_S, Source(node, Tier.DRAM))
         self.borrowers.add(node)
         self._on_promised(namespace, hashes)
         return Collected(self._store.core.owned(namespace, hashes))
 
-    def _within_quota(self, namespace: int, new_blocks: int) -> bool:
-        return not new_blocks or self._quotas.has_room(self._store, namespace, new_blocks)
+    def _layout(self, node: int, namespace: int) -> Layout:
+        layout = self._store.layout(namespace) or self._peers.layout(node, namespace)
+        if layout is None:
+            raise Busy("the sender does not advertise the layout of these blocks")
+        return layout
 
     def _price(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> float:
         return advisor.price(namespace, blocks + advisor.room(namespace).headroom, self._eviction.clock())
 
     def _advisor(self, node: int, namespace: int) -> PooledAdvisor:
-        if self._state.draining:
-            raise Busy("this node is being drained")
-        if not self._store.block_bytes(namespace):
-            self._peers.adopt_layout(node, namespace)
+        self._intake.accept(self._layout(node, namespace))
         advisor = self._eviction.pooled(namespace)
         if advisor is None:
             raise Busy("this node's eviction policy cannot take part in the pool")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -15,13 +14,14 @@ from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.pool.reuse import ReuseMarks
-from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.eviction import Eviction
-from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.intake import Intake
+from p2pkv.gossip.tasks import Tasks
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.pool import AskPrice, Collect, Keep, Offer, Withdraw, Withdrawn
 
-log = logging.getLogger(__name__)
+TASKS_MAX: Final = 1_024
+"""Number of requests in flight at which new prompts stay on this node. Open loans and forwarding have own limits."""
 
 Handler = Callable[[int, Any], msgspec.Struct | Awaitable[msgspec.Struct]]
 
@@ -44,8 +44,7 @@ class PoolMember:
         store: DramStore,
         eviction: Eviction,
         peers: Peers,
-        state: NodeState,
-        quotas: Quotas,
+        intake: Intake,
         enabled: bool,
         bytes_per_s: float,
         reuse: ReuseMarks | None = None,
@@ -53,12 +52,12 @@ class PoolMember:
         self.stats = PoolStats()
         self._eviction = eviction
         self._enabled = enabled
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
         self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn)
         self._forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
         self._peers = peers
-        self._home = home = Home(store, eviction, peers, state, quotas, reuse, self._forwarder.on_use)
+        self._home = home = Home(store, eviction, peers, intake, reuse, self._forwarder.on_use)
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Keep: home.on_keep,
             AskPrice: home.on_ask_price,
@@ -74,7 +73,7 @@ class PoolMember:
 
     def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
         """Handle an engine's lookup of a prompt, after its response has been sent."""
-        if not self._enabled or not chain:
+        if not self._enabled or len(self._tasks) >= TASKS_MAX or not chain:
             self._eviction.on_lookup(namespace, chain)
             return
         self._forwarder.on_use(namespace, chain)
@@ -105,17 +104,7 @@ class PoolMember:
     async def stop(self) -> None:
         """Cancel the requests in flight, and start no more."""
         self._enabled = False
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_done)
-
-    def _on_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a move between nodes failed with an unexpected error", exc_info=error)
+        self._tasks.start(work, "p2pkv-pool-move")

@@ -125,11 +125,8 @@ class HotKeysClient:
         self._namespace = namespace
         candidates = [
             int(peer.node)
-            for peer in network.peers()
-            if peer.alive
-            and FEATURE in peer.card.features
-            and usable(int(peer.node))
-            and any(layout.namespace == namespace for layout in peer.card.layouts)
+            for peer in network.live_with(FEATURE)
+            if usable(int(peer.node)) and any(layout.namespace == namespace for layout in peer.card.layouts)
         ]
         self._after = dict.fromkeys(sorted(candidates, key=lambda node: mix64(node ^ salt))[:PEERS_MAX], b"")
         self._restarted: set[int] = set()
@@ -157,19 +154,17 @@ class HotKeysClient:
         return rank(pages)
 
     async def _request_page(self, node: int) -> list[bytes]:
+        request = HotKeysRequest(self._namespace, HOT_MAX, self._after[node])
         try:
-            link = await self._network.reach(node, REQUEST_TIMEOUT_S)
-            response = await link.request(
-                HotKeysRequest(self._namespace, HOT_MAX, self._after[node]), REQUEST_TIMEOUT_S
-            )
+            response = await self._network.call(node, request, HotKeys, REQUEST_TIMEOUT_S)
         except P2PKVError as error:
             log.info("cannot list the most recently used blocks of node %s: %s", self._network.label(node), error)
             if isinstance(error, RemoteProtocolError) and self._after[node] and node not in self._restarted:
                 self._restarted.add(node)  # the peer responded, so it may have evicted the cursor block
                 self._after[node] = b""
                 return []
-            response = None
-        if not isinstance(response, HotKeys) or not response.hashes:
+            response = HotKeys([])
+        if not response.hashes:
             del self._after[node]
             return []
         self._after[node] = response.hashes[-1]

@@ -11,17 +11,21 @@ from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.prefetch.hot_keys import HotKeysClient
-from p2pkv.agent.prefetch.prefetcher import Prefetcher, batch_blocks
-from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, OutOfSpace, P2PKVError
+from p2pkv.agent.prefetch.prefetcher import Prefetcher
+from p2pkv.agent.tiers.intake import FREE, Intake
+from p2pkv.errors import Busy, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.query.shards import lookup_only
-from p2pkv.types import Layout
+from p2pkv.types import DEFAULT_TENANT, Layout
 from p2pkv.wire.engine import Warm, Warming
 
 log = logging.getLogger(__name__)
 
 SEEN_MAX: Final = 1 << 20
 """Maximum number of KV blocks that one cache warm-up considers for fetching."""
+STEP_BYTES: Final = 32 << 20
+"""Bytes between two updates of the progress, and the most that still arrives after a warm-up was stopped."""
+STEP_S: Final = 30.0
 NO_FREE_MEMORY: Final = "there is no free memory left"
 
 
@@ -31,6 +35,8 @@ class _Progress:
 
     top_bytes: int
     began_at: float
+    any_tenant: bool
+    """Whether the node had no tenants when the warm-up began, so that it takes those of its peers."""
     ended_at: float | None = None
     peers: int = 0
     seen_bytes: int = 0
@@ -40,6 +46,7 @@ class _Progress:
     bytes_pulled: int = 0
     complete: bool = False
     reason: str = ""
+    full_tenants: set[str] = field(default_factory=set)
     adopted_layouts: set[Layout] = field(default_factory=set)
     skipped_layouts: dict[Layout, str] = field(default_factory=dict)
     """The peers' KV-cache layouts that this node cannot store, each mapped to an error message."""
@@ -55,11 +62,18 @@ class WarmUp:
     """
 
     def __init__(
-        self, service: CacheService, network: PeerNetwork, prefetcher: Prefetcher, *, usable: Callable[[int], bool]
+        self,
+        service: CacheService,
+        network: PeerNetwork,
+        prefetcher: Prefetcher,
+        intake: Intake,
+        *,
+        usable: Callable[[int], bool],
     ) -> None:
         self._service = service
         self._network = network
         self._prefetcher = prefetcher
+        self._intake = intake
         self._usable = usable
         self._run: _Progress | None = None
         self._warming: asyncio.Task[None] | None = None
@@ -81,9 +95,8 @@ class WarmUp:
         elif request.top_bytes:
             if running:
                 raise Busy("this node is already warming up", hint="Wait for the warm-up to end, or stop it first.")
-            if self._service.state.draining:
-                raise Busy("this node is being drained", hint="Run p2pkv drain --undo first.")
-            self._run = _Progress(request.top_bytes, time.monotonic())
+            self._intake.check_open()
+            self._run = _Progress(request.top_bytes, time.monotonic(), self._service.blocks.layouts.unassigned)
             self._warming = asyncio.get_running_loop().create_task(self._warm(self._run, request.deadline_ms / 1000))
             running = True
         return self._status(running)
@@ -112,6 +125,8 @@ class WarmUp:
             log.exception("warm-up failed")
         finally:
             run.ended_at = time.monotonic()
+            if run.full_tenants:
+                run.reason += f"; store.quotas is used up for {', '.join(sorted(run.full_tenants)[:3])}"
             if run.skipped_layouts:
                 first = next(iter(run.skipped_layouts.values()))
                 run.reason += f"; {len(run.skipped_layouts)} of the peers' layouts cannot be kept here: {first}"
@@ -168,8 +183,10 @@ class WarmUp:
     def _adopt(self, run: _Progress, layout: Layout) -> bool:
         """Register a peer's layout on this node. Return False if this node cannot store its blocks."""
         try:
-            self._service.blocks.layouts.adopt(layout)
-        except (LayoutMismatch, InvalidArgument, OutOfSpace) as error:
+            if run.any_tenant:
+                self._service.blocks.layouts.adopt(layout)
+            self._intake.accept(layout)
+        except P2PKVError as error:
             run.skipped_layouts[layout] = error.message
             return False
         run.adopted_layouts.add(layout)
@@ -179,16 +196,23 @@ class WarmUp:
         """Fetch the KV blocks in one page of the peers' most-recently-used lists, in batches. Return False if free
         memory ran out, and True otherwise.
         """
-        block_bytes, step = layout.block_bytes, batch_blocks(layout.block_bytes)
+        block_bytes, step = layout.block_bytes, max(1, STEP_BYTES // layout.block_bytes)
         for first in range(0, len(page), step):
-            filled = await self._prefetcher.warm_batch(layout.namespace, page[first : first + step])
-            run.seen_bytes += (filled.present + filled.requested) * block_bytes
-            run.present += filled.present
-            run.pulled += filled.fetched
-            run.bytes_pulled += filled.fetched * block_bytes
-            run.failed += filled.requested - filled.fetched
-            if filled.skipped:
-                return False
+            if not self._adopt(run, layout):  # an engine of another tenant or layout has started meanwhile
+                break
+            admitted = self._intake.admit(layout, page[first : first + step], FREE)
+            fetched = await self._intake.pull(admitted, STEP_S)
+            self._prefetcher.stats.warmed += fetched
+            run.seen_bytes += (admitted.present + len(admitted.hashes)) * block_bytes
+            run.present += admitted.present
+            run.pulled += fetched
+            run.bytes_pulled += fetched * block_bytes
+            run.failed += len(admitted.hashes) - fetched
+            if admitted.refused:
+                if self._intake.within_quota(layout, len(admitted.refused)):
+                    return False
+                run.full_tenants.add(layout.tenant or DEFAULT_TENANT)
+                break
         return True
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+import math
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
@@ -17,12 +18,11 @@ from itertools import compress, filterfalse, islice
 from typing import Final
 
 from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.agent.tiers.intake import Intake, Room
 from p2pkv.agent.tiers.quotas import Quotas, slot_bytes_in
 from p2pkv.config import Config, parse_size
-from p2pkv.errors import Busy
-from p2pkv.fetch.fetcher import Fetcher, wait_for_fetch
+from p2pkv.errors import Busy, P2PKVError
 from p2pkv.index.hashing import index_keys, unpack_keys
-from p2pkv.store.base import Reservation
 from p2pkv.types import DEFAULT_TENANT, Layout
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,8 @@ STEP_BLOCKS: Final = 2_048
 CHECK_BLOCKS: Final = 16_384
 """Number of protected blocks that are checked per second, to notice those that were deleted or lost."""
 POLL_S: Final = 0.1
-FETCH_BYTES: Final = 256 << 20
+ROOM: Final = Room(arena_bytes=math.inf, quota_share=QUOTA_SHARE)
+"""The guard itself keeps its fetches within ``retention.share``."""
 FETCH_S: Final = 10.0
 
 
@@ -70,10 +71,10 @@ class Guard:
         missed_blocks: the number of awaited blocks that never arrived.
     """
 
-    def __init__(self, config: Config, tiers: Tiers, fetcher: Fetcher[Reservation]) -> None:
+    def __init__(self, config: Config, tiers: Tiers, intake: Intake) -> None:
         self._tiers = tiers
         self._store = tiers.store
-        self._fetcher = fetcher
+        self._intake = intake
         disk, arena_bytes = tiers.blocks.disk, tiers.arena.capacity_bytes
         usable = disk is not None and disk.store.capacity_bytes >= arena_bytes
         self._disk = disk if usable else None
@@ -284,11 +285,15 @@ class Guard:
     async def _fetch(self, namespace: int, hashes: Sequence[bytes]) -> None:
         rest = iter(hashes)
         while (blocks := self._spaces.get(namespace)) is not None:
-            count = min(self._memory_room(blocks.layout), max(1, FETCH_BYTES // blocks.layout.block_bytes))
+            count = min(self._memory_room(blocks.layout), STEP_BLOCKS)
             batch = list(islice((block for block in rest if blocks.places.get(block) is Place.AWAITED), count))
             if not batch:
                 return
-            await wait_for_fetch(self._fetcher.fetch(namespace, batch, FETCH_S, lambda _: None, background=True))
+            try:
+                admitted = self._intake.admit(blocks.layout, batch, ROOM)
+            except P2PKVError:  # a drain has begun, for example; the blocks stay awaited, and then count as missed
+                return
+            await self._intake.pull(admitted, FETCH_S)
             self._settle(namespace, batch)
 
 

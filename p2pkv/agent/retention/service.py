@@ -18,6 +18,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.retention import saved
 from p2pkv.agent.retention.guard import Guard
 from p2pkv.agent.retention.table import Entry, LeaseTable
@@ -27,13 +28,10 @@ from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.config import Config
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
-from p2pkv.fetch.fetcher import Fetcher
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.hashing import index_keys
-from p2pkv.store.base import Reservation
 from p2pkv.types import Layout, Tier
-from p2pkv.wire.pool import FEATURE as POOL
 from p2pkv.wire.retention import (
     FEATURE,
     EndLease,
@@ -57,7 +55,7 @@ HOLDERS_TRIED: Final = 4
 """Number of holders that are asked to take a lease. A renewal also looks for the lease's earlier node among them."""
 OTHERS_TRIED: Final = 8
 HAND_OVERS_MAX: Final = 16
-"""Number of leases that a draining node hands over concurrently."""
+"""Number of grants that a draining node has in flight."""
 STALL_S: Final = 10.0
 HINT: Final = "Release other leases, or raise retention.share or retention.quotas."
 
@@ -75,9 +73,9 @@ class Retention:
     """
 
     def __init__(
-        self, config: Config, *, state: NodeState, network: PeerNetwork, tiers: Tiers, fetcher: Fetcher[Reservation]
+        self, config: Config, *, state: NodeState, network: PeerNetwork, tiers: Tiers, transfers: Transfers
     ) -> None:
-        self.guard = Guard(config, tiers, fetcher)
+        self.guard = Guard(config, tiers, transfers.intake)
         self.table = LeaseTable(self.guard.remove)
         self.refused = 0
         self.last_refusal = ""
@@ -85,7 +83,8 @@ class Retention:
         self._state = state
         self._network = network
         self._tiers = tiers
-        self._fetcher = fetcher
+        self._intake = transfers.intake
+        self._usable = transfers.sources.peers.usable
         self._node = network.card.node
         self._transit = TransitPins(tiers, self.guard)
         self._handed_over: set[Entry] = set()
@@ -149,7 +148,7 @@ class Retention:
         depths = {}
         for row in self._tiers.holders.index.match(index_keys(namespace, hashes)):
             node, depth = self._network.slot_node(row.node), sum(row.by_tier[: Tier.SSD])
-            if depth and node is not None and node != self._node and self._can_take(self._network.peer(node)):
+            if depth and node is not None and node != self._node and self._can_take(node):
                 depths[int(node)] = depth
         peers = sorted(depths, key=depths.__getitem__, reverse=True)[:HOLDERS_TRIED]
         # A borrowed copy does not count, because its home keeps another. Blocks that no peer has will be stored here.
@@ -159,20 +158,14 @@ class Retention:
         depths[self._node] = sum(map(max, owned, on_disk)) + len(hashes) - deepest
         return sorted([self._node, *peers], key=depths.__getitem__, reverse=True)
 
-    def _can_take(self, peer: PeerView | None) -> bool:
-        return (
-            peer is not None and peer.alive and FEATURE in peer.card.features and self._fetcher.peers.usable(peer.node)
-        )
+    def _can_take(self, node: int) -> bool:
+        return self._network.supports(node, FEATURE) and self._usable(node)
 
     def _candidates(self, holders: Sequence[int]) -> Iterator[int]:
         """Yield the holders, and then some other nodes of the pool in this rack."""
         yield from (node for node in holders if node != self._node or not self._state.draining)
-        nodes = [
-            int(peer.node)
-            for peer in self._network.peers()
-            if POOL in peer.card.features and peer.card.rack == self._network.card.rack and self._can_take(peer)
-        ]
-        nodes = [node for node in nodes if node not in holders]
+        members = (int(peer.node) for peer in self._network.live_with(FEATURE) if self._network.in_pool(peer))
+        nodes = [node for node in members if node not in holders and self._usable(node)]
         yield from random.sample(nodes, min(len(nodes), OTHERS_TRIED))
 
     async def _place(self, grant: Grant, holders: Sequence[int]) -> tuple[int, Granted]:
@@ -209,17 +202,14 @@ class Retention:
         return revoked.blocks
 
     async def _request(self, node: int, message: msgspec.Struct, kind: type[_Response]) -> _Response:
-        until = time.monotonic() + REQUEST_TIMEOUT_S
-        link = await self._network.reach(node, REQUEST_TIMEOUT_S - FETCH_WAIT_S)
-        response = await link.request(message, until - time.monotonic())
-        assert isinstance(response, kind)  # the link pairs requests with the type of their answers
-        return response
+        return await self._network.call(
+            node, message, kind, REQUEST_TIMEOUT_S, connect_s=REQUEST_TIMEOUT_S - FETCH_WAIT_S
+        )
 
     # --- the leases that this node holds
 
     async def _on_grant(self, grant: Grant) -> Granted:
-        if self._state.draining or self._state.stopping:
-            raise Busy("this node is being drained")
+        self._intake.check(grant.layout)
         if not grant.keys:
             raise InvalidArgument("the grant has no blocks")
         ttl_ms, namespace = min(grant.ttl_ms, self._ttl_max_ms), grant.layout.namespace
@@ -238,7 +228,7 @@ class Retention:
         guard, layout = self.guard, entry.layout
         guard.check_room(layout, entry.namespace, entry.hashes)
         self.table.check_room(entry, guard.tenant_limit(layout.tenant) / max(1, guard.capacity_bytes))
-        self._tiers.blocks.layouts.adopt_for_peer(layout)
+        self._intake.accept(layout)
         self.table.add(entry)
         guard.add(layout, entry.namespace, entry.hashes)
 
@@ -262,20 +252,38 @@ class Retention:
 
         This node keeps its leases too, in case the drain is undone.
         """
-        entries = iter(list(self.table))
-        placed: list[tuple[Entry, int]] = []
+        turns = asyncio.Semaphore(HAND_OVERS_MAX)
+        async with asyncio.TaskGroup() as group:
+            for entry in list(self.table):
+                await turns.acquire()
+                group.create_task(self._hand_over(entry, turns))
 
-        async def place() -> None:
-            for entry in entries:
-                if (grant := self._as_grant(entry)) is not None:
-                    holders = [node for node in self._holders(entry.namespace, grant.keys) if node != self._node]
-                    with contextlib.suppress(Busy):  # counted and logged as a refusal
-                        placed.append((entry, (await self._place(grant, holders))[0]))
-
-        await asyncio.gather(*(place() for _ in range(HAND_OVERS_MAX)))
-        for entry, node in placed:
-            if await self._wait_until_taken(entry, node):
-                self._handed_over.add(entry)
+    async def _hand_over(self, entry: Entry, turns: asyncio.Semaphore) -> None:
+        """Hand one lease over. The caller has acquired a turn, which ends when the lease has been placed."""
+        try:
+            if (grant := self._as_grant(entry)) is None:
+                return
+            holders = [node for node in self._holders(entry.namespace, grant.keys) if node != self._node]
+            node, granted = await self._place(grant, holders)
+        except Busy:  # counted and logged as a refusal
+            return
+        finally:
+            turns.release()
+        taken, progress_at = 0, time.monotonic()
+        while not all(compress(granted.protected, self.guard.protected(entry.namespace, grant.keys))):
+            if sum(granted.protected) > taken:
+                taken, progress_at = sum(granted.protected), time.monotonic()
+            if time.monotonic() - progress_at > STALL_S:
+                return
+            await asyncio.sleep(FETCH_WAIT_S)
+            async with turns:
+                if (grant := self._as_grant(entry)) is None:
+                    return
+                try:
+                    granted = await self._grant(node, grant)
+                except P2PKVError:  # the drain reports the lease as left behind
+                    return
+        self._handed_over.add(entry)
 
     def undo_hand_over(self) -> None:
         """Take responsibility for all leases again, after a drain was undone."""
@@ -293,21 +301,6 @@ class Retention:
             if entry.hashes and ttl_ms > 0
             else None
         )
-
-    async def _wait_until_taken(self, entry: Entry, node: int) -> bool:
-        """Repeat a grant until the node protects all that this one does. Return False if it makes no more progress."""
-        taken, progress_at = 0, time.monotonic()
-        while time.monotonic() - progress_at < STALL_S and (grant := self._as_grant(entry)) is not None:
-            try:
-                there = (await self._grant(node, grant)).protected
-            except P2PKVError:
-                return False
-            if all(compress(there, self.guard.protected(entry.namespace, grant.keys))):
-                return True
-            if sum(there) > taken:
-                taken, progress_at = sum(there), time.monotonic()
-            await asyncio.sleep(FETCH_WAIT_S)
-        return False
 
     def restore(self, directory: Path | None) -> None:
         """Resume the leases that an earlier run saved. Call this after the disk tier has been recovered."""

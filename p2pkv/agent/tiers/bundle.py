@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,6 +50,7 @@ async def open_tiers(
     exits: AsyncExitStack,
     *,
     state_dir: Path | None,
+    tenants: Collection[str],
     index: PrefixIndex,
     ownership: OwnershipLog,
     network: PeerNetwork,
@@ -61,6 +62,7 @@ async def open_tiers(
 
     Args:
         exits: the exit stack on which the tiers' cleanup is registered.
+        tenants: the tenants that ``engine.tenants`` names, if any.
         on_layouts_changed: callback invoked when the set of KV-cache layouts in the block store changes. It is not
             invoked before this function returns.
         on_blocks_stored: callback invoked with the index keys of blocks that were added to the arena. It must pass them
@@ -128,6 +130,7 @@ async def open_tiers(
         index,
         ownership,
         quotas=quotas,
+        tenants=tenants,
         disk=disk,
         shared=shared,
         recently_evicted=recently_evicted,

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
 
-from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch
+from p2pkv.errors import InvalidArgument, LayoutMismatch
 from p2pkv.index.adapter_keys import PUBLISHED_MAX, adapter_of, is_adapter_version
 from p2pkv.store.dram import NAMESPACES_MAX, DramStore
 from p2pkv.types import Layout
@@ -30,6 +30,11 @@ because every change sends the whole list to all peers.
 """
 
 
+def tenants_of(layouts: Collection[Layout]) -> set[str]:
+    """Return the tenants of a node's layouts. A node without any layout counts as the default tenant's."""
+    return {layout.tenant for layout in layouts} or {""}
+
+
 class Layouts:
     """Tracks the KV-cache layouts registered in this node's block store, and which layouts are in use by local engines.
     Used only on the event loop thread.
@@ -38,9 +43,18 @@ class Layouts:
         on_change: callback invoked when the set of registered layouts has changed, so that the node metadata can be
             republished.
         on_dropped: callback invoked after a layout's KV blocks have been removed from the block store.
+        tenants: the tenants that ``engine.tenants`` names, if any.
     """
 
-    def __init__(self, store: DramStore, on_change: Callable[[], None], on_dropped: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        store: DramStore,
+        on_change: Callable[[], None],
+        on_dropped: Callable[[], None],
+        tenants: Collection[str] = (),
+    ) -> None:
+        self._configured = frozenset(tenants)
+        self._opened: dict[int, str] = {}  # the tenant of each registered namespace that an engine has opened
         self._store = store
         self._on_change = on_change
         self._on_dropped = on_dropped
@@ -59,6 +73,23 @@ class Layouts:
     def in_use(self) -> Collection[Layout]:
         """The KV-cache layouts that are in use by running engines on this node."""
         return self._open.keys()
+
+    def allows(self, tenant: str) -> bool:
+        """Return whether ``engine.tenants`` permits a tenant on this node."""
+        return not self._configured or tenant in self._configured
+
+    def serves(self, tenant: str) -> bool:
+        """Return whether a tenant's blocks may enter the arena in the background. Engines can read the whole arena.
+
+        A node serves the tenants in ``engine.tenants``, or else those whose caches its engines have opened. Before its
+        first engine, it serves the tenants that it has recovered from disk or was warmed with.
+        """
+        return tenant in (self._configured or self._opened.values() or tenants_of(self._registered.values()))
+
+    @property
+    def unassigned(self) -> bool:
+        """Whether nothing shows yet which tenants this node is for."""
+        return not (self._configured or self._opened or any(tenants_of(self._registered.values())))
 
     def open(self, layout: Layout) -> int:
         """Open a KV-cache layout for an engine, and return the ID of the namespace that holds the layout's blocks.
@@ -116,25 +147,12 @@ class Layouts:
 
     def adopt(self, layout: Layout) -> int:
         """Register a KV-cache layout that was learned from a peer, without waiting for a local engine to open the
-        layout. Return the layout's namespace ID.
+        layout. Return the layout's namespace ID. The caller checks the tenant.
 
         Raises:
             LayoutMismatch, InvalidArgument, OutOfSpace: this node cannot store blocks with the layout.
         """
         return self._register(layout, for_engine=False)
-
-    def adopt_for_peer(self, layout: Layout) -> int:
-        """Register a layout in order to keep a peer's blocks, and return its namespace ID.
-
-        Engines can read their node's whole arena, so a node takes no blocks of a tenant that it does not have yet. A
-        node without any layout takes those of the default tenant.
-
-        Raises:
-            Busy: this node does not serve the layout's tenant. See :meth:`adopt` for other errors.
-        """
-        if layout.tenant not in ({each.tenant for each in self._registered.values()} or {""}):
-            raise Busy("this node does not serve the tenant of these blocks")
-        return self.adopt(layout)
 
     def _register(self, layout: Layout, *, for_engine: bool) -> int:
         """Register a KV-cache layout in the block store, and return its namespace.
@@ -142,16 +160,18 @@ class Layouts:
         If the maximum number of layouts is reached, a local engine's layout replaces an existing layout. A layout
         adopted from a peer never replaces another layout.
         """
-        if (namespace := layout.namespace) in self._registered:
-            return namespace
-        if for_engine and len(self._registered) >= NAMESPACES_MAX:
-            unused = (each for each, other in self._registered.items() if other not in self._open)
-            self._drop(next(unused, next(iter(self._registered))))
-        self._registered[self._store.register(layout)] = layout
-        self._on_change()
+        if (namespace := layout.namespace) not in self._registered:
+            if for_engine and len(self._registered) >= NAMESPACES_MAX:
+                unused = (each for each, other in self._registered.items() if other not in self._open)
+                self._drop(next(unused, next(iter(self._registered))))
+            self._registered[self._store.register(layout)] = layout
+            self._on_change()
+        if for_engine:
+            self._opened[namespace] = layout.tenant
         return namespace
 
     def _drop(self, namespace: int) -> None:
         del self._registered[namespace]
+        self._opened.pop(namespace, None)
         if self._store.drop_namespace(namespace):
             self._on_dropped()

@@ -8,9 +8,10 @@ this node holds.
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -27,11 +28,13 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import PinnedBlock, PinnedBlocks
-from p2pkv.types import Status, Tier
+from p2pkv.types import DEFAULT_TENANT, Status, Tier
 
 if TYPE_CHECKING:
     from p2pkv.agent.tiers.disk import DiskTier
     from p2pkv.agent.tiers.shared import SharedTier
+
+log = logging.getLogger(__name__)
 
 OnPublished = Callable[[Sequence[int], Sequence[tuple[Sequence[int], Sequence[int]]]], None]
 """Callback for changes to this node's published KV blocks. The first argument lists the index keys whose tier has
@@ -89,6 +92,7 @@ class LocalBlocks:
         ownership: OwnershipLog,
         *,
         quotas: Quotas | None = None,
+        tenants: Collection[str] = (),
         disk: DiskTier | None = None,
         shared: SharedTier | None = None,
         recently_evicted: RecentlyEvicted | None = None,
@@ -99,7 +103,8 @@ class LocalBlocks:
         self.store = store
         self._quotas = quotas
         self.arena = arena
-        self.layouts = Layouts(store, on_layouts, self.publish)
+        self.layouts = Layouts(store, on_layouts, self.publish, tenants)
+        self._foreign: set[int] = set()  # the namespaces on disk whose tenants are no longer allowed here
         self.sample = ArenaSample(store)
         self.disk = disk
         self.shared = shared
@@ -184,6 +189,11 @@ class LocalBlocks:
         """
         assert self.disk is not None
         for layout in self.disk.store.layouts():
+            if not self.layouts.allows(layout.tenant):  # a peer's read would stage its blocks in the arena
+                self._foreign.add(layout.namespace)
+                text = "the disk has a cache of %s for tenant %r, which is not in engine.tenants; it is not served"
+                log.warning(text, layout.model, layout.tenant or DEFAULT_TENANT)
+                continue
             with contextlib.suppress(P2PKVError):  # a cache has one layout at a time; an engine's OPEN decides which
                 self.layouts.adopt(layout)
         self.publish()
@@ -211,6 +221,9 @@ class LocalBlocks:
             self._on_stored(changes.dram)
         for n, each in enumerate(below, 1):
             gone, added, namespaces = each.take_changes()
+            if self._foreign and namespaces:
+                served = [namespace not in self._foreign for namespace in namespaces]
+                added, namespaces = list(compress(added, served)), list(compress(namespaces, served))
             self._advertise_next_tier([key for key, now in self._tiers(gone) if now == each.tier], below[n:])
             self._advertise([key for key, now in self._tiers(added) if now == Tier.GONE or now > each.tier], each.tier)
             if namespaces:

@@ -72,13 +72,6 @@ class Quotas:
         """Return a tenant's quota in bytes, or None if it has none."""
         return self._limits.get(tenant)
 
-    def has_room(self, store: QuotaStore, namespace: int, blocks: int) -> bool:
-        """Return whether the tenant of a namespace can store ``blocks`` more blocks within its quota."""
-        layout = next((each for each in store.layouts() if each.namespace == namespace), None) if self._limits else None
-        if layout is None or (limit := self.limit(layout.tenant)) is None:
-            return True
-        return used_by_tenant(store)[layout.tenant] + blocks * slot_bytes_in(store, layout) <= limit
-
     def excess(self, store: QuotaStore) -> dict[int, list[bytes]]:
         """Return the hashes of the blocks to evict to bring all tenants within their quotas, grouped by namespace. The
         scan is skipped if no block was stored since a scan that found nothing to evict.

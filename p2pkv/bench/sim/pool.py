@@ -20,18 +20,21 @@ from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.pool.moves import BATCH_BYTES
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.agent.tiers.intake import Intake
+from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, make_report, rounded
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.cache import CacheRow, distinct_blocks
 from p2pkv.bench.sim.store_replay import LAYOUT
+from p2pkv.fetch.plan import Source
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.base import PAGE_BYTES, Reservation, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
-from p2pkv.types import CHECKSUM_BYTES, Tier
+from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
 
 NODES_MAX: Final = 256
 SETTLE_S: Final = 1e-4
@@ -59,15 +62,18 @@ class Node:
         self._cell = cell
         self.number = number
         self.store = DramStore(blocks * block_bytes, extent_bytes=blocks * block_bytes)
-        self.namespace = self.store.register(msgspec.structs.replace(LAYOUT, block_bytes=block_bytes))
+        layouts = Layouts(self.store, lambda: None, lambda: None)
+        self.namespace = layouts.open(msgspec.structs.replace(LAYOUT, block_bytes=block_bytes))
         self.state = NodeState()
         self.eviction = Eviction(self.store, "reuse", clock=cell.clock)
+        self.intake = Intake(
+            state=self.state, store=self.store, layouts=layouts, quotas=Quotas((), 0, key=""), fetch=self._fetch
+        )
         self.pool = PoolMember(
             store=self.store,
             eviction=self.eviction,
             peers=self,
-            state=self.state,
-            quotas=Quotas((), 0, key=""),
+            intake=self.intake,
             enabled=pooled,
             bytes_per_s=bytes_per_s,
         )
@@ -127,15 +133,17 @@ class Node:
         response = self._cell.nodes[node].pool.handlers[type(message)](self.number, message)
         return await response if inspect.isawaitable(response) else response
 
-    async def pull(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
+    async def _fetch(self, namespace: int, hashes: Sequence[bytes], timeout_s: float, source: Source | None) -> None:
         """Store those of the blocks that a peer has."""
         await asyncio.sleep(0)  # lets the policy make room, as it does while a real request travels
-        there = self._cell.nodes[node].store.present(namespace, hashes)
+        assert source is not None
+        there = self._cell.nodes[source.node].store.present(namespace, hashes)
         self._cell.sent += sum(there)
         self.put([key for key, present in zip(hashes, there, strict=True) if present])
 
-    def adopt_layout(self, node: int, namespace: int) -> None:
-        """Do nothing, because all simulated nodes have the same layout."""
+    def layout(self, node: int, namespace: int) -> Layout | None:
+        """Return the layout that a peer advertises for a namespace, if any."""
+        return self._cell.nodes[node].store.layout(namespace)
 
 
 class Cell:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import engine, pages, peer, pool, prefetch, retention
+from p2pkv.wire import engine, hand_over, pages, peer, pool, prefetch, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -113,6 +113,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pool.Collected, st.binary(max_size=8)),
         st.builds(pool.Withdraw),
         st.builds(pool.Withdrawn),
+        st.builds(hand_over.HandOver, layouts, hashes, u32, st.booleans()),
+        st.builds(hand_over.HandedOver, st.binary(max_size=8)),
         st.builds(retention.Grant, layouts, hashes, lease_ids, u32, u64),
         st.builds(retention.Granted, st.binary(max_size=8), u32),
         st.builds(retention.Revoke, names, lease_ids, u64, hashes, u64),

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from p2pkv.agent.ops import drain as drain_module
+from p2pkv.agent.ops import drain_legacy, drain_offers
 from p2pkv.agent.ops.drain import Drain
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
@@ -34,7 +34,7 @@ def keys_of(name: str, count: int) -> list[bytes]:
 
 
 class Leaving:
-    """A draining agent, and peers with given capacities in blocks. The index shows their blocks immediately.
+    """A draining agent, and 1.1.0 peers with given capacities in blocks. The index shows their blocks immediately.
     The agent's own engines have every block in their pages, which must not prevent the hand-over."""
 
     def __init__(self, **room: int) -> None:
@@ -51,7 +51,10 @@ class Leaving:
         self.network: Any = SimpleNamespace(
             on=lambda kind, handler: None,
             card_of=lambda node: card,
-            peers=lambda: [SimpleNamespace(node=node, alive=True, card=card) for node in self.room],
+            label=str,
+            supports=lambda node, feature: feature in card.features,
+            peer=lambda node: SimpleNamespace(alive=True, card=card),
+            live_with=lambda _: [SimpleNamespace(node=node, alive=True, card=card) for node in self.room],
         )
         self.service: Any = SimpleNamespace(
             node=1,
@@ -104,7 +107,7 @@ class Leaving:
 
 async def test_blocks_rejected_by_one_peer_go_to_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first peer already has some blocks, so its response does not identify those it rejected."""
-    monkeypatch.setattr(drain_module, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(drain_legacy, "POLL_INTERVAL_S", 0.001)
     leaving = Leaving(n2=2, n3=7)
     leaving.put(keys := keys_of("mine", 10))
     leaving.has[2], leaving.has[3] = [keys[5]], [keys[9]]
@@ -154,8 +157,8 @@ async def test_blocks_are_offered_again_when_their_peer_starts_to_drain(
     monkeypatch: pytest.MonkeyPatch, fetches: bool
 ) -> None:
     """The peer accepts them and then drains, before or after it has fetched them."""
-    monkeypatch.setattr(drain_module, "POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr(drain_module, "STALL_S", 0.05)
+    monkeypatch.setattr(drain_legacy, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(drain_offers, "STALL_S", 0.05)
     leaving = Leaving(n2=10)
     leaving.put(keys := keys_of("mine", 10))
     taken: list[bytes] = []

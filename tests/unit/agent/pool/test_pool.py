@@ -200,7 +200,7 @@ async def test_unsolicited_and_malformed_requests_store_nothing() -> None:
 async def test_offer_beyond_the_tenants_quota_is_declined(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = Cell(2, BLOCKS)
     sender, receiver = cell.nodes
-    monkeypatch.setattr(receiver.pool._home, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
+    monkeypatch.setattr(receiver.intake, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
     for length, accepted in ((6, False), (5, True)):
         offer = Offer(sender.namespace, hashes(prompt(1, length)), [(length, 1, length, 1, 0.0, 0.0, True)])
         assert (await sender.request(1, offer)).accepted is accepted
@@ -209,7 +209,7 @@ async def test_offer_beyond_the_tenants_quota_is_declined(monkeypatch: pytest.Mo
 async def test_home_lends_no_prompt_whose_rest_would_exceed_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = Cell(2, BLOCKS)
     reader, home = cell.nodes
-    monkeypatch.setattr(home.pool._home, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
+    monkeypatch.setattr(home.intake, "_quotas", Quotas([f"default={5 * PAGE_BYTES}"], 0, key=""))
     await cell.serve(Request(0.0, prompt(1, 4)), 1)
     for length, lent in ((6, False), (5, True), (4, True)):
         kept = await reader.request(1, Keep(reader.namespace, hashes(prompt(1, length)), 1))

@@ -11,15 +11,16 @@ import msgspec
 import pytest
 
 from p2pkv.agent.prefetch.hot_keys import FEATURE
-from p2pkv.agent.prefetch.prefetcher import BATCH_BYTES, Prefetcher
+from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.state import NodeState
+from p2pkv.agent.tiers.intake import BATCH_BYTES_MIN, Intake
 from p2pkv.agent.tiers.layouts import Layouts
+from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import Busy
-from p2pkv.fetch.destination import Fetched, OnFetched
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
-from p2pkv.types import Layout, Status
+from p2pkv.types import Layout
 from p2pkv.wire.engine import Warm, Warming
 from p2pkv.wire.peer import HOT_MAX, HotKeys, HotKeysRequest, Replicate, Replicated
 
@@ -43,36 +44,21 @@ class Fetches:
         self.let: asyncio.Event = asyncio.Event()
         self.let.set()
 
-    def fetch(
-        self,
-        namespace: int,
-        hashes: Sequence[bytes],
-        deadline_s: float,
-        on_fetched: OnFetched,
-        *,
-        background: bool = False,
-    ) -> asyncio.Task[None]:
-        assert background and deadline_s > 0
+    async def fetch(self, namespace: int, hashes: Sequence[bytes], timeout_s: float, source: object) -> None:
         self.sizes.append(len(hashes))
         self.used(hashes)
-
-        async def run() -> None:
-            for position, key in enumerate(hashes):
-                await self.let.wait()
-                place = self._store.reserve(namespace, key, 0.0)
-                await asyncio.sleep(0)
-                if isinstance(place, Reservation):
-                    self._store.commit(place, bytes(16), 0.0)
-                status = Status.OK if isinstance(place, Reservation) else place
-                on_fetched(Fetched([position], status, False))
-
-        return asyncio.get_running_loop().create_task(run())
+        for key in hashes:
+            await self.let.wait()
+            place = self._store.reserve(namespace, key, 0.0)
+            await asyncio.sleep(0)
+            if isinstance(place, Reservation):
+                self._store.commit(place, bytes(16), 0.0)
 
 
 class Scene:
     """A node with an arena of a given size in MiB, and one peer that lists the given keys for each layout."""
 
-    def __init__(self, capacity_mib: int, told: dict[Layout, list[bytes]]) -> None:
+    def __init__(self, capacity_mib: int, told: dict[Layout, list[bytes]], quotas: Sequence[str] = ()) -> None:
         self.store = DramStore(capacity_mib * MIB, extent_bytes=MIB)
         self.fetches = Fetches(self.store)
         self.state = NodeState()
@@ -87,18 +73,23 @@ class Scene:
             node=1,
             state=self.state,
             store=self.store,
-            fetcher=self.fetches,
             blocks=SimpleNamespace(layouts=self.layouts, block_bytes=self.store.block_bytes),
             holders=SimpleNamespace(anywhere=lambda namespace, keys: [[PEER]] * len(keys), expect=lambda *_: None),
         )
-        network: Any = SimpleNamespace(on=self._handlers.__setitem__, peers=lambda: [self._peer], reach=self._reach)
-        self.ahead = Prefetcher(service, network)
-        self.warmup = WarmUp(service, network, self.ahead, usable=lambda node: True)
+        network: Any = SimpleNamespace(
+            on=self._handlers.__setitem__, peers=lambda: [self._peer], live_with=lambda _: [self._peer], call=self._call
+        )
+        intake = Intake(
+            state=self.state,
+            store=self.store,
+            layouts=self.layouts,
+            quotas=Quotas(quotas, 0, key=""),
+            fetch=self.fetches.fetch,
+        )
+        self.ahead = Prefetcher(service, network, intake)
+        self.warmup = WarmUp(service, network, self.ahead, intake, usable=lambda node: True)
 
-    async def _reach(self, node: int, deadline_s: float) -> Scene:
-        return self
-
-    async def request(self, hot: HotKeysRequest, deadline_s: float) -> HotKeys:
+    async def _call(self, node: int, hot: HotKeysRequest, response: type, timeout_s: float) -> HotKeys:
         self.asked += 1
         keys = self._listed[hot.namespace]
         first = keys.index(hot.after) + 1 if hot.after else 0
@@ -122,7 +113,7 @@ class Scene:
     async def idle(self) -> None:
         """Wait until all replication proposals have been processed."""
         while self.ahead._replicating:
-            await asyncio.wait(self.ahead._replicating)
+            await self.ahead._replicating.wait(60)
 
     async def warmed(self, top_bytes: int = 1 << 40) -> Warming:
         self.warmup.warm(Warm(top_bytes, 60_000))
@@ -154,13 +145,36 @@ async def test_proposal_yields_memory_that_was_taken_meanwhile() -> None:
     scene.put(mine)
     scene.fetches.let.set()
     await scene.idle()
-    assert max(scene.fetches.sizes) <= BATCH_BYTES // MIB, "no more than a batch is begun before the room is looked at"
+    assert max(scene.fetches.sizes) <= BATCH_BYTES_MIN // MIB, (
+        "no more than a batch is begun before the room is looked at"
+    )
     assert scene.here(mine) == len(mine)
     assert scene.here(proposed) == 300 - 250 - 6
     for key in mine:
         scene.store.delete(LAYOUT.namespace, key)
     assert scene.propose(proposed).begun == HOT_MAX - 44, "what had no room is promised to nobody any more"
     await scene.idle()
+
+
+async def test_concurrent_proposals_share_one_quota() -> None:
+    scene = Scene(300, {LAYOUT: []}, ["default=64MiB"])
+    assert [scene.propose(keys_of(name, 40)).begun for name in "abc"] == [40, 24, 0]
+    await scene.idle()
+
+
+@pytest.mark.parametrize("change", ["quota", "draining", "tenant"])
+async def test_checks_are_repeated_before_each_batch(change: str) -> None:
+    scene, proposed = Scene(300, {LAYOUT: []}, ["default=100MiB"]), keys_of("proposed", 100)
+    assert scene.propose(proposed).begun == 100
+    await asyncio.sleep(0)  # the first batch is in flight
+    if change == "quota":
+        scene.put(keys_of("mine", 68))
+    elif change == "draining":
+        scene.state.begin_drain()
+    else:
+        scene.layouts.open(LAYOUT.replace(tenant="red"))
+    await scene.idle()
+    assert scene.here(proposed) == BATCH_BYTES_MIN // MIB
 
 
 async def test_finished_proposal_releases_its_pending_bytes() -> None:

@@ -61,15 +61,12 @@ class Owner:
         card = SimpleNamespace(features=[FEATURE], layouts=[LAYOUT], samples_memory=False)
         peer = SimpleNamespace(node=PEER, alive=True, card=card)
         network: Any = SimpleNamespace(
-            on=self._handlers.__setitem__, peers=lambda: [peer], reach=self._reach, label=str
+            on=self._handlers.__setitem__, peers=lambda: [peer], live_with=lambda _: [peer], call=self._call, label=str
         )
         HotKeysServer(self.store, network)
         self.peers = HotKeysClient(network, LAYOUT.namespace, lambda node: True, 1)
 
-    async def _reach(self, node: int, deadline_s: float) -> Owner:
-        return self
-
-    async def request(self, hot: HotKeysRequest, deadline_s: float) -> HotKeys:
+    async def _call(self, node: int, hot: HotKeysRequest, response: type, timeout_s: float) -> HotKeys:
         """Handle a request, and convert errors as a peer link would."""
         self.asked.append(hot)
         self.before_answer(hot)

@@ -1,0 +1,165 @@
+"""Spreads a draining node's blocks over its peers. Each peer pulls one batch at a time, and confirms each block."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.ops.drain_copies import OtherCopies
+from p2pkv.agent.ops.drain_legacy import hand_over_by_replication
+from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
+from p2pkv.agent.prefetch.prefetcher import Prefetcher
+from p2pkv.errors import P2PKVError, RemoteProtocolError
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.types import Layout, Status, mix64
+from p2pkv.wire.hand_over import FEATURE, HandedOver, HandOver
+
+log = logging.getLogger(__name__)
+
+PEERS_MAX: Final = 16
+"""Maximum number of peers that pull concurrently."""
+BATCH_BYTES: Final = 1 << 30
+BATCH_BLOCKS: Final = 256
+"""Small enough that the layouts of one model, which are useless without each other, advance together."""
+LEGACY_BATCHES: Final = 2
+"""Batches per request to an agent up to 1.1.0, whose confirmation takes a round of gossip."""
+STALL_S: Final = 10.0
+"""Time in seconds that a peer has for a batch. If no block arrives, the peer is offered no more of that layout."""
+RESPONSE_S: Final = 2.0
+
+_Queue = list[tuple[int, bytes]]
+"""A heap of one layout's blocks, each with its rank. Low ranks are offered first."""
+
+
+class Offers:
+    """The offers of one drain. Runs on the event loop thread.
+
+    Attributes:
+        accepted: the blocks that a peer has accepted or is pulling.
+        came, came_bytes: the blocks that peers have confirmed.
+        refused: the number of blocks that no peer accepted.
+        stalled: the number of blocks that a peer accepted, but that none fetched.
+    """
+
+    def __init__(
+        self, service: CacheService, network: PeerNetwork, prefetcher: Prefetcher, copies: OtherCopies
+    ) -> None:
+        self._service = service
+        self._network = network
+        self._prefetcher = prefetcher
+        self._copies = copies
+        self.accepted: dict[Layout, set[bytes]] = defaultdict(set)
+        self.came = self.came_bytes = self.refused = self.stalled = 0
+        self._chosen: dict[Layout, set[int]] = {}
+        self._exhausted: dict[Layout, set[int]] = defaultdict(set)
+        self._last_problem: dict[Layout, str] = {}
+        self._ranks = 0
+
+    @property
+    def asked(self) -> int:
+        """The number of accepted blocks."""
+        return sum(map(len, self.accepted.values()))
+
+    async def offer(self, pages: Sequence[tuple[Layout, list[bytes]]], *, on_disk: bool) -> None:
+        """Offer blocks in the given order, until a peer has confirmed each one or no peer takes it."""
+        queues: dict[Layout, _Queue] = defaultdict(list)
+        for layout, keys in pages:
+            queues[layout] += enumerate(keys, self._ranks)
+            self._ranks += len(keys)
+            await asyncio.sleep(0)
+        pulling: dict[int, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while True:
+                while len(pulling) < PEERS_MAX and (choice := self._next(queues, set(pulling))):
+                    node, layout = choice
+                    queue = queues[layout]
+                    count = min(BATCH_BLOCKS, max(1, BATCH_BYTES // layout.block_bytes))
+                    count *= 1 if self._network.supports(node, FEATURE) else LEGACY_BATCHES
+                    batch = [heapq.heappop(queue) for _ in range(min(count, len(queue)))]
+                    pulling[node] = group.create_task(self._offer_batch(node, layout, batch, queue, on_disk))
+                if not pulling:
+                    return
+                await asyncio.wait(pulling.values(), return_when=asyncio.FIRST_COMPLETED)
+                pulling = {node: task for node, task in pulling.items() if not task.done()}
+
+    def _next(self, queues: dict[Layout, _Queue], busy: set[int]) -> tuple[int, Layout] | None:
+        """Return an idle peer for the most urgent layout that has one. Give up the layouts that no peer takes."""
+        for layout in sorted(filter(queues.get, queues), key=lambda each: queues[each][0]):
+            if not (peers := self._peers(layout)):
+                self._give_up(layout, queues[layout])
+            elif idle := peers - busy:
+                return min(idle, key=self._order), layout
+        return None
+
+    def _order(self, node: int) -> int:
+        """Rank peers differently on each node, so that simultaneous drains choose different ones."""
+        return mix64(node ^ self._service.node)
+
+    def _peers(self, layout: Layout) -> set[int]:
+        """Return the peers that may still take a layout's blocks. Those that already have the layout are used first."""
+        if not self._chosen.get(layout):
+            peers = [peer for peer in self._network.live_with(HOT) if peer.node not in self._exhausted[layout]]
+            preferred = [peer for peer in peers if layout in peer.card.layouts]
+            self._chosen[layout] = {int(peer.node) for peer in preferred or peers}
+        return self._chosen[layout]
+
+    def _give_up(self, layout: Layout, queue: _Queue) -> None:
+        stalled = len(self.accepted[layout].intersection(key for _, key in queue))
+        self.stalled += stalled
+        self.refused += len(queue) - stalled
+        problem = self._last_problem.get(layout, "there is no live peer")
+        log.info("no peer took over %d blocks of %s; %s", len(queue), layout.model, problem)
+        queue.clear()
+
+    async def _offer_batch(self, node: int, layout: Layout, batch: _Queue, queue: _Queue, on_disk: bool) -> None:
+        """Offer a batch to a peer, and put the blocks that it does not confirm back in the queue."""
+        if not (batch := self._still_here(layout, batch)):
+            return
+        keys, accepted = [key for _, key in batch], self.accepted[layout]
+        new = set(keys) - accepted
+        accepted |= new
+        try:
+            statuses = await self._send(node, HandOver(layout, keys, int(STALL_S * 1000), on_disk))
+            problem = "no room in its arena or quota" if Status.NO_SPACE in statuses else "its pull failed"
+        except P2PKVError as error:
+            statuses, problem = bytes([Status.NO_SPACE]) * len(keys), error.message
+        for (rank, key), status in zip(batch, statuses, strict=True):
+            if status == Status.NO_SPACE and key in new:
+                accepted.discard(key)
+            if status != Status.OK:
+                # A block that fails among others may be unreadable here. It goes last, so that it costs no peer.
+                unreadable = status == Status.MISS and Status.OK in statuses
+                heapq.heappush(queue, (rank + self._ranks * unreadable, key))
+        if came := statuses.count(Status.OK):
+            self.came += came
+            self.came_bytes += came * layout.block_bytes
+        else:
+            self._chosen[layout].discard(node)
+            self._exhausted[layout].add(node)
+            self._last_problem[layout] = f"the last one asked was {self._network.label(node)}: {problem}"
+
+    def _still_here(self, layout: Layout, batch: _Queue) -> _Queue:
+        """Leave out the blocks that were evicted since they were listed."""
+        keys, disk = [key for _, key in batch], self._service.blocks.disk
+        in_arena = self._service.store.present(layout.namespace, keys)
+        on_disk = in_arena if disk is None else disk.store.present(layout.namespace, keys)
+        return [each for each, *flags in zip(batch, in_arena, on_disk, strict=True) if any(flags)]
+
+    async def _send(self, node: int, request: HandOver) -> bytes:
+        """Return a peer's status for each block, once its pull has ended."""
+        network, layout = self._network, request.layout
+        if not network.supports(node, FEATURE):
+            return (await hand_over_by_replication(network, self._prefetcher, self._copies, node, request)).statuses
+        # The empty request keeps a frozen peer from holding the hottest blocks for the whole time of a pull.
+        await network.call(node, HandOver(layout, []), HandedOver, RESPONSE_S)
+        statuses = (await network.call(node, request, HandedOver, STALL_S + RESPONSE_S)).statuses
+        if len(statuses) != len(request.hashes):
+            raise RemoteProtocolError("the peer's response does not match the offered blocks")
+        if taken := [key for key, status in zip(request.hashes, statuses, strict=True) if status == Status.OK]:
+            self._copies.confirm(node, layout, taken)
+        return statuses

@@ -1,0 +1,80 @@
+"""Drains between real agents: what peers confirm, and how leases and hot blocks share the time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from p2pkv.agent.ops import drain
+from p2pkv.agent.ops.drain_copies import OtherCopies
+from p2pkv.agent.ops.types import DrainRequest
+from p2pkv.agent.retention import service
+from p2pkv.wire.hand_over import HandedOver, HandOver
+from p2pkv.wire.retention import Grant, Granted
+from tests.unit.agent.nodes import BLOCK, BLUE, RED, Node, Start, until
+
+
+async def leaving_with(start: Start, *peers: Node) -> tuple[Node, list[bytes]]:
+    keys = await (leaving := await start()).put(32)
+    for peer in peers:
+        await leaving.sees(peer)
+        await peer.sees(leaving, keys)
+    return leaving, keys
+
+
+@pytest.mark.parametrize("evicted", [0, 5])
+async def test_count_follows_the_peers_replies_without_gossip(
+    start: Start, monkeypatch: pytest.MonkeyPatch, evicted: int
+) -> None:
+    leaving, keys = await leaving_with(start, peer := await start(tenants=["blue"]))
+
+    async def evict(copies: OtherCopies) -> bool:
+        for key in keys[:evicted]:
+            peer.plane.store.delete(BLUE.namespace, key)
+        return False
+
+    monkeypatch.setattr(peer.plane.tiers.blocks, "_announce", lambda *_: None)
+    monkeypatch.setattr(OtherCopies, "recheck", evict)
+    state = await leaving.drain()
+    assert (state.asked, state.came, state.left_behind.get("dram", 0)) == (32, 32 - evicted, evicted)
+
+
+async def test_blocks_that_one_peer_refuses_go_to_another(start: Start) -> None:
+    peers = [await start(tenants=["blue"], quotas=[f"blue={blocks * BLOCK}"]) for blocks in (10, 20)]
+    leaving, keys = await leaving_with(start, *peers)
+    state = await leaving.drain()
+    assert [peer.has(keys) for peer in peers] == [10, 20]
+    assert (state.came, state.refused, state.left_behind) == (30, 2, {"dram": 2})
+
+
+async def test_refusal_of_one_tenant_does_not_end_the_drain(start: Start) -> None:
+    leaving, _ = await leaving_with(start, peer := await start(tenants=["red"]))
+    keys = await leaving.put(8, RED)
+    state = await leaving.drain()
+    assert (peer.has(keys, RED), state.came, state.refused) == (8, 8, 32)
+
+
+@pytest.mark.parametrize("fault", ["failed pull", "short response"])
+async def test_faulty_peer_is_replaced(start: Start, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    await (preferred := await start()).put(1)
+    leaving, keys = await leaving_with(start, preferred, other := await start(tenants=["blue"]))
+    if fault == "failed pull":
+        monkeypatch.setattr(preferred.plane.transfers.intake, "_fetch", lambda *_: asyncio.sleep(0))
+    else:
+        preferred.network.on(HandOver, lambda *_: HandedOver(b"\0"))
+    assert (await leaving.drain()).why == drain.COMPLETE and other.has(keys) == 32
+
+
+async def test_stalled_leases_hold_up_neither_other_leases_nor_hot_blocks(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "STALL_S", 3600)
+    monkeypatch.setattr(drain, "LEASES_FIRST_SHARE", 0, raising=False)
+    leaving, keys = await leaving_with(start, peer := await start(tenants=["blue"]))
+    stalled = service.HAND_OVERS_MAX + 1
+    for n in range(stalled + 1):
+        await leaving.plane.retention.retain(BLUE, [keys[n]], str(n), 600_000)
+    peer.network.on(Grant, lambda _, grant: Granted(bytes([grant.lease_id == str(stalled)]), grant.ttl_ms))
+    leaving.ops.drain.apply(DrainRequest(within_s=600))
+    await until(lambda: peer.has(keys) == 32 and leaving.plane.retention.leases_left() == stalled)
