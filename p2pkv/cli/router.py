@@ -144,6 +144,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             if health is not None:
                 await health.stop(None)
             await fleet.stop()
+            await traffic.prefetches.stop()
             await traffic.leases.finish()
             await asyncio.wait_for(observer.stop(), 5.0)
 

@@ -6,7 +6,6 @@ after the response, so it neither delays nor fails a request, and only requests 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import logging
 import math
@@ -19,13 +18,14 @@ from typing import Final, NamedTuple
 import msgspec
 
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError, PeerUnavailable
+from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.hashing import index_keys
 from p2pkv.query.retained_blocks import blocks_to_retain
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.routing.fallbacks import RECENT_S
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.types import DEFAULT_TENANT
-from p2pkv.wire.retention import FEATURE, EndLease, PlaceLease
+from p2pkv.wire.retention import FEATURE, EndLease, PlaceLease, Retained, RetentionEnded
 
 log = logging.getLogger(__name__)
 
@@ -70,21 +70,20 @@ class Leases:
     def __init__(self, observer: Observer) -> None:
         self.results = dict.fromkeys(LeaseResult, 0)
         self._observer = observer
-        self._pending: set[asyncio.Task[None]] = set()
+        self._pending = Tasks(PENDING_MAX)
         self._failed_at, self._failure = -math.inf, ""
 
     def submit(self, request: LeaseRequest, node: int) -> None:
         """Start to retain or release a prompt, through the agent ``node`` if that is alive."""
-        if len(self._pending) >= PENDING_MAX:
+        if self._pending.full:
             self._on_failure(LeaseResult.FAILED, f"{PENDING_MAX} earlier requests are still in flight")
             return
-        self._pending.add(task := asyncio.get_running_loop().create_task(self._run(request, node)))
-        task.add_done_callback(self._pending.discard)
+        self._pending.start(self._run(request, node), "retention lease")
 
     async def finish(self) -> None:
-        """Wait for the requests in flight, up to a timeout."""
-        if self._pending:
-            await asyncio.wait(self._pending, timeout=CONNECT_S)
+        """Wait for the requests in flight, up to a timeout, and cancel the rest."""
+        await self._pending.wait(CONNECT_S)
+        await self._pending.stop()
 
     def problems(self, now: float) -> list[tuple[str, str]]:
         """Return the latest failure as a (kind, message) pair, if it is recent."""
@@ -96,7 +95,7 @@ class Leases:
                 await self._retain(request, node)
             else:
                 tenant = "" if request.query.tenant_id in (None, DEFAULT_TENANT) else request.query.tenant_id
-                await self._send(node, EndLease(tenant, request.lease_id))
+                await self._send(node, EndLease(tenant, request.lease_id), RetentionEnded)
                 self.results[LeaseResult.RELEASED] += 1
         except P2PKVError as error:
             self._on_failure(LeaseResult.REFUSED if isinstance(error, Busy) else LeaseResult.FAILED, error.message)
@@ -107,19 +106,19 @@ class Leases:
         index, placed = self._observer.index, False
         prompts = self._observer.resolve(request.query, request.tokens)
         async for layout, hashes in blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of))):
-            await self._send(node, PlaceLease(layout, hashes, request.lease_id, math.ceil(request.ttl_s * 1000)))
+            await self._send(
+                node, PlaceLease(layout, hashes, request.lease_id, math.ceil(request.ttl_s * 1000)), Retained
+            )
             placed = True
         self.results[LeaseResult.RETAINED] += placed
 
-    async def _send(self, node: int, message: msgspec.Struct) -> None:
+    async def _send(self, node: int, message: msgspec.Struct, response: type[msgspec.Struct]) -> None:
         network = self._observer.network
-        if (peer := network.peer(node)) is None or not peer.alive or FEATURE not in peer.card.features:
-            agents = [each for each in network.peers() if each.alive and FEATURE in each.card.features]
-            if not agents:
+        if not network.supports(node, FEATURE):
+            if not (agents := network.live_with(FEATURE)):
                 raise PeerUnavailable("no live agent supports retention")
             node = random.choice(agents).node
-        link = await network.reach(node, CONNECT_S)
-        await link.request(message, REQUEST_S)
+        await network.call(node, message, response, REQUEST_S, connect_s=CONNECT_S)
 
     def _on_failure(self, result: LeaseResult, cause: str) -> None:
         now, self._failure = time.monotonic(), f"a client's prompt could not be retained or released: {cause}"

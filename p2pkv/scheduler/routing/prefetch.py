@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from typing import Final
 
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.hashing import index_keys
 from p2pkv.query.coverage import NOT_HELD
 from p2pkv.query.prompts import PromptKeys
@@ -47,27 +47,28 @@ class Prefetches:
         self.blocks = 0
         self.failures = 0
         self._observer = observer
-        self._pending: set[asyncio.Task[None]] = set()
+        self._pending = Tasks(PENDING_MAX)
         self._log = LimitedLog(logging.getLogger(__name__))
 
     def submit(self, prompts: Sequence[PromptKeys], node: int) -> None:
         """Start to load a prompt's cached blocks on ``node``, unless that agent is gone or too old for it."""
-        peer = self._observer.network.peer(node)
-        if peer is None or not peer.alive or FEATURE not in peer.card.features:
+        if not self._observer.network.supports(node, FEATURE):
             return
-        if len(self._pending) >= PENDING_MAX:
+        if self._pending.full:
             self.failures += 1
             return
-        self._pending.add(task := asyncio.get_running_loop().create_task(self._run(prompts, node)))
-        task.add_done_callback(self._pending.discard)
+        self._pending.start(self._run(prompts, node), "prefetch")
+
+    async def stop(self) -> None:
+        """Cancel the requests in flight."""
+        await self._pending.stop()
 
     async def _run(self, prompts: Sequence[PromptKeys], node: int) -> None:
         index, network = self._observer.index, self._observer.network
         try:
-            link = await network.reach(node, CONNECT_S)
             async for layout, keys in blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of))):
-                response = await link.request(PrefetchBlocks(layout, keys), REQUEST_S)
-                assert isinstance(response, BlocksPrefetched)
+                request = PrefetchBlocks(layout, keys)
+                response = await network.call(node, request, BlocksPrefetched, REQUEST_S, connect_s=CONNECT_S)
                 self.blocks += response.blocks
         except P2PKVError as error:
             self.failures += 1
