@@ -20,8 +20,9 @@ import msgspec
 from p2pkv.config import parse_address
 from p2pkv.errors import ConfigError
 from p2pkv.gossip.addresses import format_address
+from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, EngineClient, reason, status_of
-from p2pkv.scheduler.engines.endpoint import PAUSE_S, Endpoint, ServedModel, parse_endpoint
+from p2pkv.scheduler.engines.endpoint import PAUSE_S, SLOW_PROBE_S, Endpoint, ServedModel, parse_endpoint
 from p2pkv.scheduler.engines.load import EngineLoad, read_load
 from p2pkv.scheduler.engines.read_rates import reads_of
 from p2pkv.wire.peer import Address, NodeStats
@@ -125,6 +126,7 @@ class Fleet:
             hint = "p2pkv router --endpoint http://10.0.0.5:8000"
             raise ConfigError("the router has no engine to send requests to", hint=hint)
         self._client = client
+        self._log = LimitedLog(log)
         self._ranks = ranks
         self._node_stats = node_stats
         self._is_alive = is_alive
@@ -412,6 +414,9 @@ class Fleet:
             fault = f"does not list its models ({reason(error)})"
             if status_of(error) in (401, 403):
                 fault = NEEDS_KEY
+        if time.monotonic() - endpoint.probe_started_at >= SLOW_PROBE_S:
+            text = f"engine {endpoint.url} took over {SLOW_PROBE_S:g} s for /v1/models, and was ranked last meanwhile"
+            self._log.emit("slow", endpoint.url, text, logging.WARNING)
         endpoint.needs_key = fault == NEEDS_KEY
         endpoint.seen_at, endpoint.probe_started_at, endpoint.down = time.monotonic(), math.inf, False
         return fault
@@ -425,6 +430,7 @@ class Fleet:
         if not endpoint.fault:  # otherwise its listing has just shown that it responds
             endpoint.probe_started_at = time.monotonic()
         path = "/prometheus/metrics" if endpoint.kind == "tensorrt_llm" else "/metrics"
+        began, slow = time.monotonic(), f"takes over {SLOW_PROBE_S:g} s for {path}, so its load is outdated or unknown"
         try:
             data = await self._client.get(endpoint.url + path, within_s=METRICS_TIMEOUT_S)
         except NOT_CONNECTED:
@@ -437,8 +443,12 @@ class Fleet:
                 endpoint.load = EngineLoad(cache=endpoint.load.cache, tenant=endpoint.load.tenant)
                 endpoint.ranks.clear()
             endpoint.check_agents(self._is_alive, time.monotonic())
+            if isinstance(error, TimeoutError):
+                return slow
             return f"has no {path} ({reason(error)}), so only this router's requests count as its load"
         endpoint.failed_scrapes, endpoint.probe_started_at = 0, math.inf
+        # The lower threshold for recovery keeps an engine near the limit from filling the log.
+        is_slow = time.monotonic() - began >= (SLOW_PROBE_S / 2 if endpoint.fault == slow else SLOW_PROBE_S)
         load = read_load(data.decode("utf-8", "replace"))
         endpoint.generation_paused = (
             endpoint.kind in ("vllm", "") and not load.asleep and await self._probe_paused(endpoint)
@@ -456,7 +466,7 @@ class Fleet:
             return f"has requests but makes no progress on rank {', '.join(stalled)}, which is the last choice"
         if 0 in endpoint.shard_nodes:
             return f"has no agent for shard {endpoint.shard_nodes.index(0)}, so it cannot load cached blocks"
-        return ""
+        return slow if is_slow else ""
 
     async def _probe_paused(self, endpoint: Endpoint) -> bool:
         """Return whether a vLLM engine is paused. Its metrics do not show this."""

@@ -175,6 +175,17 @@ def test_an_engine_that_is_slow_to_answer_probes_still_gets_requests(run: Run, l
     watch(run, fleet, 200.0, check)
 
 
+@pytest.mark.parametrize("lags_s", [(2.1, 1.9), (4.9, 5.1)])
+def test_slow_routes_are_logged_once(run: Run, lags_s: tuple[float, float], caplog: pytest.LogCaptureFixture) -> None:
+    fleet = fleet_of(1, engines := SlowEngines())
+
+    async def vary() -> None:
+        engines.lag_s = lags_s[int(time.monotonic()) // 15 % 2] if time.monotonic() < 80 else 0.0
+
+    watch(run, fleet, 100.0, vary)
+    assert (caplog.text.count("/metrics"), caplog.text.count("/v1/models"), fleet.faults) == (1, 1, [])
+
+
 def test_the_fleet_is_complete_once_every_engine_has_answered_or_is_slow(run: Run) -> None:
     engines, complete = SlowEngines(), {}
     engines.lag_s = 20.0
