@@ -82,8 +82,7 @@ class _Rejection(Exception):
         self.status = HTTPStatus(status)
         self.problem = Problem(problem, hint)
 
-    def response(self) -> bytes:
-        body = msgspec.json.encode(self.problem)
+    def response(self, body: bytes) -> bytes:
         retry = "retry-after: 1\r\n" if self.status == HTTPStatus.SERVICE_UNAVAILABLE else ""
         head = f"HTTP/1.1 {self.status.value} {self.status.phrase}\r\ncontent-type: application/json\r\n{retry}"
         return f"{head}content-length: {len(body)}\r\nconnection: close\r\n\r\n".encode() + body
@@ -146,6 +145,17 @@ class LimitedHttpProtocol(WithoutUpgrades):
         new connection is rejected if there is no idle connection to close.
         """
         return 256
+
+    def error_body(self, status: int, problem: Problem) -> bytes:
+        """Return the JSON body of an error response that the application has no part in."""
+        return msgspec.json.encode(problem)
+
+    def interrupt(self, problem: Problem) -> None:
+        """End the request in progress with status 503, or break off its response if that has begun. The application
+        sees a disconnect.
+        """
+        if self._serving is not None and not self._serving.disconnected and not self.transport.is_closing():
+            self._reject(_Rejection(503, problem.error, problem.hint), at_once=True)
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Accept a new connection.
@@ -298,9 +308,9 @@ class LimitedHttpProtocol(WithoutUpgrades):
         if timer := self._shared.partial_heads.pop(self, None):
             timer.cancel()
 
-    def _reject(self, rejection: _Rejection) -> None:
+    def _reject(self, rejection: _Rejection, *, at_once: bool = False) -> None:
         """Send an HTTP error response and close the connection. Earlier complete requests on the connection are
-        answered first.
+        answered first, unless ``at_once`` is set.
         """
         self._stop_head_timer()
         if self.transport.is_closing():
@@ -310,7 +320,7 @@ class LimitedHttpProtocol(WithoutUpgrades):
         self.flow.held = False
         self.flow.resume_reading()
         serving = self._serving
-        if serving is not None and not serving.more_body:
+        if serving is not None and not serving.more_body and not at_once:
             return  # on_response_complete calls this again
         host = self.client[0] if self.client else "?"
         text = f"rejected a request from {host} with {rejection.status.value}: {rejection.problem.error}"
@@ -319,8 +329,8 @@ class LimitedHttpProtocol(WithoutUpgrades):
         if serving is not None and serving.response_started:
             self.transport.close()
             return
-        if serving is not None or not self._in_body:
-            self.transport.write(rejection.response())  # otherwise this request was answered before its body ended
+        if serving is not None or not self._in_body:  # otherwise this request was answered before its body ended
+            self.transport.write(rejection.response(self.error_body(rejection.status.value, rejection.problem)))
         if self.transport.can_write_eof():
             self.transport.write_eof()
         self._close_after(LINGER_S)

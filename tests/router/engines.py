@@ -169,7 +169,7 @@ class Engine:
                     engine.stored.append(f"resp_{uuid.uuid4().hex}")
                     self.answer_guarded({"id": engine.stored[-1], **result})
                 else:
-                    self.answer_guarded(result | {"usage": {"prompt_tokens": tokens}}, engine.status)
+                    self.answer_guarded(result | {"usage": {"prompt_tokens": tokens} | engine.usage}, engine.status)
 
             def parts(self) -> Iterator[bytes]:
                 if "transfer-encoding" not in self.headers:
@@ -233,6 +233,8 @@ class Engine:
         self.template_tokens = 0
         """The number of tokens that inference adds to a prompt and ``/tokenize`` does not."""
         self.loads_on_demand: list[str] = []
+        self.usage: dict[str, Any] = {}
+        """Further fields of an unstreamed response's usage."""
         self.stored: list[str] = []
         self.lacks_ranks: set[str] = set()
         self.offers = self.loads = True

@@ -34,6 +34,7 @@ class EnvoyProcess:
         pickers: the ports of the routers' external processors.
         engines: the engines' addresses, as ``host:port``.
         retries: how often Envoy retries after status 429.
+        response_mode: the response body mode, unless ``body_mode`` is duplex.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class EnvoyProcess:
         fail_open: bool = False,
         original_dst: bool = False,
         retries: int = 1,
+        response_mode: str = "NONE",
     ) -> None:
         if not ENVOY.exists():
             pytest.skip(f"NOT TESTED: no {ENVOY} here (make test)")
@@ -53,7 +55,7 @@ class EnvoyProcess:
         self.url, self.plain = (f"http://127.0.0.1:{port}" for port in ports)
         self._directory = tempfile.TemporaryDirectory(prefix="p2pkv-test-")
         path = Path(self._directory.name) / "envoy.yaml"
-        config: Any = configuration(pickers, engines, ports, body_mode, tls, fail_open, retries)
+        config: Any = configuration(pickers, engines, ports, body_mode, tls, fail_open, retries, response_mode)
         if original_dst:
             config["static_resources"]["clusters"][-1] = ORIGINAL_DST
         path.write_text(yaml.safe_dump(config))
@@ -124,6 +126,7 @@ def configuration(
     tls: bool,
     fail_open: bool,
     retries: int,
+    response_mode: str,
 ) -> dict[str, object]:
     duplex = body_mode == "FULL_DUPLEX_STREAMED"
     ext_proc = {
@@ -134,7 +137,7 @@ def configuration(
         "metadata_options": {f"{way}_namespaces": {"untyped": ["envoy.lb"]} for way in ("receiving", "forwarding")},
         "processing_mode": {
             "request_header_mode": "SEND", "response_header_mode": "SEND", "request_body_mode": body_mode,
-            "response_body_mode": body_mode if duplex else "NONE",
+            "response_body_mode": body_mode if duplex else response_mode,
             "request_trailer_mode": "SEND" if duplex else "SKIP", "response_trailer_mode": "SEND" if duplex else "SKIP",
         },
     }  # fmt: skip

@@ -10,6 +10,7 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
@@ -67,6 +68,22 @@ class RouterProcess:
         if self.process is not None and self.process.poll() is None:
             self.process.send_signal(signal.SIGINT)  # skips the router.leave_s delay
             assert self.process.wait(60) == 0
+
+
+def always_hand_off(directory: Path) -> str:
+    """Write a policy that sends every prompt to a prefiller, whatever the costs, and return its setting."""
+    decider = "always-disagg-pd-decider"
+    handler = {"type": "disagg-profile-handler", "parameters": {"deciders": {"prefill": decider}}}
+    policy = {
+        "apiVersion": "llm-d.ai/v1",
+        "kind": "EndpointPickerConfig",
+        "plugins": [handler, {"type": decider}, {"type": "queue-scorer"}],
+        "schedulingProfiles": [
+            {"name": name, "plugins": [{"pluginRef": "queue-scorer"}]} for name in ("prefill", "decode")
+        ],
+    }
+    (path := directory / "policy.json").write_text(json.dumps(policy))
+    return f"router.policy={path}"
 
 
 def ask(

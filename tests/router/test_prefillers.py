@@ -1,6 +1,7 @@
 """Faults of disaggregated prefill and decode, with stand-ins for the engines. ``tests/e2e`` has real ones."""
 
 import contextlib
+import json
 
 import pytest
 
@@ -9,7 +10,9 @@ from p2pkv.launch.ports import free_ports
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
-from tests.router.process import RouterProcess, ask, by
+from tests.router.process import RouterProcess, always_hand_off, ask, by
+from tests.router.test_ranks import HEADER, metrics
+from tests.router.test_sessions import Cell
 
 LONG = {"model": "m", "prompt": list(range(30_000))}
 NIXL = "vllm:nixl_num_failed_transfers_total 0"
@@ -217,3 +220,43 @@ def test_sglang_request_ends_at_once_without_a_prefill(sglang, status, seen):
     decoder.holds = True
     assert complete(router, {"model": "m", "prompt": "x"})[0] == seen
     eventually(lambda: decoder.hung_up == len(decoder.asked))
+
+
+def test_prefiller_gets_only_ranks_that_it_has(tmp_path, capfd):
+    with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
+        prefiller.metrics, decoder.metrics = metrics(9, 0), metrics(9, 9, 0)
+        settings = f"router.prefill_endpoints={prefiller.address}", "router.ext_proc=127.0.0.1:0"
+        with RouterProcess([decoder.address], always_hand_off(tmp_path), "router.handoff=nixl", *settings) as router:
+            assert by(complete(router)) and (prefiller.headers[HEADER], decoder.headers[HEADER]) == ("1", "2")
+            prefiller.lacks_ranks = {"1"}
+            assert ["via=nixl" in complete(router)[2]["x-p2pkv-why"] for _ in range(2)] == [False, True]
+            with EnvoyProcess([router.ext_proc], [decoder.address]) as envoy:
+                assert "rank=" not in complete(envoy, **{HEADER: "2"})[2]["x-p2pkv-why"]
+        assert (decoder.headers["x-prefiller-host-port"], decoder.headers[HEADER]) == (prefiller.address, None)
+        assert "answered 400 to a request for /v1/completions that its decoder served" in capfd.readouterr().err
+
+
+@pytest.mark.cluster
+def test_client_gets_the_prefillers_cached_tokens(cluster, tmp_path, capfd):
+    def cached(tokens):
+        return {"prompt_tokens_details": {"cached_tokens": tokens}}
+
+    def told(front, **more):
+        _, data, headers = complete(front, body | more)
+        assert "via=cell" in headers["x-p2pkv-why"]
+        return json.loads(data.removeprefix(b"data:"))["usage"]["prompt_tokens_details"]["cached_tokens"]
+
+    with Engine("prefiller") as prefiller, Engine("decoder") as decoder:
+        prefiller.usage, decoder.usage = cached(16), cached(320)
+        decoder.stream_events = ["data: " + json.dumps({"text": "x" * 200_000, "usage": decoder.usage})]
+        cell = Cell(cluster, decoder)
+        body = cell.prompt(1)[0] | {"max_tokens": 1}
+        settings = f"router.prefill_endpoints={prefiller.address}", "router.ext_proc=127.0.0.1:0"
+        with cell.router(always_hand_off(tmp_path), *settings) as router:
+            eventually(lambda: "via=cell" in complete(router, body)[2]["x-p2pkv-why"], 30.0)
+            assert told(router) == told(router, stream=True) == 16
+            for mode, tokens in ("FULL_DUPLEX_STREAMED", 16), ("STREAMED", 16), ("BUFFERED", 16), ("NONE", 320):
+                request_mode = mode if "DUPLEX" in mode else "BUFFERED"
+                with EnvoyProcess([router.ext_proc], [decoder.address], request_mode, response_mode=mode) as envoy:
+                    assert told(envoy) == told(envoy, stream=True) == tokens
+                assert ("response_body_mode is NONE" in capfd.readouterr().err) == (mode == "NONE")

@@ -31,7 +31,7 @@ class Overloaded:
         self.router = exits.enter_context(RouterProcess(addresses, "router.ext_proc=127.0.0.1:0", *settings))
         front = exits.enter_context(EnvoyProcess([self.router.ext_proc], addresses, mode)) if mode else self.router
         self.url = front.url
-        self.send(url=self.router.url)
+        self.running = self.send(url=self.router.url)
         eventually(lambda: self.engine.asked)
 
     def send(self, body=SHORT, headers=(), url=None):

@@ -83,6 +83,10 @@ class JsonObject:
         text = memoryview(self.text)[slice(*self.spans.get(name, (0, 0)))]
         return text[:0] if text == memoryview(b"null") else text
 
+    def member(self, name: str) -> JsonObject:
+        """Return a field's value as a JSON object, which has no fields if the value is absent or of another type."""
+        return JsonObject(bytes(self.raw(name)))
+
     def value(self, name: str) -> object:
         """Decode and return the value of a JSON field. Return None if the field is absent, malformed, or larger than
         ``VALUE_BYTES_MAX`` bytes.

@@ -26,16 +26,13 @@ _OUTPUT_LIMITS: Final = {
     COMPLETIONS: "max_tokens", CHAT: "max_tokens", MESSAGES: "max_tokens", RESPONSES: "max_output_tokens",
     GENERATE: "max_tokens",
 }  # fmt: skip
+_RECOMPUTING_FIELDS: Final = ("prompt_logprobs", "prompt_logprob_token_ids", "skip_reading_prefix_cache")
 _REMOTE_DECODE: Final = {"do_remote_decode": b"true", "do_remote_prefill": b"false"}
 _Changes = dict[str, bytes | memoryview | None]
 
 
-def _member(fields: JsonObject, name: str) -> JsonObject:
-    return JsonObject(bytes(fields.raw(name)))
-
-
 def _sampling(body: RequestBody) -> JsonObject:
-    return _member(body.json, "sampling_params") if body.path == GENERATE else body.json
+    return body.json.member("sampling_params") if body.path == GENERATE else body.json
 
 
 def _is_set(fields: JsonObject, name: str) -> bool:
@@ -50,7 +47,7 @@ def own_handshake(body: RequestBody) -> str:
     for path in _PARAMS_PATHS:
         fields = body.json
         for name in path:
-            fields = _member(fields, name)
+            fields = fields.member(name)
             if fields.text.startswith(b"{") and not fields.is_object:  # it has too many fields to be read
                 return name
         for name in fields.spans:
@@ -69,8 +66,9 @@ def can_prefill_ahead(body: RequestBody) -> bool:
         # Each engine would cut the prompt to its own context length, and the decoder would read other tokens' KV.
         and not any(_is_set(each, "truncate_prompt_tokens") for each in (body.json, _sampling(body)))
         and body.json.value("truncation") != "auto"
-        and not _is_set(_sampling(body), "prompt_logprobs")
-        and not (_is_set(body.json, "echo") and _is_set(body.json, "logprobs"))
+        # With these, the decoder does not read its cache. In a chat, echo implies prompt log probabilities.
+        and not any(_is_set(_sampling(body), name) for name in _RECOMPUTING_FIELDS)
+        and not (_is_set(body.json, "echo") and (body.path == CHAT or _is_set(body.json, "logprobs")))
     )
 
 
@@ -91,29 +89,39 @@ def _has_builtin_tools(body: RequestBody) -> bool:
 
 
 def prefill_request(path: str, fields: JsonObject, *, nixl: bool) -> bytes:
-    """Return the body of the request for a prefiller: unstreamed, for one token, and without lasting effects."""
+    """Return the body of the request for a prefiller: unstreamed, for one token, and without lasting effects.
+
+    No change may affect how the prompt is rendered, because a NIXL decoder does not check whose KV it reads.
+    """
     one_token: _Changes = dict.fromkeys(("min_tokens", "max_completion_tokens", "n", "best_of", "use_beam_search"))
     one_token[_OUTPUT_LIMITS[path]] = b"1"
     changes: _Changes = {"stream": b"false", "stream_options": None}
     if path == GENERATE:
-        changes["sampling_params"] = _member(fields, "sampling_params").encode(one_token)
+        changes["sampling_params"] = fields.member("sampling_params").encode(one_token)
     else:
         changes |= one_token
     if path == RESPONSES:
         changes["store"] = b"false"
+    if path == MESSAGES:
+        # A budget must be at least 1,024 and below max_tokens. vLLM renders both types alike.
+        if (thinking := fields.member("thinking")).value("type") == "enabled":
+            changes["thinking"] = thinking.encode({"type": b'"adaptive"', "budget_tokens": None})
+        # vLLM parses a forced tool call's output as JSON, which fails for one token but not for an empty output.
+        if fields.member("tool_choice").value("type") == "tool":
+            changes["stop_sequences"] = b'["{"]'
     if nixl:
-        changes[PARAMS] = _member(fields, PARAMS).encode(_REMOTE_DECODE)
+        changes[PARAMS] = fields.member(PARAMS).encode(_REMOTE_DECODE)
     return fields.encode(changes)
 
 
 def decode_request(fields: JsonObject, prefill_response: bytes) -> bytes | None:
     """Return the body that lets a decoder read a prefiller's blocks with NIXL, or None if the response offers none."""
-    offered = _member(JsonObject(prefill_response), PARAMS)
+    offered = JsonObject(prefill_response).member(PARAMS)
     if offered.value("do_remote_prefill") is not True or not offered.raw("remote_block_ids"):
         return None
     view = memoryview(offered.text)
     params: Mapping[str, memoryview] = {name: view[begin:end] for name, (begin, end) in offered.spans.items()}
-    return fields.encode({PARAMS: _member(fields, PARAMS).encode(params)})
+    return fields.encode({PARAMS: fields.member(PARAMS).encode(params)})
 
 
 def bootstrap_request(fields: JsonObject, host: str, room: int) -> bytes:

@@ -293,7 +293,7 @@ class EngineRanker:
             why += f" prefill=decoder because={chosen.reason}"
         if lease is not None:
             why += f" lease={lease.lease_id} retain_s={lease.ttl_s:.0f}"
-        return why if endpoint.rank is None else f"{why} rank={endpoint.rank}"
+        return why
 
 
 def _best_rank_of_each(order: list[Candidate]) -> list[Candidate]:

@@ -9,6 +9,7 @@ forwards the request before the router has seen the body, so the request is rout
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Final
@@ -24,15 +25,16 @@ from envoy.service.ext_proc.v3.external_processor_pb2_grpc import (
 )
 
 from p2pkv.errors import ConfigError
-from p2pkv.scheduler.engines.endpoint import Endpoint
+from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.requests.handoff import PREFILLER_HEADERS, SIDECAR_HEADERS
+from p2pkv.scheduler.requests.usage import UsageCorrection
 from p2pkv.scheduler.routing.placement import same_weights
 from p2pkv.scheduler.server.certificate import self_signed
 from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.grpc_health import add_health
 from p2pkv.scheduler.server.request import RoutedRequest
-from p2pkv.scheduler.server.traffic import Refused, Traffic
+from p2pkv.scheduler.server.traffic import SHUTTING_DOWN, Refused, Traffic
 
 DESTINATION: Final = "x-gateway-destination-endpoint"
 LB: Final = "envoy.lb"
@@ -42,6 +44,8 @@ CHUNK_BYTES: Final = 60_000
 """Maximum number of body bytes per response to Envoy, whose messages are limited to 64 KiB."""
 HEADERS_MAX: Final = 2_000
 """Maximum number of headers in a request from Envoy. Envoy's own default limit is 100."""
+REJECT_S: Final = 1.0
+"""Time for Envoy to receive the errors of the requests that are still waiting at the end of a shutdown."""
 
 
 class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
@@ -55,6 +59,8 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         self._traffic = traffic
         self._ready = ready
         self._server: grpc.aio.Server | None = None
+        self._stop_at: float | None = None
+        self._waits: set[asyncio.Timeout] = set()
         self.port = 0
 
     async def start(self, address: str, *, tls: bool = False) -> None:
@@ -81,9 +87,31 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         self._server = server
 
     async def stop(self, finish_s: float = 0.0) -> None:
-        """Stop accepting requests, and wait up to ``finish_s`` seconds for in-flight requests to finish."""
+        """Stop accepting requests, and wait up to ``finish_s`` seconds for in-flight requests to finish. Those
+        that have no engine by then get status 503. A further call may shorten the time.
+        """
+        self._stop_at = asyncio.get_running_loop().time() + finish_s
+        for wait in self._waits:
+            if not wait.expired():
+                wait.reschedule(self._stop_at)
         if self._server is not None:
-            await self._server.stop(finish_s)
+            await self._server.stop(finish_s + REJECT_S)
+
+    async def _route(self, stream: _Stream, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
+        """Handle a message that may have to wait for the queue or for a prefiller.
+
+        Raises:
+            Refused: the router rejects the request, or shuts down first.
+        """
+        wait = asyncio.timeout_at(self._stop_at)
+        try:
+            async with wait:
+                self._waits.add(wait)
+                return await stream.handle(message)
+        except TimeoutError:
+            raise self._traffic.refuse(503, SHUTTING_DOWN) from None
+        finally:
+            self._waits.discard(wait)
 
     async def Process(
         self, request_iterator: AsyncIterator[ext.ProcessingRequest], context: object
@@ -93,7 +121,7 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
             stream = _Stream(self._traffic, routed)
             try:
                 async for message in request_iterator:
-                    for response in await stream.handle(message):
+                    for response in await (stream.handle(message) if routed.order else self._route(stream, message)):
                         yield response
             except Refused as refused:
                 immediate = ext.ImmediateResponse(body=refused.body, headers=_set(refused.headers.items()))
@@ -110,6 +138,7 @@ class _Stream:
         self._headers: dict[str, str] = {}
         self._subset: frozenset[str] | None = None
         self._tunnel = False
+        self._correction: UsageCorrection | None = None
         self._model = ""  # set if a sidecar runs the handoff
         # The protocol's default, for gateways that do not send their body modes.
         self._request_mode = self._response_mode = DUPLEX
@@ -133,16 +162,26 @@ class _Stream:
             case "response_headers":
                 return [ext.ProcessingResponse(response_headers=self._response_headers(message))]
             case "response_body":
-                part = message.response_body
-                self._routed.on_chunk(part.body)
-                if part.end_of_stream:
-                    self._routed.on_end()
-                echo = _chunk(part.body, part.end_of_stream) if self._response_mode == DUPLEX else ext.BodyResponse()
-                return [ext.ProcessingResponse(response_body=echo)]
+                return self._response_body(message.response_body)
             case "response_trailers":
                 self._routed.on_end()
-                return [ext.ProcessingResponse(response_trailers=ext.TrailersResponse())]
+                rest = self._correction.flush() if self._correction and self._response_mode == DUPLEX else b""
+                body = [ext.ProcessingResponse(response_body=each) for each in _chunks(rest, False)] if rest else []
+                return [*body, ext.ProcessingResponse(response_trailers=ext.TrailersResponse())]
         return []
+
+    def _response_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
+        body = received = part.body
+        self._routed.on_chunk(received)
+        if part.end_of_stream:
+            self._routed.on_end()
+        if self._correction is not None:
+            last = part.end_of_stream or self._response_mode not in (DUPLEX, ProcessingMode.STREAMED)
+            body = self._correction.feed(received) + (self._correction.flush() if last else b"")
+        if self._response_mode == DUPLEX:
+            return [ext.ProcessingResponse(response_body=each) for each in _chunks(body, part.end_of_stream)]
+        changed = None if body == received else ext.CommonResponse(body_mutation=ext.BodyMutation(body=body))
+        return [ext.ProcessingResponse(response_body=ext.BodyResponse(response=changed))]
 
     async def _request_headers(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
         if message.HasField("protocol_config"):
@@ -187,10 +226,8 @@ class _Stream:
 
         def responses() -> Iterator[ext.ProcessingResponse]:
             yield decided
-            body = self._routed.body
-            for at in range(0, max(1, len(body)), CHUNK_BYTES):
-                last = ends and at + CHUNK_BYTES >= len(body)
-                yield ext.ProcessingResponse(request_body=_chunk(body[at : at + CHUNK_BYTES], last))
+            for each in _chunks(self._routed.body, ends):
+                yield ext.ProcessingResponse(request_body=each)
             self._routed.drop_body()
 
         return responses()
@@ -202,17 +239,19 @@ class _Stream:
         routed, path = self._routed, unquote(self._headers.get(":path", "").partition("?")[0])
         sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
         await routed.choose(path, self._headers, only=self._subset, sees_response=sees_response, has_sidecar=True)
-        added = routed.engine_headers()
+        added, hidden = [], [*SIDECAR_HEADERS]
         if (prefill := routed.prefill) is not None and prefill.delegated:
             added += [(name, prefill.handoff.prefiller.endpoint.address) for name in PREFILLER_HEADERS]
+            hidden.append(RANK_HEADER)
         elif prefill is not None:
             forwarded = [(k, v) for k, v in self._headers.items() if is_end_to_end(k) and k not in SIDECAR_HEADERS]
             await prefill.run(path, routed.fields, forwarded)
             routed.go_to(prefill.handoff.decoder if prefill.succeeded else routed.order[0])
             routed.end_prefill()
+        added += routed.engine_headers()
         # Envoy retries with the same headers, so a fallback must have the rank that they name.
         first, *others = (each.endpoint for each in routed.order)
-        others = [each for each in others if not first.rank or first.rank < len(each.engine.ranks)]
+        others = [each for each in others if not routed.rank or routed.rank < len(each.engine.ranks)]
         others = [each for each in others if not each.is_prefiller]
         if prefill is not None and prefill.delegated:  # a fallback's sidecar would use the same prefiller
             prefiller, model = prefill.handoff.prefiller.endpoint, routed.fields.string("model")
@@ -220,7 +259,7 @@ class _Stream:
             self._model = model
         names = ",".join(each.address for each in (first, *others[: self._traffic.settings.ext_proc_fallbacks]))
         headers = _set([(DESTINATION, names), *added])
-        headers.remove_headers.extend(name for name in SIDECAR_HEADERS if name in self._headers.keys() - dict(added))
+        headers.remove_headers.extend(name for name in hidden if name in self._headers.keys() - dict(added))
         common = ext.CommonResponse(header_mutation=headers, clear_route_cache=True)
         response = ext.ProcessingResponse(**{field: {"response": common}})
         response.dynamic_metadata.update({LB: {DESTINATION: names}})
@@ -229,7 +268,8 @@ class _Stream:
     def _response_headers(self, message: ext.ProcessingRequest) -> ext.HeadersResponse:
         routed = self._routed
         served = message.metadata_context.filter_metadata[LB].fields[f"{DESTINATION}-served"].string_value
-        status = _headers(message.response_headers).get(":status", "")
+        headers = _headers(message.response_headers)
+        status = headers.get(":status", "")
         if routed.prefill is not None:  # the sidecar has called the prefiller, and then the decoder
             handoff = routed.prefill.handoff
             if served and served != handoff.decoder.endpoint.address and status.startswith("2"):
@@ -244,7 +284,13 @@ class _Stream:
         added = routed.on_response(int(status) if status.isdecimal() else 0)
         if message.response_headers.end_of_stream or self._response_mode == ProcessingMode.NONE:
             routed.on_end()
-        return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=_set(added)))
+        mutation = _set(added)
+        self._correction = routed.usage_correction(headers.get("content-type", ""))
+        if self._correction is not None and self._response_mode == ProcessingMode.NONE:
+            routed.on_usage_uncorrected("Envoy's response_body_mode is NONE; set it to STREAMED")
+        elif self._correction is not None:
+            mutation.remove_headers.append("content-length")
+        return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=mutation))
 
     def _check_weights(self, prefiller: Endpoint, served: str) -> None:
         """Check a decoder that the gateway has used instead of the router's choice.
@@ -278,6 +324,11 @@ def _set(headers: Iterable[tuple[str, str]]) -> ext.HeaderMutation:
     action = HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD
     values = [HeaderValue(key=name, raw_value=value.encode()) for name, value in headers]
     return ext.HeaderMutation(set_headers=[HeaderValueOption(header=each, append_action=action) for each in values])
+
+
+def _chunks(body: bytes, ends: bool) -> Iterator[ext.BodyResponse]:
+    for at in range(0, max(1, len(body)), CHUNK_BYTES):
+        yield _chunk(body[at : at + CHUNK_BYTES], ends and at + CHUNK_BYTES >= len(body))
 
 
 def _chunk(body: bytes, last: bool) -> ext.BodyResponse:

@@ -108,8 +108,7 @@ class Exchange:
                     return
                 raise
             self._routed.drop_body()
-            await self._send_head(reply, added)
-            await self._relay(reply)
+            await self._relay(reply, added)
 
     async def _best_reply(self) -> _Reply:
         """Send the request to the ranked engines in order, and return the first response that does not call for a
@@ -257,7 +256,7 @@ class Exchange:
             raise aiohttp.ClientPayloadError("the engine's response stream ended before the first event")
         return reply
 
-    async def _send_head(self, reply: _Reply, added: list[tuple[str, str]]) -> None:
+    async def _send_head(self, reply: _Reply, added: list[tuple[str, str]], grown_bytes: int = 0) -> None:
         if self._head_sent:
             return
         self._head_sent, response, headers = True, reply.response, []
@@ -266,22 +265,41 @@ class Exchange:
             lower = name.lower().decode("latin-1")
             if lower == "location" and value.startswith(origin):  # the client cannot reach the engine's address
                 headers.append((name, b"/" + value.removeprefix(origin).lstrip(b"/")))
-            elif lower not in HOP_HEADERS and not (lower == "content-length" and reply.is_stream):
+            elif lower == "content-length":
+                headers += [] if reply.is_stream else [(name, b"%d" % (int(value) + grown_bytes))]
+            elif lower not in HOP_HEADERS:
                 headers.append((name, value))
         headers += [(name.encode(), value.encode()) for name, value in added]
         await self._send({"type": "http.response.start", "status": response.status, "headers": headers})
 
-    async def _relay(self, reply: _Reply) -> None:
-        content = reply.response.content
+    async def _relay(self, reply: _Reply, added: list[tuple[str, str]]) -> None:
+        """Send the response to the client, with the ``added`` headers.
+
+        Raises:
+            Refused: the response broke off before anything was sent.
+        """
+        content, withheld_bytes = reply.response.content, 0
+        correction = self._routed.usage_correction(reply.response.content_type)
+        if correction is None:  # otherwise the length is not known yet
+            await self._send_head(reply, added)
         try:
             chunk = reply.first_chunk or await content.readany()
             while chunk:
                 self._routed.on_chunk(chunk)
-                await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
+                ready = chunk if correction is None else correction.feed(chunk)
+                if not self._head_sent:
+                    withheld_bytes += len(chunk)
+                    if ready:
+                        await self._send_head(reply, added, len(ready) - withheld_bytes)
+                if ready:
+                    await self._send({"type": "http.response.body", "body": ready, "more_body": True})
                 chunk = await content.readany()
         except FAILURES as error:
             self._routed.on_failure(Failure.MID_RESPONSE, f"its response broke off: {reason(error)}")
+            if not self._head_sent:
+                raise self._traffic.refuse(502, f"the engine's response broke off: {reason(error)}") from None
             abort_response(self._request.scope)
             return
         self._routed.on_end()
-        await self._send({"type": "http.response.body"})
+        await self._send_head(reply, added)
+        await self._send({"type": "http.response.body", "body": b"" if correction is None else correction.flush()})

@@ -13,10 +13,11 @@ from p2pkv.scheduler.engines.endpoint import RANK_HEADER
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.requests.body import JsonObject
 from p2pkv.scheduler.requests.handoff import bootstrap_request, decode_request, prefill_request
+from p2pkv.scheduler.requests.usage import CacheUsage, reported_usage
 from p2pkv.scheduler.routing.disaggregation import Handoff, Transfer
 from p2pkv.scheduler.routing.in_flight import INDEX_S
 from p2pkv.scheduler.routing.ranking import RoutingDecision
-from p2pkv.scheduler.server.retry import error_in_stream, is_failure
+from p2pkv.scheduler.server.retry import error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.traffic import HandoffResult, Traffic
 
 WATCH_S: Final = 0.25
@@ -39,6 +40,7 @@ class RemotePrefill:
     Attributes:
         result: how the prefill ended, or None while it runs.
         rejection: the status and body with which the prefiller rejected the request as invalid, or None.
+        usage: what was cached before the prefill, or None if the prefill cannot have changed the decoder's count.
     """
 
     def __init__(self, traffic: Traffic, chosen: RoutingDecision, handoff: Handoff, *, delegated: bool = False) -> None:
@@ -46,6 +48,7 @@ class RemotePrefill:
         self.delegated = delegated
         self.result: HandoffResult | None = None
         self.rejection: tuple[int, bytes] | None = None
+        self.usage: CacheUsage | None = None
         self._traffic = traffic
         self._chosen = chosen
         self._endpoint = endpoint = handoff.prefiller.endpoint
@@ -87,8 +90,13 @@ class RemotePrefill:
         """Have a vLLM prefiller compute the prompt. Return the body for the decoder, or None for the client's body."""
         nixl = self.handoff.transfer is Transfer.NIXL
         response = await self._call(path, prefill_request(path, fields, nixl=nixl), headers)
+        at = self.handoff.prefiller
+        predicted = CacheUsage(max(at.local + at.pulled, self.handoff.decoder.local))
         if response is None:
+            if self.result is HandoffResult.FAILED and self._chosen.indexed:  # it may have saved some blocks
+                self.usage = predicted
             return None
+        self.usage = reported_usage(response) or predicted
         if not nixl:
             await self._wait_until_published()
             return None
@@ -126,6 +134,8 @@ class RemotePrefill:
         if is_failure(status):
             return self._fail(Failure.STATUS, f"status {status}")
         if status != 200:
+            if endpoint.rank is not None and is_rank_error(response):
+                self._traffic.on_rank_rejected(endpoint)
             self.result, self.rejection = HandoffResult.REJECTED, (status, response)
             self.end()
             return None

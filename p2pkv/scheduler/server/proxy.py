@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
@@ -49,9 +50,18 @@ def application(traffic: Traffic, state: Callable[[], str]) -> Starlette:
     async def metrics(request: Request) -> Response:
         return PlainTextResponse(render(traffic))
 
+    async def on_error(request: Request, error: Exception) -> Response:
+        if isinstance(error, HTTPException):
+            refused = traffic.refuse(error.status_code, f"{request.method} {request.scope['path']}: {error.detail}")
+            refused.headers |= error.headers or {}
+        else:  # Starlette raises it again, so uvicorn logs it and closes the connection
+            refused = traffic.refuse(500, f"the router failed with {type(error).__name__}; see its log")
+            refused.headers["connection"] = "close"
+        return Response(refused.body, refused.status, refused.headers)
+
     own = {"/healthz": alive, "/readyz": ready, "/health": ready, "/metrics": metrics}
     routes = [*(Route(*each) for each in own.items()), Route("/v1/models", _Models(traffic, forward))]
-    app = Starlette(routes=routes)
+    app = Starlette(routes=routes, exception_handlers={HTTPException: on_error, Exception: on_error})
     app.router.default, app.router.redirect_slashes = forward, False
     return app
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -15,6 +14,7 @@ from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.body import JsonObject, RequestBody
 from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, RESPONSES, only_tokenizes
 from p2pkv.scheduler.requests.tokens import THREAD_BYTES
+from p2pkv.scheduler.requests.usage import CacheUsage, UsageCorrection
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
@@ -66,6 +66,7 @@ class RoutedRequest:
         self._fallback: Fallback | None = None
         self._held: HeldRequest | None = None
         self._has_sidecar = False
+        self._last_prefill: RemotePrefill | None = None  # outlasts end_prefill()
         self._expected_at: Endpoint | None = None  # the decoder, during a prefill
         self._streams = False
         self._is_inference = False
@@ -207,7 +208,7 @@ class RoutedRequest:
             self.go_to(chosen.order[0])
             return
         delegated = self._has_sidecar and handoff.transfer is not Transfer.CELL
-        self.prefill = RemotePrefill(self._traffic, chosen, handoff, delegated=delegated)
+        self.prefill = self._last_prefill = RemotePrefill(self._traffic, chosen, handoff, delegated=delegated)
         self._expected_at = handoff.decoder.endpoint
         self._expected_at.expected += 1
 
@@ -297,17 +298,41 @@ class RoutedRequest:
 
     def engine_headers(self) -> list[tuple[str, str]]:
         """Return the headers that the current engine must receive. They replace any that the client sent."""
-        assert self._chosen is not None
-        rank = (self._current or self.order[0]).endpoint.rank
-        return [] if rank is None else [(RANK_HEADER, str(rank))]
+        headers = [] if self.rank is None else [(RANK_HEADER, str(self.rank))]
+        return headers if self._prefill_usage is None else [*headers, ("accept-encoding", "identity")]
+
+    @property
+    def rank(self) -> int | None:
+        """The data-parallel rank to request, or None if the engine chooses. llm-d's sidecar sends the same headers to
+        the prefiller and the decoder, whose ranks are unrelated, so its handoffs name none.
+        """
+        if self._last_prefill is not None and self._last_prefill.delegated:
+            return None
+        return (self._current or self.order[0]).endpoint.rank
+
+    @property
+    def _prefill_usage(self) -> CacheUsage | None:
+        return None if self._last_prefill is None else self._last_prefill.usage
+
+    def usage_correction(self, content_type: str) -> UsageCorrection | None:
+        """Return the correction that the response body needs after a handoff, or None. Call :meth:`on_response` first.
+
+        It also applies after a retry, because any engine may find the prefiller's blocks in the cell.
+        """
+        if self._prefill_usage is None or not self._succeeded:
+            return None
+        streams = content_type.lower().startswith("text/event-stream")
+        return UsageCorrection(self._prefill_usage, streams=streams, on_skipped=self.on_usage_uncorrected)
+
+    def on_usage_uncorrected(self, cause: str) -> None:
+        """Report that the client gets the decoder's own count of cached tokens."""
+        self._traffic.report("usage", f"responses count the tokens that a prefiller computed as cached: {cause}")
 
     def without_rank(self) -> Candidate:
         """Record that the engine does not have the current rank, and return a candidate that lets it choose one."""
         assert self._current is not None
         rank = self._current.endpoint
-        rank.engine.reject_rank(rank, time.monotonic())
-        text = f"engine {rank.url} reports data-parallel rank {rank.rank} in its metrics, but rejects requests for it"
-        self._traffic.log.emit("rank", rank.url, text, logging.WARNING)
+        self._traffic.on_rank_rejected(rank)
         return self._current._replace(endpoint=rank.engine)
 
     def on_failure(self, failure: Failure, detail: str) -> None:
@@ -374,7 +399,8 @@ class RoutedRequest:
         assert at is not None and chosen is not None
         headers = chooser.policy.response_headers(chosen.request, at)
         if self._traffic.settings.why_header:
-            headers += ("x-p2pkv-endpoint", at.endpoint.url), ("x-p2pkv-why", chooser.why(chosen, at))
+            why = chooser.why(chosen, at) + ("" if self.rank is None else f" rank={self.rank}")
+            headers += ("x-p2pkv-endpoint", at.endpoint.url), ("x-p2pkv-why", why)
         return headers
 
     def _count(self, chosen: RoutingDecision, at: Candidate) -> None:
@@ -384,6 +410,9 @@ class RoutedRequest:
         if chosen.reason is Reason.UNAVAILABLE:
             problem = "no healthy prefiller has the same model path, enough context and a way to transfer KV blocks"
             traffic.report("handoff", f"decoder {decoder.url} computes its own prompts: {problem}")
+        if (prefill := self._last_prefill) is not None and prefill.rejection is not None:
+            problem = f"answered {prefill.rejection[0]} to a request for {self._path} that its decoder served"
+            traffic.report("handoff", f"prefiller {prefill.handoff.prefiller.endpoint.url} {problem}")
         if chosen.handoff is not None:
             at = chosen.handoff.prefiller
         traffic.picks["pull" if at.pulled else "local" if at.local else "load"] += 1

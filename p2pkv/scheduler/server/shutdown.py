@@ -1,7 +1,7 @@
 """Graceful shutdown of the router's HTTP server.
 
 The server keeps accepting requests while load balancers learn that it is shutting down. It then stops accepting
-connections, and completes every request that it has received.
+connections, and completes every request that it has received. When time runs out, the rest get status 503.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from typing import Final
 import uvicorn
 from starlette.applications import Starlette
 
-from p2pkv.web.connection import LimitedHttpProtocol
+from p2pkv.scheduler.server.traffic import SHUTTING_DOWN, Refused
+from p2pkv.web.connection import LINGER_S, LimitedHttpProtocol
+from p2pkv.web.problem import Problem
 from p2pkv.web.server import EmbeddedServer
 
 KEEP_ALIVE_S: Final = 620
@@ -40,6 +42,10 @@ class RouterConnection(LimitedHttpProtocol):
         """
         return min(CONNECTIONS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
 
+    def error_body(self, status: int, problem: Problem) -> bytes:
+        """Return the error in OpenAI's format."""
+        return Refused(status, ". ".join(filter(None, [problem.error, problem.hint]))).body
+
 
 class GracefulServer(EmbeddedServer):
     """A uvicorn server with a graceful shutdown that loses no requests.
@@ -51,7 +57,7 @@ class GracefulServer(EmbeddedServer):
         finish_s: the number of seconds that in-flight requests get to finish once the server has stopped accepting
             requests.
         beside: an async callback that stops the router's other servers while this server drains. It receives a timeout
-            in seconds.
+            in seconds, and is called again with 0 if the shutdown is cut short.
     """
 
     leaving = False
@@ -68,7 +74,7 @@ class GracefulServer(EmbeddedServer):
                 lifespan="off",
                 server_header=False,
                 timeout_keep_alive=KEEP_ALIVE_S,
-                timeout_graceful_shutdown=1,  # for requests that outlast finish_s
+                timeout_graceful_shutdown=int(LINGER_S) + 1,  # for clients to read their errors
             )
         )
         self._leave_s = leave_s
@@ -94,8 +100,18 @@ class GracefulServer(EmbeddedServer):
         until = time.monotonic() + self._finish_s
         for listener in sockets or []:
             await self._close(listener)
-        await asyncio.gather(self._finish(until), self._beside(0.0 if self.force_exit else self._finish_s))
+        others = asyncio.ensure_future(self._beside(self._finish_s))
+        await self._finish(until)
+        for connection in self._connections():
+            connection.interrupt(Problem(SHUTTING_DOWN))
+        while not (await asyncio.wait([others], timeout=POLL_INTERVAL_S))[0]:
+            if self.force_exit:
+                await self._beside(0.0)
+        others.result()
         await super().shutdown(sockets)
+
+    def _connections(self) -> list[RouterConnection]:
+        return [each for each in self.server_state.connections if isinstance(each, RouterConnection)]
 
     async def _close(self, listener: socket.socket) -> None:
         """Close a listening socket, and accept the connections still in its backlog, because those clients may already
@@ -121,7 +137,7 @@ class GracefulServer(EmbeddedServer):
     async def _finish(self, until: float) -> None:
         idle: dict[RouterConnection, float] = {}
         while self.server_state.connections and not self.force_exit and (now := time.monotonic()) < until:
-            for connection in [each for each in self.server_state.connections if isinstance(each, RouterConnection)]:
+            for connection in self._connections():
                 if connection.cycle is not None and not connection.cycle.response_complete:
                     idle.pop(connection, None)
                 elif now - idle.setdefault(connection, now) >= IDLE_S:

@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 BODIES: Final = 8
 """Maximum total size of all buffered request bodies, as a multiple of ``router.body_max``. The queue may hold half."""
+SHUTTING_DOWN: Final = "the router is shutting down, and the request was not served within router.finish_s"
 
 
 class HandoffResult(StrEnum):
@@ -121,6 +122,12 @@ class Traffic:
         if engine.health.failing(time.monotonic()):
             self.log.emit("recovered", engine.url, f"engine {engine.url} is healthy", logging.INFO)
         engine.health.reset()
+
+    def on_rank_rejected(self, rank: Endpoint) -> None:
+        """Record that an engine does not have a data-parallel rank, and avoid that rank for a while."""
+        rank.engine.reject_rank(rank, time.monotonic())
+        text = f"engine {rank.url} reports data-parallel rank {rank.rank} in its metrics, but rejects requests for it"
+        self.log.emit("rank", rank.url, text, logging.WARNING)
 
     def report(self, kind: str, message: str) -> None:
         """Show a problem in ``p2pkv status`` for a while, and log it unless one of its kind is already shown."""

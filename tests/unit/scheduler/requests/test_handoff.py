@@ -8,6 +8,7 @@ from p2pkv.scheduler.requests import handoff
 from p2pkv.scheduler.requests.body import RequestBody
 
 CHAT = {"messages": [{"role": "user", "content": "hi"}]}
+FORCED = {"tool_choice": {"type": "tool", "name": "f"}}
 REMOTE = {"do_remote_decode": True, "do_remote_prefill": False}
 
 
@@ -23,6 +24,13 @@ def body(fields, path="/v1/completions"):
             {"max_completion_tokens": 9, "min_tokens": 5, "stream": True, "stream_options": {}, "seed": 1},
             {"max_tokens": 1, "seed": 1},
         ),
+        (
+            "/v1/messages",
+            {"max_tokens": 8_000, "thinking": {"type": "enabled", "budget_tokens": 4_000}},
+            {"max_tokens": 1, "thinking": {"type": "adaptive"}},
+        ),
+        ("/v1/messages", {"thinking": {"type": "disabled"}}, {"max_tokens": 1, "thinking": {"type": "disabled"}}),
+        ("/v1/messages", FORCED, FORCED | {"max_tokens": 1, "stop_sequences": ["{"]}),
         ("/v1/responses", {"max_output_tokens": 9, "store": True}, {"max_output_tokens": 1, "store": False}),
         (
             "/inference/v1/generate",
@@ -85,3 +93,10 @@ def test_clients_own_handshake_is_found(fields, found):
 def test_which_requests_can_be_handed_off(fields, ahead, single):
     request = body({"prompt": "x"} | fields)
     assert (handoff.can_prefill_ahead(request), handoff.is_one_sequence(request)) == (ahead, single)
+
+
+def test_request_whose_decoder_would_not_read_its_cache_is_not_handed_off():
+    assert not handoff.can_prefill_ahead(body(CHAT | {"echo": True}, "/v1/chat/completions"))
+    for sampling in {}, {"prompt_logprob_token_ids": [1]}, {"skip_reading_prefix_cache": True}:
+        request = body({"token_ids": [1], "sampling_params": sampling}, handoff.GENERATE)
+        assert handoff.can_prefill_ahead(request) == (not sampling)
