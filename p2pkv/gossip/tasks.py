@@ -29,7 +29,7 @@ class Tasks:
         """Whether the limit is reached, so that :meth:`start` would raise Busy."""
         return self._limit is not None and len(self._running) >= self._limit
 
-    def start(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
+    def start(self, work: Coroutine[object, None, None], name: str) -> asyncio.Task[None]:
         """Run a coroutine as a task, and keep a reference to it until it finishes.
 
         Raises:
