@@ -27,6 +27,7 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.bundle import Diagnostics
+from p2pkv.agent.engine.prompts import PromptListeners
 from p2pkv.agent.engine.server import EngineServer
 from p2pkv.agent.engine.session import EngineContext
 from p2pkv.agent.engine.tenants import Tenants
@@ -58,6 +59,7 @@ from p2pkv.gossip.catch_up import wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
 from p2pkv.gossip.views import PeerView
+from p2pkv.index.chain import Chain
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.cluster_stats import FEATURE as VITALS
@@ -193,7 +195,6 @@ class Agent:
             cost_model=transfers.cost_model,
             io=tiers.io,
             lease_ttl_s=config.store.lease_ttl_ms / 1000,
-            on_match=self._record_lookup,
             loans=pool.borrower,
         )
         hbm = HbmTier(service, network, transfers, pages)
@@ -203,6 +204,8 @@ class Agent:
         context = EngineContext(
             state=self.state,
             service=service,
+            order=tiers.prompts,
+            listeners=PromptListeners(self._record_lookup, pool.borrower.on_store),
             hbm=hbm,
             deletes=Deletes(blocks, tiers.holders, network),
             prefetcher=prefetcher,
@@ -409,17 +412,14 @@ class Agent:
         assert self.plane.events is not None
         self.plane.events.on_blocks_changed(keys, named)
 
-    def _record_lookup(self, namespace: int, keys: Sequence[bytes], first: int, before: Sequence[bytes]) -> None:
-        """Pass an engine's prefix lookup to the dashboard, the pool and the trace recordings."""
-        self._prefixes.on_lookup(namespace, keys, first)
-        if len(before) == first:  # otherwise the start of the chain is unknown
-            chain = [*before, *keys]
-            self.plane.pool.on_lookup(namespace, chain)
-            self._recordings.on_lookup(namespace, chain)
-            for tier in self.plane.tiers.blocks.below:
-                tier.demotion.on_prompt(namespace, chain)
+    def _record_lookup(self, prompt: Chain, start: int) -> None:
+        """Pass an engine's lookup of a prompt from position ``start`` to the dashboard, the pool and the recordings."""
+        self._prefixes.on_lookup(prompt.namespace, prompt.hashes[start - prompt.first :], start)
+        if not prompt.first:  # otherwise the prompt's first blocks are unknown
+            self.plane.pool.on_lookup(prompt)
+            self._recordings.on_lookup(prompt.namespace, prompt.hashes)
             if self.plane.tiers.blocks.disk is not None:
-                asyncio.get_running_loop().call_soon(self.plane.tiers.peer_disks.on_lookup, namespace, chain)
+                asyncio.get_running_loop().call_soon(self.plane.tiers.peer_disks.on_lookup, prompt)
 
 
 async def _run_ticks(ticks: Sequence[Callable[[], None]]) -> None:

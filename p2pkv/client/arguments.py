@@ -39,6 +39,11 @@ def block_keys(keys: Iterable[Any], others: Sequence[Any] | None = None, of: str
     return found
 
 
+def preceding_keys(before: Iterable[Any]) -> list[bytes]:
+    """Validate the hashes that precede a call's blocks in their prompt, and return the last ``KEYS_MAX`` of them."""
+    return block_keys(_as_list(before, "before", "Pass a list, [key] for one.")[-KEYS_MAX:])
+
+
 def _key(key: Any, i: int) -> bytes:
     if isinstance(key, str):
         raise InvalidArgument(f"keys[{i}] is text, not bytes", hint="Convert a hexdigest() with bytes.fromhex(key).")

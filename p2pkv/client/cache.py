@@ -25,6 +25,7 @@ from p2pkv.client.arguments import (
     milliseconds,
     node_numbers,
     pace_of,
+    preceding_keys,
     slots_of,
     ttl_ms_of,
     whole,
@@ -40,7 +41,7 @@ from p2pkv.types import MASK64, Layout, Status, Tier
 from p2pkv.wire.engine import Done, Load, Matched, MatchKeys, Open, Opened, Prefetch, Replicate, Replicated, Store
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.fields import Delete, Deleted
-from p2pkv.wire.limits import REGION_FILES_MAX
+from p2pkv.wire.limits import KEYS_MAX, REGION_FILES_MAX
 from p2pkv.wire.retention import DEFAULT_TTL_S, EndRetention, Retain, Retained, RetentionEnded
 from p2pkv.wire.retention import FEATURE as RETENTION
 
@@ -135,11 +136,21 @@ class Cache:
 
     # --- blocking ---
 
-    def put(self, keys: Sequence[bytes], buffers: Sequence[Any], *, deadline_ms: int = DEADLINE_MS) -> list[bool]:
+    def put(
+        self,
+        keys: Sequence[bytes],
+        buffers: Sequence[Any],
+        *,
+        deadline_ms: int = DEADLINE_MS,
+        before: Sequence[bytes] = (),
+    ) -> list[bool]:
         """Copy KV blocks into the agent's cache. Return True for each block that is now cached or was already cached.
 
         The buffers may be reused once this call returns. The result is False for blocks that do not fit or are not
         stored before the deadline.
+
+        ``before`` has the keys that directly precede ``keys`` in their prompt, so that the prompt is evicted from its
+        end. The last one is enough if the agent has seen it in a lookup or a store.
 
         Raises:
             InvalidArgument: keys or buffers have the wrong type, count or size.
@@ -148,14 +159,21 @@ class Cache:
         """
         keys = block_keys(keys, buffers)
         views = self._views(buffers, writable=False)
-        statuses = self.put_from(keys, lambda at, block: _native.copy(block, views[at]), deadline_ms=deadline_ms)
+        statuses = self.put_from(
+            keys, lambda at, block: _native.copy(block, views[at]), deadline_ms=deadline_ms, before=before
+        )
         return [status in STORED for status in statuses]
 
     def put_from(
-        self, keys: Sequence[bytes], write: Callable[[int, memoryview], object], *, deadline_ms: int = DEADLINE_MS
+        self,
+        keys: Sequence[bytes],
+        write: Callable[[int, memoryview], object],
+        *,
+        deadline_ms: int = DEADLINE_MS,
+        before: Sequence[bytes] = (),
     ) -> list[Status]:
         """Store KV blocks, calling ``write(index, buffer)`` to fill in each block's data. Return one status per key."""
-        keys, deadline_ms = block_keys(keys), milliseconds(deadline_ms)
+        keys, known, deadline_ms = block_keys(keys), preceding_keys(before), milliseconds(deadline_ms)
         deadline = time.monotonic() + deadline_ms / 1000
         stored: list[Status] = []
 
@@ -166,7 +184,9 @@ class Cache:
         if staging.lock.acquire(timeout=deadline_ms / 1000):
             try:
                 while (first := len(stored)) < len(keys):
-                    stored += staging.put(self.namespace, keys[first : first + staging.slots], fill, deadline)
+                    batch = keys[first : first + staging.slots]
+                    stored += staging.put(self.namespace, batch, fill, deadline, known)
+                    known = batch[-1:]
             except DeadlineExceeded:
                 pass
             finally:
@@ -282,15 +302,32 @@ class Cache:
                 statuses[i] = STATUSES[status]
         return statuses
 
-    def match(self, keys: Sequence[bytes], *, deadline_ms: int = DEADLINE_MS) -> Match:
+    def match(
+        self,
+        keys: Sequence[bytes],
+        *,
+        deadline_ms: int = DEADLINE_MS,
+        before: Sequence[bytes] | None = (),
+        more: bool = False,
+    ) -> Match:
         """Look up which nodes hold the KV blocks of a prompt's prefix. ``keys`` are the prompt's block hashes in order.
 
-        The lookup uses the local agent's block index and contacts no peer.
+        The lookup uses the local agent's block index and contacts no peer. It also tells the eviction policy that the
+        prompt was used.
+
+        Args:
+            before: the keys of all blocks that precede ``keys`` in the prompt. They are not part of the result. None
+                means that they are unknown; the agent then searches recent prompts for the first key.
+            more: whether the next call may continue this prompt if all keys hit. Such batches count as one use.
 
         Raises:
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
-        request = MatchKeys(self.namespace, block_keys(keys), True)
+        known = [] if before is None else preceding_keys(before)
+        unplaced = before is None or len(known) == KEYS_MAX
+        request = MatchKeys(
+            self.namespace, block_keys(keys), True, first=len(known), before=known, more=bool(more), unplaced=unplaced
+        )
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         answer = self._client.connection(deadline).request(request, Matched, deadline=deadline)
         nodes = {

@@ -102,12 +102,17 @@ class Staging:
         return cast(Staging, found)
 
     def put(
-        self, namespace: int, keys: Sequence[bytes], write: Callable[[int, memoryview], object], deadline: float
+        self,
+        namespace: int,
+        keys: Sequence[bytes],
+        write: Callable[[int, memoryview], object],
+        deadline: float,
+        before: list[bytes],
     ) -> list[Status]:
         """Write KV blocks to the staging buffer and ask the agent to store them. Return one status per key.
 
         The callback ``write(index, buffer)`` fills in each block's data. The number of keys must not exceed
-        :attr:`slots`, the staging buffer's capacity in blocks.
+        :attr:`slots`, the staging buffer's capacity in blocks. ``before`` has keys that precede ``keys``.
         """
         connection = self._client.connection(deadline)
         region = self._region or self._map(connection, deadline)
@@ -115,7 +120,7 @@ class Staging:
             start = slot * self._slot_bytes
             write(slot, self._memory[start : start + self._slot_bytes])
         left_ms = int(max(0.0, deadline - time.monotonic()) * 1000)
-        request = Store(namespace, list(keys), region.number, list(range(len(keys))), left_ms)
+        request = Store(namespace, list(keys), region.number, list(range(len(keys))), left_ms, before)
         try:
             answer = connection.request(request, Done, deadline=deadline + 0.05)
         except Busy:

@@ -105,6 +105,8 @@ class Store(msgspec.Struct, frozen=True, array_like=True):
     The engine must not modify the slots until the response arrives, the deadline passes, or the engine closes the
     connection. The agent does not publish a block whose copy finished after the deadline or after the connection
     closed.
+
+    ``before`` optionally lists blocks that directly precede ``keys`` in their prompt. It affects only eviction.
     """
 
     namespace: U64
@@ -112,6 +114,7 @@ class Store(msgspec.Struct, frozen=True, array_like=True):
     region: U32
     slots: Slots
     deadline_ms: U32
+    before: Hashes = []
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):
@@ -206,6 +209,9 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
 
     ``for_peer`` is true if the engine would load the blocks on another of its nodes. Such a lookup does not affect
     this node's statistics or eviction policy.
+
+    ``more`` is true if the engine may look up the prompt's next blocks after a hit on all of these. The batches then
+    count as one use. ``unplaced`` is true if blocks that the engine cannot name may precede ``before`` and ``keys``.
     """
 
     namespace: U64
@@ -217,6 +223,8 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     first: U32 = 0
     before: Hashes = []
     for_peer: bool = False
+    more: bool = False
+    unplaced: bool = False
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):

@@ -73,16 +73,14 @@ class Deletes:
         known = index.sampled_nodes or any(index.holders(index_keys(message.namespace, message.keys), limit=1))
         deleted = await delete_local(self._blocks, message.namespace, message.keys)
         if known or deleted:
-            nodes = [peer.node for peer in self._network.peers() if peer.alive and FEATURE in peer.card.features]
+            nodes = [peer.node for peer in self._network.live_with(FEATURE)]
             deleted.update(*await asyncio.gather(*(self._delete_at_peer(node, message) for node in nodes)))
             await delete_local(self._blocks, message.namespace, message.keys)  # they may have been fetched again
         return Deleted([key for key in message.keys if key in deleted])
 
     async def _delete_at_peer(self, node: int, message: Delete) -> list[bytes]:
         with contextlib.suppress(P2PKVError):
-            response = await (await self._network.reach(node, REQUEST_TIMEOUT_S)).request(message, REQUEST_TIMEOUT_S)
-            assert isinstance(response, Deleted)  # the link has checked it
-            return response.keys
+            return (await self._network.call(node, message, Deleted, REQUEST_TIMEOUT_S)).keys
         return []
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:

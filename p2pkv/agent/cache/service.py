@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from p2pkv.agent.cache.capacity_wait import CapacityWait
 from p2pkv.agent.cache.stats import CacheStats
@@ -18,7 +18,7 @@ from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.fetch.cost_model import CostModel
 from p2pkv.fetch.fetcher import PROBE_DEADLINE_S, Fetcher
 from p2pkv.fetch.plan import Plan, Prefill
-from p2pkv.index.hashing import index_keys
+from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex, is_inferable
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import NAMESPACES_MAX
@@ -30,13 +30,6 @@ from p2pkv.wire.engine_types import BlockOrigin
 log = logging.getLogger(__name__)
 
 
-OnMatch = Callable[[int, Sequence[bytes], int, Sequence[bytes]], None]
-"""Callback invoked for each prefix lookup by an engine. Its arguments are the namespace, the requested block hashes,
-the index of the first requested block in the prompt, and the hashes of the preceding blocks (empty if the engine did
-not send them).
-"""
-
-
 class CacheService:
     """This node's KV cache service. It answers prefix lookups, and holds the components that read and store requests
     use.
@@ -44,7 +37,6 @@ class CacheService:
     Args:
         fetcher: the component that fetches KV blocks from peers, disks and shared storage.
         cost_model: the model that decides how much of a prefix is faster to fetch than to recompute.
-        on_match: callback invoked for each prefix lookup by an engine.
         loans: the component that knows which prompts are borrowed from peers.
     """
 
@@ -60,7 +52,6 @@ class CacheService:
         cost_model: CostModel,
         io: IoWorkers,
         lease_ttl_s: float,
-        on_match: OnMatch = lambda namespace, hashes, first, before: None,
         loans: Borrower | None = None,
     ) -> None:
         self.node = node
@@ -76,7 +67,6 @@ class CacheService:
         self.prefill_rates: dict[int, Prefill] = {}  # by namespace, the latest prefill rate that an engine reported
         self.stats = CacheStats(self.store, self.prefill_rates)
         self.capacity_wait = CapacityWait()
-        self._on_match = on_match
         self._index = index
 
     def plan(
@@ -87,33 +77,21 @@ class CacheService:
         If a prefill rate is given, the fetch plan omits the trailing blocks that are faster to recompute than to fetch.
         """
         return self.cost_model.plan(
-            self.holders.anywhere(namespace, hashes),
+            self.holders.anywhere(Chain.of(namespace, hashes)),
             block_bytes=self.store.block_bytes(namespace),
             prefill=prefill,
             deadline_s=deadline_s,
         )
 
-    def match(
-        self,
-        namespace: int,
-        hashes: Sequence[bytes],
-        *,
-        detail: bool,
-        prefill: Prefill | None = None,
-        first: int = 0,
-        before: Sequence[bytes] = (),
-        counted: bool = True,
-    ) -> Matched:
+    def match(self, chain: Chain, *, detail: bool, prefill: Prefill | None = None, counted: bool = True) -> Matched:
         """Look up which of a prompt's KV blocks are cached locally or on peers, using only this node's copy of the
         block index.
 
         If the engine's prefill rate is given, remote blocks that are faster to recompute than to fetch are reported as
-        absent. If ``counted`` is false, the statistics and the eviction policy do not see the lookup.
+        absent. If ``counted`` is false, the statistics do not see the lookup.
         """
-        if counted:
-            self._on_match(namespace, hashes, first, before)
-        local = self.store.present(namespace, hashes)
-        anywhere = self.holders.locate(namespace, hashes)
+        namespace = chain.namespace
+        local, anywhere = self.store.present(namespace, chain.hashes), self.holders.locate(chain)
         present = bytes(
             BlockOrigin.LOCAL if is_local else (BlockOrigin.PEER if is_known else BlockOrigin.NONE)
             for is_local, is_known in zip(local, anywhere, strict=True)
@@ -127,7 +105,7 @@ class CacheService:
                 del self.prefill_rates[next(iter(self.prefill_rates))]
         statuses = b""
         if prefill is not None and BlockOrigin.PEER in present:
-            offered = self._drop_recomputed(namespace, hashes, present, prefill, counted=counted)
+            offered = self._drop_recomputed(chain, present, prefill, counted=counted)
             if offered != present:
                 statuses = bytes(
                     Status.OK if now else Status.RECOMPUTE if before else Status.MISS
@@ -137,19 +115,18 @@ class CacheService:
         nodes: list[NodeMatch] = []
         if detail:
             infer = is_inferable(self.store.layout(namespace))
-            for row in self._index.match(index_keys(namespace, hashes), infer=infer):
+            for row in self._index.match(chain.keys, infer=infer):
                 node = self.node if row.node == SELF_SLOT else self.holders.slot_node(row.node)
                 if node is not None:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
         return Matched(present, _prefix_length(local), _prefix_length(present), nodes, statuses)
 
-    def _drop_recomputed(
-        self, namespace: int, hashes: Sequence[bytes], present: bytes, prefill: Prefill, *, counted: bool
-    ) -> bytes:
+    def _drop_recomputed(self, chain: Chain, present: bytes, prefill: Prefill, *, counted: bool) -> bytes:
         """Return a copy of the per-block lookup results in which remote KV blocks are marked as absent if recomputing
         them is faster than fetching them.
         """
-        sources, block_bytes = self.holders.anywhere(namespace, hashes), self.store.block_bytes(namespace)
+        namespace, hashes = chain.namespace, chain.hashes
+        sources, block_bytes = self.holders.anywhere(chain), self.store.block_bytes(namespace)
         planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         self.cost_model.preconnect(planned)
         if counted and (
@@ -160,9 +137,6 @@ class CacheService:
         return present[: planned.stop] + tail
 
 
-def _prefix_length(flags: Sequence[int | bool]) -> int:
-    """Return the number of leading truthy flags."""
-    for i, flag in enumerate(flags):
-        if not flag:
-            return i
-    return len(flags)
+def _prefix_length(flags: bytes) -> int:
+    """Return the number of leading non-zero flags."""
+    return (flags + b"\0").index(0)

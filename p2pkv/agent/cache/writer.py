@@ -9,7 +9,9 @@ from typing import Final
 
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.index.chain import Chain
 from p2pkv.store.base import Reservation
+from p2pkv.store.eviction.advisor import ONE_PROMPT_FRACTION
 from p2pkv.transport.io_workers import CopyOperation
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done
@@ -22,31 +24,37 @@ ms.
 
 async def store_blocks(
     service: CacheService,
-    namespace: int,
-    keys: Sequence[bytes],
+    prompt: Chain,
     region: MappedRegion,
     slots: Sequence[int],
     deadline_s: float,
     is_connected: Callable[[], bool],
 ) -> Done:
-    """Copy KV blocks from slots of an engine's shared memory region into the arena.
+    """Copy the last KV blocks of a prompt from ``slots`` of an engine's shared memory region into the arena.
 
     ``is_connected`` returns whether the engine is still connected. If the engine disconnects, the copied blocks are
     discarded, because the slots may have changed during the copy.
     """
     deadline = time.monotonic() + deadline_s
-    addresses = region.addresses(slots)
+    namespace, start = prompt.namespace, len(prompt) - len(slots)
+    keys, addresses = prompt.hashes[start:], region.addresses(slots)
+    live, free, _ = service.store.core.room(namespace)
+    fills_arena = len(prompt) > ONE_PROMPT_FRACTION * (live + free)
+    # Such a prompt must leave memory in the order in which a lower tier writes it, or it loses unwritten blocks.
+    keeps_head = not (fills_arena and service.blocks.below)
     statuses: list[Status] = []
     region.acquire()  # between slices, too
     try:
         for first in range(0, len(keys), SLICE_BLOCKS):
+            if keeps_head and (fills_arena or not first):
+                service.store.touch(namespace, prompt.hashes[: start + first], time.monotonic())
             part = slice(first, first + SLICE_BLOCKS)
             statuses += await _store_slice(
                 service, namespace, keys[part], region, addresses[part], deadline, is_connected
             )
     finally:
         region.release()
-    service.store.touch(namespace, keys, time.monotonic())  # so that the tail of the chain is evicted first
+    service.store.touch(namespace, prompt.hashes if keeps_head else keys, time.monotonic())  # the tail is evicted first
     for i, status in enumerate(statuses):
         if status is Status.BUSY and service.store.lookup(namespace, keys[i]) is not None:
             statuses[i] = Status.EXISTS  # its writer has finished (this request, if it has the key twice)

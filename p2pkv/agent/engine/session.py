@@ -17,6 +17,7 @@ from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.writer import store_blocks
 from p2pkv.agent.engine.open_errors import OpenErrors
+from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners
 from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.tier import HbmTier, PagesRequest, PagesSession
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
@@ -26,6 +27,7 @@ from p2pkv.agent.state import NodeState
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.plan import Prefill
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.types import Layout
@@ -33,6 +35,7 @@ from p2pkv.wire.engine import (
     Get,
     Load,
     MapRegion,
+    Matched,
     MatchKeys,
     Ok,
     Open,
@@ -62,6 +65,8 @@ class EngineContext:
 
     state: NodeState
     service: CacheService
+    order: PromptOrder
+    listeners: PromptListeners
     hbm: HbmTier
     deletes: Deletes
     prefetcher: Prefetcher
@@ -99,6 +104,7 @@ class EngineSession:
         self._layouts: dict[int, Layout] = {}  # by namespace, most recently used last
         self._regions: dict[int, MappedRegion] = {}
         self._unmapping: set[MappedRegion] = set()
+        self._prompts = EnginePrompts(context.order, context.listeners)
         self._deadlines = EngineDeadlines()
         self.loads: set[RegionLoad] = set()
         self.pages = PagesSession(context.hbm, self.check_namespace, is_connected)
@@ -106,21 +112,12 @@ class EngineSession:
     def handle(self, message: Request) -> msgspec.Struct | PendingResponse:
         """Execute a request, and return its response or a coroutine that produces it."""
         match message:
-            case MatchKeys(namespace=namespace, keys=keys, detail=detail, first=first, before=before):
-                self.check_namespace(namespace)
-                self.pages.on_prefix_hit(namespace, before)
-                return self._service.match(
-                    namespace,
-                    keys,
-                    detail=detail,
-                    prefill=_prefill(message),
-                    first=first,
-                    before=before,
-                    counted=not message.for_peer,
-                )
-            case Store(namespace=namespace, keys=keys, slots=slots):
+            case MatchKeys():
+                return self._match(message)
+            case Store():
                 region, left_s = self._check_transfer(message), deadline_s(message)
-                return store_blocks(self._service, namespace, keys, region, slots, left_s, self._still_there)
+                prompt = self._prompts.of_store(message)
+                return store_blocks(self._service, prompt, region, message.slots, left_s, self._still_there)
             case Open():
                 return self._open(message.layout)
             case UnmapRegion():
@@ -146,6 +143,15 @@ class EngineSession:
                 return self._context.warmup.warm(message)
             case _:
                 return self.pages.handle(message)
+
+    def _match(self, message: MatchKeys) -> Matched:
+        self.check_namespace(message.namespace)
+        self.pages.on_prefix_hit(message.namespace, message.before)
+        chain, counted = self._prompts.of_lookup(message), not message.for_peer
+        found = self._service.match(chain, detail=message.detail, prefill=_prefill(message), counted=counted)
+        if counted and found.anywhere < len(chain):  # no batch follows a miss
+            self._prompts.finish_lookup()
+        return found
 
     def load(self, message: Load, on_done: OnDone) -> None:
         """Start a LOAD request and add it to :attr:`loads`. The ``on_done`` callback must remove the request from that
@@ -177,6 +183,7 @@ class EngineSession:
 
     def close_caches(self) -> None:
         """Cancel a disconnected engine's LOAD requests, and close the KV-cache layouts that it had opened."""
+        self._prompts.finish_lookup()
         for load in self.loads:
             load.cancel()
         for layout in self._layouts.values():

@@ -16,6 +16,7 @@ from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
@@ -73,14 +74,13 @@ class Borrower:
         """Whether any recently looked-up prompt is borrowed."""
         return bool(self._loan_of)
 
-    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+    def on_lookup(self, chain: Chain) -> None:
         """Pass a lookup to the local eviction policy, or to the home of its prompt."""
-        advisor = self._eviction.pooled(namespace)
+        advisor = self._eviction.pooled(namespace := chain.namespace)
         if advisor is None or len(chain) > KEYS_MAX or advisor.has_free_memory(namespace, len(chain)):
-            self._eviction.on_lookup(namespace, chain)
+            self._eviction.on_lookup(chain)
             return
-        packed = index_keys(namespace, chain)
-        keys, holders = unpack_keys(packed).tolist(), self._peers.holders(packed, infer=True)
+        keys, holders = chain.unpacked.tolist(), self._peers.holders(chain.keys, infer=True)
         own = advisor.tracked_depth(keys)
         cached = max(own, holders[0][1] if holders else 0)
         hot = self._hot.on_lookup(namespace, keys, cached, advisor.room(namespace).capacity)
@@ -88,15 +88,20 @@ class Borrower:
         depth_min = local + int(CACHED_FRACTION_MIN * (len(chain) - local)) + 1
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
         if not homes:
-            self._eviction.on_lookup(namespace, chain)
+            self._eviction.on_lookup(chain)
             return
-        self._eviction.on_lookup(namespace, chain[:hot])
-        loan = _Loan(namespace, dict(zip(keys, chain, strict=True)), self._eviction.clock() + ARRIVAL_TIMEOUT_S)
+        self._eviction.on_lookup(chain[:hot])
+        loan = _Loan(namespace, dict(zip(keys, chain.hashes, strict=True)), self._eviction.clock() + ARRIVAL_TIMEOUT_S)
         self._open[loan] = None
         self._open_blocks += len(loan.hashes)
         self._loan_of.update(dict.fromkeys(keys, loan))
         self.expire()
-        self._spawn(self._find_home(loan, keys, Keep(namespace, list(chain), depth_min), homes))
+        self._spawn(self._find_home(loan, chain, depth_min, homes))
+
+    def on_store(self, prompt: Chain, start: int) -> None:
+        """Pass a store that continues a prompt at ``start`` to the local policy, unless the prompt is borrowed."""
+        if prompt.unpacked[start - 1] not in self._loan_of:
+            self._eviction.on_store(prompt, start)
 
     def window(self, namespace: int, last: bytes) -> int | None:
         """Return how many blocks a read that ends with the block ``last`` should fetch at a time, or None for all."""
@@ -158,7 +163,8 @@ class Borrower:
                 if self._loan_of.get(key) is loan:
                     del self._loan_of[key]
 
-    async def _find_home(self, loan: _Loan, keys: Sequence[Key], keep: Keep, homes: Sequence[int]) -> None:
+    async def _find_home(self, loan: _Loan, chain: Chain, depth_min: int, homes: Sequence[int]) -> None:
+        keys, keep = chain.unpacked, Keep(chain.namespace, list(chain.hashes), depth_min)
         for node in homes:
             try:
                 response = await self._peers.request(node, keep)
@@ -174,7 +180,7 @@ class Borrower:
                 self._start_returning(loan)
                 return
         self._close(loan)
-        self._eviction.on_lookup(keep.namespace, keep.hashes)
+        self._eviction.on_lookup(chain)
 
     def _start_returning(self, loan: _Loan) -> None:
         if loan.to_return and not loan.returning:

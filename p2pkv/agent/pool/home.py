@@ -14,6 +14,7 @@ from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.intake import Intake, Room
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.fetch.plan import Source
+from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.types import Layout, Tier
@@ -65,7 +66,7 @@ class Home:
             self._reuse.add(namespace, list(compress(keep.hashes, owned)))
         self.borrowers.add(node)
         self._on_promised(namespace, keep.hashes)
-        advisor.use(namespace, keep.hashes, self._eviction.clock())
+        advisor.use(Chain.of(namespace, keep.hashes), self._eviction.clock())
         self._eviction.schedule_step()
         return Kept(self._store.core.owned(namespace, keep.hashes))
 

@@ -17,6 +17,7 @@ from p2pkv.agent.pool.reuse import ReuseMarks
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.agent.tiers.intake import Intake
 from p2pkv.gossip.tasks import Tasks
+from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.pool import AskPrice, Collect, Keep, Offer, Withdraw, Withdrawn
 
@@ -71,13 +72,13 @@ class PoolMember:
         """Whether a request to a peer is in flight."""
         return bool(self._tasks)
 
-    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+    def on_lookup(self, chain: Chain) -> None:
         """Handle an engine's lookup of a prompt, after its response has been sent."""
         if not self._enabled or len(self._tasks) >= TASKS_MAX or not chain:
-            self._eviction.on_lookup(namespace, chain)
+            self._eviction.on_lookup(chain)
             return
-        self._forwarder.on_use(namespace, chain)
-        asyncio.get_running_loop().call_soon(self.borrower.on_lookup, namespace, chain)
+        self._forwarder.on_use(chain.namespace, chain.hashes)
+        asyncio.get_running_loop().call_soon(self.borrower.on_lookup, chain)
 
     def on_blocks_stored(self, keys: Sequence[int]) -> None:
         """Handle blocks that were added to the arena, given their index keys."""

@@ -27,6 +27,7 @@ from p2pkv.fetch.fetcher import wait_for_fetch
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
 from p2pkv.gossip.tasks import Tasks
+from p2pkv.index.chain import Chain
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Done
@@ -91,7 +92,7 @@ class Prefetcher:
         This is an engine's own read. It ends at the size of the tenant's quota, beyond which it would evict its start.
         """
         local = self._service.store.present(namespace, keys)
-        self._service.holders.locate(namespace, keys)  # the fetch sees the prompt only in parts
+        self._service.holders.locate(Chain.of(namespace, keys))  # the fetch sees the prompt only in parts
         most = len(keys)
         if (layout := self._service.store.layout(namespace)) is not None:
             most = int(min(most, self._intake.quota_bytes(layout.tenant) / slot_bytes_for(layout.block_bytes)))
@@ -114,8 +115,8 @@ class Prefetcher:
             raise Busy("this node is busy with earlier prefetch requests")
         layout, holders = request.layout, self._service.holders
         namespace, most_bytes = self._intake.accept(layout), int(ROUTER_PREFETCH_SHARE * self._intake.capacity_bytes)
-        holders.locate(namespace, request.keys)
-        keys = list(itertools.compress(request.keys, holders.anywhere(namespace, request.keys)))
+        holders.locate(chain := Chain.of(namespace, request.keys))
+        keys = list(itertools.compress(request.keys, holders.anywhere(chain)))
         del keys[most_bytes // slot_bytes_for(layout.block_bytes) :]
         admitted = self._intake.admit(layout, keys, Room(most_bytes, ROUTER_PREFETCH_SHARE))
         self._router_prefetches += 1
@@ -221,7 +222,7 @@ class Prefetcher:
         A replication request can arrive before the gossip message that announces its blocks.
         """
         until = time.monotonic() + INDEX_WAIT_S
-        while not all(self._service.holders.anywhere(namespace, keys)) and time.monotonic() < until:
+        while not all(self._service.holders.anywhere(Chain.of(namespace, keys))) and time.monotonic() < until:
             await asyncio.sleep(INDEX_POLL_S)
 
     def peer_layouts(self) -> list[Layout]:

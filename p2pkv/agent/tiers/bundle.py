@@ -20,6 +20,7 @@ from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import LeaseLimits
 from p2pkv.store.directory import DirectoryFiles
@@ -41,6 +42,7 @@ class Tiers:
     eviction: Eviction
     quotas: Quotas
     recently_evicted: RecentlyEvicted
+    prompts: PromptOrder
     peer_disks: PeerDisks
     directory: DirectoryFiles | None
 
@@ -95,6 +97,7 @@ async def open_tiers(
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
 
     recently_evicted, disk, shared = RecentlyEvicted(), None, None
+    prompts = PromptOrder()
     peer_disks = PeerDisks(index, network)
     if config.disk.path:
         disk = await DiskTier.open(
@@ -104,6 +107,7 @@ async def open_tiers(
             arena=arena,
             io=io,
             recently_evicted=recently_evicted,
+            prompts=prompts,
             on_clear=clear_quarantine,
             on_peer_disks=peer_disks.have,
         )
@@ -118,6 +122,7 @@ async def open_tiers(
             index=index,
             ownership=ownership,
             recently_evicted=recently_evicted,
+            prompts=prompts,
             network=network,
             on_changes=publish,
             on_clear=clear_quarantine,
@@ -148,6 +153,7 @@ async def open_tiers(
         eviction=eviction,
         quotas=quotas,
         recently_evicted=recently_evicted,
+        prompts=prompts,
         peer_disks=peer_disks,
         directory=directory,
     )

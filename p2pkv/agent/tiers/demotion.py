@@ -8,12 +8,11 @@ without being written.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import enum
 import logging
 import math
 import time
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -23,6 +22,7 @@ from typing import Any, Final, Literal
 from p2pkv._native import Block
 from p2pkv.agent.tiers.promotion import shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.arena import Arena
@@ -41,11 +41,6 @@ WAITING_MAX: Final = 4_096
 """Maximum number of KV blocks in the queue of writes to a lower tier. With write-through, additional blocks wait in a
 backlog, which the number of blocks in memory bounds. With other policies, they are not queued.
 """
-LINKS_MAX: Final = 1 << 17
-"""Maximum number of blocks in each of the two generations of :class:`PromptOrder`'s links, at about 120 bytes each."""
-STEP_BLOCKS: Final = 1_024
-"""Number of KV blocks that :class:`PromptOrder` processes per event loop iteration."""
-REORDER_STOP_S: Final = 2.0
 THREADS: Final = 4
 """Number of threads per storage device that write KV blocks to a lower storage tier."""
 EVICTED_KEYS_MAX: Final = 1_000_000
@@ -108,80 +103,6 @@ def cold_blocks(store: DramStore) -> dict[int, list[Block]]:
     return blocks
 
 
-class PromptOrder:
-    """Keeps a prompt's earlier blocks more recently used than its later ones in a lower tier, so that the tier evicts
-    the prompt from its end. Runs on the event loop thread.
-
-    Args:
-        touch: blocking callback that marks a namespace's blocks as used, the last one first.
-        pause_s: minimum interval between two rounds of ``touch`` calls. A longer one merges more uses of a prompt.
-    """
-
-    def __init__(self, touch: Callable[[int, Sequence[bytes]], None], pause_s: float) -> None:
-        self._touch = touch
-        self._pause_s = pause_s
-        self._links: dict[int, dict[bytes, bytes]] = {}  # by namespace: each block's predecessor in its prompt
-        self._old_links: dict[int, dict[bytes, bytes]] = {}
-        self._linked = 0
-        self._used: deque[tuple[int, bytes]] = deque(maxlen=LINKS_MAX)
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-order")
-        self._task: asyncio.Task[None] | None = None
-        self._stopping = asyncio.Event()
-
-    def link(self, namespace: int, chain: Sequence[bytes]) -> None:
-        """Record that the blocks follow each other in a prompt."""
-        if self._linked >= LINKS_MAX:
-            self._old_links, self._links, self._linked = self._links, {}, 0
-        if len(chain) > 1:
-            links = self._links.setdefault(namespace, {})
-            before = len(links)
-            links.update(zip(chain[1:], chain, strict=False))
-            self._linked += len(links) - before
-
-    def on_used(self, namespace: int, keys: Sequence[bytes]) -> None:
-        """Schedule marking the blocks as used, followed by all known blocks before them."""
-        self._used.extend((namespace, key) for key in reversed(keys))
-        if self._used and (self._task is None or self._task.done()) and not self._stopping.is_set():
-            self._task = asyncio.get_running_loop().create_task(self._run())
-
-    async def _run(self) -> None:
-        loop, took_s = asyncio.get_running_loop(), 0.0
-        while self._used:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), max(self._pause_s, took_s))
-            began = time.monotonic()
-            for namespace, keys in (await self._take_prompts()).items():
-                for end in range(len(keys), 0, -STEP_BLOCKS):
-                    batch = keys[max(0, end - STEP_BLOCKS) : end]
-                    await loop.run_in_executor(self._thread, self._touch, namespace, batch)
-            took_s = time.monotonic() - began
-
-    async def _take_prompts(self) -> dict[int, list[bytes]]:
-        """Return the used blocks and their predecessors: recent prompts first, and each prompt from its start."""
-        used, self._used = self._used, deque(maxlen=LINKS_MAX)
-        ordered: dict[int, list[bytes]] = {}
-        seen: set[tuple[int, bytes]] = set()
-        for namespace, key in reversed(used):
-            links, old_links = self._links.get(namespace, {}), self._old_links.get(namespace, {})
-            path = []
-            while key and (namespace, key) not in seen:
-                seen.add((namespace, key))
-                path.append(key)
-                key = links.get(key) or old_links.get(key, b"")
-                if len(seen) % STEP_BLOCKS == 0:
-                    await asyncio.sleep(0)
-            ordered.setdefault(namespace, []).extend(reversed(path))
-        return ordered
-
-    async def stop(self) -> None:
-        """Apply the pending uses, for at most :data:`REORDER_STOP_S` seconds."""
-        self._stopping.set()
-        if self._task is not None:
-            await asyncio.wait([self._task], timeout=REORDER_STOP_S)
-            self._task.cancel()
-        self._thread.shutdown(wait=False, cancel_futures=True)
-
-
 class Demotion:
     """Writes KV blocks from memory to one lower storage tier. Runs on the event loop thread, and performs the writes in
     its own thread pool.
@@ -215,7 +136,7 @@ class Demotion:
         exact: bool = True,
         capacity_bytes: int = 0,
         quotas: Quotas | None = None,
-        order: PromptOrder | None = None,
+        order: TierOrder | None = None,
         elsewhere: Callable[[bytes], Sequence[int]] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -274,8 +195,10 @@ class Demotion:
         """Whether the tier accepts writes now."""
         return self._accepts_writes() and self._may_write()
 
-    def is_writing(self, namespace: int, keys: Sequence[bytes]) -> bool:
-        """Return whether any of the given KV blocks is currently being written to the lower tier."""
+    def is_writing(self, namespace: int, keys: Sequence[bytes] | None = None) -> bool:
+        """Return whether any of the given KV blocks, or by default any of the namespace, is being written."""
+        if keys is None:
+            return any(each == namespace for each, _ in self._writing)
         return bool(self._writing) and any((namespace, key) in self._writing for key in keys)
 
     def cancel(self, namespace: int, keys: Sequence[bytes]) -> None:
@@ -288,14 +211,8 @@ class Demotion:
                 self._outcomes.pop(block, None)
                 self._backlog.pop(block, None)
 
-    def on_prompt(self, namespace: int, chain: Sequence[bytes]) -> None:
-        """Record the order of a prompt's blocks, after the current request has been answered."""
-        if self._order is not None and self._write_policy != "none":
-            asyncio.get_running_loop().call_soon(self._order.link, namespace, chain)
-
     def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Queue newly stored KV blocks for writing to the lower tier, if the write policy is write-through."""
-        self.on_prompt(namespace, keys)
         if self._write_policy == "through":
             blocks = [block for key in keys if (block := self._store.lookup(namespace, key))]
             self.offer({namespace: blocks}, skip_present=self._exact, every=True)

@@ -8,12 +8,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from p2pkv.agent.tiers.demotion import Demotion, PromptOrder, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
 from p2pkv.agent.tiers.promotion import TierTransport, shutdown_pool
 from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Disk as DiskSettings
 from p2pkv.config import parse_size
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import TierHealth
 from p2pkv.store.disk import DiskStore
@@ -56,6 +58,7 @@ class DiskTier:
         arena: Arena,
         io: IoWorkers,
         recently_evicted: RecentlyEvicted,
+        prompts: PromptOrder,
         on_clear: Callable[[tuple[str, int]], None],
         on_peer_disks: Callable[[bytes], Sequence[int]],
     ) -> DiskTier:
@@ -66,7 +69,7 @@ class DiskTier:
         """
         capacity = parse_size(settings.capacity, key="disk.capacity")
         disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
-        order, threads = PromptOrder(disk.touch, REORDER_S), settings.threads * len(disk.all)
+        order, threads = TierOrder(prompts, disk.touch, REORDER_S), settings.threads * len(disk.all)
         transport = TierTransport("disk", disk, io, arena, threads=threads, on_clear=on_clear, on_read=order.on_used)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
         demotion = Demotion(

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy, policy_class
@@ -64,7 +65,7 @@ class Eviction:
                 raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
         self._on_chosen = on_chosen
         self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
-        self._waiting: deque[tuple[int, Sequence[bytes], float]] = deque()
+        self._waiting: deque[tuple[Chain, int | None, float]] = deque()  # a store has its first position
         self._waiting_blocks = 0
         self._arrived: list[int] = []
         self._next_step: asyncio.Handle | None = None
@@ -87,11 +88,18 @@ class Eviction:
         advisor = self._advisor_for(namespace)
         return advisor if isinstance(advisor, PooledAdvisor) else None
 
-    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+    def on_lookup(self, chain: Chain) -> None:
         """Queue an engine's prefix lookup for the eviction policy."""
+        self._enqueue(chain, None)
+
+    def on_store(self, prompt: Chain, start: int) -> None:
+        """Queue a store that continues a prompt at position ``start`` for the eviction policy."""
+        self._enqueue(prompt, start)
+
+    def _enqueue(self, chain: Chain, start: int | None) -> None:
         if self._policy is None or not chain or self._waiting_blocks > WAITING_BLOCKS_MAX:
             return
-        self._waiting.append((namespace, chain, self.clock()))
+        self._waiting.append((chain, start, self.clock()))
         self._waiting_blocks += len(chain)
         self.schedule_step()
 
@@ -126,11 +134,15 @@ class Eviction:
     def _feed_lookups(self) -> None:
         fed = 0
         while self._waiting and fed < STEP_BLOCKS:
-            namespace, chain, now = self._waiting.popleft()
+            chain, start, now = self._waiting.popleft()
             fed += len(chain)
             self._waiting_blocks -= len(chain)
-            if (advisor := self._advisor_for(namespace)) is not None:
-                advisor.use(namespace, chain, now)
+            if (advisor := self._advisor_for(chain.namespace)) is None:
+                continue
+            if start is None:
+                advisor.use(chain, now)
+            else:
+                advisor.extend(chain, start, now)
 
     def _advisor_for(self, namespace: int) -> EvictionAdvisor | None:
         """Return the object that runs the eviction policy, or None if there is no policy or no such namespace."""

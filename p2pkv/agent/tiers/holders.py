@@ -12,6 +12,7 @@ from typing import Final
 
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, TierBelow
 from p2pkv.fetch.plan import IN_ARENA, IN_PAGES, IN_SHARED, ON_DISK, Source
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.index.prefix import Holder, PrefixIndex, is_inferable
 from p2pkv.store.dram import DramStore
@@ -76,12 +77,12 @@ class KnownHolders:
         self._shared = any(each.tier is Tier.SHARED for each in below)
         self._hints = SourceHints()
 
-    def locate(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
+    def locate(self, chain: Chain) -> bytes:
         """Return one byte per block of a prompt: 1 if any node holds it, by announcement or by inference.
 
         Later fetches of any of these blocks can use the inferred sources.
         """
-        keys = index_keys(namespace, hashes)
+        namespace, keys = chain.namespace, chain.keys
         if not self.index.sampled_nodes:
             return self.index.contains_any(keys)
         holders = self.index.holders(keys, infer=is_inferable(self._store.layout(namespace)))
@@ -91,10 +92,10 @@ class KnownHolders:
 
     def fetchable(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
         """Return the result of :meth:`locate`, with 1 also for the blocks that an earlier lookup has found."""
-        located = self.locate(namespace, hashes)
+        located = self.locate(chain := Chain.of(namespace, hashes))
         if not self._uses_hints or 0 not in located:
             return located
-        keys = unpack_keys(index_keys(namespace, hashes))
+        keys = chain.unpacked
         return bytes(bool(known or self._hints.get(key)) for known, key in zip(located, keys, strict=True))
 
     def expect(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
@@ -173,11 +174,11 @@ class KnownHolders:
                 sources.append(Source(int(node), tier))
         return [*sources, *own, IN_SHARED] if shared else sources + own
 
-    def anywhere(self, namespace: int, hashes: Sequence[bytes]) -> list[list[Source]]:
+    def anywhere(self, chain: Chain) -> list[list[Source]]:
         """Return the sources of each block hash. For a block in the local arena, the arena is the only source returned.
         For any other block, all known sources are returned.
         """
-        local = self._store.present(namespace, hashes)
-        there = self._candidates(namespace, index_keys(namespace, hashes))
+        local = self._store.present(chain.namespace, chain.hashes)
+        there = self._candidates(chain.namespace, chain.keys)
         arena_only = [IN_ARENA]
         return [arena_only if is_local else sources for is_local, sources in zip(local, there, strict=True)]

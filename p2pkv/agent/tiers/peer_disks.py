@@ -8,7 +8,8 @@ from typing import Final
 
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import KEY_BYTES, unpack_keys
 from p2pkv.index.prefix import Holder, PrefixIndex
 from p2pkv.types import Tier
 from p2pkv.wire.pool import FEATURE
@@ -32,13 +33,12 @@ class PeerDisks:
         self._seen: set[int] = set()
         self._seen_earlier: set[int] = set()
 
-    def on_lookup(self, namespace: int, chain: Sequence[bytes]) -> None:
+    def on_lookup(self, chain: Chain) -> None:
         """Remember which blocks of a prompt are on a peer's disk, before this node fetches them."""
         if self._enabled:
             if len(self._seen) >= SEEN_MAX:
                 self._seen, self._seen_earlier = set(), self._seen
-            keys = index_keys(namespace, chain)
-            self._seen.update(compress(unpack_keys(keys), (Tier.SSD in tiers for tiers in self._tiers(keys))))
+            self._seen.update(compress(chain.unpacked, (Tier.SSD in tiers for tiers in self._tiers(chain.keys))))
 
     def have(self, keys: bytes) -> Sequence[int]:
         """Return one flag per index key, which is true if a member of this node's pool has the block on its disk."""
@@ -64,4 +64,4 @@ class PeerDisks:
     def _is_member(self, slot: int) -> bool:
         node = None if slot == SELF_SLOT else self._network.slot_node(slot)
         peer = None if node is None else self._network.peer(node)
-        return peer is not None and FEATURE in peer.card.features and peer.card.rack == self._network.card.rack
+        return peer is not None and self._network.in_pool(peer)

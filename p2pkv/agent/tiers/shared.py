@@ -21,12 +21,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from p2pkv.agent.tiers.demotion import Demotion, PromptOrder, RecentlyEvicted
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
 from p2pkv.agent.tiers.promotion import SHUTDOWN_TIMEOUT_S, TierTransport
 from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
 from p2pkv.agent.tiers.shared_index import SharedAnnouncements
 from p2pkv.agent.tiers.shared_misses import FEATURE as CURRENT
 from p2pkv.agent.tiers.shared_misses import MissReports, RecentWrites
+from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.config import Shared as SharedSettings
 from p2pkv.config import parse_size
 from p2pkv.gossip.driver import PeerNetwork
@@ -34,6 +35,7 @@ from p2pkv.gossip.views import PeerView
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import PAUSE_S, TierHealth
 from p2pkv.store.dram import DramStore
@@ -123,7 +125,7 @@ class Sharing(NamedTuple):
 
 def sharing(network: PeerNetwork) -> Sharing:
     """Return the leader and the state of the live nodes that use the shared storage."""
-    peers = [peer for peer in network.peers() if peer.alive and FEATURE in peer.card.features]
+    peers = network.live_with(FEATURE)
     cards = [network.card, *(peer.card for peer in peers)]
     leader = min(cards, key=lambda card: card.node)
     return Sharing(
@@ -169,6 +171,7 @@ class SharedTier:
         ownership: OwnershipLog,
         network: PeerNetwork,
         recently_evicted: RecentlyEvicted,
+        prompts: PromptOrder,
         on_changes: Callable[[], None],
         on_clear: Callable[[tuple[str, int]], None],
     ) -> None:
@@ -194,7 +197,7 @@ class SharedTier:
             on_missing=self._on_missing,
         )
         reorders = isinstance(self.store.objects, Touchable) and settings.write != "none"
-        order = PromptOrder(self.store.touch, REORDER_S) if reorders else None
+        order = TierOrder(prompts, self.store.touch, REORDER_S) if reorders else None
         self.transport: TierTransport[SharedBlock] = TierTransport(
             "shared",
             self.store,
@@ -225,7 +228,7 @@ class SharedTier:
         self._keep_s = settings.keep_hours * 3600.0
         self._on_changes = on_changes
         self._loop = asyncio.get_running_loop()
-        self._misses = MissReports(self.store, network, index, self._on_vanished)
+        self._misses = MissReports(self.store, network, index, self.on_vanished)
         self._schedule = ListingSchedule()
         self._marker_thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-marker")
         self._marking: asyncio.Future[None] | None = None
@@ -306,7 +309,8 @@ class SharedTier:
         with contextlib.suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._misses.flush)
 
-    def _on_vanished(self) -> None:
+    def on_vanished(self) -> None:
+        """Check this node's announcements soon, because blocks were deleted from the storage."""
         self._vanished = True
         self._on_changes()
 

@@ -147,12 +147,10 @@ class MissReports:
         return [node for node in nodes if node is not None]
 
     async def _send(self, node: NodeId, namespace: int, keys: Sequence[bytes]) -> None:
-        peer = self._network.peer(node)
-        if peer is None or FEATURE not in peer.card.features:  # this node, or a 1.0.0 leader, which lists every minute
+        if not self._network.supports(node, FEATURE):  # this node, or a 1.0.0 leader, which lists every minute
             return
         try:
-            link = await self._network.reach(node, REPORT_S)
-            await link.request(Recheck(namespace, list(keys)), REPORT_S)
+            await self._network.call(node, Recheck(namespace, list(keys)), Rechecked, REPORT_S)
         except P2PKVError as error:
             log.info("cannot report %d block(s) missing from the shared storage to node %s: %s", len(keys), node, error)
 

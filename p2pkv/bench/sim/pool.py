@@ -29,6 +29,7 @@ from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.cache import CacheRow, distinct_blocks
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.fetch.plan import Source
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.base import PAGE_BYTES, Reservation, slot_bytes_for
@@ -92,7 +93,7 @@ class Node:
     async def look_up(self, chain: Sequence[bytes]) -> int:
         """Handle an engine's lookup, and return how many of the prompt's leading blocks exist in the cell."""
         found = leading(self._cell.index.contains_any(index_keys(self.namespace, chain)))
-        self.pool.on_lookup(self.namespace, chain)
+        self.pool.on_lookup(Chain.of(self.namespace, chain))
         await self._cell.settle()
         return found
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from p2pkv.bench.harness.trace import Request
+from p2pkv.index.chain import Chain
 from p2pkv.store.base import PAGE_BYTES, Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS, EvictionAdvisor
@@ -30,8 +31,9 @@ class StoreReplay:
         store, namespace, now = self.store, self._namespace, request.at_s
         keys = [key.to_bytes(8, "little") for key in request.chain]
         if self._advisor is not None:
-            self._advisor.use(namespace, keys, now)
-            self._advisor.select_victims(now)
+            self._advisor.use(Chain.of(namespace, keys), now)
+            while self._advisor.select_victims(now):
+                pass
         found = (store.present(namespace, keys) + b"\0").index(0)
         store.release(store.pin(namespace, keys[:found], 1.0, now, 1).lease_id, now)
         for begin in range(found, len(keys), STORE_BATCH_BLOCKS):

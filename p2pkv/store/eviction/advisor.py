@@ -10,11 +10,15 @@ stored by peers or other programs, are evicted in plain LRU order.
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import compress
 from typing import Final, NamedTuple
 
-from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import unpack_keys
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.policy import Key, Policy
@@ -40,6 +44,8 @@ ATTEMPTS_PER_STEP: Final = 4
 
 Several calls may be needed because the policy can return blocks that are no longer stored.
 """
+PROMPTS_MAX: Final = 4_096
+"""Number of recently looked-up prompts that a store can continue after the policy has rejected all of their blocks."""
 
 _INVERT_FLAGS: Final = bytes([1, 0]) + bytes(254)
 
@@ -69,6 +75,14 @@ class Room(NamedTuple):
         return min(STORE_BATCH_BLOCKS, self.capacity // 4)
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class _Arrival:
+    """The blocks of a prompt from its first missing one, which an engine is expected to store before ``until``."""
+
+    blocks: Chain
+    until: float
+
+
 class EvictionAdvisor:
     """Applies one eviction policy to all KV blocks of a store, whatever their size. Not thread-safe.
 
@@ -89,25 +103,39 @@ class EvictionAdvisor:
         self._policy = policy(store.stats().capacity_bytes // slot_bytes_for(store.block_bytes(namespace)))
         self._now = 0.0
         self._latest_missing = 0  # blocks of the latest prompt that were not stored
+        self._latest_awaited: set[Key] = set()  # those of them that have yet to arrive, even if they were rejected
+        self._looked_up: OrderedDict[Key, None] = OrderedDict()  # the first block of each recent prompt
         self._sizes: dict[int, tuple[int, float]] = {}
         """Maps each slot size to the namespace that used it last, and to the time of that use."""
         self._kept: dict[Key, bytes] = {}
         """Maps the index key of each block that the eviction policy considers cached to the block's ID in the store."""
-        self._expected: dict[Key, float] = {}
-        """Blocks that missed the cache and that an engine is expected to store soon, each mapped to the entry's expiry
-        time.
-        """
-        self._rejected: dict[Key, tuple[float, bytes]] = {}
-        """Blocks that the eviction policy evicted before they were stored, each mapped to (expiry time, block ID in the
-        store).
-        """
+        self._expected: dict[Key, _Arrival] = {}
+        """Blocks that missed the cache and that an engine is expected to store soon."""
+        self._rejected: dict[Key, _Arrival] = {}
+        """Blocks that the eviction policy evicted before they were stored."""
 
-    def use(self, namespace: int, chain: Sequence[bytes], now: float) -> None:
+    def use(self, chain: Chain, now: float) -> None:
         """Report an engine's lookup of a prompt's blocks to the eviction policy.
 
         Blocks that are not in the store are recorded as expected, because the engine will compute and store them soon.
         """
-        self._policy.use(self._track(namespace, chain, now), self._now)
+        if not chain:
+            return
+        self._policy.use(keys := self._track(chain, now), self._now)
+        self._looked_up[keys[0]] = None
+        self._looked_up.move_to_end(keys[0])
+        if len(self._looked_up) > PROMPTS_MAX:
+            self._looked_up.popitem(last=False)
+
+    def extend(self, prompt: Chain, start: int, now: float) -> None:
+        """Report a store of a prompt's blocks from position ``start``, if they go beyond the prompt's lookup."""
+        keys = prompt.unpacked
+        if keys[-1] in self._kept or keys[-1] in self._rejected or keys[0] not in self._looked_up:
+            return
+        kept = bisect_left(keys, True, key=lambda key: key not in self._kept)
+        if all(self._store.owned(prompt.namespace, prompt.hashes[kept:start])):
+            self._track(prompt[kept:], now)
+            self._policy.extend(keys.tolist(), kept, self._now)
 
     def room(self, namespace: int) -> Room:
         """Return the block counts of a namespace's slot size."""
@@ -123,17 +151,18 @@ class EvictionAdvisor:
         self._now = max(self._now, now)
         return self._now
 
-    def _track(self, namespace: int, chain: Sequence[bytes], now: float) -> list[Key]:
+    def _track(self, chain: Chain, now: float) -> list[Key]:
         """Take a prompt's blocks out of the eviction queues, expect those that are missing, and return their keys."""
         now = self._advance(now)
-        self._sizes[slot_bytes_for(self._dram.block_bytes(namespace))] = namespace, now
-        name = namespace.to_bytes(8, "little")
-        keys, places = unpack_keys(index_keys(namespace, chain)).tolist(), [name + key for key in chain]
+        self._sizes[slot_bytes_for(self._dram.block_bytes(chain.namespace))] = chain.namespace, now
+        keys, places = chain.unpacked.tolist(), _places(chain)
         missing = self._store.spare(places).translate(_INVERT_FLAGS)
         self._latest_missing = missing.count(1)
-        for key in compress(keys, missing):
+        self._latest_awaited = set(compress(keys, missing))
+        arrival = _Arrival(chain[missing.find(1) :], now + ARRIVAL_TIMEOUT_S)
+        for key in self._latest_awaited:
             self._expected.pop(key, None)
-            self._expected[key] = now + ARRIVAL_TIMEOUT_S
+            self._expected[key] = arrival
             self._rejected.pop(key, None)
         self._kept.update(zip(keys, places, strict=True))
         return keys
@@ -142,12 +171,17 @@ class EvictionAdvisor:
         """Handle newly stored KV blocks. If the eviction policy selected a block for eviction before the block was
         stored, queue that block for eviction now.
         """
-        rejected = []
+        self._latest_awaited.difference_update(keys)
+        rejected: dict[_Arrival, None] = {}
         for key in keys:
             if self._expected.pop(key, None) is None and (found := self._rejected.pop(key, None)) is not None:
-                rejected.append(found[1])
-        if rejected:
-            self._store.choose(rejected)
+                rejected[found] = None
+        for arrival in rejected:
+            # Blocks arrive from the head and must leave from the tail, so the earlier ones are queued again.
+            unwanted = (key not in self._kept for key in arrival.blocks.unpacked)
+            places = list(compress(_places(arrival.blocks), unwanted))
+            self._store.spare(places)
+            self._store.choose(places[::-1])
 
     def select_victims(self, now: float) -> bool:
         """Select blocks to evict if too few slots are free or already queued for eviction.
@@ -155,11 +189,13 @@ class EvictionAdvisor:
         The work per call is limited. Return True if the caller should call again to select more blocks.
         """
         now = self._advance(now)
-        while self._expected and next(iter(self._expected.values())) < now:
-            del self._expected[next(iter(self._expected))]
-        while self._rejected and next(iter(self._rejected.values()))[0] < now:
-            del self._rejected[next(iter(self._rejected))]
-        shortfalls = self._shortfalls(now)
+        while self._expected and next(iter(self._expected.values())).until < now:
+            del self._expected[key := next(iter(self._expected))]
+            self._latest_awaited.discard(key)
+        while self._rejected and next(iter(self._rejected.values())).until < now:
+            del self._rejected[key := next(iter(self._rejected))]
+            self._latest_awaited.discard(key)
+        shortfalls, rejected = self._shortfalls(now), len(self._rejected)
         total = sum(shortfalls.values())
         shortfall = min(total, VICTIMS_PER_STEP)
         for namespace, count in shortfalls.items():
@@ -169,6 +205,8 @@ class EvictionAdvisor:
             if count <= 0:
                 break
             shortfall -= self._queue_victims(self._policy.evict(count, now))
+        if len(self._rejected) > rejected:  # they free no slot for the rest of their prompt
+            return True
         # The victims may have had other sizes than the one that is short.
         return total > VICTIMS_PER_STEP or (total > 0 >= shortfall and len(self._sizes) > 1)
 
@@ -182,11 +220,14 @@ class EvictionAdvisor:
             if not room.live:
                 continue
             headroom = max(room.headroom, room.batch)
-            wanted = headroom + self._arriving(room, room.live / live)
+            share, available = room.live / live, room.free + room.queued
+            # Rejected blocks need slots too, or they evict their own predecessors before a lower tier has those.
+            needed = int(min(share * len(self._latest_awaited), ONE_PROMPT_FRACTION * room.capacity))
+            wanted = max(needed, headroom + self._arriving(room, share))
             wanted_bytes += wanted * room.slot_bytes
             in_use = self._sizes[room.slot_bytes][1] > latest - ARRIVAL_TIMEOUT_S
-            if in_use and wanted - room.free - room.queued > headroom // 2:
-                shortfalls[room.namespace] = wanted - room.free - room.queued
+            if in_use and (needed > available or wanted - available > headroom // 2):
+                shortfalls[room.namespace] = wanted - available
         queued_bytes = sum(room.queued * room.slot_bytes for room in rooms)
         return shortfalls if queued_bytes < SURPLUS_FACTOR * wanted_bytes else {}
 
@@ -205,11 +246,17 @@ class EvictionAdvisor:
 
         A block that an engine has yet to store is queued later, when it is stored.
         """
-        places = [self._kept.pop(key) for key in victims]
+        # A policy has a block twice if one lookup began in the middle of its prompt.
+        places = [self._kept.pop(key, b"") for key in victims]
         queued = self._store.choose(places)
         slots = sum(queued)
-        for key, place in compress(zip(victims, places, strict=True), queued.translate(_INVERT_FLAGS)):
-            if (until := self._expected.pop(key, None)) is not None:
-                self._rejected[key] = until, place
+        for key in compress(victims, queued.translate(_INVERT_FLAGS)):
+            if (arrival := self._expected.pop(key, None)) is not None:
+                self._rejected[key] = arrival
                 slots += 1
         return slots
+
+
+def _places(chain: Chain) -> list[bytes]:
+    name = chain.namespace.to_bytes(8, "little")
+    return [name + block for block in chain.hashes]

@@ -49,6 +49,14 @@ class Policy(ABC):
         seconds.
         """
 
+    def extend(self, chain: Sequence[Key], first: int, now: float) -> None:
+        """Record that an engine stores blocks that its lookup did not name: those of ``chain`` from index ``first``.
+
+        The whole chain is then cached. This is no new request, so a policy that counts uses should override the
+        default, which calls :meth:`use`.
+        """
+        self.use(chain, now)
+
     @abstractmethod
     def evict(self, count: int, now: float) -> Sequence[Key]:
         """Select ``count`` cached blocks for eviction and return them. The policy no longer considers these blocks

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, cast
 
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
@@ -96,7 +97,7 @@ class PooledAdvisor(EvictionAdvisor):
 
     def adopt(self, namespace: int, chain: Sequence[bytes], usage: Sequence[Usage], now: float) -> None:
         """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""
-        self._leaves.adopt(self._track(namespace, chain, now), usage, self._now)
+        self._leaves.adopt(self._track(Chain.of(namespace, chain), now), usage, self._now)
 
     def release(self, namespace: int, chain: Sequence[bytes], first: int, now: float) -> None:
         """Give up the blocks of a prompt from position ``first``, because another node now owns them."""

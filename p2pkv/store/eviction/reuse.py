@@ -21,6 +21,7 @@ KNOWN: Final = 16
 The history includes evicted blocks. Each key takes 30 to 60 bytes.
 """
 KNOWN_MIN: Final = 1 << 16
+LONG_AGO_S: Final = 1e9
 
 
 class ReuseAware(Policy):
@@ -47,6 +48,13 @@ class ReuseAware(Policy):
         self.leaves.use(chain, now)
         self.shadows.use(chain, now)
         self.choose_order(self._peers_lead)
+
+    def extend(self, chain: Sequence[Key], first: int, now: float) -> None:
+        """Append blocks to a prompt without counting a use of its earlier blocks."""
+        added = len(chain) - first
+        # Of two histories, a block keeps the more recent. Generation 0 gives appended blocks a class of their own.
+        head, tail = (first, 1, first, 0, 0.0, LONG_AGO_S, False), (added, 1, added, 0, 0.0, 0.0, False)
+        self.leaves.adopt(chain, [head, tail] if first else [tail], now)
 
     def evict(self, count: int, now: float) -> list[Key]:
         """Remove and return the ``count`` leaf blocks with the lowest expected hit rate."""

@@ -38,6 +38,10 @@ class S3Fifo(Policy):
             else:
                 self._small[key] = 0
 
+    def extend(self, chain: Sequence[Key], first: int, now: float) -> None:
+        """Insert a prompt's further blocks without counting a use of its earlier ones."""
+        self.use(chain[first:], now)
+
     def evict(self, count: int, now: float) -> list[Key]:
         """Remove and return ``count`` blocks in S3-FIFO order."""
         return [self._evict_one() for _ in range(count)]

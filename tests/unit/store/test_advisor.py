@@ -10,6 +10,7 @@ import pytest
 
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.store_replay import StoreReplay
+from p2pkv.index.chain import Chain
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
@@ -150,7 +151,7 @@ def test_untracked_blocks_are_evicted_in_lru_order(layout: Callable[..., Layout]
     small.put(keys := keys_of("of a peer", 500))
     known = keys_of("asked for", 500)
     for now in (1.0, 2.0):
-        advisor.use(small.namespace, known, now)
+        advisor.use(Chain.of(small.namespace, known), now)
         if now == 1.0:
             small.put(known, now)
     small.store.touch(small.namespace, keys[:100], 3.0)
@@ -169,12 +170,12 @@ def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> N
 
     small = SmallStore(layout, 100)
     advisor = EvictionAdvisor(small.store, small.namespace, Newest)
-    advisor.use(small.namespace, old := keys_of("old", 100), 0.0)
+    advisor.use(Chain.of(small.namespace, old := keys_of("old", 100)), 0.0)
     small.put(old)
     changes = small.store.take_changes()
     assert changes is not None
     advisor.on_blocks_stored(changes.dram)
-    advisor.use(small.namespace, new := keys_of("new", 10), 1.0)
+    advisor.use(Chain.of(small.namespace, new := keys_of("new", 10)), 1.0)
     advisor.select_victims(1.0)
     small.put(new, 1.0)
     changes = small.store.take_changes()
@@ -199,7 +200,7 @@ def test_kv_groups_of_different_sizes_keep_a_prompt_equally_long(layout: Callabl
         if at != n and at > 2 * fit:
             hits.append(all(all(store.present(namespace, keys)) for namespace in namespaces))
         for namespace in namespaces:
-            advisor.use(namespace, keys, now)
+            advisor.use(Chain.of(namespace, keys), now)
         while advisor.select_victims(now):
             pass
         for namespace in namespaces:

@@ -22,6 +22,7 @@ from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.destination import Fetched, OnFetched
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
@@ -197,7 +198,7 @@ async def test_region_stays_mapped_between_store_slices(bench: Bench, monkeypatc
     monkeypatch.setattr(bench.io, "copy", look_and_copy)
     keys = [i.to_bytes(16, "big") for i in range(2 * SLICE_BLOCKS)]
     storing = asyncio.create_task(
-        store_blocks(bench.service, bench.namespace, keys, bench.region, [0] * len(keys), 30.0, lambda: True)
+        store_blocks(bench.service, Chain.of(bench.namespace, keys), bench.region, [0] * len(keys), 30.0, lambda: True)
     )
     await asyncio.sleep(0)
     await bench.region.close()

@@ -14,6 +14,7 @@ from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.pool import Cell, Node, replay
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
+from p2pkv.index.chain import Chain
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Offer
 
@@ -97,7 +98,7 @@ async def test_blocks_that_never_arrive_do_not_start_forwarding() -> None:
     cell = Cell(2, BLOCKS)
     node = cell.nodes[0]
     for name in range(1, 13):
-        node.pool.on_lookup(node.namespace, hashes(prompt(100 + name, 60)))
+        node.pool.on_lookup(Chain.of(node.namespace, hashes(prompt(100 + name, 60))))
         await cell.serve(Request(name / 10, prompt(name, 20)), 0)
     assert not node.pool.stats.forwarded_bytes
 

@@ -11,8 +11,11 @@ import pytest
 
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.tiers import demotion as demotion_module
-from p2pkv.agent.tiers.demotion import Demotion, PromptOrder, RecentlyEvicted, cold_blocks
+from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
 from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.agent.tiers.tier_order import TierOrder
+from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout
@@ -130,9 +133,9 @@ async def test_a_storage_error_is_not_blamed_on_the_block_size(
 
 async def test_a_new_turn_marks_the_whole_conversation_as_used_from_its_end() -> None:
     touched: list[bytes] = []
-    order = PromptOrder(lambda namespace, keys: touched.extend(reversed(keys)), 600.0)
-    order.link(1, KEYS[:4])
-    order.link(1, KEYS[3:8])
+    order = TierOrder(prompts := PromptOrder(), lambda namespace, keys: touched.extend(reversed(keys)), 600.0)
+    prompts.record(Chain.of(1, KEYS[:4]))
+    prompts.record(Chain.of(1, KEYS[:8]))
     for key in KEYS[4:8]:
         order.on_used(1, [key])
     await order.stop()

@@ -10,6 +10,7 @@ import pytest
 from p2pkv.agent.tiers import eviction
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import ConfigError
+from p2pkv.index.chain import Chain
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.lru import Lru
@@ -63,7 +64,7 @@ async def test_failing_policy_is_logged_once_and_lru_takes_over(caplog: pytest.L
     store = DramStore(100 * PAGE, extent_bytes=100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:Broken")
     for number in range(5):
-        policy.on_lookup(namespace, keys := keys_of(f"prompt {number}", 60))
+        policy.on_lookup(Chain.of(namespace, keys := keys_of(f"prompt {number}", 60)))
         put(store, namespace, keys)
         policy.on_blocks_stored([])
         await turns()
@@ -77,7 +78,7 @@ async def test_lookup_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     store = DramStore(100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:RecordingPolicy")
     for _ in range(5):
-        policy.on_lookup(namespace, keys_of("prompt", 60))
+        policy.on_lookup(Chain.of(namespace, keys_of("prompt", 60)))
     assert not RecordingPolicy.told, "nobody waits for the policy"
     await turns()
     assert RecordingPolicy.told == [60, 60]
@@ -89,7 +90,7 @@ async def test_policy_clock_is_monotonic_with_a_backlog(monkeypatch: pytest.Monk
     store = DramStore(100 * PAGE, extent_bytes=100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:RecordingPolicy")
     for number in range(20):
-        policy.on_lookup(namespace, keys := keys_of(f"prompt {number}", 30))
+        policy.on_lookup(Chain.of(namespace, keys := keys_of(f"prompt {number}", 30)))
         put(store, namespace, keys)
     await turns()
     assert len(RecordingPolicy.times) > 20 and RecordingPolicy.times == sorted(RecordingPolicy.times)
@@ -98,13 +99,13 @@ async def test_policy_clock_is_monotonic_with_a_backlog(monkeypatch: pytest.Monk
 async def test_lookups_of_a_dropped_namespace_are_discarded() -> None:
     store = DramStore(100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, "ours")
-    policy.on_lookup(namespace, keys_of("prompt", 60))
+    policy.on_lookup(Chain.of(namespace, keys_of("prompt", 60)))
     await turns()
-    policy.on_lookup(namespace, keys_of("prompt", 60))
+    policy.on_lookup(Chain.of(namespace, keys_of("prompt", 60)))
     store.drop_namespace(namespace)
     await turns()
     other = store.register(LAYOUT.replace(model="other"))
-    policy.on_lookup(other, keys_of("prompt", 60))
+    policy.on_lookup(Chain.of(other, keys_of("prompt", 60)))
     await turns()
     store.check_integrity()
 

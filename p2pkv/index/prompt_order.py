@@ -1,0 +1,80 @@
+"""Remembers which block follows which in recent prompts. This module performs no I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from typing import Final
+
+from p2pkv.index.chain import Chain
+from p2pkv.wire.limits import KEYS_MAX
+
+GENERATION_BLOCKS: Final = 1 << 17
+"""Number of blocks in each of the two generations of a :class:`PromptOrder`, at about 170 bytes each."""
+RANGES_MAX: Final = 64
+"""Number of ranges of one prompt beyond which they are merged, so that finding the prompt's start stays cheap."""
+
+
+class PromptOrder:
+    """The node's record of block order, from which every tier learns what precedes a block. Not thread-safe.
+
+    A prompt is kept as the ranges by which it grew, so recording a turn takes time only for its new blocks. The order
+    affects eviction alone: a wrong or forgotten position can cost hits, and nothing else.
+    """
+
+    def __init__(self, generation_blocks: int = GENERATION_BLOCKS) -> None:
+        self._generation_blocks = generation_blocks
+        self._recent: dict[int, Chain] = {}  # by index key, the range that has the block
+        self._older: dict[int, Chain] = {}
+        self._added = 0
+
+    def __contains__(self, key: int) -> bool:
+        return key in self._recent or key in self._older
+
+    def record(self, prompt: Chain) -> None:
+        """Record a prompt that an engine has looked up. This corrects the positions that stores have implied."""
+        keys = prompt.unpacked
+
+        def is_new(at: int) -> bool:
+            known, position = self._recent.get(keys[at]), prompt.first + at
+            if known is None or not known.first <= position < known.end:
+                return True
+            return known.unpacked[position - known.first] != keys[at]
+
+        self._add(prompt[bisect_left(range(len(prompt)), True, key=is_new) :])
+
+    def extend(self, prompt: Chain) -> None:
+        """Record the unknown blocks at the end of a store. Known ones stay, because a store may mix several prompts."""
+        keys, start = prompt.unpacked, len(prompt)
+        while start and keys[start - 1] not in self:
+            start -= 1
+        self._add(prompt[start:])
+
+    def complete(self, chain: Chain) -> Chain:
+        """Return a chain with the known blocks before it. The result starts after position 0 if some are forgotten."""
+        ranges = list(self.ranges_to(chain.unpacked[0]))[::-1] if chain else []
+        if not ranges:
+            return chain
+        if len(ranges) > RANGES_MAX:
+            self._add(Chain.join(ranges))
+        return Chain.join([*ranges, chain[1:]])
+
+    def ranges_to(self, key: int | None) -> Iterator[Chain]:
+        """Yield the ranges of the prompt that ends with a block, the last range first, up to ``KEYS_MAX`` blocks."""
+        visited: set[Chain] = set()  # keys that do not depend on their prefix can form a cycle
+        left = KEYS_MAX
+        while left and key is not None:
+            known = self._recent.get(key) or self._older.get(key)
+            if known is None or known in visited:
+                return
+            visited.add(known)
+            end = known.index(key) + 1
+            part = known[max(0, end - left) : end]
+            yield part
+            key, left = part.predecessor, left - len(part)
+
+    def _add(self, blocks: Chain) -> None:
+        self._recent.update(dict.fromkeys(blocks.unpacked, blocks))
+        self._added += len(blocks) + 2 * bool(blocks)  # a range itself takes as much memory as two blocks
+        if self._added >= self._generation_blocks:
+            self._recent, self._older, self._added = {}, self._recent, 0
