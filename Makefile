@@ -195,8 +195,7 @@ ON_STANDIN := PYTHONPATH=$(VENV_CUDA):$(ENGINES) $(VLLM_PYTHON) -m tests.cuda.st
 
 .PHONY: test-cuda test-standin test-standin-guards test-models
 test-cuda: environments $(VENV_CUDA)/.stamp $(ENGINES)/.stamp ## the CUDA code on a stand-in for the driver, and the model matrix (5 GB; no GPU)
-	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models \
-	  $(if $(filter 1,$(TEST_SHORT)),,test-standin-guards)
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) --keep-going --output-sync test-standin test-models test-standin-guards
 
 test-standin:
 	@mkdir -p .cache

@@ -80,6 +80,7 @@ class Demo:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_demo_passes_checks_prints_urls_and_cleans_up(model: Path, tmp_path: Path) -> None:
     demo = Demo(
         tmp_path, "--json", "--prompts", "1", "--transport", "tcp", "--model", str(model), "--keep", "--scale-out"

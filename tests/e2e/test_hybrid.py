@@ -21,7 +21,7 @@ from tests.e2e.pair import (
 )
 from tests.e2e.verify import verify
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 
 BLOCK_TOKENS, BLOCKS, STATE_GROUPS = 384, 3, 2
 PREFIX_TOKENS = BLOCKS * BLOCK_TOKENS
@@ -29,7 +29,7 @@ FLAGS = ["--dtype", "bfloat16", "--block-size", "384", "--max-model-len", "2048"
 _seeds = itertools.count(80_000)
 
 
-@pytest.fixture(scope="module", params=[Connector.PAGES, pytest.param(Connector.TIER, marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=[Connector.PAGES, Connector.TIER])
 def _fleet(request, vllm_python, hybrid_model):
     transport = "nixl" if has_nixl() and request.param is Connector.PAGES else "tcp"
     options = {"threads": 1, "gpu": False, "disk": "256MiB", "connector": request.param, "cost_aware": False}
@@ -75,7 +75,6 @@ def run_on_b(fleet, prompt):
     return answer.tokens, answer.cached_tokens, agent_metric(fleet.agents[1], "p2pkv_pulled_blocks_total") - before
 
 
-@pytest.mark.long
 def test_verify_passes_and_names_a_prompt_below_one_block(fleet):
     arguments = *(replica.url for replica in fleet.replicas), fleet.agents[0].http
     result = verify(*arguments)

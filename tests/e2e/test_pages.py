@@ -25,7 +25,12 @@ from p2pkv.launch.queries import query_agent, wait_visible
 from tests.cluster.agents import eventually
 from tests.e2e.pair import agent_metric, engine_metric, has_nixl, reset_caches, say
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200), pytest.mark.skipif(not has_nixl(), reason="NO NIXL")]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(not has_nixl(), reason="NO NIXL"),
+]
 
 TOKENS = 4096
 GEMMA = """
@@ -133,7 +138,6 @@ class TestTwoReplicas:
         assert (again.tokens, again.cached_tokens) == (cold.tokens, TOKENS)
         assert blocks >= 16
 
-    @pytest.mark.long
     def test_serving_reduces_holder_decode_throughput_by_at_most_5_percent(self, fleet):
         reader, holder = fleet.replicas
         prompt, _ = computed(fleet, holder)
@@ -174,7 +178,6 @@ class TestTwoReplicas:
             eventually(killed_in_mid_read, 200)
 
 
-@pytest.mark.long
 def test_replicas_of_different_tensor_parallelism_read_each_others_pages(vllm_python, small_model):
     with two_nodes(vllm_python, small_model) as cluster:
         two, one, other_two = (start(cluster, node, "-tp", ranks) for node, ranks in ((0, "2"), (1, "1"), (1, "2")))
@@ -186,7 +189,6 @@ def test_replicas_of_different_tensor_parallelism_read_each_others_pages(vllm_py
         assert [agent_metric(agent, "p2pkv_blocks") for agent in cluster.agents] == [0, 0]
 
 
-@pytest.mark.long
 def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_model, tmp_path):
     subprocess.run([vllm_python, "-c", GEMMA, tmp_path], check=True)
     with two_nodes(vllm_python, tmp_path) as cluster:
@@ -198,7 +200,6 @@ def test_a_model_with_sliding_windows_has_the_same_logprobs(vllm_python, small_m
         assert pulled["choices"][0]["logprobs"] == own["choices"][0]["logprobs"]
 
 
-@pytest.mark.long
 def test_prefill_replica_reuses_blocks_of_decode_replica(vllm_python, small_model, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     with two_nodes(vllm_python, small_model) as cluster:

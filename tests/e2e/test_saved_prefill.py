@@ -10,7 +10,7 @@ from p2pkv.launch.completions import complete
 from p2pkv.launch.metrics import scrape, total
 from tests.e2e.pair import SHORT_TOKENS, Pair, say
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
 FACTOR = 5.0
 """Allowed ratio between estimated and measured prefill time. Prefill speed varies on a shared machine."""

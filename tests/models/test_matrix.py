@@ -143,7 +143,7 @@ def wait_until_saved(replica: Replica, socket: str) -> None:
             eventually(lambda c=cache, k=keys: c.match(k).local == len(k), 60, why="all pages are saved")
 
 
-@pytest.mark.parametrize("connector", [pytest.param(OFFLOADING, marks=pytest.mark.long), PAGES])
+@pytest.mark.parametrize("connector", [OFFLOADING, PAGES])
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.name)
 def test_the_documented_line_shares_a_128k_prompt(
     model: Model,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import statistics
 import time
 from collections.abc import Iterator
@@ -114,7 +115,11 @@ def test_failure_detection_time_matches_simulator(hosts: Hosts) -> None:
 
 def test_stopped_agent_is_unreachable_until_resumed(hosts: Hosts) -> None:
     node = hosts.agent(4).node
-    before = {host: hosts.counts(host).get("hidden", 0) for host in hosts.up if host != 4}
+
+    def suspicions(host: int) -> int:  # of this node only, because packet loss can also break other peers' connections
+        return len(re.findall(rf"stopped using the index of peer .*{node}", hosts.agent(host).log_path.read_text()))
+
+    before = {host: suspicions(host) for host in hosts.up if host != 4}
     own = hosts.counts(4).get("silent", 0)
     hosts.stop(4)
     began = time.monotonic()
@@ -124,7 +129,7 @@ def test_stopped_agent_is_unreachable_until_resumed(hosts: Hosts) -> None:
     hosts.resume(4)
     hosts.wait_converged()
     assert hosts.counts(4).get("silent", 0) == own, "the resumed agent must not suspect its peers"
-    assert {host: hosts.counts(host)["hidden"] - count for host, count in before.items()} == dict.fromkeys(before, 1)
+    assert {host: suspicions(host) - count for host, count in before.items()} == dict.fromkeys(before, 1)
 
 
 def test_partitioned_halves_keep_working_and_rejoin(hosts: Hosts) -> None:
