@@ -16,10 +16,13 @@ import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import InvalidArgument, P2PKVError
 
 EXIT_ERROR: Final = 2
 EXIT_INTERRUPTED: Final = 130
+LINE_CHARS_MAX: Final = 600
+TEXT_CHARS_MAX: Final = 4_000
+"""Limits on each part of an error, which may quote input of any size or the log of a child process."""
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
@@ -30,27 +33,43 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     try:
         command().main(args=arguments, prog_name="p2pkv")
     except P2PKVError as error:
-        report(error, as_json="--json" in arguments)
-        raise SystemExit(EXIT_ERROR) from None
+        failure = error
+    except OSError as error:
+        if error.filename is None:
+            raise
+        failure = InvalidArgument("cannot access a file", path=error.filename, reason=error.strerror)
+    except MemoryError:
+        failure = P2PKVError("the command ran out of memory", hint="Use a smaller input, or raise the memory limit.")
     except KeyboardInterrupt:
         raise SystemExit(EXIT_INTERRUPTED) from None
-    raise SystemExit(0)
+    else:
+        raise SystemExit(0)
+    report(failure, as_json="--json" in arguments)
+    raise SystemExit(EXIT_ERROR)
+
+
+def shorten(value: object) -> str:
+    """Return a value as text for an error, without the middle of whatever is too long."""
+
+    def cut(text: str, limit: int) -> str:
+        if len(text) <= limit:
+            return text
+        return f"{text[: limit // 3]} [{len(text) - limit // 3 * 2:,} characters omitted] {text[-(limit // 3) :]}"
+
+    return cut("\n".join(cut(line, LINE_CHARS_MAX) for line in str(value).split("\n")), TEXT_CHARS_MAX)
 
 
 def report(error: P2PKVError, *, as_json: bool) -> None:
     """Print an error and its hint to standard error, as text or JSON."""
+    message, hint = shorten(error.message), shorten(error.hint)
+    context = {name: shorten(value) for name, value in error.context.items()}
     if as_json:
         import json
 
-        body = {
-            "type": type(error).__name__,
-            "message": error.message,
-            "hint": error.hint,
-            "context": {name: str(value) for name, value in error.context.items()},
-        }
+        body = {"type": type(error).__name__, "message": message, "hint": hint, "context": context}
         print(json.dumps({"error": body}), file=sys.stderr)
         return
-    context = ", ".join(f"{name}={value}" for name, value in error.context.items())
-    print(f"error: {error.message}" + (f" ({context})" if context else ""), file=sys.stderr)
-    if error.hint:
-        print(f"hint: {error.hint}", file=sys.stderr)
+    details = ", ".join(f"{name}={value}" for name, value in context.items())
+    print(f"error: {message}" + (f" ({details})" if details else ""), file=sys.stderr)
+    if hint:
+        print(f"hint: {hint}", file=sys.stderr)

@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+from collections.abc import Iterator
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
 import p2pkv
+from p2pkv.cli import shorten
 from p2pkv.cli.commands import COMMANDS, IN_OPS
 
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
+
+
+@contextlib.contextmanager
+def _short_usage_errors() -> Iterator[None]:
+    """Shorten typer's errors, which quote the whole argument. Their base class is private in newer versions."""
+    try:
+        yield
+    except Exception as error:
+        if hasattr(error, "format_message") and hasattr(error, "message"):
+            error.message = shorten(error.message)
+        raise
 
 
 class LazyGroup(TyperGroup):
@@ -21,6 +35,16 @@ class LazyGroup(TyperGroup):
         super().__init__(**attributes)
         names: dict[str, Any] = dict.fromkeys(COMMANDS)
         self.commands.update(names)  # "did you mean" suggestions need only the names
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the global options."""
+        with _short_usage_errors():
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        """Parse the subcommand's options, and run it."""
+        with _short_usage_errors():
+            return super().invoke(ctx)
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the subcommand names in the order of :data:`~p2pkv.cli.commands.COMMANDS`."""

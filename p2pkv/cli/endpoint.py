@@ -151,7 +151,11 @@ class Endpoint:
         """
         try:
             with self._opener.open(request, timeout=TIMEOUT_S) as response:
-                return AgentResponse(decode(response.read(ANSWER_BYTES_MAX)), response.headers.get(NOTE, ""))
+                if len(body := response.read(ANSWER_BYTES_MAX + 1)) > ANSWER_BYTES_MAX:
+                    raise AgentUnavailable(
+                        "the response is too large", url=self.url, limit=f"{ANSWER_BYTES_MAX >> 20} MiB"
+                    )
+                return AgentResponse(decode(body), response.headers.get(NOTE, ""))
         except urllib.error.HTTPError as error:
             with error:
                 reason, hint = _parse_error(error)
@@ -162,7 +166,7 @@ class Endpoint:
             raise InvalidArgument(
                 "the agent rejected the request", status=error.code, reason=reason, hint=hint
             ) from error
-        except (OSError, ValueError, HTTPException) as error:
+        except (OSError, ValueError, HTTPException, RecursionError) as error:
             hint = "Check the agent with `systemctl status p2pkv` and `p2pkv doctor`, or select one with --agent."
             raise AgentUnavailable("the agent is unreachable", url=self.url, reason=error, hint=hint) from error
 
@@ -220,11 +224,11 @@ def _context(http: Http, *, own: bool) -> ssl.SSLContext:
 
 def endpoint(agent: str) -> str:
     """Convert an agent address (``host``, ``host:port`` or ``http://host:port/``) to a base URL."""
-    parts = urlsplit(agent if "://" in agent else f"http://{agent}")
     try:
+        parts = urlsplit(agent if "://" in agent else f"http://{agent}")
         port = parts.port or PORT
     except ValueError:
-        port = 0
+        parts, port = urlsplit(""), 0
     if not parts.hostname or not port or parts.scheme not in ("http", "https"):
         raise InvalidArgument("invalid agent address", agent=agent, hint=f"For example: --agent 10.0.0.5:{PORT}")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
@@ -240,7 +244,7 @@ def _parse_error(response: urllib.error.HTTPError) -> tuple[str, str]:
         body = response.read(REASON_BYTES_MAX)
         fields = json.loads(body)
         return str(fields["error"]), str(fields.get("hint") or "Correct the request and try again.")
-    except (OSError, HTTPException, ValueError, TypeError, KeyError):
+    except (OSError, HTTPException, ValueError, TypeError, KeyError, RecursionError):
         return body[:500].decode(
             errors="replace"
         ), "Check that --agent is the HTTP endpoint of an agent of this version."

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 import typer
@@ -11,24 +11,30 @@ import typer
 from p2pkv.bench.sim import cell as bench
 from p2pkv.bench.sim.cell_plot import svg
 from p2pkv.cli.bench import finish
+from p2pkv.cli.durations import duration_option
 from p2pkv.config import files
+from p2pkv.config.durations import parse_duration
 from p2pkv.errors import InvalidArgument
+
+REPORT_BYTES_MAX: Final = 1 << 20
 
 
 def sim(
     nodes: Annotated[int, typer.Option(help="Number of nodes in the cell.")] = 1_000,
     loss: Annotated[float, typer.Option(help="Fraction of frames that are lost.")] = 0.1,
-    latency_ms: Annotated[float, typer.Option("--latency", help="One-way network latency in ms.")] = 0.5,
-    flush_ms: Annotated[float, typer.Option("--flush", help="Interval between batches of updates, in ms.")] = 100.0,
+    latency_ms: Annotated[float, duration_option("--latency", 0, 60_000, "One-way network latency.", unit="ms")] = 0.5,
+    flush_ms: Annotated[
+        float, duration_option("--flush", 0.001, 60_000, "Interval between batches of updates.", unit="ms")
+    ] = 100.0,
     frames_per_s: Annotated[
         float, typer.Option(help="Approximate send limit per node; large cells flush and heartbeat less often.")
     ] = 5_000.0,
     changes_per_s: Annotated[float, typer.Option("--changes", help="Ownership changes per node per second.")] = 780.0,
-    load_s: Annotated[float, typer.Option("--load", help="Duration of the changes in seconds; 0: none.")] = 5.0,
+    load_s: Annotated[float, duration_option("--load", 0, 86_400, "Duration of the changes; 0: none.")] = 5.0,
     pair_seconds: Annotated[float, typer.Option(help="Node-pair seconds to watch for false failure detections.")] = 0.0,
     stall: Annotated[str, typer.Option(metavar="NODES:SECONDS", help="Stall nodes during --pair-seconds.")] = "",
     partition_s: Annotated[
-        float, typer.Option("--partition", help="Split the cell in half for this many seconds.")
+        float, duration_option("--partition", 0, 86_400, "Split the cell in half for this long.")
     ] = 0.0,
     restarts: Annotated[int, typer.Option("--restart", help="Number of simultaneous restarts of all nodes.")] = 0,
     chaos: Annotated[
@@ -71,7 +77,7 @@ def parse_stall(text: str) -> tuple[int, float]:
         return 0, 16.0
     nodes, _, seconds = text.partition(":")
     try:
-        return int(nodes), float(seconds or 16)
+        return int(nodes), parse_duration(seconds or "16")
     except ValueError:
         raise InvalidArgument("--stall must be NODES:SECONDS", value=text, hint="For example 50:16.") from None
 
@@ -83,11 +89,10 @@ def read_scenario(path: Path) -> bench.Scenario:
         InvalidArgument: the file is unreadable or contains no scenario.
     """
     try:
-        rows = msgspec.json.decode(files.decode(path.read_bytes(), path))["rows"]
+        rows = msgspec.json.decode(files.decode(files.read_limited(path, "the report", REPORT_BYTES_MAX), path))["rows"]
         text = next(row["case"] for row in rows if row["case"].startswith("scenario "))
         return msgspec.json.decode(text.removeprefix("scenario "), type=bench.Scenario)
-    except (OSError, msgspec.DecodeError, KeyError, TypeError, StopIteration) as error:
+    except (OSError, msgspec.DecodeError, KeyError, TypeError, AttributeError, StopIteration, RecursionError) as error:
+        reason = files.TOO_DEEP if isinstance(error, RecursionError) else error
         hint = "Write one with `p2pkv sim --json`."
-        raise InvalidArgument(
-            "the file is not a simulation report", path=path, reason=str(error)[:200], hint=hint
-        ) from error
+        raise InvalidArgument("the file is not a simulation report", path=path, reason=reason, hint=hint) from error

@@ -84,7 +84,7 @@ def parse_node_counts(text: str) -> list[int]:
         InvalidArgument: a number is malformed or out of range.
     """
     counts = [count.strip() for count in text.split(",") if count.strip()]
-    if not all(count.isdecimal() and 1 <= int(count) <= pool.NODES_MAX for count in counts):
+    if not all(count.isdecimal() and len(count) < 20 and 1 <= int(count) <= pool.NODES_MAX for count in counts):
         raise InvalidArgument(
             f"--nodes takes numbers from 1 to {pool.NODES_MAX}", value=text, hint="For example 1,4,8."
         )

@@ -11,6 +11,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import ConfigOption, Endpoint, JsonOption, plain
 from p2pkv.cli.ops.status import show
 from p2pkv.cli.verification.causes import CellView
@@ -38,7 +39,7 @@ def verify(
             help="The engines' API key; default: $VLLM_API_KEY, else $OPENAI_API_KEY.",
         ),
     ] = "",
-    timeout: Annotated[int, typer.Option(min=1, max=86_400, help="Timeout of each request, in seconds.")] = 300,
+    timeout: Annotated[float, duration_option("--timeout", 1, 86_400, "Timeout of each request.")] = 300,
     agent: Annotated[
         str, typer.Option(metavar="HOST:PORT", help="An agent that helps to explain a miss; default: this node's.")
     ] = "",

@@ -1,4 +1,4 @@
-"""Read a YAML or JSON configuration file into settings with their line numbers.
+"""Read the files that users supply, within limits, and turn a configuration file into settings with line numbers.
 
 Values are kept as raw text, so that ``no``, ``007`` and ``1:30`` mean the same as in an environment variable or a
 flag. YAML's implicit type conversion is not applied.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import os
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     import yaml
 
 BYTES_MAX: Final = 1 << 20
+NODES_MAX: Final = 200_000
+TOO_DEEP: Final = "it is nested too deeply; keep it within 100 levels"
+"""The cause to report for a parser's RecursionError."""
 BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF32_LE, "utf-32"), (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"),
@@ -61,6 +65,38 @@ def decode(data: bytes, path: str | os.PathLike[str]) -> str:
         ) from error
 
 
+def read_limited(path: str | os.PathLike[str], what: str, limit_bytes: int) -> bytes:
+    """Return the content of a file, pipe or device. ``what`` names it in the error.
+
+    Raises:
+        ConfigError: it has more than ``limit_bytes``.
+        OSError: it cannot be read.
+    """
+    with open(path, "rb") as file:
+        data = file.read(limit_bytes + 1)
+    if len(data) > limit_bytes:
+        raise ConfigError(f"{what} is too large", path=path, limit=f"{limit_bytes} bytes")
+    return data
+
+
+def yaml_mappings(roots: Iterable[Any]) -> Iterator[Any]:
+    """Yield the mapping nodes of YAML documents. Do this before expanding aliases, which may grow exponentially.
+
+    Raises:
+        ValueError: there are more than ``NODES_MAX`` nodes.
+    """
+    pending, visited = list(roots), 0
+    while pending:
+        node, visited = pending.pop(), visited + 1
+        if visited + len(pending) > NODES_MAX:
+            raise ValueError(f"the file has more than {NODES_MAX} YAML nodes once its aliases are expanded")
+        if node.id == "sequence":
+            pending += node.value
+        elif node.id == "mapping":
+            pending += (each for pair in node.value for each in pair)
+            yield node
+
+
 def read(path: str | os.PathLike[str]) -> list[SettingValue]:
     """Return the settings in a YAML or JSON file.
 
@@ -70,16 +106,16 @@ def read(path: str | os.PathLike[str]) -> list[SettingValue]:
     import yaml
 
     try:
-        with open(path, "rb") as file:
-            data = file.read(BYTES_MAX + 1)
+        data = read_limited(path, "the configuration file", BYTES_MAX)
     except OSError as error:
         raise ConfigError("cannot read the configuration file", path=path, reason=error.strerror) from error
-    if len(data) > BYTES_MAX:
-        raise ConfigError("the configuration file is too large", path=path, limit=BYTES_MAX)
     text = _replace_tabs(decode(data, path))
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
         return [] if root is None or _is_null(root) else _Reader(Path(path).name).settings(root)
+    except (RecursionError, ValueError, OverflowError) as error:
+        reason = TOO_DEEP if isinstance(error, RecursionError) else str(error)
+        raise ConfigError("cannot read the configuration file", path=path, reason=reason) from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         number = mark.line + 1 if mark else 0
@@ -120,6 +156,9 @@ class _Reader:
 
     def settings(self, root: yaml.Node) -> list[SettingValue]:
         """Return every setting in the file, keyed by ``section.field``."""
+        for key in (key for mapping in yaml_mappings([root]) for key, _ in mapping.value):
+            if key.id != "scalar":
+                raise ConfigError("a configuration key is not a string", file=self._file, line=key.start_mark.line + 1)
         found: dict[str, tuple[Any, int]] = {}
         for name, node, number in self._pairs(root, "the configuration file"):
             inner = self._pairs(node, name) if node.id == "mapping" else []
@@ -138,8 +177,6 @@ class _Reader:
         lines: dict[str, int] = {}
         for key, _ in node.value:
             number = key.start_mark.line + 1
-            if not isinstance(key, yaml.ScalarNode):
-                raise ConfigError("a configuration key is not a string", file=self._file, line=number)
             if key.value in lines:
                 raise ConfigError(
                     f"{key.value!r} appears twice in {what}", file=self._file, lines=f"{lines[key.value]} and {number}",

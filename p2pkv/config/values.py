@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
+from p2pkv.config.durations import SCHEMA_PATTERN, parse_duration
 from p2pkv.errors import ConfigError
 
 _SIZE = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([KMGT]i?B?|B)?\s*$", re.IGNORECASE)
@@ -21,8 +22,6 @@ _UNITS: Final = {"": 1, "b": 1} | {
     for power, unit in enumerate("kmgt", start=1)
     for suffix, base in (("", 1024), ("ib", 1024), ("i", 1024), ("b", 1000))
 }
-_TIME = re.compile(r"^([\d._]+)\s*(ms|s|min|h)$", re.IGNORECASE)
-_SECONDS: Final = {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0}
 _SWITCH: Final = {"true": True, "yes": True, "on": True, "1": True} | {
     "false": False, "no": False, "off": False, "0": False,
 }  # fmt: skip
@@ -49,10 +48,12 @@ def number(low: float, high: float, unit: str = "", *, whole: bool = True) -> Ki
     """
 
     def read(text: str) -> float:
-        if unit and (match := _TIME.match(text)):
-            value = round(float(match[1]) * _SECONDS[match[2].lower()] / _SECONDS[unit], 6)
-        else:
+        try:
             value = _number(text)
+        except ValueError:
+            if not unit:
+                raise
+            value = parse_duration(text, unit)
         if not low <= value <= high or (whole and value != int(value)):
             raise ValueError
         return int(value) if whole else float(value)
@@ -60,7 +61,7 @@ def number(low: float, high: float, unit: str = "", *, whole: bool = True) -> Ki
     allowed = f"{low:,.10g} to {high:,.10g}{ {'ms': ' milliseconds', 's': ' seconds'}.get(unit, '') }"
     schema: dict[str, Any] = {"type": "integer" if whole else "number", "minimum": low, "maximum": high}
     if unit:
-        schema |= {"type": [schema["type"], "string"], "pattern": r"^[0-9.]+ ?(ms|s|min|h)$"}
+        schema |= {"type": [schema["type"], "string"], "pattern": SCHEMA_PATTERN}
     return Kind(allowed, read, schema)
 
 
@@ -339,7 +340,9 @@ def parse_size(text: str | int, *, key: str = "size", percent_of: int | None = N
     match = _SIZE.match(raw)
     if not match:
         raise ConfigError(f"{key} is not a size", value=raw, hint='Examples: 1048576, "64MiB", "2GiB".')
-    return int(float(match[1]) * _UNITS[(match[2] or "").lower()])
+    if (size_bytes := float(match[1]) * _UNITS[(match[2] or "").lower()]) >= 1 << 63:
+        raise ConfigError(f"{key} is too large", value=raw, limit="8 EiB")
+    return int(size_bytes)
 
 
 def parse_address(text: str, *, key: str = "address") -> tuple[str, int]:
@@ -355,6 +358,7 @@ def parse_address(text: str, *, key: str = "address") -> tuple[str, int]:
         or "/" in host
         or not port.isascii()
         or not port.isdigit()
+        or len(port) > 20
         or not 0 < int(port) < 65_536
     ):
         raise ConfigError(f"{key} is not host:port", value=text, hint='Examples: "10.0.0.5:7841", "[::1]:7841".')

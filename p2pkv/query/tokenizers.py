@@ -10,11 +10,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from p2pkv.config.files import read_limited
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.extras import install_hint
 from p2pkv.query.types import TOKENS_MAX
 from p2pkv.web.thread_pool import ThreadPool, never_disconnected
 
+FILE_BYTES_MAX: Final = 256 << 20
 FILE: Final = "tokenizer.json"
 PIECE_CHARS: Final = 1 << 15
 CONTEXT_CHARS: Final = 256
@@ -131,10 +133,12 @@ def _load(path: Path) -> Any:
         raise ConfigError("http.tokenizers needs the tokenizers package", hint=hint) from error
     file = path / FILE if path.is_dir() else path
     try:
-        tokenizer = Tokenizer.from_str(file.read_text(encoding="utf-8"))
+        tokenizer = Tokenizer.from_str(read_limited(file, "the tokenizer file", FILE_BYTES_MAX).decode())
         tokenizer.no_truncation()  # engines neither truncate nor pad, regardless of the file's settings
         tokenizer.no_padding()
         return tokenizer
+    except ConfigError:
+        raise
     except OSError as error:
         raise ConfigError("cannot read the tokenizer file", path=file, reason=error.strerror) from error
     except Exception as error:  # the library raises plain Exception

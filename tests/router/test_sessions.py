@@ -84,3 +84,6 @@ def test_refused_lease_fails_no_request_and_is_reported(cell):
         assert ask(f"{router.url}/v1/completions", cell.prompt(1, LIMIT + 1)[0])[0] == 200
         wait_for_leases(router, "refused", 1)
         eventually(lambda: "retention.share" in str(findings(cell.agent, "router-degraded")), 30.0)
+        assert ask(f"{router.url}/v1/completions", cell.prompt(2)[0] | {"prompt_cache_retention": "soon"})[0] == 200
+        wait_for_leases(router, "failed", 1)
+        eventually(lambda: "is not a duration" in str(findings(cell.agent, "router-degraded")), 30.0)

@@ -13,14 +13,22 @@ import unicodedata
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from p2pkv.config.files import encoding_of
+from p2pkv.config.files import TOO_DEEP, encoding_of
 from p2pkv.errors import InvalidArgument
 
 GZIP_MAGIC = b"\x1f\x8b"
+LINE_CHARS_MAX: Final = 16 << 20
+LINES_MAX: Final = 10_000_000
+BLOCKS_MAX: Final = 200_000_000
+DISTINCT_BLOCKS_MAX: Final = 20_000_000
+"""Limits on a whole trace, which is held in memory. Each of the three stands for 2 to 4 GB."""
+ID_CHARS_MAX: Final = 256
+OUTPUT_TOKENS_MAX: Final = 10_000_000
+TIMESTAMP_MAX_MS: Final = 1e15
 
 
 class Request(NamedTuple):
@@ -29,16 +37,17 @@ class Request(NamedTuple):
     at_s: float
     chain: list[int]
     output_tokens: int = 1
+    session: int | None = None
 
 
 def session_of(request: Request) -> int:
-    """Identify a request's conversation by its second block, because all prompts may share the first."""
-    return request.chain[:2][-1]
+    """Return a request's session. If none has been inferred, use its second block: all prompts may share the first."""
+    return request.chain[:2][-1] if request.session is None else request.session
 
 
 class _Line(msgspec.Struct):
-    timestamp: float
-    hash_ids: list[int | str]
+    timestamp: Annotated[float, msgspec.Meta(ge=-TIMESTAMP_MAX_MS, le=TIMESTAMP_MAX_MS)]
+    hash_ids: list[int | Annotated[str, msgspec.Meta(max_length=ID_CHARS_MAX)]]
     output_length: object = None
 
 
@@ -46,17 +55,24 @@ def read(path: Path) -> list[Request]:
     """Return a trace's requests in arrival order, skipping those shorter than one block.
 
     Raises:
-        InvalidArgument: the file is unreadable or malformed. The error names the line.
+        InvalidArgument: the file is unreadable, malformed or too large. The error names the line.
     """
     requests: list[Request] = []
     before: dict[int | str, int | str | None] = {}
     numbers: dict[int | str, int] = {}
-    decoder = msgspec.json.Decoder(_Line)
-    for number, text in enumerate(_lines(path), start=1):
+    decoder, blocks = msgspec.json.Decoder(_Line), 0
+    for number, raw in enumerate(_lines(path), start=1):
+        _check_size(path, "lines", number, LINES_MAX)
+        if len(raw) > LINE_CHARS_MAX:
+            raise _bad(path, number, f"it exceeds the limit of {LINE_CHARS_MAX:,} characters{_array_advice(raw)}")
+        # Files joined with cat have one byte order mark each, and pasted text may have no-break spaces.
+        text = raw.lstrip("\ufeff").replace("\u00a0", " ")
         if not text.strip():
             continue
         try:
             line = decoder.decode(text)
+        except RecursionError:
+            raise _bad(path, number, TOO_DEEP) from None
         except UnicodeError as error:
             raise _bad(path, number, "the line is not UTF-8; save the file as UTF-8") from error
         except msgspec.DecodeError as error:
@@ -69,6 +85,10 @@ def read(path: Path) -> list[Request]:
         if line.hash_ids:
             chain = [numbers.setdefault(key, len(numbers)) for key in line.hash_ids]
             output_tokens = max(1, line.output_length) if isinstance(line.output_length, int) else 1
+            if output_tokens > OUTPUT_TOKENS_MAX:
+                raise _bad(path, number, f"output_length exceeds the limit of {OUTPUT_TOKENS_MAX:,}")
+            _check_size(path, "blocks", blocks := blocks + len(chain), BLOCKS_MAX)
+            _check_size(path, "distinct blocks", len(numbers), DISTINCT_BLOCKS_MAX)
             requests.append(Request(line.timestamp / 1e3, chain, output_tokens))
     if not requests:
         raise InvalidArgument("the trace contains no request with a full block", path=path)
@@ -81,9 +101,8 @@ def _lines(path: Path) -> Iterator[str]:
         with path.open("rb") as plain:
             file = gzip.GzipFile(fileobj=plain) if plain.peek(len(GZIP_MAGIC)).startswith(GZIP_MAGIC) else plain
             with io.TextIOWrapper(file, encoding_of(file.peek(4)), errors="surrogateescape") as text:
-                for line in text:
-                    # Files joined with cat have one byte order mark each, and pasted text may have no-break spaces.
-                    yield line.lstrip("\ufeff").replace("\u00a0", " ")
+                while line := text.readline(LINE_CHARS_MAX + 1):
+                    yield line
     except (OSError, EOFError, UnicodeError, zlib.error) as error:
         raise InvalidArgument("cannot read the trace", path=path, reason=error) from error
 
@@ -92,13 +111,23 @@ def _cause(text: str, error: msgspec.DecodeError) -> str:
     """Return a readable explanation of why a trace line is not valid. Non-ASCII characters are named, because the
     parser's byte offset does not help to find an invisible character.
     """
-    if text.lstrip().startswith("["):
-        return "this is a JSON array; convert it to one request per line: jq -c '.[]'"
+    if advice := _array_advice(text):
+        return f"it is not an object{advice}"
     if text.strip() == "{":
         return "the request spans several lines; convert it to one request per line: jq -c ."
     if not isinstance(error, msgspec.ValidationError) and (odd := next((c for c in text if not c.isascii()), None)):
         return f"{error}; the line contains U+{ord(odd):04X} {unicodedata.name(odd, '')}".rstrip()
     return str(error)
+
+
+def _array_advice(text: str) -> str:
+    is_array = text.lstrip().startswith("[")
+    return "; convert this JSON array to one request per line: jq -c '.[]'" if is_array else ""
+
+
+def _check_size(path: Path, what: str, count: int, limit: int) -> None:
+    if count > limit:
+        raise InvalidArgument(f"the trace has too many {what}", path=path, limit=limit, hint="Use a part of it.")
 
 
 def _bad(path: Path, number: int, reason: str) -> InvalidArgument:

@@ -21,6 +21,7 @@ import p2pkv
 from p2pkv.cli.checks import host, memory, network, transport
 from p2pkv.cli.checks.base import Check, Group, Status, run_checks
 from p2pkv.cli.checks.needed import startup_checks
+from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import SYSTEM_FILE, AgentOption, settings
 from p2pkv.cli.ops.doctor_cluster import examine_cluster
 from p2pkv.cli.ops.status import show
@@ -58,7 +59,7 @@ def doctor(
     ] = 0,
     size: Annotated[str, typer.Option(help="With --gpu: the size of one transfer for each GPU.")] = SIZE,
     hold: Annotated[
-        int, typer.Option(min=0, max=3600, metavar="SECONDS", help="With --gpu: hold pages for another node's --peer.")
+        int, duration_option("--hold", 0, 3_600, "With --gpu: hold pages for another node's --peer.", whole=True)
     ] = 0,
     peer: Annotated[
         str, typer.Option(metavar="NODE", help="With --gpu: read from the node (ID or address) that runs --hold.")

@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from p2pkv.agent.http.auth import DRAIN
+from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, plain
 from p2pkv.cli.ops.status import drain_progress, left_behind
 from p2pkv.config import parse_size
@@ -22,9 +23,7 @@ COMPLETE: Final = "The drain is complete. The agent can be stopped."
 def drain(
     agent: AgentOption = "",
     undo: Annotated[bool, typer.Option("--undo", help="Cancel the drain and accept new blocks again.")] = False,
-    within: Annotated[
-        float, typer.Option(metavar="SECONDS", min=0.1, max=3_600, help="Time limit for the handover.")
-    ] = 30.0,
+    within: Annotated[float, duration_option("--within", 0.1, 3_600, "Time limit for the handover.")] = 30.0,
     top: Annotated[
         str,
         typer.Option(

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
+from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, plain
 from p2pkv.cli.ops.lookup import (
     HashesOption,
@@ -31,8 +32,12 @@ def explain(
     agent: AgentOption = "",
     prefill_ms: Annotated[
         float | None,
-        typer.Option(
-            min=0.001, max=1e9, help="Prefill time per block in ms; default: the node's latest report from an engine."
+        duration_option(
+            "--prefill-ms",
+            0.001,
+            1e9,
+            "Prefill time per block; default: the node's latest report from an engine.",
+            unit="ms",
         ),
     ] = None,
     tenant: TenantOption = None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import sys
@@ -12,8 +13,11 @@ import typer
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, node_text, plain
 from p2pkv.config.files import decode
 from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.query.types import HASHES_MAX, TOKENS_MAX
 
 U64_DIGITS: Final = 20
+STDIN_BYTES_MAX: Final = 64 << 20
+ITEM_CHARS_MAX: Final = 256
 TOKEN_COLUMNS: Final = ("longest_matched", "GPU", "CPU", "DISK")
 """Names of the token count fields in a ``/query`` response, in the order in which the output table shows them."""
 
@@ -104,7 +108,7 @@ def prompt_fields(tokens: str | None, hashes: str | None, *, hashes_as: str) -> 
             hint="For instance --tokens 1,2,3; - reads them from standard input.",
         )
     if tokens is None:
-        given = words(hashes or "")
+        given = words(hashes or "", HASHES_MAX)
         numbers = all(word.isdecimal() and len(word) <= U64_DIGITS for word in given)  # otherwise hexadecimal
         return {hashes_as: [int(word) for word in given] if numbers else given}
     try:
@@ -114,13 +118,25 @@ def prompt_fields(tokens: str | None, hashes: str | None, *, hashes_as: str) -> 
         raise InvalidArgument("token IDs must be integers", reason=error, hint=hint) from error
 
 
-def words(text: str) -> list[str]:
+def words(text: str, limit: int = TOKENS_MAX) -> list[str]:
     """Split the value of a list-valued command-line option into items. The value ``-`` reads the list from standard
     input.
+
+    Raises:
+        InvalidArgument: the list has more than ``limit`` items, or is too large.
     """
     if text == "-":
-        text = decode(sys.stdin.buffer.read(), "standard input")
-    return re.findall(r"""[^\s,;\[\]"']+""", text)
+        data = sys.stdin.buffer.read(STDIN_BYTES_MAX + 1) if sys.stdin else b""
+        if len(data) > STDIN_BYTES_MAX:
+            raise InvalidArgument("standard input is too large", limit=f"{STDIN_BYTES_MAX >> 20} MiB")
+        text = decode(data, "standard input")
+    items = [each[0] for each in itertools.islice(re.finditer(r"""[^\s,;\[\]"']+""", text), limit + 1)]
+    if len(items) > limit:
+        raise InvalidArgument("the list has too many items", limit=limit)
+    if max(map(len, items), default=0) > ITEM_CHARS_MAX:
+        hint = "Separate the items by commas or spaces."
+        raise InvalidArgument("an item of the list is too long", limit=f"{ITEM_CHARS_MAX} characters", hint=hint)
+    return items
 
 
 def print_note(note: str) -> None:

@@ -19,19 +19,16 @@ from typing import IO, Annotated, Any, Final
 import typer
 
 from p2pkv.agent.http.auth import RECORD
+from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint
-from p2pkv.config.values import number
-from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.errors import ConfigError
 
 POLL_INTERVAL_S: Final = 1.0
-DURATION: Final = number(1, 30 * 86_400, "s")
 
 
 def record(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="Output file; gzipped if the name ends in .gz.")],
-    for_: Annotated[
-        str, typer.Option("--for", metavar="TIME", help="Duration, such as 90s or 1h; default: until Ctrl-C.")
-    ] = "",
+    for_s: Annotated[float | None, duration_option("--for", 1, 30 * 86_400, "Duration; default: until Ctrl-C.")] = None,
     agent: AgentOption = "",
     config: ConfigOption = None,
 ) -> None:
@@ -41,7 +38,7 @@ def record(
     The trace contains no prompts. Block IDs are salted, so a reader of the trace cannot use them to confirm a guessed
     prompt.
     """
-    seconds = _seconds(for_)
+    seconds = for_s or float("inf")
     endpoint, ended = Endpoint(agent, config), threading.Event()
     for each in (signal.SIGINT, signal.SIGTERM):
         signal.signal(each, lambda *_: ended.set())
@@ -71,15 +68,6 @@ def line(request: dict[str, Any], salt: bytes) -> bytes:
     ids = [hashlib.blake2b(f"{name} {key}".encode(), digest_size=8, key=salt).hexdigest() for key in request["keys"]]
     cache = hashlib.blake2b(name.encode(), digest_size=4, key=salt).hexdigest()
     return json.dumps({"timestamp": request["ms"], "hash_ids": ids, "cache": cache}).encode() + b"\n"
-
-
-def _seconds(text: str) -> float:
-    try:
-        return float(DURATION.read(text)) if text else float("inf")
-    except ValueError:
-        raise InvalidArgument(
-            "--for is not a valid duration", value=text, hint="For example 90s, 30min or 1h."
-        ) from None
 
 
 @contextmanager

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import re
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import typer
 
 from p2pkv.agent.http.auth import RETAIN
 from p2pkv.cli.checks.base import size
+from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, plain
 from p2pkv.cli.ops.lookup import (
     HashesOption,
@@ -25,14 +25,12 @@ from p2pkv.cli.ops.lookup import (
 )
 from p2pkv.errors import ConfigError
 
-UNIT_S: Final = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400}
-
 
 def retain(
     model: Annotated[str, typer.Option(help="Model name as the engines serve it.")] = "",
     tokens: TokensOption = None,
     hashes: HashesOption = None,
-    ttl: Annotated[str, typer.Option(help="How long to keep the prompt: 90s, 5m, 1h, or a number of seconds.")] = "5m",
+    ttl_s: Annotated[float, duration_option("--ttl", 0.001, 1e9, "How long to keep the prompt.")] = 300,
     lease: Annotated[str | None, typer.Option(help="ID of the lease to create or renew. Default: a random ID.")] = None,
     list_: Annotated[bool, typer.Option("--list", help="List the leases that the node holds instead.")] = False,
     agent: AgentOption = "",
@@ -53,7 +51,7 @@ def retain(
         held = Endpoint(agent, config).get_with("/v1/retention", RETAIN)
         print(json.dumps(held)) if json_ else _print_leases(held)
         return
-    request = {"model": model, "lease_id": lease, "ttl_s": (ttl_s := _seconds(ttl))}
+    request = {"model": model, "lease_id": lease, "ttl_s": ttl_s}
     request |= {"tenant_id": tenant, "lora_name": lora, "lora_path": lora_path, "cache_salt": salt}
     request |= prompt_fields(tokens, hashes, hashes_as="hashes")
     endpoint = Endpoint(agent, config)
@@ -69,13 +67,6 @@ def retain(
         capped = " (the limit in retention.ttl_max_s)" if result["ttl_s"] < ttl_s - 0.001 else ""
         print(f"Lease {plain(result['lease_id'])} ends in {result['ttl_s']:g} s{capped}.")
     raise typer.Exit(0 if any(part["protected"] for part in result["parts"]) else 1)
-
-
-def _seconds(text: str) -> float:
-    found = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([a-z]*)", text.strip().lower())
-    if found is None or found[2] not in UNIT_S or not float(found[1]):
-        raise ConfigError("--ttl is not a positive duration", value=text, hint="Examples: 90s, 5m, 1h.")
-    return float(found[1]) * UNIT_S[found[2]]
 
 
 def _print_leases(held: Any) -> None:

@@ -107,9 +107,10 @@ def _readme(files: Iterable[str], missing: Iterable[str]) -> str:
 def secrets(config: Config) -> set[str]:
     """Collect the secrets to redact from the configured key and token files and from the environment."""
     found = {value for name, value in os.environ.items() if SECRET_NAME.search(name) and not os.path.exists(value)}
-    for path in (config.peer.keys, config.http.tokens, config.peer.tls_key, config.http.tls_key):
+    for path in filter(None, (config.peer.keys, config.http.tokens, config.peer.tls_key, config.http.tls_key)):
         try:
-            data = Path(path).read_bytes()[:FILE_BYTES_MAX] if path else b""
+            with open(path, "rb") as file:
+                data = file.read(FILE_BYTES_MAX)
         except OSError:
             continue  # a file that this user cannot read is not in the bundle either
         text = data.decode(encoding_of(data), errors="replace")

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from p2pkv.cli.checks.base import size
+from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, plain
 from p2pkv.errors import Unavailable
 
@@ -29,7 +30,7 @@ NAME_CHARS: Final = 20
 
 def top(
     agent: AgentOption = "",
-    interval: Annotated[float, typer.Option(metavar="SECONDS", min=0.2, max=3_600, help="Refresh interval.")] = 2.0,
+    interval: Annotated[float, duration_option("--interval", 0.2, 3_600, "Refresh interval.")] = 2.0,
     count: Annotated[int, typer.Option("--count", "-n", min=0, help="Exit after this many refreshes; 0: never.")] = 0,
     config: ConfigOption = None,
 ) -> None:

@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
+from p2pkv.cli.durations import duration_option
 from p2pkv.client.client import AgentClient
 from p2pkv.config import parse_size
 from p2pkv.errors import ConfigError
@@ -21,7 +22,7 @@ POLL_INTERVAL_S: Final = 0.2
 def warm(
     from_peers: Annotated[bool, typer.Option("--from-peers", help="Start a warm-up from peers' memory.")] = False,
     top: Annotated[str, typer.Option(metavar="SIZE", help="Amount to prefetch, such as 10GiB.")] = "",
-    within: Annotated[float, typer.Option(metavar="SECONDS", min=0.1, max=86_400, help="Time limit.")] = 600.0,
+    within: Annotated[float, duration_option("--within", 0.1, 86_400, "Time limit.")] = 600.0,
     wait: Annotated[bool, typer.Option(help="Wait for the warm-up to finish, and show its progress.")] = True,
     stop: Annotated[bool, typer.Option("--stop", help="Cancel a running warm-up.")] = False,
     socket: Annotated[str | None, typer.Option(metavar="PATH", help="The agent's Unix socket.")] = None,

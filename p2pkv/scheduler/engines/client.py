@@ -9,13 +9,13 @@ import io
 import socket
 import time
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Final
 
 import aiohttp
 import msgspec
 from yarl import URL
 
+from p2pkv.config.files import encoding_of
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.raw_headers import raw_headers
 
@@ -26,6 +26,7 @@ request is sent on a connection that the engine is closing.
 """
 KEY_RELOAD_S: Final = 1.0
 """Interval in seconds at which the API key file is reloaded, so that the key can be rotated."""
+KEY_BYTES_MAX: Final = 64 << 10
 TCP_KEEPALIVE_S: Final = 5
 TCP_USER_TIMEOUT_S: Final = 30
 """TCP user timeout: a connection fails if the engine's host acknowledges nothing for this long."""
@@ -178,8 +179,12 @@ class EngineClient:
 
     def _read_key(self) -> None:
         if self._key_file:
-            words = Path(self._key_file).read_text(encoding="utf-8-sig").split()
-            if len(words) != 1:
+            with open(self._key_file, "rb") as file:
+                data = file.read(KEY_BYTES_MAX + 1)
+            if len(data) > KEY_BYTES_MAX:
+                raise ValueError(f"{self._key_file} exceeds the limit of {KEY_BYTES_MAX} bytes")
+            words = data.decode(encoding_of(data)).split()
+            if len(words) != 1 or not words[0].isprintable():
                 raise ValueError(f"{self._key_file} must hold the API key and nothing else")
             self._authorization = f"Bearer {words[0]}".encode().decode("latin-1")
         self._read_at = time.monotonic()

@@ -13,16 +13,13 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 import yaml
 
+from p2pkv.config.files import TOO_DEEP, yaml_mappings
 from p2pkv.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
 KIND: Final = "EndpointPickerConfig"
 BYTES_MAX: Final = 1 << 20
-NODES_MAX: Final = 200_000
-"""Maximum number of YAML nodes in a policy file after alias expansion. Without a limit, a few hundred bytes of aliases
-could expand to billions of nodes.
-"""
 _SPACES: Final = re.compile("[\u00a0\u2000-\u200a\u202f\u3000]")
 _ZERO_WIDTH: Final = re.compile("[\u00ad\u200b\u200e\u200f\u2060\ufeff]")
 
@@ -90,10 +87,8 @@ def read_policy(path: str) -> PickerConfig:
             raise ValueError(f"the file is larger than {BYTES_MAX >> 20} MiB")
         return msgspec.convert(_find_config(_parse(_decode(content))), PickerConfig, strict=False)
     except RecursionError:
-        raise ConfigError(
-            f"the routing policy is not a valid {KIND}", path=path, reason="it is nested too deeply"
-        ) from None
-    except (yaml.YAMLError, ValueError, msgspec.ValidationError) as error:
+        raise ConfigError(f"the routing policy is not a valid {KIND}", path=path, reason=TOO_DEEP) from None
+    except (yaml.YAMLError, ValueError, OverflowError, msgspec.ValidationError) as error:
         reason = " ".join(str(error).split())[:1000]
         raise ConfigError(f"the routing policy is not a valid {KIND}", path=path, reason=reason) from error
 
@@ -137,24 +132,20 @@ def _load_documents(text: str) -> list[Any]:
     roots: list[Any] = []
     while loader.check_node():
         roots.append(loader.get_node())
-    pending, visited, repeated = list(roots), 0, set[tuple[int, str]]()
-    while pending:
-        node, visited = pending.pop(), visited + 1
-        if visited + len(pending) > NODES_MAX:
-            raise ValueError(f"the file has more than {NODES_MAX} YAML nodes once its aliases are expanded")
-        if isinstance(node, yaml.SequenceNode):
-            pending += node.value
-        elif isinstance(node, yaml.MappingNode):
-            keys = set[str]()
-            for key, value in node.value:
-                pending += key, value
-                if isinstance(key, yaml.ScalarNode):
-                    if key.value in keys:
-                        repeated.add((key.start_mark.line + 1, key.value))
-                    keys.add(key.value)
+    repeated = set[tuple[int, str]]()
+    for mapping in yaml_mappings(roots):
+        keys = set[str]()
+        for key, _ in mapping.value:
+            if isinstance(key, yaml.ScalarNode):
+                if key.value in keys:
+                    repeated.add((key.start_mark.line + 1, key.value))
+                keys.add(key.value)
     if repeated:
         log.warning("routing policy line %d repeats the key %r; only its last value is used", *min(repeated))
-    return [loader.construct_document(root) for root in roots]
+    try:
+        return [loader.construct_document(root) for root in roots]
+    except (LookupError, AttributeError, TypeError) as error:  # PyYAML does not check values such as "!!bool maybe"
+        raise ValueError("a value does not match its YAML tag") from error
 
 
 def _find_config(documents: list[Any]) -> Any:

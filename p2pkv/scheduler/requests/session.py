@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
-from p2pkv.scheduler.requests.body import RequestBody
+from p2pkv.config.durations import CHARS_MAX, EXAMPLES, parse_duration
+from p2pkv.scheduler.requests.body import JsonObject, RequestBody
 
 SESSION_HEADERS: Final = (
     "x-session-id", "x-claude-code-session-id", "session-id", "session_id", "x-session-affinity", "x-dynamo-session-id",
@@ -19,13 +20,19 @@ TOKEN_HEADER: Final = "x-session-token"
 FINAL_HEADER: Final = "x-dynamo-session-final"
 EPHEMERAL_S: Final = 300.0
 """The duration of a ``cache_control`` marker without a ``ttl``."""
-MARKERS_MAX: Final = 16
+MARKERS_MAX: Final = 4_096
+"""Maximum number of ``cache_control`` markers that are read, on the event loop. Anthropic's API allows four."""
+NO_RETENTION: Final = ("in_memory", "in-memory")
 
-_DURATION: Final = re.compile(r"([0-9]{1,6})([smh])")
-_UNIT_S: Final = {"s": 1.0, "m": 60.0, "h": 3_600.0}
-# Message text cannot match these, because its quotes are escaped.
-_MARKER: Final = re.compile(rb'"cache_control"\s{0,8}:\s{0,8}\{([^{}]{0,200})\}')
-_MARKER_TTL: Final = re.compile(rb'"ttl"\s{0,8}:\s{0,8}"(\w{1,8})"')
+# Message text cannot match this, because its quotes are escaped.
+_MARKER: Final = re.compile(rb'"cache_control"\s*+:\s*+(\{[^{}]*+\})')
+
+
+class RequestedRetention(NamedTuple):
+    """For how long a request asks to keep its prompt cached, and why a part of that wish was ignored, or ""."""
+
+    ttl_s: float = 0.0
+    problem: str = ""
 
 
 def session_id(headers: Mapping[str, str], body: RequestBody) -> str:
@@ -42,20 +49,23 @@ def ends_session(headers: Mapping[str, str]) -> bool:
     return headers.get(FINAL_HEADER, "").strip().lower() == "true"
 
 
-def requested_retention_s(body: RequestBody) -> float:
-    """Return the longest time for which a request asks to keep its prompt cached, or 0 if it does not ask."""
-    options = body.json.value("prompt_cache_options")
-    asked = [
-        _seconds(body.json.value("prompt_cache_retention")),
-        _seconds(options.get("ttl") if isinstance(options, dict) else None),
-    ]
-    for marker in itertools.islice(_MARKER.finditer(body.json.text), MARKERS_MAX):
-        if b'"ephemeral"' in marker[1]:
-            ttl = _MARKER_TTL.search(marker[1])
-            asked.append(_seconds(ttl[1].decode()) if ttl else EPHEMERAL_S)
-    return max(asked)
+def requested_retention(body: RequestBody) -> RequestedRetention:
+    """Return the longest time for which a request asks to keep its prompt cached. It is 0 if it does not ask."""
+    asked = [_text(body.json, "prompt_cache_retention"), _text(body.json.member("prompt_cache_options"), "ttl")]
+    markers = [each[1] for each in itertools.islice(_MARKER.finditer(body.json.text), MARKERS_MAX + 1)]
+    for marker in map(JsonObject, set(markers)):
+        if marker.value("type") == "ephemeral":
+            asked.append(_text(marker, "ttl") or str(EPHEMERAL_S))
+    ttl_s = 0.0
+    problem = f"the request has more than {MARKERS_MAX} cache_control markers" if len(markers) > MARKERS_MAX else ""
+    for text in (each for each in asked if each and each not in NO_RETENTION):
+        try:
+            ttl_s = max(ttl_s, parse_duration(text))
+        except ValueError:
+            problem = f"{text[:40]!a} is not a duration such as {EXAMPLES}"
+    return RequestedRetention(ttl_s, problem)
 
 
-def _seconds(duration: object) -> float:
-    found = _DURATION.fullmatch(duration) if isinstance(duration, str) else None
-    return int(found[1]) * _UNIT_S[found[2]] if found else 0.0
+def _text(fields: JsonObject, name: str) -> str:
+    """Return a string field's value, the start of any other value's JSON, or "" if there is none."""
+    return fields.string(name) or bytes(fields.raw(name)[: CHARS_MAX + 1]).decode(errors="replace")

@@ -16,7 +16,13 @@ from p2pkv.scheduler.engines.fleet import Fleet
 from p2pkv.scheduler.plugins import Candidate, Request, session_hash
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
 from p2pkv.scheduler.requests.body import RequestBody
-from p2pkv.scheduler.requests.session import TOKEN_HEADER, ends_session, requested_retention_s, session_id
+from p2pkv.scheduler.requests.session import (
+    TOKEN_HEADER,
+    RequestedRetention,
+    ends_session,
+    requested_retention,
+    session_id,
+)
 from p2pkv.scheduler.requests.tokens import SHORT_BYTES, RequestTokenizer
 from p2pkv.scheduler.routing.disaggregation import Handoff, Reason
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
@@ -58,6 +64,7 @@ class PreparedRequest(NamedTuple):
         counted: True if ``request.tokens`` is expected to equal the engine's own token count.
         fallback: the reason that the request cannot be routed using the prefix index, or None.
         lease: what to retain or release once an engine has served the request, or None.
+        retention_problem: why a retention time in the request was ignored, or "".
     """
 
     request: Request
@@ -69,6 +76,7 @@ class PreparedRequest(NamedTuple):
     counted: bool
     fallback: Fallback | None
     lease: LeaseRequest | None
+    retention_problem: str = ""
 
     def fitting(self, engines: Engines) -> Engines:
         """Narrow the engines to those whose context holds the request, and replace them by their ranks."""
@@ -173,7 +181,7 @@ class EngineRanker:
         has_choice = may_wait or len(decoders) > 1 or bool(decoders[0].ranks or engines.prefillers)
         context_tokens = body.longest_bytes // DENSE_TOKEN_BYTES + body.output_tokens
         fitting = _long_enough(context_tokens, decoders, counted=False)
-        session, ttl_s = session_id(headers, body), self._retention_s(body)
+        session, (ttl_s, retention_problem) = session_id(headers, body), self._retention(body)
         tokenizers = fitting if has_choice or ttl_s else ()
         tokens = await self.tokenizing.tokenize(body, headers.get("authorization", ""), tokenizers)
         if counted := tokens.complete and body.prompt is not None and not body.prompt.batch:
@@ -201,6 +209,7 @@ class EngineRanker:
             counted,
             _fallback(body, tokens.error, unknown) if has_choice else None,
             lease,
+            retention_problem,
         )
 
     def look_up(self, prepared: PreparedRequest, engines: Engines, now: float) -> tuple[Request, PrefixMatch]:
@@ -252,11 +261,12 @@ class EngineRanker:
         usable = min(len(match.keys), (chosen.request.tokens - 1) // match.block_tokens)
         return match.reach >= (usable if match.checkpoint is None else match.checkpoint)
 
-    def _retention_s(self, body: RequestBody) -> float:
+    def _retention(self, body: RequestBody) -> RequestedRetention:
         """Return for how long to retain a request's prompt. A short prompt is not worth a lease."""
         if not self._retention_max_s or body.prompt is None or body.prompt.text_bytes < SHORT_BYTES:
-            return 0.0
-        return min(requested_retention_s(body), self._retention_max_s)
+            return RequestedRetention()
+        asked = requested_retention(body)
+        return asked._replace(ttl_s=min(asked.ttl_s, self._retention_max_s))
 
     def picked(self, chosen: RoutingDecision, candidate: Candidate, *, prefill: bool = False) -> InFlightPrompt | None:
         """Record that a request is sent to a candidate engine. Return the record that tracks the prompt as in flight,

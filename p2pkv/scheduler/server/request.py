@@ -18,6 +18,7 @@ from p2pkv.scheduler.requests.usage import CacheUsage, UsageCorrection
 from p2pkv.scheduler.routing.disaggregation import Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.in_flight import INDEX_S, InFlightPrompt
+from p2pkv.scheduler.routing.leases import LeaseResult
 from p2pkv.scheduler.routing.placement import ordered, place_prefill
 from p2pkv.scheduler.routing.ranking import RoutingDecision
 from p2pkv.scheduler.server.held import HeldRequest
@@ -407,6 +408,9 @@ class RoutedRequest:
         traffic, decoder = self._traffic, at.endpoint
         if chosen.reason is not None and chosen.prepared.has_prompt:
             traffic.prefills["decoder" if chosen.handoff is None else "prefiller", chosen.reason] += 1
+        if problem := chosen.prepared.retention_problem:
+            traffic.leases.results[LeaseResult.FAILED] += chosen.prepared.lease is None
+            traffic.report("retention", f"a client's retention time was ignored: {problem}")
         if chosen.reason is Reason.UNAVAILABLE:
             problem = "no healthy prefiller has the same model path, enough context and a way to transfer KV blocks"
             traffic.report("handoff", f"decoder {decoder.url} computes its own prompts: {problem}")

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from p2pkv.scheduler.requests.body import RequestBody
-from p2pkv.scheduler.requests.session import requested_retention_s, session_id
+from p2pkv.scheduler.requests.session import MARKERS_MAX, requested_retention, session_id
 
 
 def body(**fields):
@@ -22,7 +22,8 @@ def marked(**marker):
         ({}, 0),
         ({"prompt_cache_retention": "24h"}, 86_400),
         ({"prompt_cache_retention": "in_memory"}, 0),
-        ({"prompt_cache_retention": 5, "prompt_cache_options": "30m"}, 0),
+        ({"prompt_cache_retention": 5, "prompt_cache_options": "30m"}, 5),
+        ({"system": [marked(type="ephemeral")] * 99 + [marked(type="ephemeral", ttl="1d")]}, 86_400),
         ({"prompt_cache_options": {"ttl": "30m"}}, 1_800),
         ({"cache_control": {"type": "ephemeral"}}, 300),
         ({"system": [marked(type="ephemeral", ttl="1h"), marked(type="ephemeral", ttl="5m")]}, 3_600),
@@ -31,7 +32,11 @@ def marked(**marker):
     ],
 )
 def test_requested_retention(fields, seconds):
-    assert requested_retention_s(body(**fields)) == seconds
+    assert requested_retention(body(**fields)) == (seconds, "")
+
+
+def test_too_many_markers_are_reported():
+    assert str(MARKERS_MAX) in requested_retention(body(system=[marked()] * (MARKERS_MAX + 1))).problem
 
 
 def test_headers_come_before_fields_and_subagents_are_separate():

@@ -1,0 +1,25 @@
+"""Command-line options that take a duration."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import typer
+
+from p2pkv.config.durations import EXAMPLES
+from p2pkv.config.values import number
+from p2pkv.errors import InvalidArgument
+
+
+def duration_option(flag: str, low: float, high: float, help_: str, *, unit: str = "s", whole: bool = False) -> Any:
+    """Declare an option whose value is a duration from ``low`` to ``high``. The command receives it in ``unit``."""
+    kind = number(low, high, unit, whole=whole)
+
+    def parse(value: object) -> Any:
+        try:
+            return kind.read(str(value))
+        except ValueError:
+            problem = f"{flag} is not a duration of {kind.allowed}"
+            raise InvalidArgument(problem, value=value, hint=f"Examples: {EXAMPLES}.") from None
+
+    return typer.Option(flag, parser=parse, metavar="TIME", help=f"{help_} Range: {kind.allowed}.")

@@ -1,0 +1,113 @@
+"""Oversized or malformed input gets a short error that names the limit."""
+
+import gzip
+import io
+import json
+
+import pytest
+
+from p2pkv.bench.harness import trace
+from p2pkv.cli import main
+from p2pkv.cli.ops.support_bundle import secrets
+from p2pkv.config import Config, Http
+from p2pkv.errors import ConfigError
+from p2pkv.scheduler.engines.client import EngineClient
+from p2pkv.scheduler.policy.config_file import read_policy
+
+DEEP = "[" * 100_000 + "]" * 100_000
+LONG = "9" * 100_000
+MERGES = "a0: &a0 {x: 1}\n" + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(20))
+
+
+def request(**fields):
+    return json.dumps({"timestamp": 0, "hash_ids": [1, 2]} | fields) + "\n"
+
+
+@pytest.fixture
+def error_of(capsys, monkeypatch):
+    monkeypatch.setenv("P2PKV_HTTP_ENABLED", "false")  # no command reaches an agent
+
+    def run(command, last):
+        with pytest.raises(SystemExit) as ended:
+            main([*command.split(), str(last)])
+        text = capsys.readouterr().err
+        assert ended.value.code == 2 and len(text) < 1_500
+        return text
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["sim-cache --trace", "bench route --trace", "sim --replay", "status --config", "keys list --file", "token --file"],
+)
+def test_endless_file(error_of, command):
+    assert "limit" in error_of(command, "/dev/zero")
+
+
+@pytest.mark.parametrize(
+    ("command", "content", "named"),
+    [
+        ("sim-cache --trace", '{"extra":' + DEEP + "}", "100 levels"),
+        ("sim-cache --trace", request(hash_ids=[LONG] * 2), "<= 256"),
+        ("sim-cache --trace", request(timestamp=1e300), "timestamp"),
+        ("sim-cache --trace", request(output_length=10**400), "10,000,000"),
+        ("sim --replay", DEEP, "100 levels"),
+        ("sim --replay", '{"rows": [{"case": 1}]}', "not a simulation report"),
+        ("status --config", "- " * 2_000, "100 levels"),
+        ("status --config", MERGES, "200000 YAML nodes"),
+        ("status --config", "<<: {[a]: 1}", "not a string"),
+        ("status --config", f"peer: {{port: {LONG}}}", "65,535"),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_malformed_file(error_of, tmp_path, command, content, named):
+    (path := tmp_path / "input").write_text(content)
+    assert named in error_of(command, path)
+
+
+@pytest.mark.parametrize("limit", ["LINE_CHARS_MAX", "LINES_MAX", "BLOCKS_MAX", "DISTINCT_BLOCKS_MAX"])
+def test_large_trace(error_of, tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(trace, limit, 1)
+    (path := tmp_path / "input").write_bytes(gzip.compress(2 * request().encode()))
+    assert "limit=1)" in (text := error_of("sim-cache --trace", path)) or "limit of 1 " in text
+
+
+def test_exhausted_memory(error_of, monkeypatch):
+    monkeypatch.setattr(trace, "read", lambda path: bytes(1 << 60))
+    assert "out of memory" in error_of("sim-cache --trace", "any")
+
+
+@pytest.mark.parametrize("command", ["lookup", "explain", "retain"])
+def test_large_standard_input(error_of, monkeypatch, command):
+    for data, named in (bytes(65 << 20), "64 MiB"), (b"1," * 70_000, "limit=65536"):
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
+        assert named in error_of(f"{command} --model m --hashes", "-")
+
+
+@pytest.mark.parametrize(
+    ("command", "value", "named"),
+    [
+        ("", LONG, "No such command"),
+        ("", f"--{LONG}", "No such option"),
+        ("top --count", LONG, "--count"),
+        ("top --interval", "nan", "3,600 seconds"),
+        ("retain --json --ttl", LONG, "seconds"),
+        ("lookup --model m --tokens", LONG, "256 characters"),
+        ("sim-cache --trace any --nodes", LONG, "from 1 to"),
+        ("token --file", LONG, "name too long"),
+        ("status --agent", "[", "invalid agent address"),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_large_or_malformed_argument(error_of, command, value, named):
+    assert named in error_of(command, value)
+
+
+def test_files_that_settings_name(tmp_path):
+    with pytest.raises(ConfigError, match="65536 bytes"):
+        EngineClient(key_file="/dev/zero")
+    assert secrets(Config(http=Http(tokens="/dev/zero")))
+    (path := tmp_path / "policy").write_text("a: !!bool maybe")
+    with pytest.raises(ConfigError, match="YAML tag"):
+        read_policy(str(path))
