@@ -16,6 +16,8 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness import trace
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.sessions import with_sessions
 from p2pkv.bench.harness.trace import Request
 from p2pkv.errors import InvalidArgument
 
@@ -87,16 +89,18 @@ class Phase(NamedTuple):
 
 
 def phases(shape: Shape) -> list[Phase]:
-    """Return every run of every workload, in the order in which they are sent.
+    """Return every run of every workload, in the order in which they are sent. Say on standard error how much of
+    each trace is replayed.
 
     Raises:
         InvalidArgument: a trace cannot be read.
     """
-    recorded = {path: _sessions_of(trace.read(Path(path))) for path in shape.traces}
+    traces = {path: trace.read(Path(path)) for path in shape.traces}
+    recorded = {path: _sessions_of(requests) for path, requests in traces.items()}
     names = [Path(path).name.partition(".")[0] for path in recorded]
     if len(set(names) - {"", *(f"long-{each}" for each in LONG_CONCURRENCY)}) < len(names):
         raise InvalidArgument("a trace has no name, or that of another workload", hint="Rename the file.")
-    found = []
+    found, requests_of = [], dict(zip(names, traces.values(), strict=True))
     for run in range(shape.runs):
         rng = random.Random(f"{shape.seed}/{run}")
         sources = {name: iter(rng.sample(each, len(each))) for name, each in zip(names, recorded.values(), strict=True)}
@@ -104,6 +108,8 @@ def phases(shape: Shape) -> list[Phase]:
         for name, sessions in (sources or generated).items():
             chosen = _take(sessions, TRACE_OVER_CACHE * shape.cache_segments)
             chains = _interleave(chosen, shape.concurrency, rng)
+            if sources and not run:
+                Progress().say(_coverage(name, requests_of[name], chains, shape))
             found.append(Phase(name, f"{shape.seed}/{run}/trace/{name}", shape.concurrency, chains))
         found += _long_prompts(shape, f"{shape.seed}/{run}/long", rng)
     return found
@@ -162,10 +168,20 @@ def _session(system: int, added: Sequence[int], numbers: Iterator[int], pause: C
 def _sessions_of(requests: Sequence[Request]) -> list[Session]:
     """Split a trace into sessions of at most ``TURNS_MAX`` turns, and cut each prompt to ``SEGMENTS_MAX`` blocks."""
     sessions: dict[int, Session] = {}
-    for request in requests:
+    for request in with_sessions(requests):
         if len(turns := sessions.setdefault(trace.session_of(request), [])) < TURNS_MAX:
             turns.append(request._replace(chain=request.chain[:SEGMENTS_MAX]))
     return list(sessions.values())
+
+
+def _coverage(name: str, requests: Sequence[Request], chains: Sequence[Sequence[int]], shape: Shape) -> str:
+    """Describe which part of a trace one run replays, and why the rest is left out."""
+    text = f"trace {name}: the first run replays {len(chains):,} of {len(requests):,} requests"
+    cuts = f"Sessions are cut to {TURNS_MAX} turns, and prompts to {SEGMENTS_MAX} blocks."
+    fill = len(set[int]().union(*chains)) / shape.cache_segments
+    if fill >= TRACE_OVER_CACHE:
+        return f"{text}, which is enough for {TRACE_OVER_CACHE:.0%} of --cache-tokens. {cuts}"
+    return f"warning: {text}, which fill {fill:.0%} of --cache-tokens instead of {TRACE_OVER_CACHE:.0%}. {cuts}"
 
 
 def _take(sessions: Iterator[Session], segments: float) -> list[Session]:

@@ -1,0 +1,38 @@
+"""A trace's chats stay separate sessions, whatever they share."""
+
+import json
+
+import pytest
+
+from p2pkv.bench.fleet.workloads import Shape, phases
+from p2pkv.bench.harness.sessions import split_crowded, with_sessions
+from p2pkv.bench.harness.trace import Request, session_of
+
+
+def chats(count, system_blocks, *, systems=1, turn_blocks=8, partial=False, turns=3):
+    """Return requests whose ``output_tokens`` is the number of their chat."""
+    requests = []
+    for turn in range(1, turns + 1):
+        for chat in range(count):
+            system, own = 1_000 * (chat % systems), 1_000 * (systems + chat)
+            chain = [*range(system, system + system_blocks), *range(own, own + turn_blocks * turn)]
+            requests.append(Request(len(requests), chain + [-own - turn] * partial, chat))
+    return requests
+
+
+@pytest.mark.parametrize("infer", [with_sessions, split_crowded])
+@pytest.mark.parametrize("system_blocks", [0, 1, 4, 100])
+@pytest.mark.parametrize(
+    ("count", "options"), [(2, {}), (20, {"systems": 5}), (20, {"partial": True}), (10, {"turn_blocks": 1})]
+)
+def test_each_chat_is_one_session(infer, system_blocks, count, options):
+    found = {(each.output_tokens, session_of(each)) for each in infer(chats(count, system_blocks, **options))}
+    assert len(found) == len({session for _, session in found}) == count
+
+
+@pytest.mark.parametrize(("count", "turns", "replayed"), [(200, 3, 600), (2, 20, 24)])
+def test_fleet_benchmark_says_how_much_it_replays(tmp_path, capsys, count, turns, replayed):
+    lines = (json.dumps({"timestamp": each.at_s, "hash_ids": each.chain}) for each in chats(count, 4, turns=turns))
+    (path := tmp_path / "chats").write_text("\n".join(lines))
+    assert len(phases(Shape(runs=1, traces=(str(path),)))[0].chains) == replayed
+    assert f"replays {replayed} of {count * turns} requests" in capsys.readouterr().err
