@@ -41,10 +41,44 @@ def entry_points(source):
     return points | {f"extra {name}" for name in project["optional-dependencies"]}
 
 
+def connector_options(source):
+    """Return ``owner.option`` for each connector's options, including inherited ones and those passed on to vLLM."""
+    found, classes = set(), {}
+    for file, text in _connectors(source):
+        for node in ast.parse(text).body if re.search(r"^(class \w*Options|VLLM_SETTINGS)", text, re.MULTILINE) else ():
+            match node:
+                case ast.ClassDef(name=name) if name.endswith("Options"):
+                    classes[file.stem, name] = node
+                case ast.AnnAssign(target=ast.Name(id="VLLM_SETTINGS")):
+                    found |= {f"vllm.{name}" for name in ast.literal_eval(node.value)}
+
+    def fields(module, name):
+        if node := classes.get((module, name)) or classes.get(("options", name)):
+            yield from (each.target.id for each in node.body if isinstance(each, ast.AnnAssign))
+            for base in node.bases:
+                yield from fields(module, ast.unparse(base))
+
+    bases = {(module, ast.unparse(base)) for (module, _), node in classes.items() for base in node.bases}
+    for module, name in classes.keys() - bases:
+        found |= {f"{module if name == 'Options' else name}.{field}" for field in fields(module, name)}
+    return found
+
+
 def metrics(source):
-    """Return the documented metrics. Unlike a scrape of an agent, they include the router's and the engines'."""
-    page = source / "docs" / "metrics.md"
-    return set(re.findall(r"^\| `([\w:]*p2pkv\w+)`", page.read_text(), re.MULTILINE)) if page.exists() else set()
+    """Return the engines' metrics, and those of ``docs/metrics.md``, which ``tests/watch`` compares with scrapes."""
+    page = "".join(file.read_text() for file in source.glob("docs/metrics.md"))
+    engines = {name for _, text in _connectors(source) for name in re.findall(r'"([\w{}]+:p2pkv_\w+)"', text)}
+    return engines | set(re.findall(r"^\| `([\w:]*p2pkv\w+)`", page, re.MULTILINE))
+
+
+def router_routes(source):
+    """Return the paths for which the router's proxy has a handler. It forwards all others."""
+    text = "".join(file.read_text() for file in source.glob("p2pkv/scheduler/**/proxy.py"))
+    return set(re.findall(r'"(/[\w/]+)"[:,] \w', text))
+
+
+def _connectors(source):
+    return [(file, file.read_text()) for file in source.glob("p2pkv/connectors/**/*.py")]
 
 
 def chart_values(source):

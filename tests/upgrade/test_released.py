@@ -5,40 +5,20 @@ import json
 import re
 import subprocess
 import sys
-import sysconfig
-from pathlib import Path
 
 import pytest
 
 from p2pkv.connectors.notice import SharingNotice
+from p2pkv.connectors.pages.attached import request_deadline
 from tests.cluster import test_pool
 from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.blocks import new_keys
 from tests.pages.engine import LAYOUT, Engine
-from tests.upgrade import declared, stored
-from tests.upgrade.conftest import ROOT, since_1_0
+from tests.upgrade import stored
+from tests.upgrade.conftest import only_1_0, since_1_0, since_1_1
+from tests.upgrade.releases import OLD, ROOT, agent_of, running_in, script_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
-
-OLD = {"store.prefault": None}
-HERE = Path(__file__).parent
-INTERNAL = re.compile(r"client \w+\.(load_here|loads_here|wake|forget|memory|FIELDS|DEFAULTS)\b")
-"""Undocumented client members that lack a leading underscore but are only used between the client's own classes."""
-
-
-def running_in(site, code):
-    """Return interpreter arguments that run ``code`` with the p2pkv in ``site``. Site hooks would import this tree."""
-    paths = [str(site), sysconfig.get_path("purelib")]
-    check = f"import p2pkv; assert p2pkv.__file__.startswith({str(site / 'p2pkv')!r})"
-    return ["-S", "-c", f"import runpy, sys; sys.path = {paths!r} + sys.path[1:]; {check}; {code}"]
-
-
-def script_in(site, name):
-    return [sys.executable, *running_in(site, f"runpy.run_path({str(HERE / name)!r}, run_name='__main__')")]
-
-
-def agent_of(site):
-    return running_in(site, "from p2pkv.cli import main; main(['agent', *sys.argv[1:]])")
 
 
 @contextlib.contextmanager
@@ -63,42 +43,17 @@ def engine(site, writer, reader, log):
             running.kill()
 
 
-def test_every_command_flag_setting_option_and_call_is_still_there(released):
-    then, now = (
-        set(subprocess.check_output(script_in(site, "surface.py"), text=True).splitlines()) for site in (released, ROOT)
-    )
-    assert {line.split()[0] for line in then} == {"command", "flag", "setting", "client", "error", "option"}
-    assert sorted(line for line in then - now if not INTERNAL.match(line)) == []
-
-
-def test_every_documented_import_path_and_entry_point_is_still_there(source):
-    then = declared.documented_imports(source)
-    assert "p2pkv.connectors.vllm:P2PKVTier" in then
-    assert sorted(then - set(declared.importable(ROOT, with_imported=True))) == []
-    assert sorted(declared.entry_points(source) - declared.entry_points(ROOT)) == []
-
-
-@since_1_0
-@pytest.mark.parametrize("names", [declared.chart_values, declared.metrics])
-def test_every_chart_value_and_documented_metric_is_still_there(source, names):
-    assert len(then := names(source)) > 50
-    assert sorted(then - names(ROOT)) == []
-
-
-def test_every_route_and_metric_is_still_there(released, tmp_path):
+def test_every_metric_of_a_working_agent_is_still_there(released, tmp_path):
     def offered(site):
         with Cluster() as cluster:
             a, b = cluster.start(2, program=agent_of(site), settings=OLD)
             with engine(site, a, b, tmp_path / "rounds") as hits:
                 hits()
-                paths = json.loads(b.http("/openapi.json")[1])["paths"]
                 metrics = (a.http("/metrics")[1] + b.http("/metrics")[1]).decode()
-        return {f"{method} {path}" for path in paths for method in paths[path]} | set(
-            re.findall(r"^(p2pkv_\w+)", metrics, re.MULTILINE)
-        )
+        return set(re.findall(r"^(p2pkv_\w+)", metrics, re.MULTILINE))
 
     then = offered(released)
-    assert {"post /query", "get /metrics"} & then
+    assert then
     assert sorted(then - offered(ROOT)) == []
 
 
@@ -143,7 +98,7 @@ def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released
 
 
 @since_1_0
-def test_agents_of_both_versions_exchange_statistics(released):
+def test_agents_of_both_versions_exchange_statistics(source, released):
     def cell(agent):
         return json.loads(agent.http("/v1/cell")[1])
 
@@ -151,17 +106,34 @@ def test_agents_of_both_versions_exchange_statistics(released):
         [old] = cluster.start(program=agent_of(released))
         new = cluster.start(2, seeds=(old.address,))
         cluster.connected()
-        keys, size = new_keys(4), 65_536
+        keys, size = new_keys(6), 65_536  # each node rounds its half or third of the bytes
         for agent in (old, *new):
-            assert all(agent.open().put(keys, [bytes(size)] * 4))
+            assert all(agent.open().put(keys, [bytes(size)] * 6))
         for agent in (old, new[0]):
             eventually(lambda agent=agent: all(node["vitals"] for node in cell(agent)["nodes"]), 30)
-        expected = {"nodes": 2, "excluded_nodes": 1, "stored_bytes": 8 * size, "distinct_bytes": 4 * size}
+        nodes = 2 if source.parent.name == "1.0.0" else 3  # 1.0.0 is not part of the pool
+        expected = {
+            "nodes": nodes,
+            "excluded_nodes": 3 - nodes,
+            "stored_bytes": nodes * 6 * size,
+            "distinct_bytes": 6 * size,
+        }
         eventually(lambda: expected.items() <= cell(new[0])["pool"].items(), 30)
 
 
-@since_1_0
-def test_forwarding_and_retention_work_beside_a_released_agent(released):
+@since_1_1
+@pytest.mark.parametrize("sender", ["release", "this version"])
+def test_agents_of_both_versions_forward_blocks_to_each_other(released, cluster, sender):
+    [old] = cluster.start(program=agent_of(released))
+    [new] = cluster.start(seeds=(old.address,))
+    cluster.connected()
+    busy = old if sender == "release" else new
+    test_pool.forward_some(busy, busy.open(test_pool.LAYOUT))
+    assert not any("Traceback" in agent.log() for agent in (old, new))
+
+
+@only_1_0
+def test_forwarding_and_retention_work_beside_an_agent_without_them(released):
     with Cluster() as cluster:
         [old] = cluster.start(program=agent_of(released))
         busy, _ = cluster.start(2, seeds=(old.address,))
@@ -224,3 +196,12 @@ def test_a_released_agent_lists_an_engine_that_does_not_share(released):
             notice.disable("copy", "detail")
             eventually(lambda: json.loads(agent.http("/v1/status")[1])["engines"] == ["vllm (not sharing: copy)"])
         assert agent.metric("p2pkv_engine_protocol_errors_total") == 0
+
+
+def test_a_released_agent_answers_probes(released, cluster):
+    connection = (
+        cluster.launch(program=agent_of(released), settings=OLD).ready().client().connection(request_deadline())
+    )
+    connection.probe(waiting_since=0)
+    eventually(lambda: not connection.silent_s(), 60)
+    assert connection.broken is None

@@ -24,28 +24,30 @@ class _Counter(NamedTuple):
 
 COUNTERS: Final = {
     "found": _Counter(
-        "lookup_blocks",
+        "vllm:p2pkv_lookup_blocks",
         "KV blocks looked up at the p2pkv agent, by result: local, peer, miss, recompute (a peer has the block, but "
         "recomputing it is faster) or unused (a peer has it, but the request may load only local blocks).",
         "result",
         ("local", "peer", "miss", "recompute", "unused"),
     ),
-    "loaded": _Counter("load_blocks", "KV blocks that were loaded and used, by source.", "source", ("local", "peer")),
+    "loaded": _Counter(
+        "vllm:p2pkv_load_blocks", "KV blocks that were loaded and used, by source.", "source", ("local", "peer")
+    ),
     "lost": _Counter(
-        "load_failures",
+        "vllm:p2pkv_load_failures",
         "KV blocks that were reported as hits but not used, by reason: missing (the load failed) or evicted (their "
         "pages were freed before the request ran).",
         "reason",
         ("missing", "evicted"),
     ),
     "unanswered": _Counter(
-        "lookup_failures",
+        "vllm:p2pkv_lookup_failures",
         "KV blocks treated as misses because their lookup failed, by reason.",
         "reason",
         ("timeout", "unavailable", "busy", "lost"),
     ),
     "slow": _Counter(
-        "slow_copies",
+        "vllm:p2pkv_slow_copies",
         "Copies between the arena and a GPU that took a slower path, by reason.",
         "reason",
         ("unregistered", "no_gather_kernel"),
@@ -93,17 +95,26 @@ class ConnectorMetrics(KVConnectorPromMetrics):  # type: ignore[misc]
 
         def make(kind: Any, name: str, documentation: str, *labels: str, **more: str) -> Any:
             labelnames = [*self._labelnames, *labels]
-            return kind(name=f"vllm:p2pkv_{name}", documentation=documentation, labelnames=labelnames, **more)
+            return kind(name=name, documentation=documentation, labelnames=labelnames, **more)
 
         gauge = partial(make, self._gauge_cls, multiprocess_mode="mostrecent")
-        self._connected = gauge("agent_connected", "1 while the p2pkv agent is responding, otherwise 0.")
+        self._connected = gauge("vllm:p2pkv_agent_connected", "1 while the p2pkv agent is responding, otherwise 0.")
         self._node = gauge(
-            "agent_node", "1 for the node of the p2pkv agent in use, 0 for previous ones.", "node", "cache", "tenant"
+            "vllm:p2pkv_agent_node",
+            "1 for the node of the p2pkv agent in use, 0 for previous ones.",
+            "node",
+            "cache",
+            "tenant",
         )
         self._shard_node = gauge(
-            "shard_node", "1 for the node of the p2pkv agent that a shard uses, 0 for previous ones.", "shard", "node"
+            "vllm:p2pkv_shard_node",
+            "1 for the node of the p2pkv agent that a shard uses, 0 for previous ones.",
+            "shard",
+            "node",
         )
-        self._disabled = gauge("sharing_disabled", "1 while a failed check keeps the engine from sharing.", "check")
+        self._disabled = gauge(
+            "vllm:p2pkv_sharing_disabled", "1 while a failed check keeps the engine from sharing.", "check"
+        )
         self._counters = {}
         for key, each in COUNTERS.items():
             self._counters[key] = make(self._counter_cls, each.name, each.documentation, each.label)

@@ -1,0 +1,54 @@
+"""Builds each released version from its commit, and runs code with it."""
+
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+RELEASED = {"0.1.0": "b46ba25", "1.0.0": "80344df", "1.1.0": "b0e1631"}
+OLD = {"store.prefault": None}
+"""Removes the test agents' settings that 0.1.0 lacks."""
+
+
+def extract(version):
+    """Return a release's source tree, extracted once."""
+    commit, tree = RELEASED[version], ROOT / ".cache" / "released" / version / "source"
+    if not tree.exists():
+        archive = shutil.which("git") and subprocess.run(
+            ["git", "archive", commit], cwd=ROOT, capture_output=True, check=False
+        )
+        if not archive or archive.returncode:
+            pytest.skip(f"NOT TESTED: {version} is built from commit {commit}, which needs git and a full clone")
+        (partial := tree.with_suffix(".partial")).mkdir(parents=True, exist_ok=True)
+        subprocess.run(["tar", "x"], cwd=partial, input=archive.stdout, check=True)
+        partial.rename(tree)
+    return tree
+
+
+def build(source):
+    """Return the directory that a release is installed in, built once."""
+    site = source.with_name("site")
+    if not site.exists():
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", site, source]
+        subprocess.run(install, check=True)
+    return site
+
+
+def running_in(site, code):
+    """Return interpreter arguments that run ``code`` with the p2pkv in ``site``. Site hooks would import this tree."""
+    paths = [str(site), sysconfig.get_path("purelib")]
+    check = f"import p2pkv; assert p2pkv.__file__.startswith({str(site / 'p2pkv')!r})"
+    return ["-S", "-c", f"import runpy, sys; sys.path = {paths!r} + sys.path[1:]; {check}; {code}"]
+
+
+def script_in(site, name):
+    return [sys.executable, *running_in(site, f"runpy.run_path({str(HERE / name)!r}, run_name='__main__')")]
+
+
+def agent_of(site):
+    return running_in(site, "from p2pkv.cli import main; main(['agent', *sys.argv[1:]])")
