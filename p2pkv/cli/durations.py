@@ -8,7 +8,7 @@ import typer
 
 from p2pkv.config.durations import EXAMPLES
 from p2pkv.config.values import number
-from p2pkv.errors import InvalidArgument
+from p2pkv.errors import ConfigError
 
 
 def duration_option(flag: str, low: float, high: float, help_: str, *, unit: str = "s", whole: bool = False) -> Any:
@@ -20,6 +20,7 @@ def duration_option(flag: str, low: float, high: float, help_: str, *, unit: str
             return kind.read(str(value))
         except ValueError:
             problem = f"{flag} is not a duration of {kind.allowed}"
-            raise InvalidArgument(problem, value=value, hint=f"Examples: {EXAMPLES}.") from None
+            # typer would turn an InvalidArgument, which is a ValueError, into a usage error that ignores --json.
+            raise ConfigError(problem, value=value, hint=f"Examples: {EXAMPLES}.") from None
 
     return typer.Option(flag, parser=parse, metavar="TIME", help=f"{help_} Range: {kind.allowed}.")

@@ -168,6 +168,8 @@ def _unquote(text: str) -> str:
 
 
 def _value(key: str, kind: Kind, text: str, source: str) -> Any:
+    if "\0" in text:
+        raise ConfigError(f"{key} contains a NUL character ({source})")
     try:
         return kind.read(text)
     except ConfigError as error:

@@ -91,7 +91,7 @@ def hits(trace: Sequence[Request], policy: Policy, size: int, first: int, tick: 
     """
     cached: set[Key] = set()
     found = 0
-    for number, (now, chain, _) in enumerate(trace):
+    for number, (now, chain, *_) in enumerate(trace):
         if number >= first:
             found += prefix(chain, cached)
         cached.update(chain)

@@ -30,6 +30,7 @@ STEP_S: Final = 0.25
 JOIN_TIMEOUT_S: Final = 60.0
 CRASH_EVERY_S: Final = 10.0
 STALL_EVERY_S: Final = 30.0
+PARAMETER_MAX: Final = 1e12
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -79,6 +80,11 @@ def build(scenario: Scenario) -> Simulation:
     for name in ("loss", "doubled", "corrupt"):
         if not 0 <= getattr(scenario, name) < 1:
             raise InvalidArgument(f"{name} must be at least 0 and less than 1", value=getattr(scenario, name))
+    for name, value in msgspec.structs.asdict(scenario).items():
+        if name != "seed" and not 0 <= value <= PARAMETER_MAX:
+            raise InvalidArgument(f"{name} must be from 0 to {PARAMETER_MAX:g}", value=value)
+    if not scenario.flush_ms or not scenario.frames_per_s:
+        raise InvalidArgument("flush_ms and frames_per_s must be greater than 0")
     if scenario.stall_nodes >= scenario.nodes:
         raise InvalidArgument(
             "too many stalled nodes: at least one node must keep running",

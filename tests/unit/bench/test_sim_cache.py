@@ -62,7 +62,7 @@ def test_optimum_matches_exhaustive_search(paths: list[list[int]], size: int) ->
     ]
     for first in (0, len(trace) // 2):
         best: dict[frozenset[Key], int] = {frozenset(): 0}
-        for number, (_, chain, _) in enumerate(trace):
+        for number, (_, chain, *_) in enumerate(trace):
             later: dict[frozenset[Key], int] = {}
             for cached, hits in best.items():
                 hits += bench.prefix(chain, cached) if number >= first else 0
@@ -131,7 +131,7 @@ def test_sizes_are_shares_or_blocks() -> None:
 
 @pytest.mark.parametrize("where", [[], ["--store"]])
 def test_cli_prints_and_plots_every_size(tmp_path: Path, capsys: pytest.CaptureFixture[str], where: list[str]) -> None:
-    lines = [json.dumps({"timestamp": 1e3 * at_s, "hash_ids": chain}) for at_s, chain, _ in talks(requests=300)]
+    lines = [json.dumps({"timestamp": 1e3 * at_s, "hash_ids": chain}) for at_s, chain, *_ in talks(requests=300)]
     trace, plot = write(tmp_path / "trace.jsonl.gz", lines), tmp_path / "plot.svg"
     with pytest.raises(SystemExit) as ended:
         cli.main(["sim-cache", "--trace", str(trace), "--sizes", "5%,100", "--plot", str(plot), "--json", *where])
@@ -144,7 +144,7 @@ def test_cli_prints_and_plots_every_size(tmp_path: Path, capsys: pytest.CaptureF
 
 
 def test_more_nodes_hit_more(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    lines = [json.dumps({"timestamp": 1e3 * at_s, "hash_ids": chain}) for at_s, chain, _ in talks(requests=300)]
+    lines = [json.dumps({"timestamp": 1e3 * at_s, "hash_ids": chain}) for at_s, chain, *_ in talks(requests=300)]
     trace = write(tmp_path / "trace.jsonl", lines)
     with pytest.raises(SystemExit) as ended:
         cli.main(["sim-cache", "--trace", str(trace), "--sizes", "5%", "--nodes", "4, 1", "--json"])
