@@ -95,6 +95,7 @@ class Link:
         self._lock = threading.RLock()
         self._connection: Connection | None = None
         self._retry_at = 0.0
+        self._timing_out_since: float | None = None  # the first of consecutive attempts to connect that timed out
         self._delays_s = retry_delays_s()
         self._connecting: threading.Thread | None = None
         self.staging: dict[int, Releasable] = {}
@@ -175,8 +176,16 @@ class Link:
         self._hang_timeout_s = hang_timeout_s
 
     def silent_s(self) -> float:
-        """Return :meth:`Connection.silent_s` of the current connection, or 0 if there is none."""
-        return 0.0 if (connection := self._connection) is None else connection.silent_s()
+        """Return :meth:`Connection.silent_s` of the current connection. Never blocks.
+
+        After :meth:`watch`, attempts to connect that time out also count as silence, and go on in the background.
+        """
+        if (connection := self._connection) is not None:
+            return connection.silent_s()
+        if (since := self._timing_out_since) is None or self._hang_timeout_s == math.inf:
+            return 0.0
+        self._connect_later()
+        return time.monotonic() - since
 
     def probe(self, waiting_since: float) -> None:
         """Call :meth:`Connection.probe` on the current connection, if there is one."""
@@ -348,9 +357,10 @@ class Link:
         except P2PKVError:
             if connection is not None:
                 connection.close("registering the open layouts and regions failed")
+            self._timing_out_since = (self._timing_out_since or now) if time.monotonic() >= deadline else None
             self._retry_at = time.monotonic() + next(self._delays_s)
             raise
-        self._delays_s = retry_delays_s()
+        self._delays_s, self._timing_out_since = retry_delays_s(), None
         connection.watch(self._hang_timeout_s)
         self._connection = connection
         watcher = threading.Thread(

@@ -44,7 +44,8 @@ def test_request_gives_up_on_a_hung_agent_and_the_connection_recovers(cluster, s
         assert connection.broken is None
 
 
-def test_store_skips_a_hung_agent_after_a_read_until_it_responds(cluster, monkeypatch):
+@pytest.mark.parametrize("was_connected", [True, False])
+def test_store_skips_a_hung_agent_until_it_responds(cluster, monkeypatch, was_connected):
     (agent,) = cluster.start()
     layout, keys = make_layout(4096), new_keys(1)
     with contextlib.closing(Store(StoreOptions(socket=agent.socket, deadline_ms=100), "test")) as store:
@@ -52,12 +53,13 @@ def test_store_skips_a_hung_agent_after_a_read_until_it_responds(cluster, monkey
         def get():
             return store.get(layout, keys, lambda at, block: None)
 
-        eventually(lambda: get() == [Status.MISS], 60)
+        if was_connected:
+            eventually(lambda: get() == [Status.MISS], 60)
         agent.stop_tree()
         try:
             eventually(lambda: get() == [Status.TIMEOUT] and store.client.silent_s() > 0.05, 30)
             with monkeypatch.context() as patch:
-                patch.setattr(store.client, "connection", lambda deadline: pytest.fail("the store sent a request"))
+                patch.setattr(store, "_caches", None)  # a call that is not skipped raises
                 assert get() == store.put(layout, keys, lambda at, block: None) == [Status.TIMEOUT]
                 assert store.present(layout, keys) == [False]
         finally:
