@@ -18,7 +18,7 @@ from vllm.v1.request import Request
 
 from tests.cluster.agents import eventually
 from tests.vllm import engine, paged_engine
-from tests.vllm.engine import make_config
+from tests.vllm.engine import PATIENCE_MS, make_config
 from tests.vllm.offloading_engine import OffloadingEngine
 
 ARCHITECTURE = "TestLoraForCausalLM"
@@ -127,7 +127,7 @@ class _Serving:
 
 class Paged(_Serving, paged_engine.PagedEngine):
     def __init__(self, model, socket, **arguments):
-        transfer = paged_engine.connector(socket, model=str(model), direct=False)
+        transfer = paged_engine.connector(socket, model=str(model), direct=False, lookup_wait_ms=PATIENCE_MS)
         with patch.object(paged_engine, "Executor", _PagedExecutor):
             super().__init__(model, transfer, enable_lora=True, **arguments)
 
@@ -135,6 +135,8 @@ class Paged(_Serving, paged_engine.PagedEngine):
 class Tier(_Serving, OffloadingEngine):
     def __init__(self, model, socket, **arguments):
         self.model_executor = _TierExecutor(make_config(model, enable_lora=True, **arguments))
-        super().__init__(model, socket, ["full"], enable_lora=True, **arguments)
+        super().__init__(
+            model, socket, ["full"], options={"lookup_wait_ms": PATIENCE_MS}, enable_lora=True, **arguments
+        )
         schedule = self.scheduler.schedule
         self.scheduler.schedule = lambda: self.model_executor.execute_model(schedule(), self.scheduler)

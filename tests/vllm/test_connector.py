@@ -5,6 +5,7 @@ import json
 import random
 import threading
 import warnings
+from collections import defaultdict
 
 import pytest
 
@@ -216,16 +217,21 @@ def test_late_read_quarantines_its_pages_without_blocking_resets(fleet, monkeypa
 
 
 def fail_first_loads(monkeypatch, count):
-    """Make the next loads report a failure, although their blocks have reached the arena."""
-    load, left = PageWorker.load, [False] * count
-    monkeypatch.setattr(PageWorker, "load", lambda *arguments: load(*arguments) and (left.pop() if left else True))
+    """Make the first loads of each prefix report a failure, although their blocks have reached the arena."""
+    load, attempts = PageWorker.load, defaultdict(int)
+
+    def fails(worker, layout, keys, *arguments):
+        attempts[keys[0]] += 1
+        return load(worker, layout, keys, *arguments) and attempts[keys[0]] > count
+
+    monkeypatch.setattr(PageWorker, "load", fails)
 
 
 @pytest.mark.parametrize("requests", [1, 2])
 def test_failed_loads_that_filled_the_kv_cache_are_retried(fleet, monkeypatch, requests):
-    a, b = fleet.start(A), fleet.start(B, {"direct": False}, blocks=2 + 11 * requests)
+    a, b = fleet.start(A), fleet.start(B, BLOCKING | {"direct": False}, blocks=2 + 11 * requests)
     prompts = [fleet.computed_by(a) for _ in range(requests)]
-    fail_first_loads(monkeypatch, requests)
+    fail_first_loads(monkeypatch, 1)
     assert b.computes(*prompts) == 5 * requests
 
 
