@@ -14,8 +14,15 @@ from tests.vllm.test_connector import *  # noqa: F403
 from tests.vllm.test_connector import BLOCKING, A, B, prompt_of
 
 
+def saved_at_b(fleet):
+    """Return a prompt in B's arena. It loads in one copy, whereas a peer's blocks are copied as they arrive."""
+    prompt = fleet.computed_by(engine := fleet.start(B, {"save": True}))
+    eventually(engine.scheduler.connector._scheduler.pool.flush)
+    return prompt
+
+
 def test_small_pages_are_loaded_by_the_gather_kernel(fleet):
-    prompt = fleet.computed_by(fleet.start(A))
+    prompt = saved_at_b(fleet)
     b = fleet.start(B)
     standin.reset()
     assert b.computes(prompt) == 5
@@ -32,10 +39,10 @@ def test_an_engine_whose_dma_operator_has_changed_serves_without_sharing(fleet, 
 
 def test_copies_from_an_arena_that_could_not_be_registered_are_counted_in_vllms_metrics(fleet, monkeypatch):
     standin.configure(time_scale=0, registration_limit=0)
-    a, b = fleet.start(A), fleet.start(B)
+    prompt, b = saved_at_b(fleet), fleet.start(B)
     connector, registry, states = b.scheduler.connector, CollectorRegistry(), []
     monkeypatch.setattr(connector, "get_kv_connector_stats", lambda: states.append(connector._scheduler.take_stats()))
-    assert b.computes(fleet.computed_by(a)) == 5
+    assert b.computes(prompt) == 5
     kinds = {kind: partial(kind, registry=registry) for kind in (Counter, Gauge, Histogram)}
     metrics = connector.build_prom_metrics(b.model_executor.vllm_config, kinds, ["engine"], {0: ["0"]})
     metrics.observe(reduce(ConnectorStats.aggregate, filter(None, states)).data)
@@ -55,8 +62,7 @@ def test_pages_are_not_shared_until_the_device_has_written_them(fleet):
 
 
 def test_a_load_does_not_wait_for_a_step_that_uses_other_pages(fleet):
-    a, b = fleet.start(A), fleet.start(B, BLOCKING)
-    prompt = fleet.computed_by(a)
+    prompt, b = saved_at_b(fleet), fleet.start(B, BLOCKING)
     assert not standin.reset()  # the startup checks have used the kernel too
     with standin.held(b.model_executor.kv.stream(0)):
         b.add(prompt_of(), max_tokens=500)
@@ -67,8 +73,7 @@ def test_a_load_does_not_wait_for_a_step_that_uses_other_pages(fleet):
 
 
 def test_only_pages_that_were_just_freed_wait_for_the_device(fleet):
-    a, b = fleet.start(A), fleet.start(B, BLOCKING)
-    prompt = fleet.computed_by(a)
+    prompt, b = saved_at_b(fleet), fleet.start(B, BLOCKING)
     assert not standin.reset()  # the startup checks have used the kernel too
     with standin.held(b.model_executor.kv.stream(0)):
         b.add(prompt_of())  # vLLM hands out its last, partial page first
