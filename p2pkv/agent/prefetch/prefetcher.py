@@ -212,17 +212,17 @@ class Prefetcher:
         return self._intake.admit(layout, proposal.hashes, FREE)
 
     async def _pull_proposed(self, admitted: Admitted) -> None:
-        await self._wait_for_holders(admitted.namespace, admitted.hashes)
+        await self._wait_for_holders(Chain.of(admitted.namespace, admitted.hashes))
         arrived = await self._intake.pull(admitted, REPLICATE_S)
         self.stats.replicated += arrived
 
-    async def _wait_for_holders(self, namespace: int, keys: list[bytes]) -> None:
+    async def _wait_for_holders(self, chain: Chain) -> None:
         """Wait briefly until the block index shows a source for each KV block.
 
         A replication request can arrive before the gossip message that announces its blocks.
         """
         until = time.monotonic() + INDEX_WAIT_S
-        while not all(self._service.holders.anywhere(Chain.of(namespace, keys))) and time.monotonic() < until:
+        while not all(self._service.holders.anywhere(chain)) and time.monotonic() < until:
             await asyncio.sleep(INDEX_POLL_S)
 
     def peer_layouts(self) -> list[Layout]:

@@ -71,6 +71,8 @@ async def start(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mo
     call, nodes = PeerNetwork.call, list[Node]()
     monkeypatch.setattr(daemon, "gc", SimpleNamespace(collect=lambda: None, freeze=lambda: None))
     monkeypatch.setattr(daemon, "DRAIN_S", 0)
+    for timeout in "ops.drain_copies.RECONFIRM_S", "ops.drain.COUNT_S", "pool.home.PULL_TIMEOUT_S":
+        monkeypatch.setattr(f"p2pkv.agent.{timeout}", PATIENCE_S)
     monkeypatch.setattr(PeerNetwork, "call", lambda *arguments, **_: call(*arguments[:4], PATIENCE_S))
 
     async def started(*, tenants: Sequence[str] = (), quotas: Sequence[str] = (), **sections: Any) -> Node:

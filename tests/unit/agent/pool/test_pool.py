@@ -112,6 +112,14 @@ async def test_reader_borrows_and_hands_new_blocks_to_the_home() -> None:
     assert reader.pool.stats.returned_bytes == 10 * PAGE_BYTES
 
 
+async def test_reader_at_its_task_limit_keeps_the_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell = await full_cell(2)
+    await cell.serve(Request(2.0, prompt(1, 30)), 0)
+    monkeypatch.setattr("p2pkv.agent.pool.member.TASKS_MAX", 0)
+    assert await cell.serve(Request(2.1, prompt(1, 40)), 1) == 30
+    assert owned(cell.nodes[1], prompt(1, 40)) == 40
+
+
 async def test_borrowed_copy_is_never_promised() -> None:
     cell = await full_cell(2)
     home, reader = cell.nodes
