@@ -14,6 +14,7 @@ import typer
 from p2pkv.bench.harness.report import Report, write_tables
 from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
+from p2pkv.cli.durations import duration_option
 from p2pkv.errors import InvalidArgument
 from p2pkv.launch.engine import Connector
 
@@ -191,7 +192,14 @@ def stress(
 @app.command()
 def pool(
     soak_s: Annotated[
-        int | None, typer.Option(min=0, help="Seconds of the soak; 0 skips it. Default: 600, or 20 with --quick.")
+        int | None,
+        duration_option(
+            "--soak-s",
+            0,
+            30 * 86_400,
+            "Duration of the soak; 0 skips it. Default: 600, or 20 with --quick.",
+            whole=True,
+        ),
     ] = None,
     quick: Quick = False,
     json: Json = False,

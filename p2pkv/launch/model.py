@@ -8,10 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from p2pkv.config.files import TOO_DEEP, read_limited
 from p2pkv.errors import ConfigError
 from p2pkv.launch.child import Child, ProcessFailed
 from p2pkv.launch.progress import Progress, working
 
+CONFIG_BYTES_MAX: Final = 64 << 20
 MODEL_S: Final = 300.0
 MODEL_TOKENS_MAX: Final = 16_384
 KV_CACHE_BYTES_MIN: Final = 1 << 30
@@ -38,8 +40,13 @@ def token_bytes(model: Path) -> int:
 
 
 def _text_config(model: Path) -> dict[str, Any]:
-    config: dict[str, Any] = json.loads((model / "config.json").read_bytes())
-    return {**config.get("text_config", {}), **config}
+    path = model / "config.json"
+    try:
+        config: dict[str, Any] = json.loads(read_limited(path, "the model's configuration", CONFIG_BYTES_MAX))
+        return {**config.get("text_config", {}), **config}
+    except (ValueError, TypeError, AttributeError, RecursionError) as error:
+        reason = TOO_DEEP if isinstance(error, RecursionError) else error
+        raise ConfigError("the model's configuration is not a JSON object", path=path, reason=reason) from None
 
 
 def make_model(

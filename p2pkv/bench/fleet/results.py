@@ -15,8 +15,10 @@ from p2pkv.bench.fleet.aiperf import Record
 from p2pkv.bench.fleet.measure import DEATH, JOIN, RESTART, Measurement, Sample, Timeline
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness.report import Row, Target, at_least, at_most, percentile, ratio, rounded
+from p2pkv.config.files import read_limited
 from p2pkv.errors import InvalidArgument
 
+FILE_BYTES_MAX: Final = 256 << 20
 ALONE: Final = "vllm"
 P2PKV: Final = "p2pkv"
 ROUTED: Final = "p2pkv-router"
@@ -166,8 +168,9 @@ class ResultDirectory:
         try:
             path.mkdir(parents=True, exist_ok=True)
             if add and self._file.exists():
-                self.measurements = msgspec.json.decode(self._file.read_bytes(), type=list[Measurement])
-        except (OSError, msgspec.DecodeError) as error:
+                text = read_limited(self._file, "the measurements file", FILE_BYTES_MAX)
+                self.measurements = msgspec.json.decode(text, type=list[Measurement])
+        except (OSError, msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise InvalidArgument("cannot use the output directory", path=path, reason=error) from error
         if add and not self.measurements:
             raise InvalidArgument("there are no measurements to add to", path=path, hint="Check --out, or omit --add.")

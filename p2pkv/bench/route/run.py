@@ -13,6 +13,7 @@ from typing import Final
 from p2pkv.bench.harness import report
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
+from p2pkv.bench.harness.sessions import split_crowded
 from p2pkv.bench.harness.trace import read
 from p2pkv.bench.route import RouteComparison, overload, pick_cost, prefill
 from p2pkv.bench.route.engine_model import SimulatedEngines
@@ -78,7 +79,7 @@ def run(
     rows: list[Row] = []
     targets: list[Target] = [pick_cost.measure()] if comparison is RouteComparison.POLICIES else []
     for trace in traces:
-        requests = read(trace)[: 500 if quick else None]
+        requests = split_crowded(read(trace))[: 500 if quick else None]
         for speed in speeds:
             new_rows, new_targets = comparisons[comparison](
                 Experiment(trace.name.partition(".")[0], requests, speed, engines, runs, progress)

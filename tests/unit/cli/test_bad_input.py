@@ -6,11 +6,14 @@ import json
 
 import pytest
 
+from p2pkv.bench.fleet.results import ResultDirectory
+from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import trace
 from p2pkv.cli import main
 from p2pkv.cli.ops.support_bundle import secrets
 from p2pkv.config import Config, Http
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.launch.model import token_bytes
 from p2pkv.scheduler.engines.client import EngineClient
 from p2pkv.scheduler.policy.config_file import read_policy
 
@@ -114,3 +117,12 @@ def test_files_that_settings_name(tmp_path):
     (path := tmp_path / "policy").write_text("a: !!bool maybe")
     with pytest.raises(ConfigError, match="YAML tag"):
         read_policy(str(path))
+
+
+def test_files_in_the_directories_of_benchmarks(tmp_path):
+    for name in "config.json", "measurements.json":
+        (tmp_path / name).write_text('[{"extra":' + DEEP + "}]")
+    with pytest.raises(ConfigError, match="100 levels"):
+        token_bytes(tmp_path)
+    with pytest.raises(InvalidArgument, match="output directory"):
+        ResultDirectory(tmp_path, Shape(), add=True)
