@@ -1,6 +1,6 @@
 """Stub of the C++ extension (sources in ``p2pkv/native``). Lengths are in bytes; digests are 16 bytes each."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from typing_extensions import Buffer
@@ -300,6 +300,8 @@ class ShadowCaches:
     def lead(self) -> float:
         """The recent hits of the learned order minus those of LRU, in blocks."""
 
+_Mover = Callable[[list[tuple[Block, Block]]], None]
+
 class Store:
     """The C++ block metadata store of the DRAM and disk tiers. Thread-safe. See ``p2pkv/store/dram.py`` for details.
 
@@ -339,10 +341,18 @@ class Store:
 
     def release(self, lease_id: int, now: float, holder: int | None = None) -> bool: ...
     def expire(self, now: float) -> int: ...
-    def reserve(self, namespace: int, key: bytes, now: float) -> Block | int:
-        """Reserve a slot. Return the block, or an error code: 1 exists, 2 busy, 3 no space, 4 invalid."""
+    def reserve(self, namespace: int, key: bytes, now: float, mover: _Mover | None = None) -> Block | int:
+        """Reserve a slot. Return the block, or an error code: 1 exists, 2 busy, 3 no space, 4 invalid.
 
-    def reserve_all(self, namespace: int, keys: Sequence[bytes], now: float) -> tuple[list[Block], bytes]:
+        If retained blocks are in the way, ``mover`` receives them, each with a reservation. It must copy their bytes,
+        and end each reservation with :meth:`commit_move` or :meth:`abort`."""
+
+    def commit_move(self, block: Block, copy: Block) -> bool:
+        """Replace a block with its copy. Return False, and free the copy, if the block was removed meanwhile."""
+
+    def reserve_all(
+        self, namespace: int, keys: Sequence[bytes], now: float, mover: _Mover | None = None
+    ) -> tuple[list[Block], bytes]:
         """Reserve a slot per key. Return the reserved blocks, and per key 0 or the error code of :meth:`reserve`."""
 
     def commit(self, block: Block, checksum: Buffer, now: float) -> int:

@@ -14,6 +14,7 @@ import contextlib
 import errno
 import fcntl
 import logging
+import mmap
 import os
 import struct
 import tempfile
@@ -135,6 +136,7 @@ class DiskStore:
         self._journal = Journal(directory)
         self._fd = open_blocks(directory / BLOCKS, blocks_bytes)
         self._compaction_lock = threading.Lock()
+        self._reserve_lock = threading.Lock()  # or several writers would move the same retained blocks
         self._counters_lock = threading.Lock()
         self._layouts_lock = threading.Lock()
         self.backoff = Backoff(f"the disk tier in {directory}")
@@ -445,13 +447,8 @@ class DiskStore:
 
     def read(self, block: _native.Block, into: memoryview) -> bytes:
         """Read a pinned block into a page-aligned buffer. Return its stored checksum, or ``b""`` on an I/O error."""
-        length, done = slot_bytes_for(block.length), 0
         try:
-            while done < length:
-                count = os.preadv(self._fd, [into[done:length]], block.offset + done)
-                if count <= 0:
-                    raise OSError(errno.EIO, "unexpected end of file")
-                done += count
+            self._read_at(block.offset, into[: slot_bytes_for(block.length)])
         except OSError as error:
             self.backoff.record_failure("read", error)
             self.delete(block.namespace, [block.key])  # otherwise it would stay announced and never be rewritten
@@ -474,14 +471,13 @@ class DiskStore:
         if namespace not in self._layouts:
             return False
         now = time.monotonic()
-        slot = self._core.reserve(namespace, key, now)
+        with self._reserve_lock:
+            slot = self._core.reserve(namespace, key, now, self._move)
         if isinstance(slot, int):
             return False
         try:
-            done = 0
             with self.backoff.watch("write to", write=True):
-                while done < len(data):
-                    done += os.pwritev(self._fd, [data[done:]], slot.offset + done)
+                self._write_at(slot.offset, data)
         except OSError as error:
             self._core.abort(slot)
             self.backoff.record_failure("write to", error, write=True)
@@ -496,6 +492,43 @@ class DiskStore:
             self.counters.written_bytes += len(data)
         self._append_to_journal(self._core.record(slot))
         return True
+
+    def _move(self, moves: Sequence[tuple[_native.Block, _native.Block]]) -> None:
+        """Move retained blocks to reserved slots, because a layout with another block size needs their extent."""
+        for block, slot in moves:
+            try:
+                buffer = memoryview(mmap.mmap(-1, slot_bytes_for(block.length)))  # O_DIRECT needs aligned memory
+                with self.backoff.watch("write to", write=True):
+                    self._read_at(block.offset, buffer)
+                    self._write_at(slot.offset, buffer)
+            except OSError as error:
+                self._core.abort(slot)
+                self.backoff.record_failure("move a retained block in", error, write=True)
+            else:
+                if self._core.commit_move(block, slot):
+                    self._append_to_journal(self._core.record(slot))
+
+    def _read_at(self, offset: int, into: memoryview) -> None:
+        done = 0
+        while done < len(into):
+            count = os.preadv(self._fd, [into[done:]], offset + done)
+            if count <= 0:
+                raise OSError(errno.EIO, "unexpected end of file")
+            done += count
+
+    def _write_at(self, offset: int, data: memoryview) -> None:
+        done = 0
+        while done < len(data):
+            done += os.pwritev(self._fd, [data[done:]], offset + done)
+
+    def rewrite_journal(self) -> None:
+        """Compact and sync the journal, so that no crash restores a removed block. Errors are recorded, not raised."""
+        try:
+            with self._compaction_lock:
+                self._mount.check()
+                self._journal.begin(self._core.records)
+        except OSError as error:
+            self.backoff.record_failure("write the journal of", error, write=True)
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         """Delete blocks permanently, including from the journal. Return the hashes of those that existed."""

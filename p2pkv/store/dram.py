@@ -24,7 +24,8 @@ The store maintains these invariants, each of which is covered by a test:
 from __future__ import annotations
 
 from array import array
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -113,9 +114,12 @@ class DramStore:
             arena, so that readers cannot block all writes.
         lease_seed: random seed that makes lease IDs predictable, for tests. By default the IDs come from the kernel's
             random number generator, so that peers cannot guess them.
+        copy: function that copies a block's bytes to a reserved slot. With it, retained blocks are moved when a layout
+            with another block size needs their extent.
 
     Attributes:
         core: the C++ metadata store, for use by native threads. It may outlive this object.
+        fences: the running evictions by ID, each with a function that selects the layouts that accept no new blocks.
 
     Raises:
         InvalidArgument: the sizes or the lease limits are inconsistent.
@@ -130,10 +134,12 @@ class DramStore:
         leases: LeaseLimits | None = None,
         pinned_bytes_max: int | None = None,
         lease_seed: int | None = None,
+        copy: Callable[[Block, Reservation], None] | None = None,
     ) -> None:
         limits = LeaseLimits(bytes_per_holder_max=max(1, capacity_bytes // 2)) if leases is None else leases
         limits.check()
         self.evicts = evict
+        self.fences: dict[int, Callable[[Layout], bool]] = {}
         try:
             self.core: Final = _native.Store(
                 capacity_bytes=capacity_bytes,
@@ -154,6 +160,7 @@ class DramStore:
         self._identities: dict[tuple[object, ...], Layout] = {}
         self._tokens: dict[Hashable, int] = {}
         self._next_token = count(TOKENS_FROM)
+        self._mover = None if copy is None else partial(_move, self.core, copy)
 
     # ---- layouts
 
@@ -231,6 +238,17 @@ class DramStore:
             del self._identities[layout.identity]
         return self.core.drop(namespace)
 
+    def clear(self, namespace: int) -> None:
+        """Remove a namespace's blocks like :meth:`drop_namespace`, but keep its layout. Writes in flight are voided."""
+        if (layout := self._layouts.get(namespace)) is not None:
+            self.core.drop(namespace)
+            self.core.open(namespace, layout.block_bytes, slot_bytes_for(layout.block_bytes))
+
+    def is_fenced(self, namespace: int) -> bool:
+        """Return whether an eviction keeps new blocks out of a namespace."""
+        layout = self._layouts.get(namespace) if self.fences else None
+        return layout is not None and any(selects(layout) for selects in self.fences.values())
+
     # ---- writing
 
     def reserve(self, namespace: int, key: bytes, now: float) -> Reservation | Status:
@@ -243,19 +261,24 @@ class DramStore:
 
         * EXISTS: the block is already stored. It is marked as recently used.
         * BUSY: another writer has reserved a slot for this block.
-        * NO_SPACE: no block can be evicted.
+        * NO_SPACE: no block can be evicted, or the namespace is fenced.
         * INVALID: the namespace is unknown, or the key is not 8 to 64 bytes long.
         """
-        result = self.core.reserve(namespace, key, now)
+        if self.fences and self.is_fenced(namespace):
+            return Status.NO_SPACE
+        result = self.core.reserve(namespace, key, now, self._mover)
         if isinstance(result, int):
             return _RESERVE_STATUS[result]
         return result
 
     def reserve_all(self, namespace: int, keys: Sequence[bytes], now: float) -> tuple[list[Reservation], bytes]:
         """Reserve an arena slot for each block key, as :meth:`reserve` does. Return the successful reservations, and
-        one status byte per key that is OK if a slot was reserved.
+        one status byte per key that is OK if a slot was reserved. In a fenced namespace it is MISS, so that a load does
+        not wait for space.
         """
-        slots, result = self.core.reserve_all(namespace, keys, now)
+        if self.is_fenced(namespace):
+            return [], bytes([Status.MISS]) * len(keys)
+        slots, result = self.core.reserve_all(namespace, keys, now, self._mover)
         return slots, result.translate(_RESERVE_STATUS_TABLE)
 
     def commit(self, reservation: Reservation, checksum: bytes, now: float) -> Block | None:
@@ -464,6 +487,14 @@ class DramStore:
         store, and is intended for tests.
         """
         self.core.check_integrity()
+
+
+def _move(
+    core: _native.Store, copy: Callable[[Block, Reservation], None], moves: Sequence[tuple[Block, Reservation]]
+) -> None:
+    for block, slot in moves:
+        copy(block, slot)
+        core.commit_move(block, slot)
 
 
 def _byte_limit(limit: int | None, default: int) -> int:

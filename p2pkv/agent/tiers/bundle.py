@@ -22,7 +22,7 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
-from p2pkv.store.base import LeaseLimits
+from p2pkv.store.base import Block, LeaseLimits, Reservation
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import DramStore
 from p2pkv.store.memory import available_memory
@@ -166,9 +166,14 @@ def _create_memory(config: Config) -> tuple[Arena, DramStore]:
     if config.store.lock_memory:
         arena.lock()
     extent = None if config.store.extent == "auto" else parse_size(config.store.extent, key="store.extent")
+
+    def copy(block: Block, slot: Reservation) -> None:
+        arena.view(slot.offset, block.length)[:] = arena.view(block.offset, block.length)
+
     return arena, DramStore(
         arena.capacity_bytes,
         extent_bytes=extent,
+        copy=copy,
         evict=config.store.eviction != NONE,
         leases=LeaseLimits(
             ttl_max_s=HOLD_S,  # leases for peers are further limited by store.lease_ttl_ms

@@ -64,19 +64,33 @@ nb::tuple pin(Store& store, uint64_t space, nb::handle keys, double ttl_s, doubl
     return nb::make_tuple(got.lease, got.ttl_s, got.expires_at, to_list(got.blocks), got.considered);
 }
 
-nb::object reserve(Store& store, uint64_t space, nb::handle key, double now) {
+// Reserve a slot. `mover` is None, or a callable that carries out a list of (from, to) moves. See Store::reserve.
+Reserved reserve_moving(Store& store, uint64_t space, std::string_view key, double now, nb::handle mover, BlockRef* out) {
+    constexpr int kRoundsMax = 4;  // one suffices, unless a copy fails or another thread takes the vacated slots
+    for (int round = 0; round < kRoundsMax && !mover.is_none(); ++round) {
+        Moves moves;
+        const Reserved got = store.reserve(space, key, now, out, &moves);
+        if (moves.empty()) return got;
+        nb::list pairs;
+        for (const Move& move : moves) pairs.append(nb::make_tuple(move.from, move.to));
+        mover(pairs);
+    }
+    return store.reserve(space, key, now, out);
+}
+
+nb::object reserve(Store& store, uint64_t space, nb::handle key, double now, nb::handle mover) {
     BlockRef block;
-    const Reserved got = store.reserve(space, view(key), now, &block);
+    const Reserved got = reserve_moving(store, space, view(key), now, mover, &block);
     return got == Reserved::ok ? nb::cast(std::move(block)) : nb::cast(static_cast<int>(got));
 }
 
-nb::tuple reserve_all(Store& store, uint64_t space, nb::handle keys, double now) {
+nb::tuple reserve_all(Store& store, uint64_t space, nb::handle keys, double now, nb::handle mover) {
     const Keys all(keys);
     Blocks blocks;
     std::vector<Reserved> got;
     for (const std::string_view key : all.views()) {
         BlockRef block;
-        got.push_back(store.reserve(space, key, now, &block));
+        got.push_back(reserve_moving(store, space, key, now, mover, &block));
         if (got.back() == Reserved::ok) blocks.push_back(std::move(block));
     }
     return nb::make_tuple(to_list(blocks), pack(got));
@@ -277,8 +291,9 @@ void bind_store(nb::module_& m) {
         .def("pin", &pin, "namespace"_a, "keys"_a, "ttl_s"_a, "now"_a, "holder"_a)
         .def("release", &release, "lease_id"_a, "now"_a, "holder"_a = nb::none())
         .def("expire", &Store::expire, "now"_a)
-        .def("reserve", &reserve, "namespace"_a, "key"_a, "now"_a)
-        .def("reserve_all", &reserve_all, "namespace"_a, "keys"_a, "now"_a)
+        .def("reserve", &reserve, "namespace"_a, "key"_a, "now"_a, "mover"_a = nb::none())
+        .def("reserve_all", &reserve_all, "namespace"_a, "keys"_a, "now"_a, "mover"_a = nb::none())
+        .def("commit_move", &Store::commit_move, "block"_a, "copy"_a)
         .def("commit", &commit, "block"_a, "checksum"_a, "now"_a)
         .def("commit_all", &commit_all, "blocks"_a, "checksums"_a, "now"_a)
         .def("abort", [](Store& store, Block& block) { return static_cast<int>(store.abort(block)); }, "block"_a)

@@ -1,6 +1,7 @@
 // Eviction: selects the blocks to remove so that a new one fits. All functions run under the store's mutex.
 #include <algorithm>
 #include <unordered_set>
+#include <utility>
 
 #include "store.hpp"
 
@@ -22,21 +23,27 @@ constexpr size_t kSecondChances = 64;
 // Eviction policies keep a sixteenth of the arena queued for eviction. A slot size with this share queued has a surplus.
 constexpr double kSurplusShare = 3.0 / 32;
 
+bool is_retained(const Block* block) { return block->retained; }
+
 bool queued(const Block& block) { return block.chosen || block.borrowed; }
+
+// Return whether the policy has queued nearly all evictable blocks of a slot size, as when its model has lost its traffic.
+bool abandoned(const SizeClass& size) { return 8 * size.lru.chosen() >= 7 * (size.lru.size() - size.retained); }
 
 double used_at(const Block& block) { return block.used_at.load(std::memory_order_relaxed); }
 
 }  // namespace
 
-// Try to free a slot of this size by expiring leases or evicting. Returns false if nothing can be evicted.
-bool Store::make_room(SizeClass& size, double now) {
+// Try to free a slot of this size by expiring leases, evicting or planning moves. Returns false if nothing can be evicted.
+bool Store::make_room(SizeClass& size, double now, Moves* moves) {
     if (expire_locked(now) != 0) return true;  // this may have freed a deleted block's slot; if not, the caller retries
     // The limit keeps an engine that constantly marks every block from making this scan unbounded.
     size_t chances = kSecondChances;
     Block* own = size.lru.victim(
         [&](Block& block) { return !evictable(block) || (chances != 0 && take_direct_read(block, now) && chances-- != 0); });
     if (own == nullptr && chances != kSecondChances) own = size.lru.victim([this](Block& block) { return !evictable(block); });
-    if (sizes_.size() > 1 && reclaim_extent(size, own, now)) return true;
+    if (sizes_.size() > 1 && reclaim_extent(size, own, now, moves)) return true;
+    if (moves != nullptr && plan_compaction(size, *moves)) return true;
     if (own == nullptr) return false;
     size.horizon_s = std::max(now - used_at(*own), size.horizon_s * (1 - 1 / static_cast<double>(size.lru.size())));
     evict(*own);
@@ -64,7 +71,7 @@ SizeClass* Store::surplus_donor(const SizeClass& size) const {
 
 // Evict a whole extent from the other slot size with the coldest block, if that block is cold enough. A policy may queue
 // a young block, so such a victim's age says nothing. With a policy, a size that has run out of victims takes from a surplus.
-bool Store::reclaim_extent(SizeClass& size, const Block* own, double now) {
+bool Store::reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves) {
     SizeClass* donor = nullptr;
     double coldest = 0;
     bool donor_queued = false;
@@ -84,50 +91,105 @@ bool Store::reclaim_extent(SizeClass& size, const Block* own, double now) {
         donor_queued = queued(*victim);
     }
     if (donor == nullptr) return false;
-    bool colder = true;
     if (own != nullptr) {
         const double own_idle_s = std::max(now - used_at(*own), queued(*own) || donor_queued ? size.horizon_s : 0);
-        colder = !(queued(*own) && donor_queued) && now - coldest > kReclaimAgeRatio * own_idle_s;
-        if (!colder && (queued(*own) || (donor = surplus_donor(size)) == nullptr)) return false;
+        const bool colder = !(queued(*own) && donor_queued) && now - coldest > kReclaimAgeRatio * own_idle_s;
+        if (!colder && (donor = surplus_donor(size)) == nullptr) return false;
+        if (!colder && queued(*own) && (!abandoned(*donor) || abandoned(size))) return false;
     }
     donor->lru.search(kReclaimVictimsTried, marked, [](const Block&) { return false; });
-    auto window = empty_window(*donor, size, false);
-    // A few retained blocks in every extent must not lock another model out of the store.
-    if (window.empty() && colder && starved(size)) window = empty_window(*donor, size, true);
-    for (Block* block : window) evict(*block);
-    counters_.extents_reclaimed += !window.empty();
-    return !window.empty();
+    Window window = coldest_window(*donor, size, false);
+    // A few retained blocks in every extent must not lock another model out of the store, or make it evict itself.
+    const auto is_own = [&](const Block* block) { return &block->home->size == &size; };
+    if (moves != nullptr && (window.blocks.empty() || (donor->retained != 0 && std::ranges::any_of(window.blocks, is_own)))) {
+        if (Window other = coldest_window(*donor, size, true); !other.blocks.empty()) window = std::move(other);
+        if (std::ranges::any_of(window.blocks, is_retained)) return plan_moves(window, *moves);
+    }
+    if (window.blocks.empty()) return false;
+    for (Block* block : window.blocks) evict(*block);
+    ++counters_.extents_reclaimed;
+    return true;
 }
 
-// Return whether a slot size has less than half of an equal share of the store.
-bool Store::starved(const SizeClass& size) const {
-    return size.lru.size() * size.slots.slot_bytes < options_.capacity_bytes / (2 * sizes_.size());
-}
-
-// Return the blocks to evict to free enough adjacent units around one of the donor's coldest blocks; empty if impossible.
-std::vector<Block*> Store::empty_window(SizeClass& donor, const SizeClass& size, bool with_retained) {
-    std::vector<Block*> window;
+// Return enough adjacent units for a slot around one of the donor's coldest blocks; without blocks if that is impossible.
+Store::Window Store::coldest_window(SizeClass& donor, const SizeClass& size, bool with_retained) {
+    Window window;
     std::unordered_set<uint64_t> tried;
-    const uint64_t units = size.slots.units_min;
-    const auto collect_if_evictable = [&](Block& block) {
-        if (block.state.load(std::memory_order_relaxed) != State::live || held(block)) return false;
-        if (block.retained && !with_retained) return false;
-        window.push_back(&block);
-        return true;
-    };
     const auto try_window_at = [&](const Block& victim) {
         const uint64_t at = victim.offset / slots_.extent_bytes();
-        if (!tried.insert(at).second) return false;
-        const uint64_t first = at + 1 > units ? at + 1 - units : 0;
-        for (uint64_t unit = first; unit <= std::min(at, slots_.units() - units); ++unit) {
-            window.clear();
-            if (slots_.each(static_cast<uint32_t>(unit), static_cast<uint32_t>(unit + units), collect_if_evictable)) return true;
-        }
-        window.clear();
-        return false;
+        if (tried.insert(at).second) window = window_at(at, size, with_retained);
+        return !window.blocks.empty();
     };
     donor.lru.search(kReclaimVictimsTried, [this](const Block& block) { return !evictable(block); }, try_window_at);
     return window;
+}
+
+// A window `with_retained` has no blocks of `size`, so its moves never evict the victim that the requester has picked.
+Store::Window Store::window_at(uint64_t at, const SizeClass& size, bool with_retained) const {
+    Window window;
+    const uint64_t units = size.slots.units_min;
+    const auto collect = [&](Block& block) {
+        if (block.state.load(std::memory_order_relaxed) != State::live || held(block)) return false;
+        if (with_retained ? &block.home->size == &size : block.retained) return false;
+        window.blocks.push_back(&block);
+        return true;
+    };
+    for (uint64_t unit = at + 1 > units ? at + 1 - units : 0; unit <= std::min(at, slots_.units() - units); ++unit) {
+        window = {unit, unit + units, {}};
+        if (slots_.each(static_cast<uint32_t>(unit), static_cast<uint32_t>(window.end), collect)) return window;
+    }
+    return {};
+}
+
+// Plan to vacate an extent that has only retained blocks, if the other extents of its size have free slots for them. No
+// eviction leads to such an extent.
+bool Store::plan_compaction(const SizeClass& size, Moves& moves) {
+    for (const auto& other : sizes_) {
+        if (other.get() == &size || other->retained == 0) continue;
+        const auto free_or_retained = [](const BlockRef& block) { return block == nullptr || block->retained; };
+        size_t tries = kReclaimVictimsTried;
+        for (const Extent* extent = other->slots.last; extent != nullptr && tries-- != 0; extent = extent->before) {
+            if (!std::ranges::all_of(extent->occupants, free_or_retained)) continue;
+            if (slots_.free_slots(other->slots) < uint64_t{extent->slots} * size.slots.units_min) break;
+            const Window window = window_at(extent->unit, size, true);
+            if (!window.blocks.empty() && std::ranges::all_of(window.blocks, is_retained)) return plan_moves(window, moves);
+        }
+    }
+    return false;
+}
+
+// Reserve a slot outside a window for each of its retained blocks, evicting blocks of their size if none is free.
+// Returns false, with nothing reserved, unless all of them get one.
+bool Store::plan_moves(const Window& window, Moves& moves) {
+    const auto inside = [&](const Block& block) {
+        const auto [unit, units] = slots_.extent_of(block);
+        return unit < window.end && window.first < uint64_t{unit} + units;
+    };
+    Blocks unused;  // the window's own free slots, which stay taken so that the allocator offers others
+    std::unordered_map<SizeClass*, Block*> cursors;
+    const auto plan = [&](Block* from) {
+        if (!from->retained) return true;
+        SizeClass& size = from->home->size;
+        Block*& next = cursors.try_emplace(&size, size.lru.coldest()).first->second;
+        for (;;) {
+            auto to = std::make_shared<Block>(from->space_id, nullptr, from->key(), from->length, 0);
+            while (!slots_.take(size.slots, to)) {
+                while (next != nullptr && (!evictable(*next) || inside(*next))) next = size.lru.hotter(*next);
+                if (next == nullptr || !options_.evict) return false;
+                evict(*std::exchange(next, size.lru.hotter(*next)));
+            }
+            if (!inside(*to)) {
+                moves.push_back({slots_.occupant(*from), std::move(to)});
+                return true;
+            }
+            unused.push_back(std::move(to));
+        }
+    };
+    if (!std::ranges::all_of(window.blocks, plan))
+        for (Move& move : std::exchange(moves, {})) unused.push_back(std::move(move.to));
+    for (const BlockRef& block : unused) free_slot(*block);
+    writing_ += moves.size();
+    return !moves.empty();
 }
 
 }  // namespace p2pkv::store

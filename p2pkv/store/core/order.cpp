@@ -128,6 +128,7 @@ std::vector<uint8_t> Store::retain(uint64_t id, const std::vector<std::string_vi
         Block* block = find_live(*space, keys[i]);
         if (block == nullptr) continue;
         if (retained && !block->retained) space->size.lru.spare(*block);
+        space->size.retained = space->size.retained + retained - block->retained;
         block->retained = retained;
         out[i] = 1;
     }

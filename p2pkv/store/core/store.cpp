@@ -78,7 +78,7 @@ Block* Store::find_live(const Space& space, std::string_view key) const {
 
 // ---- writing
 
-Reserved Store::reserve(uint64_t id, std::string_view key, double now, BlockRef* out) {
+Reserved Store::reserve(uint64_t id, std::string_view key, double now, BlockRef* out, Moves* moves) {
     const std::lock_guard lock(mutex_);
     Space* space = find(id);
     if (space == nullptr || key.size() < kKeyBytesMin || key.size() > kKeyBytesMax) return Reserved::invalid;
@@ -90,10 +90,11 @@ Reserved Store::reserve(uint64_t id, std::string_view key, double now, BlockRef*
     SizeClass& size = space->size;
     auto block = std::make_shared<Block>(id, space, key, space->block_bytes, now);
     while (!slots_.take(size.slots, block)) {
-        if (!make_room(size, now)) {
+        if (!make_room(size, now, moves)) {
             ++counters_.no_space;
             return Reserved::no_space;
         }
+        if (moves != nullptr && !moves->empty()) return Reserved::no_space;
     }
     space->blocks.insert(*block);
     ++writing_;
@@ -110,18 +111,40 @@ Ended Store::commit(Block& block, const Digest& checksum, double now) {
     const Ended ended = end_writing(block);
     if (ended == Ended::dropped) free_slot(block);
     if (ended != Ended::done) return ended;
+    list(block, checksum, now);
+    ++counters_.commits;
+    events_.add(index::index_key(block.space_id, block.key()), Tier::dram, block.space_id);
+    return Ended::done;
+}
+
+bool Store::commit_move(Block& from, Block& to) {
+    const std::lock_guard lock(mutex_);
+    if (to.home != nullptr || end_writing(to) == Ended::over) return false;
+    if (from.state.load(kRelaxed) != State::live) {  // its slot may have been reused during the copy
+        free_slot(to);
+        return false;
+    }
+    to.home = from.home;
+    to.retained = from.retained;
+    to.uses = from.uses;
+    unlist_quietly(from);
+    to.home->blocks.insert(to);
+    list(to, from.checksum, from.used_at.load(kRelaxed));
+    return true;
+}
+
+// Make a written block visible.
+void Store::list(Block& block, const Digest& checksum, double used_at) {
     Space& space = *block.home;
     block.checksum = checksum;
     block.has_checksum.store(true, std::memory_order_release);
-    block.used_at.store(now, kRelaxed);
+    block.used_at.store(used_at, kRelaxed);
     block.state.store(State::live, kRelaxed);
     space.listed.push_back(block);
     space.size.lru.insert(block);
+    space.size.retained += block.retained;
     if (directory_ != nullptr) block.entry = directory_->add(space.id, block.key(), block.offset, block.length, block.checksum);
     live_bytes_ += block.length;
-    ++counters_.commits;
-    events_.add(index::index_key(space.id, block.key()), Tier::dram, space.id);
-    return Ended::done;
 }
 
 void Store::abort(const BlockRef& block) { abort(*block); }
@@ -387,6 +410,11 @@ bool Store::take_direct_read(Block& block, double now) {
 
 // Unlist a live block and free its slot, now or when the last lease on it ends.
 void Store::unlist(Block& block) {
+    events_.add(index::index_key(block.space_id, block.key()), Tier::gone, block.space_id);
+    unlist_quietly(block);
+}
+
+void Store::unlist_quietly(Block& block) {
     Space& space = *block.home;
     if (block.entry != Directory::kNoEntry) {
         directory_->remove(block.entry, space.id, block.key());
@@ -395,9 +423,9 @@ void Store::unlist(Block& block) {
     space.blocks.erase(block);
     space.listed.erase(block);
     space.size.lru.remove(block);
+    space.size.retained -= block.retained;
     block.home = nullptr;
     live_bytes_ -= block.length;
-    events_.add(index::index_key(space.id, block.key()), Tier::gone, space.id);
     if (held(block)) {
         block.state.store(State::unlisted, kRelaxed);
         ++unlisted_;

@@ -30,6 +30,7 @@ struct SizeClass {
     SlotSize& slots;
     Lru lru;
     uint32_t namespaces = 0;
+    size_t retained = 0;   // live blocks that are exempt from eviction
     double horizon_s = 0;  // the longest idle time among the blocks evicted recently
 };
 
@@ -71,6 +72,12 @@ struct PinnedBlocks {
     Blocks blocks;
 };
 
+// A retained block, and the slot that is reserved for its copy.
+struct Move {
+    BlockRef from, to;
+};
+using Moves = std::vector<Move>;
+
 class Store {
   public:
     // Throws std::invalid_argument if the capacity and the extent size are inconsistent.
@@ -87,7 +94,9 @@ class Store {
     // End a lease, and return whether it was still valid. Another holder's lease is not released, and yields false.
     bool release(uint64_t lease, double now, uint64_t holder);
     // Reserve a slot for a new block. The caller must commit, abort or park it exactly once.
-    Reserved reserve(uint64_t space, std::string_view key, double now, BlockRef* out);
+    // If retained blocks are in the way, this may return no_space and fill the empty `moves`. The caller then copies each
+    // block, calls `commit_move` or aborts the destination, and reserves again.
+    Reserved reserve(uint64_t space, std::string_view key, double now, BlockRef* out, Moves* moves = nullptr);
     // Make a written block visible. Returns false, and frees the slot, if its namespace has been dropped.
     bool commit(const BlockRef& block, const Digest& checksum, double now);
     void abort(const BlockRef& block);
@@ -180,8 +189,10 @@ class Store {
     // ---- retention
 
     // Exempt blocks from eviction, or end the exemption. Returns one byte per key: 1 if the block is stored. Unlike a
-    // lease, this does not protect a slot: the block can be deleted, and a starved slot size can reclaim its extent.
+    // lease, this does not protect a slot: the block can be deleted, or moved so that another slot size gets its extent.
     std::vector<uint8_t> retain(uint64_t space, const std::vector<std::string_view>& keys, bool retained);
+    // Replace a block with its copy. Returns false, and frees the copy, if the block was removed since `reserve`.
+    bool commit_move(Block& from, Block& to);
     // Returns one byte per key: 1 if its block is retained or pinned. Moves retained ones to the most recently used end.
     std::vector<uint8_t> spare_unevictable(uint64_t space, const std::vector<std::string_view>& keys);
 
@@ -235,16 +246,25 @@ class Store {
     Ended end_writing(Block& block);
     void use(Block& block, double now);
     bool take_direct_read(Block& block, double now);
+    void list(Block& block, const Digest& checksum, double used_at);
     void unlist(Block& block);
+    void unlist_quietly(Block& block);
     void free_slot(Block& block);
     void evict(Block& block);
 
     // ---- eviction (eviction.cpp)
-    bool make_room(SizeClass& size, double now);
+    bool make_room(SizeClass& size, double now, Moves* moves);
     SizeClass* surplus_donor(const SizeClass& size) const;
-    bool reclaim_extent(SizeClass& size, const Block* own, double now);
-    std::vector<Block*> empty_window(SizeClass& donor, const SizeClass& size, bool with_retained);
-    bool starved(const SizeClass& size) const;
+    bool reclaim_extent(SizeClass& size, const Block* own, double now, Moves* moves);
+    // The units [first, end), and the blocks of the extents that overlap them.
+    struct Window {
+        uint64_t first = 0, end = 0;
+        std::vector<Block*> blocks;
+    };
+    Window coldest_window(SizeClass& donor, const SizeClass& size, bool with_retained);
+    Window window_at(uint64_t unit, const SizeClass& size, bool with_retained) const;
+    bool plan_compaction(const SizeClass& size, Moves& moves);
+    bool plan_moves(const Window& window, Moves& moves);
 
     std::string problem_of_blocks() const;
     std::string problem_of_sums() const;
