@@ -58,6 +58,7 @@ from p2pkv.gossip.addresses import format_address, own_name
 from p2pkv.gossip.catch_up import wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
+from p2pkv.gossip.roster import Roster
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.chain import Chain
 from p2pkv.index.ownership import OwnershipLog
@@ -66,6 +67,7 @@ from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.monitor.examiner import FEATURE as EXAMINE
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
+from p2pkv.wire.eviction import FEATURE as EVICT
 from p2pkv.wire.hand_over import FEATURE as HAND_OVER
 from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
@@ -141,9 +143,11 @@ class Agent:
         self._tokenizers = Tokenizers(self.config.http.tokenizers if self.config.http.enabled else ())
         identity = self._identity or Identity.load(self.config.state_dir)
         self._exits.callback(identity.close)
+        self._roster = Roster(identity.directory, restarted=identity.epoch > 1)
+        self._exits.push_async_callback(self._roster.stop)
         self.plane = await self._build_data_plane(identity)
         self.diagnostics = Diagnostics(self.plane)
-        self.ops = Operations(self.plane, self._recordings, recent_log)
+        self.ops = Operations(self.plane, self._roster, self._recordings, recent_log)
 
     async def _build_data_plane(self, identity: Identity) -> DataPlane:
         config, exits, node = self.config, self._exits, int(identity.node)
@@ -321,6 +325,7 @@ class Agent:
         exits.push_async_callback(plane.engines.stop)
         exits.push_async_callback(self.diagnostics.examiner.stop)
         exits.push_async_callback(self.ops.drain.stop)
+        exits.push_async_callback(self.ops.evictions.stop)
         if self.config.http.enabled:
             await self._start_http()
         self._publish_metadata()
@@ -336,6 +341,7 @@ class Agent:
             self._recordings.tick,
             plane.hbm.leases.tick,
             plane.engines.tick,
+            self._update_roster,
         )
         watches = self.diagnostics.layouts.watch(), self.diagnostics.pool.watch()
         for work in (_run_ticks(ticks), self._become_ready(), *watches):
@@ -356,7 +362,9 @@ class Agent:
 
         Engine requests are already served during the sync.
         """
-        await wait_for_initial_sync(self.plane.network, self.config.peer, timeout_s=CATCH_UP_S)
+        await wait_for_initial_sync(
+            self.plane.network, self.config.peer, timeout_s=CATCH_UP_S, had_peers=self._roster.had_peers
+        )
         if (shared := self.plane.tiers.blocks.shared) is not None:
             await shared.join(LISTING_S)
         self.state.finish_startup()
@@ -374,6 +382,7 @@ class Agent:
             await self.ops.drain.hand_over(hand_over_s)
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
+        self._update_roster()
         self.plane.network.leave()
         deadline = time.monotonic() + DRAIN_S
         while time.monotonic() < deadline and (self.plane.engines.in_flight or self._active_leases()):
@@ -405,8 +414,13 @@ class Agent:
 
     def _on_peer_change(self, peer: PeerView) -> None:
         self.plane.transfers.on_peer_change(peer)
+        if self._roster.is_empty:  # a crash before the next tick must not make this node seem alone
+            self._update_roster()
         if not peer.alive and self.plane.network.in_pool(peer):
             self.plane.pool.on_peer_gone(int(peer.node))
+
+    def _update_roster(self) -> None:
+        self._roster.update(self.plane.network.peers(), time.time())
 
     def _publish_kv_events(self, keys: Sequence[int], named: Sequence[tuple[Sequence[int], Sequence[int]]]) -> None:
         assert self.plane.events is not None
@@ -445,7 +459,7 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         _host_id(),
         [],
         ["tcp"],
-        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, DISTINCT, RETENTION, PREFETCH, HAND_OVER]
+        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, EVICT, DISTINCT, RETENTION, PREFETCH, HAND_OVER]
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + [POOL] * takes_part(config),

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import hand_over, pages, pool, prefetch, retention
+from p2pkv.wire import eviction, hand_over, pages, pool, prefetch, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX
@@ -92,6 +92,8 @@ class PeerType(enum.IntEnum):
     RETENTION_ENDED = 57
     PREFETCH_BLOCKS = 58
     BLOCKS_PREFETCHED = 59
+    EVICT = 60
+    EVICT_PROGRESS = 61
     HAND_OVER = 62
     HANDED_OVER = 63
 
@@ -511,6 +513,8 @@ CODEC: Final = Codec(
         PeerType.COLLECTED: pool.Collected,
         PeerType.WITHDRAW: pool.Withdraw,
         PeerType.WITHDRAWN: pool.Withdrawn,
+        PeerType.EVICT: eviction.Evict,
+        PeerType.EVICT_PROGRESS: eviction.EvictProgress,
         PeerType.GRANT: retention.Grant,
         PeerType.GRANTED: retention.Granted,
         PeerType.REVOKE: retention.Revoke,

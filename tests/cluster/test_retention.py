@@ -142,11 +142,11 @@ def test_tenants_have_their_own_limits_and_leases(cluster):
 def test_scattered_leases_do_not_lock_out_another_block_size(cluster):
     [agent] = cluster.start(1, settings={"store.eviction": "lru"})
     cache = agent.open(LAYOUT)
-    cache.retain(stored(cache, 256)[::4])
+    cache.retain(kept := stored(cache, 256)[::4])
     other, keys = agent.open(make_layout(SIZE // 2, model="other")), new_keys(32)
     eventually(lambda: all(other.put(keys, blocks_of(keys, SIZE // 2))) and other.match(keys).local == 32)
-    eventually(lambda: agent.metric("p2pkv_retention_lost_blocks_total") > 0)
-    assert retained(agent) >= LIMIT * 3 // 4
+    buffers = [bytearray(SIZE) for _ in kept]
+    assert all(cache.get_into(kept, buffers, deadline_ms=30_000)) and buffers == blocks_of(kept, SIZE)
 
 
 def test_lease_goes_to_the_holder_and_any_node_releases_it(cluster):
@@ -197,6 +197,16 @@ def test_concurrent_renewals_on_two_nodes_leave_the_lease_in_force(cluster):
         for _ in range(30):
             list(threads.map(lambda cache: cache.retain(keys, lease_id="a"), caches))
             assert sum(map(retained, agents)) >= 20
+
+
+def test_restarted_seed_is_not_ready_before_it_has_rejoined(cluster, tmp_path):
+    [seed], [other] = cluster.start(settings={"state_dir": tmp_path / "state"}), cluster.start()
+    cluster.connected()
+    other.stop_tree()
+    restart(seed)
+    assert seed.http("/readyz")[0] == 503 or "no agent has made contact" in seed.log()
+    other.continue_tree()
+    eventually(lambda: seed.http("/readyz")[0] == 200, 30)
 
 
 def test_deletion_wins_over_retention(cluster, admin):

@@ -143,9 +143,9 @@ def test_evict_finds_a_cache_that_is_only_in_shared_storage(
     [agent] = cluster.start(settings=shared)
     store(agent, 4, "shared")
     restart(agent)
+    assert ask(agent, "/v1/evict", OPERATOR, model=LAYOUT.model, dry_run=True)[1]["blocks"] == 4
     result = command("evict", "--everything", agent=agent, P2PKV_TOKEN=OPERATOR)
-    assert f"evict by model: {LAYOUT.model}" in result.stderr and objects(storage) == 4
-    assert ask(agent, "/v1/evict", OPERATOR, model=LAYOUT.model)[1]["blocks"] == 4
+    assert result.returncode == 0 and "4 blocks" in result.stdout and "until they are overwritten" in result.stdout
     assert objects(storage) == 0
 
 

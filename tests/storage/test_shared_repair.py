@@ -19,13 +19,13 @@ from p2pkv.agent.tiers.shared_allowance import AllowanceRequests
 from p2pkv.config import Config, Engine, Http, Peer, Shared, Store, Transport
 from p2pkv.gossip import identity
 from p2pkv.index.hashing import index_keys
-from p2pkv.query.kv_groups import PromptKeys
 from p2pkv.store.shared import cloud
 from p2pkv.store.shared.blocks import NOTE, object_name
 from p2pkv.store.shared.layouts import stored_layouts
 from p2pkv.store.shared.redis import PREFIX
 from p2pkv.store.shared.room import CapacityNote
 from p2pkv.types import NodeId
+from p2pkv.wire.eviction import Selection
 from tests.cluster.agents import make_layout
 from tests.storage.test_shared_changes import until
 from tests.storage.test_shared_store import SIZE, SPACE, content, get, key, open_store, put
@@ -186,6 +186,6 @@ async def test_evicting_prompts_lists_their_namespace_once(cell: Cell, monkeypat
     assert all(put(store, i, layout.namespace) for i in range(3))
     keys = store.keys
     monkeypatch.setattr(store, "keys", lambda namespace: listed.append(namespace) or keys(namespace))
-    prompts = [PromptKeys((layout,), (index_keys(layout.namespace, [key(i)]),)) for i in range(2)]
-    await OperatorEviction(cell.agents[1].plane, dry_run=False).evict_prompts(prompts)
+    prompts = [(layout, index_keys(layout.namespace, [key(i)])) for i in range(2)]
+    await OperatorEviction(cell.agents[1].plane, dry_run=False).evict(Selection(prompt=prompts))
     assert listed == [layout.namespace] and keys(layout.namespace) == [key(2)]

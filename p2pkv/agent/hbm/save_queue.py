@@ -188,7 +188,7 @@ class SaveQueue:
             # After a restart of the agent the scheduler can attach long before its workers do.
             while not self._pools.takes_orders(self._pool):
                 await asyncio.sleep(BATCH_S)
-            if service.state.draining:
+            if service.state.draining or service.store.is_fenced(namespace):
                 break
             results = await self._stager.stage(namespace, keys[at : at + fetch_blocks], SAVE_S, background=True)
             saved = results.pop(Status.OK, [])

@@ -7,10 +7,10 @@ import math
 import secrets
 from collections.abc import Iterable, Sequence
 from logging import WARNING
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Query, Request
 from fastapi.responses import Response
 
 from p2pkv.agent.data_plane import DataPlane
@@ -37,14 +37,18 @@ from p2pkv.agent.ops.types import (
     RetainResponse,
     SupportResponse,
 )
-from p2pkv.errors import InvalidArgument
+from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.shared.urls import without_password
 from p2pkv.types import DEFAULT_TENANT, Layout
+from p2pkv.wire.eviction import PROMPT_BLOCKS_MAX, Selection
 
 log = logging.getLogger(__name__)
 
 SECURITY: Final[list[dict[str, list[str]]]] = [{"token": []}]
+EVICT_WAIT_S: Final = 60.0
+"""Maximum time in seconds that a response waits for a cell-wide eviction. It is below the limit of a request."""
 
 
 def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryReader) -> None:
@@ -79,46 +83,40 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
         return as_json(ops.drain.apply(body))
 
     @app.post(
-        "/v1/evict", summary="Evict blocks from this node, or count them.", **protected_route(Evicted, EvictRequest)
+        "/v1/evict",
+        summary="Evict blocks from this node or from the cell, or count them.",
+        **protected_route(Evicted, EvictRequest),
     )
     async def evict(request: Request) -> Response:
         user = admit(request, EVICT)
         body = await _read_strict(queries, request, EvictRequest)
-        notes = list[str]()
-        one_prompt = body.token_ids is not None or body.hashes is not None
-        if (
-            [body.everything, body.namespace is not None, bool(body.model)].count(True) != 1
-            or ((one_prompt or body.tenant_id or body.lora_name or body.cache_salt) and not body.model)
-            or ((body.lora_path or body.block_size) and not one_prompt)
-        ):
-            hint = "Give exactly one of everything, namespace and model. With model, token_ids or hashes pick a prompt."
-            raise HttpError(400, "cannot evict: the selection of blocks is missing or ambiguous", hint=hint)
+        selection, notes = _selection(body), list[str]()
         eviction = OperatorEviction(plane, dry_run=body.dry_run)
-        await eviction.find_layouts()
-        if one_prompt:
+        await eviction.find_layouts(with_shared=not body.cell)
+        if body.token_ids is not None or body.hashes is not None:
             _, _, prompts, notes = await queries.resolve(request, EvictRequest)
             if others := sorted(_tenants(eviction.layouts, body.model) - {body.tenant_id or DEFAULT_TENANT}):
                 notes.append(f"caches of other tenants were skipped: {', '.join(others)}")
             if not prompts:
                 raise HttpError(400, "; ".join(notes), hint="Nothing was evicted. /v1/blocks lists all caches.")
-            await eviction.evict_prompts(prompts)
-        elif body.everything:
-            await eviction.evict_namespaces([layout.namespace for layout in eviction.own_layouts])
-            if others := sorted({each.model for each in set(eviction.shared_layouts) - set(eviction.own_layouts)}):
-                notes.append(
-                    f"shared storage keeps caches that this node does not use; evict by model: {abbreviate(others)}"
-                )
-        else:
-            try:
-                namespaces = _selected_namespaces(eviction.layouts, body)
-            except InvalidArgument:
-                eviction.raise_if_failed()  # the cache may be in the storage that could not be listed
-                raise
-            await eviction.evict_namespaces(namespaces)
+            selection = Selection(prompt=[part for prompt in prompts for part in prompt.stored()])
+        elif not body.everything and not eviction.namespaces(selection):
+            eviction.raise_if_failed()  # the cache may be in the storage that could not be listed
+            if not body.cell:
+                raise _no_match(eviction.layouts, body)
+            notes.append(_no_match(eviction.layouts, body).message)
+        if body.cell:
+            return as_json(await _evict_from_cell(ops, selection, body, user), notes=notes)
+        await eviction.evict(selection)
         evicted = eviction.result()
         if not body.dry_run:
             log.info("%s evicted %d blocks, %d bytes", user, evicted.blocks, evicted.size)
         return as_json(evicted, notes=notes + eviction.notes)
+
+    @app.get("/v1/evict", summary="Wait up to a minute for a cell-wide eviction.", **protected_route(Evicted))
+    async def eviction_result(request: Request, job: Annotated[str, Query(max_length=16)] = "") -> Response:
+        admit(request, EVICT)
+        return as_json(await ops.evictions.result(job, EVICT_WAIT_S))
 
     @app.post("/v1/retain", summary="Keep a prompt in the cell for a time.",
               **protected_route(RetainResponse, RetainRequest))  # fmt: skip
@@ -175,38 +173,55 @@ def _tenants(layouts: Iterable[Layout], model: str) -> set[str]:
     return {layout.tenant or DEFAULT_TENANT for layout in layouts if layout.model == model}
 
 
-def _selected_namespaces(layouts: Sequence[Layout], body: EvictRequest) -> list[int]:
-    """Return the cache namespaces that an eviction request selects, either by namespace id or by model. All KV blocks
-    in these namespaces are to be evicted.
+def _selection(body: EvictRequest) -> Selection:
+    """Return the caches that an eviction request selects.
 
     Raises:
-        InvalidArgument: no namespace matches the request.
+        HttpError: the selection is missing or ambiguous.
     """
+    one_prompt = body.token_ids is not None or body.hashes is not None
+    if (
+        [body.everything, body.namespace is not None, bool(body.model or body.tenant_id)].count(True) != 1
+        or ((one_prompt or body.lora_name or body.cache_salt) and not body.model)
+        or ((body.lora_path or body.block_size) and not one_prompt)
+    ):
+        hint = "Give everything, namespace, or model and/or tenant_id. With model, token_ids or hashes pick a prompt."
+        raise HttpError(400, "cannot evict: the selection of blocks is missing or ambiguous", hint=hint)
+    if body.everything or body.namespace is not None:
+        return Selection(namespace=None if body.namespace is None else int(body.namespace, 16))
+    tenant = "" if body.tenant_id == DEFAULT_TENANT else body.tenant_id
+    return Selection(tenant, body.model or None, body.lora_name, body.cache_salt)
+
+
+def _no_match(layouts: Sequence[Layout], body: EvictRequest) -> InvalidArgument:
+    """Return the error that explains why an eviction request selects none of these caches."""
     if body.namespace is not None:
-        if found := [each.namespace for each in layouts if f"{each.namespace:016x}" == body.namespace]:
-            return found
-        raise InvalidArgument(f"this node has no namespace {body.namespace}", hint="/v1/blocks lists its namespaces.")
-    if not (tenants := _tenants(layouts, body.model)):
-        models = sorted({layout.model for layout in layouts})
-        raise InvalidArgument(
-            f"this node has no cache of {body.model!r}", hint=f"Models: {abbreviate(models) or 'none yet'}."
-        )
+        return InvalidArgument(f"this node has no namespace {body.namespace}", hint="/v1/blocks lists its namespaces.")
     tenant = DEFAULT_TENANT if body.tenant_id == "" else body.tenant_id
+    if not body.model:
+        known = abbreviate(sorted({layout.tenant or DEFAULT_TENANT for layout in layouts}))
+        return InvalidArgument(f"this node has no cache of tenant {tenant!r}", hint=f"Tenants: {known or 'none yet'}.")
+    if not (tenants := _tenants(layouts, body.model)):
+        known = abbreviate(sorted({layout.model for layout in layouts}))
+        return InvalidArgument(f"this node has no cache of {body.model!r}", hint=f"Models: {known or 'none yet'}.")
     if tenant not in (None, *tenants):
         hint = f"Tenants with a cache of this model: {abbreviate(sorted(tenants))}."
-        raise InvalidArgument(f"this node has no cache of {body.model!r} for tenant {tenant!r}", hint=hint)
-    named = (body.lora_name, "lora"), (body.cache_salt, "cache_salt")
-    found = [
-        layout.namespace
-        for layout in layouts
-        if layout.model == body.model
-        and tenant in (None, layout.tenant or DEFAULT_TENANT)
-        and all(value is None or value == getattr(layout, field) != "" for value, field in named)
-    ]
-    if not found:
-        hint = "Select prompts with token_ids or hashes, or omit the adapter and salt to evict the whole model."
-        raise InvalidArgument("cannot evict by adapter or salt: no namespace holds only those blocks", hint=hint)
-    return found
+        return InvalidArgument(f"this node has no cache of {body.model!r} for tenant {tenant!r}", hint=hint)
+    hint = "Select prompts with token_ids or hashes, or omit the adapter and salt to evict the whole model."
+    return InvalidArgument("cannot evict by adapter or salt: no namespace holds only those blocks", hint=hint)
+
+
+async def _evict_from_cell(ops: Operations, selection: Selection, body: EvictRequest, user: str) -> Evicted:
+    """Start a cell-wide eviction. Unless it runs in the background, raise Busy if it does not complete in time."""
+    if sum(len(keys) for _, keys in selection.prompt or ()) > PROMPT_BLOCKS_MAX * KEY_BYTES:
+        raise InvalidArgument(f"the prompt has more than {PROMPT_BLOCKS_MAX} blocks", hint="Evict its model.")
+    job = ops.evictions.start(selection, user, dry_run=body.dry_run)
+    evicted = await ops.evictions.result(job, 0 if body.background else EVICT_WAIT_S)
+    if body.background or evicted.state == "complete":
+        return evicted
+    nodes = abbreviate([f"{each.node} ({each.reason})" for each in evicted.unconfirmed])
+    problem = f"these nodes did not confirm the eviction: {nodes}" if nodes else "the eviction is still running"
+    raise Busy(problem, hint=f"GET /v1/evict?job={job} has the full result.")
 
 
 async def _read_strict(queries: QueryReader, request: Request, kind: type[Any]) -> Any:

@@ -8,20 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from p2pkv.agent.cache.delete import delete_local
+from p2pkv.agent.cache.delete import POLL_S, WRITE_WAIT_S, delete_local
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.diagnostics.node import abbreviate
 from p2pkv.agent.diagnostics.tiers import without_block_names
 from p2pkv.agent.ops.types import Evicted, EvictedNamespace
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.index.key_recipe import is_recipe
-from p2pkv.query.prompts import PromptKeys
-from p2pkv.store.shared.layouts import stored_layouts
-from p2pkv.types import Layout
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.store.shared.layouts import stored_layouts, stored_namespaces
+from p2pkv.types import Layout, Tier
+from p2pkv.wire.eviction import Selection
 
 if TYPE_CHECKING:
     from p2pkv.agent.tiers.disk import DiskTier
@@ -35,6 +38,10 @@ scan, because the block moves in the LRU order.
 """
 RETRY_HINT: Final = "Check the storage (p2pkv status), then evict again."
 RESET_HINT: Final = "vLLM empties them with POST /reset_prefix_cache"
+REMAINS: Final = (
+    f"engines keep their own prefix caches, and may store those blocks again: {RESET_HINT}",
+    "the bytes stay in memory and in disk files until they are overwritten, and in the shared storage's snapshots",
+)
 
 
 class OperatorEviction:
@@ -43,8 +50,6 @@ class OperatorEviction:
     Call :meth:`find_layouts` before the other methods.
 
     Attributes:
-        own_layouts: the KV-cache layouts of the blocks in this node's memory and on its disks.
-        shared_layouts: the KV-cache layouts whose metadata is in shared storage.
         layouts: all KV-cache layouts whose blocks can be evicted.
         notes: messages for the operator about copies that were not evicted.
     """
@@ -55,62 +60,110 @@ class OperatorEviction:
         self._blocks = blocks = plane.tiers.blocks
         self._errors_before = {tier: _errors(tier) for tier in (blocks.disk, blocks.shared) if tier is not None}
         self._counts = Counter[int]()
-        on_disk = [] if blocks.disk is None else blocks.disk.store.layouts()
-        self.own_layouts = _caches([*blocks.store.layouts(), *on_disk])
-        self.shared_layouts: list[Layout] = []
-        self.layouts = self.own_layouts
+        self._counted = PrefixIndex(max_nodes=1)
+        self._synced_at = -1  # the count of evicted blocks when the journals were last rewritten
+        self._with_shared = True
+        self._undescribed: set[int] = set()
+        self.layouts: list[Layout] = []
         self.notes: list[str] = []
 
-    async def find_layouts(self) -> None:
-        """Read the KV-cache layout metadata from shared storage, so that blocks with those layouts can be evicted too.
+    async def find_layouts(self, *, with_shared: bool = True) -> None:
+        """Find the caches in memory and on disk, whether or not an engine has opened them.
 
-        This node may not know those layouts, because shared storage can hold blocks written by engines and agents that
-        are no longer running.
+        ``with_shared`` includes shared storage, here and in the following calls of :meth:`evict`.
         """
-        if (shared := self._blocks.shared) is not None:
+        self._with_shared, self._undescribed, blocks = with_shared, set(), self._blocks
+        found = [*self.layouts, *blocks.store.layouts(), *(blocks.disk.store.layouts() if blocks.disk else ())]
+        if with_shared and (shared := blocks.shared) is not None:
+            # A bucket's lifecycle rule may have deleted the description of a layout that is still in use.
+            found += (layout for peer in self._plane.network.peers() for layout in peer.card.layouts)
             try:
-                self.shared_layouts = await asyncio.to_thread(stored_layouts, shared.store.objects)
+                self._undescribed = await asyncio.to_thread(stored_namespaces, shared.store.objects)
+                found += await asyncio.to_thread(stored_layouts, shared.store.objects)
             except OSError as error:
                 shared.store.backoff.record_failure("list", error)
-            # A bucket's lifecycle rule may have deleted the description of a layout that is still in use.
-            of_peers = (layout for peer in self._plane.network.peers() for layout in peer.card.layouts)
-            self.layouts = _caches([*self.own_layouts, *self.shared_layouts, *of_peers])
+        self.layouts = _caches(found)
+        self._undescribed -= {layout.namespace for layout in self.layouts}
+
+    def namespaces(self, selection: Selection) -> list[int]:
+        """Return the namespaces that a selection covers."""
+        unknown = (each for each in self._undescribed if selection in (Selection(), Selection(namespace=each)))
+        return [*(layout.namespace for layout in self.layouts if selection.matches(layout)), *unknown]
+
+    async def evict(self, selection: Selection) -> None:
+        """Evict the selected blocks. Unless their caches are fenced, blocks that are stored meanwhile may remain.
+
+        Raises:
+            Busy: a write to a lower tier does not finish.
+        """
+        if selection.prompt is not None:
+            await self._evict_prompt(selection.prompt)
+        else:
+            await self.evict_namespaces(self.namespaces(selection))
+        if not self._dry_run and self._blocks.disk is not None and self._counts.total() != self._synced_at:
+            self._synced_at = self._counts.total()
+            await asyncio.gather(*(asyncio.to_thread(disk.rewrite_journal) for disk in self._blocks.disk.store.all))
+
+    async def raise_if_unattributed(self, selection: Selection) -> None:
+        """Raise Busy if shared storage has blocks without a layout, which may be of the selected tenant or model."""
+        by_owner = selection.tenant is not None or selection.model is not None
+        if left := [f"{n:016x}" for n in sorted(self._undescribed) if by_owner and await self._lower_tier_keys(n)]:
+            raise Busy(f"shared storage has blocks of unknown owners; evict them by namespace: {abbreviate(left)}")
 
     async def evict_namespaces(self, namespaces: Iterable[int]) -> None:
-        """Evict all KV blocks of the given namespaces. Blocks that are stored during the eviction may remain."""
+        """Evict all KV blocks of the given namespaces."""
         store = self._blocks.store
         for namespace in namespaces:
             left = store.count(namespace)
             if self._dry_run:
-                self._counts[namespace] = left + store.present(namespace, await self._lower_tier_keys(namespace)).count(
-                    0
-                )
+                below = await self._lower_tier_keys(namespace)
+                self._counts[namespace] = max(self._counts[namespace], left + store.present(namespace, below).count(0))
             else:
+                if store.is_fenced(namespace):  # or a lease would fetch the blocks that it still awaits
+                    self._plane.retention.table.release_namespace(namespace)
                 while left > 0 and (keys := store.keys(namespace, min(left, STEP_BLOCKS))):
                     await self._evict(namespace, keys)
                     left -= len(keys)
+                if store.is_fenced(namespace):
+                    await self._end_writes(namespace)
                 await self._evict(namespace, await self._lower_tier_keys(namespace))
             if any(namespace in pool.groups and pool.blocks for pool in self._plane.hbm.pools.all):
                 self._note(f"engines keep their blocks in HBM, where peers can read them: {RESET_HINT}")
 
-    async def evict_prompts(self, prompts: Sequence[PromptKeys]) -> None:
+    async def _end_writes(self, namespace: int) -> None:
+        """Void the transfers into the arena that began before the fence, and wait for those to lower tiers."""
+        self._blocks.store.clear(namespace)
+        self._blocks.publish()
+        await self._wait_for_writes(namespace, None)
+
+    async def _wait_for_writes(self, namespace: int, keys: Sequence[bytes] | None) -> None:
+        deadline = time.monotonic() + WRITE_WAIT_S
+        while any(tier.demotion.is_writing(namespace, keys) for tier in self._blocks.below):
+            if time.monotonic() >= deadline:
+                raise _unfinished_write()
+            await asyncio.sleep(POLL_S)
+
+    async def _evict_prompt(self, prompt: Sequence[tuple[Layout, bytes]]) -> None:
         """Evict a prompt's KV blocks from every cache that contains the prompt.
 
         The storage tiers are scanned directly. The block index is not sufficient, because it shows only the fastest
         tier of each node, and lags behind shared storage.
         """
         by_namespace: dict[int, set[int]] = {}  # so that each is listed once
-        for prompt in prompts:
-            for layout, keys in prompt.stored():
-                by_namespace.setdefault(layout.namespace, set()).update(unpack_keys(keys))
-                if in_pages := (len(keys) - len(self._blocks.pages.without(keys))) // KEY_BYTES:
-                    self._note(
-                        f"engines keep {in_pages} of these blocks in HBM, where peers can read them: {RESET_HINT}"
-                    )
+        for layout, keys in prompt:
+            by_namespace.setdefault(layout.namespace, set()).update(unpack_keys(keys))
+            if in_pages := (len(keys) - len(self._blocks.pages.without(keys))) // KEY_BYTES:
+                self._note(f"engines keep {in_pages} of these blocks in HBM, where peers can read them: {RESET_HINT}")
         for namespace, wanted in by_namespace.items():
             below = await self._lower_tier_keys(namespace)
             await self._evict(namespace, await asyncio.to_thread(_take_wanted, namespace, below, wanted))
             await self._evict_from_arena(namespace, wanted)
+
+    def rows(self) -> list[EvictedNamespace]:
+        """Return the evicted blocks by namespace. A namespace without a known layout has no model and no size."""
+        known = {layout.namespace: (layout.model, layout.block_bytes) for layout in self.layouts}
+        counts = ((namespace, blocks, *known.get(namespace, ("", 0))) for namespace, blocks in self._counts.items())
+        return [EvictedNamespace(f"{each:016x}", model, n, n * size) for each, n, model, size in counts if n]
 
     def result(self) -> Evicted:
         """Return a summary of the evicted KV blocks, by namespace.
@@ -118,15 +171,16 @@ class OperatorEviction:
         Raises:
             Busy: a disk or the shared storage failed during the eviction, so copies may remain in that tier.
         """
-        layouts = {layout.namespace: layout for layout in self.layouts}
-        rows = [
-            EvictedNamespace(f"{namespace:016x}", layout.model, blocks, blocks * layout.block_bytes)
-            for namespace, blocks in self._counts.items()
-            if blocks and (layout := layouts.get(namespace)) is not None
-        ]
         self.raise_if_failed()
-        size = sum(row.bytes for row in rows)
-        return Evicted(blocks=sum(row.blocks for row in rows), size=size, dry_run=self._dry_run, namespaces=rows)
+        rows = self.rows()
+        return Evicted(
+            blocks=sum(row.blocks for row in rows),
+            size=sum(row.bytes for row in rows),
+            dry_run=self._dry_run,
+            namespaces=rows,
+            confirmed=1,
+            remains=[] if self._dry_run else ["other nodes keep their copies, unless you evict with --cell", *REMAINS],
+        )
 
     def raise_if_failed(self) -> None:
         """Raise Busy if a disk or the shared storage has failed since the request began."""
@@ -149,7 +203,11 @@ class OperatorEviction:
         every further request to it could block until its timeout.
         """
         shared = self._blocks.shared
-        return [tier for tier, before in self._errors_before.items() if tier is not shared or _errors(tier) == before]
+        return [
+            tier
+            for tier, before in self._errors_before.items()
+            if tier is not shared or (self._with_shared and _errors(tier) == before)
+        ]
 
     async def _lower_tier_keys(self, namespace: int) -> list[bytes]:
         found: dict[bytes, None] = {}
@@ -161,11 +219,15 @@ class OperatorEviction:
         for start in range(0, len(keys), STEP_BLOCKS):
             batch = keys[start : start + STEP_BLOCKS]
             deleted = batch if self._dry_run else await delete_local(self._blocks, namespace, batch, self._tiers())
-            self._counts[namespace] += len(deleted)
-            if not self._dry_run and (shared := self._blocks.shared) is not None:
+            if packed := index_keys(namespace, list(deleted)):
+                self._counts[namespace] += len(deleted) - sum(self._counted.contains_any(packed))
+                self._counted.apply(0, packed, Tier.DRAM)
+            if not self._dry_run and not self._with_shared:  # the node that evicts from there must find the objects
+                await self._wait_for_writes(namespace, batch)
+            elif not self._dry_run and (shared := self._blocks.shared) is not None:
                 shared.report_deleted(namespace, deleted)
             if not self._dry_run and any(tier.demotion.is_writing(namespace, batch) for tier in self._tiers()):
-                raise Busy("cannot evict a block: a write of it to a lower tier has not finished", hint=RETRY_HINT)
+                raise _unfinished_write()
             await asyncio.sleep(0)
 
     async def _evict_from_arena(self, namespace: int, wanted: set[int]) -> None:
@@ -179,6 +241,10 @@ class OperatorEviction:
                     await asyncio.sleep(0)
             if not wanted:
                 return
+
+
+def _unfinished_write() -> Busy:
+    return Busy("cannot evict a block: a write of it to a lower tier has not finished", hint=RETRY_HINT)
 
 
 def _caches(layouts: Iterable[Layout]) -> list[Layout]:

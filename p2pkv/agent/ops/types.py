@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, field
@@ -50,8 +50,8 @@ class DrainState(msgspec.Struct, kw_only=True):
 
 
 class EvictRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):
-    """Request body of ``POST /v1/evict``. Exactly one of ``namespace``, ``model`` and ``everything`` must be set. With
-    ``model``, ``token_ids`` or ``hashes`` restrict the eviction to one prompt.
+    """Request body of ``POST /v1/evict``. Set exactly one of ``namespace``, ``model`` and ``everything``, or only
+    ``tenant_id``. With ``model``, ``token_ids`` or ``hashes`` restrict the eviction to one prompt.
     """
 
     model: Annotated[str, Meta(max_length=512, description="Model name, as in the engines' layouts.")] = ""
@@ -60,6 +60,8 @@ class EvictRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):
     namespace: Node | None = None
     everything: bool = False
     dry_run: Annotated[bool, Meta(description="Count the blocks without evicting them.")] = False
+    cell: Annotated[bool, Meta(description="Evict on all nodes of the cell, not only on this one.")] = False
+    background: Annotated[bool, Meta(description="With cell: respond at once. GET /v1/evict has the result.")] = False
 
 
 class EvictedNamespace(msgspec.Struct):
@@ -71,13 +73,27 @@ class EvictedNamespace(msgspec.Struct):
     bytes: int
 
 
+class UnconfirmedNode(msgspec.Struct):
+    """A node that may still have blocks after a cell-wide eviction."""
+
+    node: Node
+    name: str
+    address: str
+    reason: str
+
+
 class Evicted(msgspec.Struct, kw_only=True):
-    """The blocks that were evicted, or would be in a dry run. Peers may still have copies."""
+    """The blocks that were evicted, or would be in a dry run. A block counts once for each node that evicted it."""
 
     blocks: int
     size: int = field(name="bytes")
     dry_run: bool
     namespaces: list[EvictedNamespace]
+    state: Literal["running", "complete", "incomplete"] = "complete"
+    job: Annotated[str, Meta(description="The ID of a cell-wide eviction.")] = ""
+    confirmed: Annotated[int, Meta(description="The number of nodes that have finished without an error.")] = 0
+    unconfirmed: list[UnconfirmedNode] = []
+    remains: Annotated[list[str], Meta(description="What the eviction has not removed.")] = []
 
 
 class RetainRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):

@@ -93,6 +93,11 @@ class LeaseTable:
             self._shrink(entry, entry.hashes, [])
         return sum(map(len, named.values()))
 
+    def release_namespace(self, namespace: int) -> None:
+        """Remove the blocks of a namespace from all leases."""
+        for entry in [entry for entry in self if entry.namespace == namespace] if namespace in self._counts else ():
+            self._shrink(entry, entry.hashes, [])
+
     def expire(self, now: float) -> None:
         """Remove the entries whose time is up."""
         for entry in [entry for entry in self if entry.expires_at <= now]:

@@ -1,15 +1,15 @@
-"""``p2pkv evict``: evict blocks from one node."""
+"""``p2pkv evict``: evict blocks from one node or from the cell."""
 
 from __future__ import annotations
 
 import json
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from p2pkv.agent.http.auth import EVICT
 from p2pkv.cli.checks.base import size
-from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, plain
+from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, node_text, plain
 from p2pkv.cli.ops.lookup import (
     HashesOption,
     LoraOption,
@@ -20,7 +20,7 @@ from p2pkv.cli.ops.lookup import (
     print_note,
     prompt_fields,
 )
-from p2pkv.errors import ConfigError
+from p2pkv.errors import Busy, ConfigError
 
 
 def evict(
@@ -28,7 +28,8 @@ def evict(
     tokens: TokensOption = None,
     hashes: HashesOption = None,
     namespace: Annotated[str, typer.Option(help="Evict all blocks of a namespace listed by /v1/blocks.")] = "",
-    everything: Annotated[bool, typer.Option("--everything", help="Evict all blocks on the node.")] = False,
+    everything: Annotated[bool, typer.Option("--everything", help="Evict all blocks.")] = False,
+    cell: Annotated[bool, typer.Option("--cell", help="Evict on all nodes of the cell, not only on one.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", "-n", help="Count the blocks without evicting them.")] = False,
     agent: AgentOption = "",
     tenant: TenantOption = None,
@@ -38,31 +39,48 @@ def evict(
     config: ConfigOption = None,
     json_: JsonOption = False,
 ) -> None:
-    """Evict blocks from one node's memory and disks, and from shared storage.
+    """Evict blocks from the memory and disks of one node or of the whole cell, and from shared storage.
 
-    Select a model, a prompt (--model with --tokens or --hashes), a namespace, or everything. Exits with 1 if no block
-    matches, and reports an error if a tier fails.
+    Select a tenant, a model, a prompt (--model with --tokens or --hashes), a namespace, or everything. Exits with 1 if
+    no block matches. Reports an error if a tier fails, or if a node does not confirm, and then lists those nodes.
 
-    Peers keep their copies, which engines can fetch again, so run this on every node that holds the blocks.
+    Without --cell, peers keep their copies, which engines can fetch again.
     """
-    if [bool(model), bool(namespace), everything].count(True) != 1:
+    if [bool(model or tenant), bool(namespace), everything].count(True) != 1:
         raise ConfigError(
-            "evict requires exactly one selector", hint="Give one of --model, --namespace and --everything."
+            "evict requires exactly one selector", hint="Give --model and/or --tenant, --namespace, or --everything."
         )
     request = {"model": model, "namespace": namespace or None, "everything": everything, "dry_run": dry_run}
     request |= {"tenant_id": tenant, "lora_name": lora, "lora_path": lora_path, "cache_salt": salt}
     if tokens is not None or hashes is not None:
         request |= prompt_fields(tokens, hashes, hashes_as="hashes")
-    evicted, note = Endpoint(agent, config).ask("/v1/evict", request, EVICT)
+    if cell:  # older agents reject these fields
+        request |= {"cell": True, "background": True}
+    endpoint = Endpoint(agent, config)
+    evicted, note = endpoint.ask("/v1/evict", request, EVICT)
     print_note(note)
+    while evicted.get("state") == "running":  # the agent limits the time of each step
+        evicted = endpoint.get_with(f"/v1/evict?job={evicted['job']}", EVICT)
     found = everything or evicted["blocks"] > 0
-    if json_:
-        print(json.dumps(evicted))
-    elif found:
-        for row in evicted["namespaces"]:
-            print(f"{row['namespace']}  {plain(row['model'])}: {row['blocks']} blocks, {size(row['bytes'])}")
-        outcome = "would be evicted without --dry-run" if dry_run else "were evicted from this node and its storage"
+    print(json.dumps(evicted)) if json_ else _print_result(evicted, cell=cell, found=found)
+    if unconfirmed := evicted.get("unconfirmed"):
+        raise Busy(
+            f"{len(unconfirmed)} of {len(unconfirmed) + evicted['confirmed']} nodes did not confirm the eviction",
+            hint="Their blocks can spread through the cell again. Repeat the command when they are back or repaired.",
+        )
+    raise typer.Exit(0 if found else 1)
+
+
+def _print_result(evicted: Any, *, cell: bool, found: bool) -> None:
+    for row in evicted["namespaces"]:
+        print(f"{row['namespace']}  {plain(row['model']) or '?'}: {row['blocks']} blocks, {size(row['bytes'])}")
+    for text in evicted.get("remains", ()):
+        print(f"Not removed: {plain(text)}.")
+    where = f"{evicted['confirmed']} node(s) and their" if cell else "this node and its"
+    if found:
+        outcome = "would be evicted without --dry-run" if evicted["dry_run"] else f"were evicted from {where} storage"
         print(f"{evicted['blocks']} blocks ({size(evicted['bytes'])}) {outcome}.")
     else:
-        print("Nothing was evicted: this node has no matching blocks.")
-    raise typer.Exit(0 if found else 1)
+        print(f"Nothing was evicted: {where} storage have no matching blocks.")
+    for node in evicted.get("unconfirmed", ()):
+        print(f"Not confirmed by {node_text(node)} at {plain(node['address'])}: {plain(node['reason'])}.")

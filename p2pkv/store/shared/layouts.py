@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from typing import Final
 
 import msgspec
@@ -12,6 +13,7 @@ from p2pkv.store.shared.objects import StorageBackend, WrongLength
 from p2pkv.types import Layout
 
 BYTES_MAX: Final = 64 << 10
+_FOLDER: Final = re.compile(r"/([0-9a-f]{16})/")
 
 
 def stored_layouts(objects: StorageBackend) -> list[Layout]:
@@ -28,6 +30,11 @@ def stored_layouts(objects: StorageBackend) -> list[Layout]:
         if len(layouts) == LAYOUTS_MAX:
             break
     return layouts
+
+
+def stored_namespaces(objects: StorageBackend) -> set[int]:
+    """Return the namespaces in shared storage, also those without a description. Blocks, and may raise OSError."""
+    return {int(found[1], 16) for name in objects.find("layout.json") if (found := _FOLDER.search(name))}
 
 
 def _read(objects: StorageBackend, name: str, length: int = 0) -> bytes:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import engine, hand_over, pages, peer, pool, prefetch, retention
+from p2pkv.wire import engine, eviction, hand_over, pages, peer, pool, prefetch, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -113,6 +113,16 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pool.Collected, st.binary(max_size=8)),
         st.builds(pool.Withdraw),
         st.builds(pool.Withdrawn),
+        st.builds(
+            eviction.Evict,
+            u64,
+            st.sampled_from(eviction.Step),
+            st.booleans(),
+            st.builds(eviction.Selection, names),
+            st.booleans(),
+            names,
+        ),
+        st.builds(eviction.EvictProgress, st.booleans(), names, st.lists(st.tuples(u64, names, u64, u64), max_size=2)),
         st.builds(hand_over.HandOver, layouts, hashes, u32, st.booleans()),
         st.builds(hand_over.HandedOver, st.binary(max_size=8)),
         st.builds(retention.Grant, layouts, hashes, lease_ids, u32, u64),

@@ -1,0 +1,188 @@
+"""Coordinates an operator's eviction across the cell, and reports the nodes that did not confirm it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.ops.evict import REMAINS
+from p2pkv.agent.ops.evict_steps import ABANDON_S, JOBS_MAX, RESPONSE_S, EvictionSteps
+from p2pkv.agent.ops.types import Evicted, EvictedNamespace, UnconfirmedNode
+from p2pkv.agent.tiers.disk import FEATURE as DISK
+from p2pkv.agent.tiers.shared import FEATURE as SHARED
+from p2pkv.errors import Busy, InvalidArgument, P2PKVError
+from p2pkv.gossip.addresses import format_address
+from p2pkv.gossip.roster import KnownAgent, Roster
+from p2pkv.gossip.tasks import Tasks
+from p2pkv.wire.eviction import FEATURE, NOTES_MAX, Evict, EvictProgress, Selection, Step
+
+log = logging.getLogger(__name__)
+
+CALL_S: Final = RESPONSE_S + 4.0
+CALLS_MAX: Final = 256
+"""Number of concurrent requests. A round over 1,000 hung nodes then takes less than ``ABANDON_S``."""
+STEP_S: Final = 3_600.0
+"""Time in seconds after which a node that still works on a step counts as unconfirmed."""
+RESULTS_MAX: Final = 64
+SHUTDOWN_S: Final = 10.0
+"""Time in seconds between a node's departure and the start of its last writes to shared storage, at most."""
+
+
+class CellEvictions:
+    """The cell-wide evictions that operators have started on this node. Runs on the event loop thread."""
+
+    def __init__(self, plane: DataPlane, roster: Roster) -> None:
+        self._plane = plane
+        self._roster = roster
+        self._steps = EvictionSteps(plane)
+        self._tasks = Tasks(JOBS_MAX)
+        self._jobs: dict[str, tuple[_Coordinator, asyncio.Task[None]]] = {}
+
+    def start(self, selection: Selection, user: str, *, dry_run: bool) -> str:
+        """Start an eviction, and return its job ID. It continues if the operator disconnects.
+
+        Raises:
+            Busy: too many evictions are running, or this node may not know its peers yet.
+        """
+        if self._plane.state.label == "starting":
+            raise Busy("cannot evict from the cell while this node is joining it", hint="Retry when it is ready.")
+        request = Evict(secrets.randbits(64), Step.LOCAL, True, selection, dry_run, user)
+        coordinator = _Coordinator(self._plane, self._roster, self._steps, request)
+        self._jobs[job := f"{request.job:016x}"] = coordinator, self._tasks.start(coordinator.run(), "p2pkv-evict")
+        if len(self._jobs) > RESULTS_MAX:
+            del self._jobs[next(each for each, (_, task) in self._jobs.items() if task.done())]
+        return job
+
+    async def result(self, job: str, wait_s: float) -> Evicted:
+        """Wait up to ``wait_s`` seconds for an eviction to end, and return its state.
+
+        Raises:
+            InvalidArgument: the job is unknown.
+        """
+        if job not in self._jobs:
+            hint = f"An agent remembers its last {RESULTS_MAX} evictions until it restarts. Evict again."
+            raise InvalidArgument("this node does not know that eviction", hint=hint)
+        coordinator, task = self._jobs[job]
+        await asyncio.wait([task], timeout=wait_s)
+        if task.done():
+            task.result()
+        return coordinator.result
+
+    async def stop(self) -> None:
+        """Cancel all evictions."""
+        await self._tasks.stop()
+        await self._steps.stop()
+
+
+class _Coordinator:
+    """Leads all agents through the steps of one eviction."""
+
+    def __init__(self, plane: DataPlane, roster: Roster, steps: EvictionSteps, request: Evict) -> None:
+        self._plane = plane
+        self._roster = roster
+        self._steps = steps
+        self._request = request
+        self._calls = asyncio.Semaphore(CALLS_MAX)
+        self._progress: dict[int, EvictProgress] = {}
+        self._asked: dict[int, tuple[Step, float]] = {}  # each node's latest request
+        self._failures: dict[int, str] = {}
+        self._began_at = time.time()
+        job = f"{request.job:016x}"
+        self.result = Evicted(blocks=0, size=0, dry_run=request.dry_run, namespaces=[], state="running", job=job)
+
+    async def run(self) -> None:
+        """Evict, and set ``result``."""
+        agents = [each.node for each in self._agents() if each.absent_since is None and FEATURE in each.features]
+        await self._run_step(Step.LOCAL, agents)
+        ranked = sorted(self._progress.items(), key=lambda each: (not each[1].read_only, each[0] == self._plane.node))
+        for node in {progress.storage: node for node, progress in ranked if progress.storage}.values():
+            await self._run_step(Step.SHARED, [node])  # in turn, because two URLs may name the same storage
+        await self._run_step(Step.FINISH, list(self._progress))
+        self.result = result = self._summary()
+        if not result.dry_run:
+            log.log(
+                logging.WARNING if result.unconfirmed else logging.INFO,
+                "the cell-wide eviction %s removed %d blocks; %d nodes confirmed it, and %d did not",
+                result.job, result.blocks, result.confirmed, len(result.unconfirmed),
+            )  # fmt: skip
+
+    def _agents(self) -> list[KnownAgent]:
+        card = self._plane.network.card
+        own = KnownAgent(card.node, card.name, format_address(card.address), card.features, None, False)
+        return [own, *self._roster.update(self._plane.network.peers(), time.time())]
+
+    async def _run_step(self, step: Step, nodes: Collection[int]) -> None:
+        """Poll the nodes until each has finished a step or failed. Meanwhile, keep the other nodes' jobs alive."""
+        working, until = set(nodes) - self._failures.keys(), time.monotonic() + STEP_S
+        while working and (now := time.monotonic()) < until:
+            idle = {n: last for n, (last, at) in self._asked.items() if last < Step.FINISH and now - at > ABANDON_S / 6}
+            await asyncio.gather(*(self._ask(*each) for each in (idle | dict.fromkeys(working, step)).items()))
+            working = {node for node in working if node in self._progress and not self._progress[node].done}
+        for node in working:
+            self._fail(node, f"it did not finish within {STEP_S:g} s")
+
+    async def _ask(self, node: int, step: Step) -> None:
+        request = msgspec.structs.replace(self._request, step=step, first=node not in self._asked)
+        async with self._calls:
+            self._asked[node] = step, time.monotonic()
+            try:
+                if node == self._plane.node:
+                    self._progress[node] = await self._steps.handle(node, request)
+                else:
+                    self._progress[node] = await self._plane.network.call(node, request, EvictProgress, CALL_S)
+            except P2PKVError as error:
+                self._fail(node, error.message + ("; shared storage may keep blocks" if step is Step.SHARED else ""))
+
+    def _fail(self, node: int, reason: str) -> None:
+        self._failures[node] = reason
+        self._progress.pop(node, None)
+        del self._asked[node]
+
+    def _why_unconfirmed(self, agent: KnownAgent) -> str:
+        """Return why an agent may still have selected blocks, or "" if it has none."""
+        if agent.node in self._progress:
+            return self._progress[agent.node].error
+        if agent.node in self._failures:
+            return self._failures[agent.node]
+        if agent.absent_since is None:
+            old = "its version has no cell-wide eviction; run p2pkv evict on that node, or upgrade it"
+            return "it joined during the eviction" if FEATURE in agent.features else old
+        absent_s = time.time() - agent.absent_since
+        if not agent.left:
+            return f"it has been unreachable for {absent_s:.0f} s"
+        if DISK in agent.features:
+            return f"it stopped {absent_s:.0f} s ago, and its disk keeps its blocks"
+        flush_s = SHUTDOWN_S + self._plane.config.shared.stop_s
+        if SHARED in agent.features and self._began_at - agent.absent_since < flush_s:
+            return "it was shutting down, and may have written its blocks to shared storage"
+        return ""
+
+    def _summary(self) -> Evicted:
+        rows: dict[int, EvictedNamespace] = {}
+        for progress in self._progress.values():
+            for namespace, model, blocks, size in progress.rows:
+                row = rows.setdefault(namespace, EvictedNamespace(f"{namespace:016x}", model, 0, 0))
+                row.blocks, row.bytes = row.blocks + blocks, row.bytes + size
+        unconfirmed = [
+            UnconfirmedNode(f"{agent.node:016x}", agent.name, agent.address, reason)
+            for agent in self._agents()
+            if (reason := self._why_unconfirmed(agent))
+        ]
+        notes = list(dict.fromkeys(note for each in self._progress.values() for note in each.notes))
+        return msgspec.structs.replace(
+            self.result,
+            blocks=sum(row.blocks for row in rows.values()),
+            size=sum(row.bytes for row in rows.values()),
+            namespaces=list(rows.values()),
+            state="incomplete" if unconfirmed else "complete",
+            confirmed=sum(not each.error for each in self._progress.values()),
+            unconfirmed=unconfirmed,
+            remains=[] if self._request.dry_run else [*notes[:NOTES_MAX], *REMAINS],
+        )

@@ -1,0 +1,119 @@
+"""Remembers the cell's agents for longer than the member table does, and across restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from p2pkv.gossip.addresses import format_address
+from p2pkv.gossip.views import PeerState, PeerView
+from p2pkv.wire.peer import OBSERVER
+
+log = logging.getLogger("p2pkv.gossip")
+
+FILE: Final = "roster.json"
+FORMAT: Final = 1
+BYTES_MAX: Final = 16 << 20
+REMEMBER_S: Final = 86_400.0
+ABSENT_MAX: Final = 4_096
+"""Maximum number of absent agents that are remembered. Those absent longest are forgotten first."""
+WRITE_S: Final = 2.0
+
+
+class KnownAgent(msgspec.Struct, frozen=True):
+    """An agent that is or was a member. ``absent_since`` is a Unix time, or None while the agent is alive."""
+
+    node: int
+    name: str
+    address: str
+    features: list[str]
+    absent_since: float | None
+    left: bool
+
+
+class _File(msgspec.Struct):
+    format: int
+    agents: list[KnownAgent]
+
+
+class Roster:
+    """The other agents that this node has seen within :data:`REMEMBER_S`. Use only on the event loop's thread.
+
+    Args:
+        directory: the state directory, or None to save nothing.
+        restarted: whether an earlier run has used that directory.
+
+    Attributes:
+        had_peers: whether the earlier run knew other agents, or left no record of that.
+    """
+
+    def __init__(self, directory: Path | None, *, restarted: bool) -> None:
+        self._path = None if directory is None else directory / FILE
+        self._saved = _read(self._path) if self._path is not None and restarted else None
+        self._agents = self._saved or []
+        self._writing: asyncio.Task[None] | None = None
+        self.had_peers = restarted and self._saved != []
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no other agent is known."""
+        return not self._agents
+
+    def update(self, peers: Iterable[PeerView], now: float) -> list[KnownAgent]:
+        """Merge the member table into the roster at Unix time ``now``, and return all known agents."""
+        known = {
+            each.node: each if each.absent_since is not None else msgspec.structs.replace(each, absent_since=now)
+            for each in self._agents
+        }
+        for peer in peers:
+            node, card = int(peer.node), peer.card
+            since = None if peer.alive else known[node].absent_since if node in known else now
+            left = peer.state is PeerState.LEFT
+            known[node] = KnownAgent(node, card.name, format_address(peer.address), card.features, since, left)
+        agents = [each for each in known.values() if OBSERVER not in each.features]
+        alive = [each for each in agents if each.absent_since is None]
+        taken = {each.address for each in alive}  # an agent without a state directory returns with a new ID
+        absent = [each for each in agents if each.address not in taken and now - (each.absent_since or 0) < REMEMBER_S]
+        self._agents = alive + sorted(absent, key=lambda each: each.absent_since or 0)[-ABSENT_MAX:]
+        self._save()
+        return self._agents
+
+    async def stop(self) -> None:
+        """Finish saving the roster, within a timeout."""
+        for _ in range(2):  # the write in flight, then the changes since it began
+            self._save()
+            if self._writing is not None:
+                await asyncio.wait([self._writing], timeout=WRITE_S / 2)
+
+    def _save(self) -> None:
+        if self._path is not None and self._agents != self._saved and (self._writing is None or self._writing.done()):
+            self._saved = self._agents
+            self._writing = asyncio.create_task(asyncio.to_thread(_write, self._path, self._agents))
+
+
+def _read(path: Path) -> list[KnownAgent] | None:
+    try:
+        with open(path, "rb") as file:
+            found = msgspec.json.decode(file.read(BYTES_MAX), type=_File)
+        if found.format != FORMAT:
+            raise ValueError(f"format {found.format} is unknown")
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
+        log.warning("cannot read the list of known agents in %s: %s", path, error)
+        return None
+    return found.agents
+
+
+def _write(path: Path, agents: list[KnownAgent]) -> None:
+    try:
+        (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(_File(FORMAT, agents)))
+        os.replace(new, path)
+    except OSError as error:
+        log.warning("cannot save the list of known agents in %s: %s", path, error)

@@ -1,0 +1,77 @@
+"""Messages with which one agent carries out an operator's eviction on all agents that advertise :data:`FEATURE`."""
+
+from __future__ import annotations
+
+import enum
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from p2pkv.types import Layout
+from p2pkv.wire.fields import U64, Name, Text
+
+FEATURE: Final = "evict"
+ROWS_MAX: Final = 4_096
+NOTES_MAX: Final = 16
+PROMPT_BLOCKS_MAX: Final = 1 << 18
+"""Maximum number of blocks of a selected prompt, in all its caches. Their keys fill half of a frame."""
+
+
+class Selection(msgspec.Struct, frozen=True, array_like=True):
+    """The blocks to evict. A field that is None matches every cache.
+
+    ``prompt`` has the layouts and packed index keys of one prompt. The default tenant is "".
+    """
+
+    tenant: Text | None = None
+    model: Text | None = None
+    lora: Text | None = None
+    cache_salt: Text | None = None
+    namespace: U64 | None = None
+    prompt: Annotated[list[tuple[Layout, bytes]], Meta(max_length=ROWS_MAX)] | None = None
+
+    def matches(self, layout: Layout) -> bool:
+        """Return whether blocks of a layout are selected."""
+        if self.prompt is not None:
+            return any(layout.namespace == each.namespace for each, _ in self.prompt)
+        return (
+            self.tenant in (None, layout.tenant)
+            and self.model in (None, layout.model)
+            and self.lora in (None, layout.lora or None)
+            and self.cache_salt in (None, layout.cache_salt or None)
+            and (self.namespace is None or self.namespace == layout.namespace)
+        )
+
+
+class Step(enum.IntEnum):
+    """A step of an eviction. Each begins when all nodes have finished the previous one."""
+
+    LOCAL = 1  # accept no more selected blocks, and evict them from memory and disks
+    SHARED = 2  # evict them from shared storage; one node per storage does this
+    FINISH = 3  # accept them again
+
+
+class Evict(msgspec.Struct, frozen=True, array_like=True):
+    """Request to run a step of the eviction ``job``. A repeated request only asks for the progress."""
+
+    job: U64
+    step: Step
+    first: bool  # only the first request creates the job, so that a restart of the receiver is noticed
+    selection: Selection
+    dry_run: bool
+    user: Name
+
+
+class EvictProgress(msgspec.Struct, frozen=True, array_like=True):
+    """Response to EVICT. A row has a namespace, its model, and the evicted blocks and bytes.
+
+    ``error`` says why copies may remain. ``storage`` identifies the node's shared storage, and is 0 without one.
+    """
+
+    done: bool
+    error: Text = ""
+    rows: Annotated[list[tuple[U64, Text, U64, U64]], Meta(max_length=ROWS_MAX)] = []
+    notes: Annotated[list[Text], Meta(max_length=NOTES_MAX)] = []
+    storage: U64 = 0
+    read_only: bool = False

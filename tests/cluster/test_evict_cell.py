@@ -1,0 +1,64 @@
+"""``p2pkv evict --cell`` on real agents."""
+
+import json
+import signal
+
+import pytest
+
+from tests.cluster.agents import eventually, visible
+from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.test_admin import DRAINER, LAYOUT, OPERATOR, SIZE, ask, settings  # noqa: F401
+from tests.cluster.test_operator_commands import command
+from tests.cluster.test_tier_commands import objects
+
+pytestmark = [pytest.mark.cluster]
+
+BLUE = LAYOUT.replace(tenant="blue")
+
+
+def wait_until_ready(agent):
+    eventually(lambda: agent.http("/readyz")[0] == 200, 30)
+
+
+def served(agent, layout, keys):
+    return sum(agent.open(layout).get_into(keys, [bytearray(SIZE) for _ in keys], deadline_ms=30_000))
+
+
+def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, tmp_path):  # noqa: F811
+    shared = {"shared.url": tmp_path / "kv", "shared.write": "through"}
+    disk = {"disk.path": tmp_path / "disk", "disk.capacity": "64MiB", "disk.write": "through"}
+    [asked], [holder] = cluster.start(settings=settings), cluster.start(settings=shared | disk)
+    cluster.connected()
+    wait_until_ready(asked)
+    keys, replaced = new_keys(8), BLUE.replace(block_tokens=32)
+    for number, layout in enumerate((replaced, BLUE, LAYOUT), 1):
+        with holder.client() as client:
+            assert all(client.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+        for tier in "disk", "shared":
+            holder.wait_for_counter(f"p2pkv_{tier}_written_blocks_total", 8 * number)
+    holder.open(BLUE).retain(keys)
+    visible(asked.open(BLUE), keys)
+    assert served(asked, BLUE, keys) == 8
+
+    assert ask(asked, "/v1/evict", DRAINER, tenant_id="blue", cell=True)[0] == 403
+    assert asked.http("/v1/evict?job=0")[0] == 401
+    for dry_run in True, False:
+        status, reply = ask(asked, "/v1/evict", OPERATOR, tenant_id="blue", cell=True, dry_run=dry_run)
+        assert (status, reply.get("blocks"), reply.get("confirmed")) == (200, 24, 2), reply
+    assert (objects(tmp_path / "kv"), holder.metric("p2pkv_disk_blocks")) == (8, 8)
+    assert holder.metric("p2pkv_retention_leases") == 0 and "'alice' began" in holder.log()
+    assert [served(each, BLUE, keys) for each in (asked, holder)] == [0, 0]
+    assert all(asked.open(BLUE).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+
+    visible(asked.open(LAYOUT), keys)
+    prompt = {"model": LAYOUT.model, "hashes": [key.hex() for key in keys[:3]]}
+    assert ask(asked, "/v1/evict", OPERATOR, cell=True, **prompt)[1]["blocks"] == 3
+    assert (objects(tmp_path / "kv"), holder.metric("p2pkv_disk_blocks")) == (5, 5)
+
+    holder.signal(signal.SIGSTOP)
+    ended = command("evict", "--everything", "--cell", "--json", agent=asked, P2PKV_TOKEN=OPERATOR)
+    holder.kill()
+    assert ended.returncode > 1 and "1 of 2 nodes did not confirm" in ended.stderr
+    assert [each["address"] for each in json.loads(ended.stdout)["unconfirmed"]] == [holder.address]
+    status, reply = ask(asked, "/v1/evict", OPERATOR, everything=True, cell=True)
+    assert (status, asked.metric("p2pkv_blocks")) == (503, 0) and "did not confirm" in reply["error"]

@@ -1,0 +1,95 @@
+"""The races and failures of a cell-wide eviction, on in-process agents."""
+
+import threading
+from pathlib import Path
+
+import pytest
+
+from p2pkv.agent.ops import evict_steps
+from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.types import Status
+from p2pkv.wire.eviction import Evict, Selection, Step
+from tests.cluster.agents import make_layout
+from tests.cluster.test_tier_commands import objects
+from tests.storage import test_shared_repair
+from tests.storage.test_shared_changes import until
+from tests.storage.test_shared_store import SIZE, SPACE, key
+
+LAYOUT = make_layout(SIZE)
+FIRST = Evict(7, Step.LOCAL, True, Selection(model=LAYOUT.model), False, "alice")
+cell = test_shared_repair.cell
+
+
+@pytest.fixture
+async def agent(cell):
+    await cell.start(1)
+    cell.agents[1].plane.tiers.blocks.layouts.open(LAYOUT)
+    return cell.agents[1]
+
+
+async def evict(agent, **selection):
+    evictions = agent.ops.evictions
+    return await evictions.result(evictions.start(Selection(**selection), "alice", dry_run=False), 60)
+
+
+async def test_transfer_that_began_earlier_does_not_land(agent):
+    store = agent.plane.store
+    slot = store.reserve(LAYOUT.namespace, key(0), 0.0)
+    assert (await evict(agent)).state == "complete"
+    assert store.commit(slot, bytes(16), 0.0) is None
+
+
+async def test_fence_covers_the_selection_until_the_coordinator_falls_silent(agent, monkeypatch):
+    steps, store = agent.ops.evictions._steps, agent.plane.store
+    with pytest.raises(InvalidArgument, match="only an agent"):
+        await steps.handle(99, FIRST)
+    await steps.handle(1, FIRST)
+    opened_later, other = store.register(LAYOUT.replace(tenant="blue")), store.register(LAYOUT.replace(model="other"))
+    assert store.reserve(LAYOUT.namespace, key(0), 0.0) is Status.NO_SPACE
+    assert store.reserve_all(opened_later, [key(0)], 0.0) == ([], bytes([Status.MISS]))
+    assert not store.is_fenced(other)
+    monkeypatch.setattr(evict_steps, "ABANDON_S", 0.0)
+    await steps.handle(1, FIRST)
+    await until(lambda: not store.is_fenced(LAYOUT.namespace))
+    with pytest.raises(Busy, match="lost contact"):
+        await steps.handle(1, Evict(7, Step.FINISH, False, FIRST.selection, False, "alice"))
+
+
+async def test_upload_in_flight_at_a_peer_is_evicted_too(cell, agent, monkeypatch):
+    tier = await cell.start(2)
+    await until(lambda: agent.network.supports(2, "evict"))
+    blocks, uploading, resume = cell.agents[2].plane.tiers.blocks, threading.Event(), threading.Event()
+    write = tier.store.objects.write
+
+    def slow_write(name, head, body, still_good):
+        if name.endswith(key(0).hex()):
+            uploading.set()
+            resume.wait(60)
+        return write(name, head, body, lambda: True)
+
+    monkeypatch.setattr(tier.store.objects, "write", slow_write)
+    blocks.store.commit(blocks.reserve(blocks.layouts.open(LAYOUT), key(0)), bytes(16), 0.0)
+    tier.demotion.write_now(LAYOUT.namespace, [key(0)])
+    await until(uploading.is_set)
+    blocks.store.delete(LAYOUT.namespace, key(0))
+    job = agent.ops.evictions.start(Selection(), "alice", dry_run=False)
+    state = (await agent.ops.evictions.result(job, 0.3)).state
+    resume.set()
+    result = await agent.ops.evictions.result(job, 60)
+    assert (state, result.state, result.blocks, objects(Path(cell.url))) == ("running", "complete", 1, 0)
+
+
+async def test_shared_blocks_without_a_layout_are_reported_or_evicted(cell, agent):
+    await cell.write(agent.plane.tiers.blocks.shared, range(3))
+    [node] = (await evict(agent, tenant="blue")).unconfirmed
+    assert f"by namespace: {SPACE:016x}" in node.reason
+    assert ((await evict(agent)).blocks, objects(Path(cell.url))) == (3, 0)
+
+
+async def test_node_that_may_still_flush_to_shared_storage_is_unconfirmed(cell, agent):
+    await cell.start(2)
+    await until(lambda: agent.network.supports(2, "evict"))
+    cell.agents[2].network.leave()
+    await until(lambda: not agent.network.peer(2).alive)
+    [node] = (await evict(agent)).unconfirmed
+    assert "shutting down" in node.reason
