@@ -73,6 +73,7 @@ from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
 from p2pkv.wire.prefetch import FEATURE as PREFETCH
 from p2pkv.wire.retention import FEATURE as RETENTION
+from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 
 log = logging.getLogger("p2pkv.agent")
 
@@ -459,7 +460,19 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         _host_id(),
         [],
         ["tcp"],
-        features=[SUSPECT, HOT, EXAMINE, VITALS, DELETE, EVICT, DISTINCT, RETENTION, PREFETCH, HAND_OVER]
+        features=[
+            SUSPECT,
+            HOT,
+            EXAMINE,
+            VITALS,
+            DELETE,
+            EVICT,
+            DISTINCT,
+            RETENTION,
+            RETENTION_PARTS,
+            PREFETCH,
+            HAND_OVER,
+        ]
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + [POOL] * takes_part(config),

@@ -8,7 +8,7 @@ COMMANDS: Final[dict[str, str]] = {
     "status": "Show a node's usage, hit rate and problems.",
     "top": "Show live usage and throughput for all nodes.",
     "drain": "Hand hot blocks to peers before this node is stopped.",
-    "evict": "Evict or count a node's blocks.",
+    "evict": "Evict or count the blocks of a node or the cell.",
     "retain": "Keep a prompt in the cache for a time.",
     "release": "End a lease that keeps a prompt in the cache.",
     "lookup": "Show which nodes hold a prompt's prefix.",

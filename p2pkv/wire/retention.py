@@ -7,7 +7,8 @@ are sent only to agents that advertise :data:`FEATURE`.
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from collections.abc import Iterable, Iterator
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -17,9 +18,31 @@ from p2pkv.wire.fields import U32, U64, Hashes, Name
 from p2pkv.wire.limits import KEYS_MAX, NAME_CHARS_MAX
 
 FEATURE: Final = "retention"
+PARTS_FEATURE: Final = "retention-parts"
+"""The feature flag of agents that accept the field ``more``."""
 DEFAULT_TTL_S: Final = 300.0
+PARTS_MAX: Final = 128
+CALL_BLOCKS_MAX: Final = 3 * KEYS_MAX
+"""Maximum number of blocks in all parts of one request, so that it fits in a frame."""
+
+_Cache = TypeVar("_Cache")
 
 LeaseId = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+
+
+def in_requests(
+    parts: Iterable[tuple[_Cache, list[bytes]]], features: Iterable[str]
+) -> Iterator[list[tuple[_Cache, list[bytes]]]]:
+    """Group the parts of a prompt into as few requests as an agent with these features accepts."""
+    parts_max = PARTS_MAX if PARTS_FEATURE in features else 1
+    group: list[tuple[_Cache, list[bytes]]] = []
+    for part in parts:
+        if len(group) == parts_max or sum(len(keys) for _, keys in (*group, part)) > CALL_BLOCKS_MAX:
+            yield group
+            group = []
+        group.append(part)
+    if group:
+        yield group
 
 
 class Retain(msgspec.Struct, frozen=True, array_like=True):
@@ -29,6 +52,7 @@ class Retain(msgspec.Struct, frozen=True, array_like=True):
     keys: Hashes
     lease_id: LeaseId
     ttl_ms: U32
+    more: Annotated[list[tuple[U64, Hashes]], Meta(max_length=PARTS_MAX)] = []  # granted or refused with ``keys``
 
 
 class Retained(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +84,7 @@ class PlaceLease(msgspec.Struct, frozen=True, array_like=True):
     keys: Hashes
     lease_id: LeaseId
     ttl_ms: U32
+    more: Annotated[list[tuple[Layout, Hashes]], Meta(max_length=PARTS_MAX)] = []  # granted or refused with ``keys``
 
 
 class EndLease(msgspec.Struct, frozen=True, array_like=True):
@@ -73,6 +98,9 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     """Request that the receiver keep blocks, and fetch those that it lacks. The response is GRANTED.
 
     ``stamp`` is the expiry time in Unix milliseconds by the sender's clock. It only orders the grants of one lease.
+
+    With ``reserves_for``, this is a short lease that only reserves room for the lease of that ID. The grant that
+    follows names it as its ``reservation``. Agents of 1.1.0 ignore both fields, and hold two ordinary leases.
     """
 
     layout: Layout
@@ -80,6 +108,8 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     lease_id: LeaseId
     ttl_ms: U32
     stamp: U64
+    reserves_for: Name = ""
+    reservation: Name = ""
 
 
 class Granted(msgspec.Struct, frozen=True, array_like=True):

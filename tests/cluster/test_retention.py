@@ -209,6 +209,33 @@ def test_restarted_seed_is_not_ready_before_it_has_rejoined(cluster, tmp_path):
     eventually(lambda: seed.http("/readyz")[0] == 200, 30)
 
 
+def test_refused_prompt_with_two_groups_leaves_the_lease_as_it_was(cluster, admin):
+    [agent] = cluster.start(settings=admin)
+    keys = new_keys(LIMIT - 4)
+    for group in 0, 1:
+        assert all(agent.open(LAYOUT.replace(group=group)).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+    call, hashes = {"model": LAYOUT.model, "lease_id": "a"}, [key.hex() for key in keys]
+    assert ask(agent, "/v1/retain", RETAINER, hashes=hashes[:4], ttl_s=600, **call)[0] == 200
+    assert ask(agent, "/v1/retain", RETAINER, hashes=hashes, ttl_s=3_600, **call)[0] == 503
+    leases = json.loads(agent.http("/v1/retention", token=RETAINER)[1])["leases"]
+    assert [(each["lease_id"], each["protected"], each["ttl_s"] <= 600) for each in leases] == [("a", 4, True)] * 2
+    assert retained(agent) == 8
+
+
+def test_node_that_answers_too_late_keeps_nothing_of_a_refused_lease(cluster, admin):
+    [holder] = cluster.start(settings=admin)
+    [asker] = cluster.start(settings={"retention.share": "0", "peer.silence_ms": 600_000})
+    cluster.connected()
+    visible(cache := asker.open(LAYOUT), keys := stored(holder.open(LAYOUT)))
+    eventually(lambda: cache.release("a").unreachable == 0)  # opens the connection
+    holder.stop_tree()
+    with pytest.raises(Busy):
+        cache.retain(keys, lease_id="a", deadline_ms=60_000)
+    holder.continue_tree()
+    eventually(lambda: cache.release("b").unreachable == 0)  # follows the earlier requests
+    assert retained(holder) == 0
+
+
 def test_deletion_wins_over_retention(cluster, admin):
     first, second = cluster.start(2, settings=admin)
     cluster.connected()

@@ -56,6 +56,7 @@ from p2pkv.wire.fields import Extent
 from p2pkv.wire.frame import Frame
 from p2pkv.wire.limits import HOLD_S
 from p2pkv.wire.retention import FEATURE as RETENTION
+from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 
 log = logging.getLogger(__name__)
 
@@ -231,7 +232,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [RETENTION],
+            [RETENTION, RETENTION_PARTS],
         )
         descriptors: list[int] = []
         try:

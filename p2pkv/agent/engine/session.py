@@ -136,7 +136,8 @@ class EngineSession:
                 self.check_namespace(message.namespace)
                 return self._context.deletes.delete_everywhere(message)
             case Retain(namespace=namespace, keys=keys, lease_id=lease_id, ttl_ms=ttl_ms):
-                return self._context.retention.retain(self.check_namespace(namespace), keys, lease_id, ttl_ms)
+                more = [(self.check_namespace(other), hashes) for other, hashes in message.more]
+                return self._context.retention.retain(self.check_namespace(namespace), keys, lease_id, ttl_ms, more)
             case EndRetention():
                 return self._context.retention.release(self.check_namespace(message.namespace).tenant, message.lease_id)
             case Warm():

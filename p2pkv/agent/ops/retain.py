@@ -21,18 +21,19 @@ async def retain_prompt(plane: DataPlane, prompts: Sequence[PromptKeys], lease_i
 
     Raises:
         InvalidArgument: the prompt has no full block, or its hashes are truncated.
-        Busy: no node has room. The parts of the prompt that were placed before stay retained.
+        Busy: no node has room. The lease is unchanged.
     """
-    rows, granted_ms = [], ttl_ms
-    async for layout, hashes in blocks_to_retain(prompts, plane.index, plane.tiers.holders.fetchable):
-        placed = await plane.retention.retain(layout, hashes, lease_id, ttl_ms)
-        granted_ms, size = min(granted_ms, placed.ttl_ms), len(hashes) * layout.block_bytes
-        rows.append(
-            RetainedBlocks(f"{namespace_of(layout):016x}", f"{placed.node:016x}", len(hashes), placed.blocks, size)
-        )
-    if not rows:
+    parts = [part async for part in blocks_to_retain(prompts, plane.index, plane.tiers.holders.fetchable)]
+    if not parts:
         raise InvalidArgument("the prompt is shorter than one block, so nothing can be retained")
-    return RetainResponse(lease_id, granted_ms / 1000, rows)
+    placed = await plane.retention.retain_parts(parts, lease_id, ttl_ms)
+    rows = [
+        RetainedBlocks(
+            f"{namespace_of(layout):016x}", f"{at.node:016x}", len(keys), at.blocks, len(keys) * layout.block_bytes
+        )
+        for (layout, keys), at in zip(parts, placed, strict=True)
+    ]
+    return RetainResponse(lease_id, min(each.ttl_ms for each in placed) / 1000, rows)
 
 
 def held_leases(plane: DataPlane) -> HeldLeases:

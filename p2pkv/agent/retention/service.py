@@ -2,16 +2,21 @@
 
 A lease goes to the node that already has most of its blocks, so that retention adds few copies. If that node has no
 room, another one takes the lease and fetches the blocks. No node records where a lease is: a release goes to all.
+
+A request is granted whole or refused. Room for its parts is first reserved under a temporary lease ID, which can be
+revoked without touching what the lease has retained before.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import random
+import secrets
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from itertools import compress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -57,8 +62,12 @@ OTHERS_TRIED: Final = 8
 HAND_OVERS_MAX: Final = 16
 """Number of grants that a draining node has in flight."""
 STALL_S: Final = 10.0
+RESERVATION_MS: Final = 60_000
+"""Duration of a reservation, which matters only if its revocation is lost."""
 HINT: Final = "Release other leases, or raise retention.share or retention.quotas."
 
+Part = tuple[Layout, Sequence[bytes]]
+"""Blocks of one cache, at most as many as fit in a message."""
 _Response = TypeVar("_Response", bound=msgspec.Struct)
 
 
@@ -91,35 +100,67 @@ class Retention:
         self._latest: dict[tuple[str, str], asyncio.Event] = {}  # set when a lease's latest request has ended
         network.on(Grant, lambda _, grant: self._on_grant(grant))
         network.on(Revoke, lambda _, revoke: self._on_revoke(revoke))
-        network.on(PlaceLease, lambda _, place: self.retain(place.layout, place.keys, place.lease_id, place.ttl_ms))
+        network.on(
+            PlaceLease, lambda _, place: self.retain(place.layout, place.keys, place.lease_id, place.ttl_ms, place.more)
+        )
         network.on(EndLease, lambda _, end: self.release(end.tenant, end.lease_id))
 
     # --- requests of this node's clients, and of routers
 
-    async def retain(self, layout: Layout, hashes: Sequence[bytes], lease_id: str, ttl_ms: int) -> Retained:
-        """Keep blocks somewhere in the cell. The duration is capped at ``retention.ttl_max_s``.
+    async def retain(
+        self, layout: Layout, hashes: Sequence[bytes], lease_id: str, ttl_ms: int, more: Sequence[Part] = ()
+    ) -> Retained:
+        """Call :meth:`retain_parts`, and summarize its results under the first part's node."""
+        placed = await self.retain_parts([(layout, hashes), *more], lease_id, ttl_ms)
+        return Retained(placed[0].node, min(each.ttl_ms for each in placed), sum(each.blocks for each in placed))
+
+    async def retain_parts(self, parts: Sequence[Part], lease_id: str, ttl_ms: int) -> list[Retained]:
+        """Keep all parts somewhere in the cell, or none. The duration is capped at ``retention.ttl_max_s``.
 
         Raises:
-            InvalidArgument: there are no blocks, or the duration is 0.
-            Busy: no node accepted the lease. What it retained before is unchanged.
+            InvalidArgument: a part has no blocks, the parts' tenants differ, or the duration is 0.
+            Busy: no node accepted one of the parts. What the lease retained before is unchanged.
         """
-        if not hashes or not ttl_ms:
-            raise InvalidArgument("retention needs at least one block and a duration of at least 1 ms")
-        ttl_ms = min(ttl_ms, self._ttl_max_ms)
-        async with self._in_order(layout.tenant, lease_id):
-            grant = Grant(layout, list(dict.fromkeys(hashes)), lease_id, ttl_ms, round(time.time() * 1000) + ttl_ms)
-            holders = self._holders(layout.namespace, grant.keys)
+        if not ttl_ms or not all(hashes for _, hashes in parts) or len({layout.tenant for layout, _ in parts}) != 1:
+            raise InvalidArgument("retention needs at least one block, one tenant and a duration of at least 1 ms")
+        ttl_ms, tenant = min(ttl_ms, self._ttl_max_ms), parts[0][0].tenant
+        reservation, reserved_on = f"reservation-{secrets.token_hex(8)}", list[int]()
+
+        async def reserve(node: int, grant: Grant) -> Granted:
+            if node == self._node and len(parts) == 1:  # nothing can fail or time out after this
+                return await self._grant(node, grant)
+            short = msgspec.structs.replace(grant, lease_id=reservation, ttl_ms=RESERVATION_MS, reserves_for=lease_id)
+            reserved_on.append(node)  # a node that times out may still act on the request
             try:
-                node, granted = await self._place(grant, holders)
+                return await self._grant(node, short)
             except Busy:
-                unpin = Revoke(layout.tenant, lease_id, layout.namespace, grant.keys, stamp=0)  # ends no grant
-                await self._revoke_on(holders, unpin)
+                reserved_on.pop()
                 raise
-            if taken := list(compress(grant.keys, granted.protected)):
-                stamp = grant.stamp - (ttl_ms - granted.ttl_ms)
-                revoke = Revoke(layout.tenant, lease_id, layout.namespace, taken, stamp)
-                await self._revoke_on([other for other in holders if other != node], revoke)
-            return Retained(node, granted.ttl_ms, len(taken))
+
+        async with self._in_order(tenant, lease_id):
+            stamp = round(time.time() * 1000) + ttl_ms
+            grants = [Grant(layout, list(dict.fromkeys(hashes)), lease_id, ttl_ms, stamp) for layout, hashes in parts]
+            holders = [self._holders(grant.layout.namespace, grant.keys) for grant in grants]
+            # Unless a part is granted, this only unpins its blocks: a stamp of 0 ends no grant.
+            revokes = [Revoke(tenant, lease_id, grant.layout.namespace, grant.keys) for grant in grants]
+            try:
+                places = [await self._place(*each, reserve) for each in zip(grants, holders, strict=True)]
+                results = []
+                for at, grant in enumerate(grants):
+                    node, granted = places[at]
+                    others = [other for other in holders[at] if other != node]
+                    if node in reserved_on:
+                        node, granted = await self._confirm(node, grant, reservation, others)
+                    taken, ends = list(compress(grant.keys, granted.protected)), stamp - (ttl_ms - granted.ttl_ms)
+                    holders[at] = [other for other in others if other != node and taken]
+                    revokes[at] = Revoke(tenant, lease_id, grant.layout.namespace, taken, ends)
+                    results.append(Retained(node, granted.ttl_ms, len(taken)))
+                return results
+            finally:
+                await asyncio.gather(
+                    self._revoke_on(list(set(reserved_on)), Revoke(tenant, reservation)),
+                    *map(self._revoke_on, holders, revokes),
+                )
 
     async def release(self, tenant: str, lease_id: str) -> RetentionEnded:
         """End a lease on all nodes. A node that is unreachable or restarting keeps its part until that expires."""
@@ -168,12 +209,14 @@ class Retention:
         nodes = [node for node in members if node not in holders and self._usable(node)]
         yield from random.sample(nodes, min(len(nodes), OTHERS_TRIED))
 
-    async def _place(self, grant: Grant, holders: Sequence[int]) -> tuple[int, Granted]:
+    async def _place(
+        self, grant: Grant, holders: Sequence[int], ask: Callable[[int, Grant], Awaitable[Granted]]
+    ) -> tuple[int, Granted]:
         """Return the first node that accepts a grant, and its response."""
         reasons, until = [], time.monotonic() + PLACEMENT_S
         for node in self._candidates(holders):
             try:
-                return node, await self._grant(node, grant)
+                return node, await ask(node, grant)
             except P2PKVError as error:
                 reasons.append(f"{self._network.label(node)}: {error.message}")
             if time.monotonic() > until:
@@ -183,6 +226,13 @@ class Retention:
             log.warning("no node accepted a retention lease (%s); p2pkv status counts further ones", self.last_refusal)
         self.refused += 1
         raise Busy(f"none of {len(reasons)} nodes can retain the blocks; {self.last_refusal}", hint=HINT)
+
+    async def _confirm(self, node: int, grant: Grant, reservation: str, others: Sequence[int]) -> tuple[int, Granted]:
+        """Turn a node's reservation into a lease. If the node has failed since, place the grant elsewhere."""
+        try:
+            return node, await self._grant(node, msgspec.structs.replace(grant, reservation=reservation))
+        except P2PKVError:
+            return await self._place(grant, others, self._grant)
 
     async def _grant(self, node: int, grant: Grant) -> Granted:
         granted = await (self._on_grant(grant) if node == self._node else self._request(node, grant, Granted))
@@ -214,23 +264,29 @@ class Retention:
             raise InvalidArgument("the grant has no blocks")
         ttl_ms, namespace = min(grant.ttl_ms, self._ttl_max_ms), grant.layout.namespace
         hashes, stamp = list(dict.fromkeys(grant.keys)), max(0, grant.stamp - (grant.ttl_ms - ttl_ms))
-        try:
-            self._add(Entry(grant.layout, namespace, grant.lease_id, hashes, stamp, time.monotonic() + ttl_ms / 1000))
-        except Busy:
-            self._transit.add(grant.layout, grant.lease_id, hashes)
-            raise
-        if 0 in (protected := self.guard.protected(namespace, grant.keys)):
+        entry = Entry(grant.layout, namespace, grant.lease_id, hashes, stamp, time.monotonic() + ttl_ms / 1000)
+        if not (reserved := self.table.has(grant.layout.tenant, grant.reservation)):
+            try:
+                self._check_room(dataclasses.replace(entry, lease_id=grant.reserves_for or grant.lease_id))
+            except Busy:
+                self._transit.add(grant.layout, grant.reserves_for or grant.lease_id, hashes)
+                raise
+        self._add(entry)
+        if 0 in (protected := self.guard.protected(namespace, grant.keys)) and not reserved:
             await self.guard.wait_for_fetch(namespace, FETCH_WAIT_S)
             protected = self.guard.protected(namespace, grant.keys)
         return Granted(protected, ttl_ms)
 
-    def _add(self, entry: Entry) -> None:
+    def _check_room(self, entry: Entry) -> None:
         guard, layout = self.guard, entry.layout
         guard.check_room(layout, entry.namespace, entry.hashes)
         self.table.check_room(entry, guard.tenant_limit(layout.tenant) / max(1, guard.capacity_bytes))
-        self._intake.accept(layout)
+
+    def _add(self, entry: Entry) -> None:
+        hashes = entry.hashes  # the table drops those that the lease already retains for longer
+        self._intake.accept(entry.layout)
         self.table.add(entry)
-        guard.add(layout, entry.namespace, entry.hashes)
+        self.guard.add(entry.layout, entry.namespace, hashes)
 
     def _on_revoke(self, revoke: Revoke) -> Revoked:
         self._transit.release(revoke.tenant, revoke.lease_id, revoke.namespace, revoke.keys)
@@ -264,7 +320,7 @@ class Retention:
             if (grant := self._as_grant(entry)) is None:
                 return
             holders = [node for node in self._holders(entry.namespace, grant.keys) if node != self._node]
-            node, granted = await self._place(grant, holders)
+            node, granted = await self._place(grant, holders, self._grant)
         except Busy:  # counted and logged as a refusal
             return
         finally:
@@ -307,6 +363,7 @@ class Retention:
         dropped = 0
         for entry in saved.take(directory) if directory is not None else ():
             try:
+                self._check_room(entry)
                 self._add(entry)
             except P2PKVError as error:
                 dropped, self.last_refusal = dropped + 1, error.problem

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import filterfalse
+from itertools import filterfalse, groupby
 from typing import Final
 
 from p2pkv.errors import Busy
@@ -13,9 +13,7 @@ from p2pkv.types import Layout
 
 ENTRIES_MAX: Final = 65_536
 REFERENCES_MAX: Final = 1 << 21
-"""Maximum number of blocks in all entries together. Each takes up to 250 bytes of the agent's memory."""
-ENTRIES_PER_LEASE_MAX: Final = 1_024
-"""Maximum number of entries with the same lease ID. A renewal compares its blocks with all of them."""
+"""Maximum number of blocks in all entries together. Each takes up to 300 bytes of the agent's memory."""
 
 
 @dataclass(eq=False, slots=True)
@@ -39,7 +37,8 @@ class LeaseTable:
 
     def __init__(self, on_unreferenced: Callable[[int, list[bytes]], None]) -> None:
         self._on_unreferenced = on_unreferenced
-        self._leases: dict[tuple[str, str], list[Entry]] = {}
+        self._leases: dict[tuple[str, str], dict[Entry, None]] = {}
+        self._owners: dict[tuple[str, str, int], dict[bytes, Entry]] = {}  # a block is in one entry of a lease
         self._counts: dict[int, Counter[bytes]] = {}
         self._entries = Counter[str]()  # by tenant
         self._references = Counter[str]()
@@ -50,48 +49,61 @@ class LeaseTable:
     def __iter__(self) -> Iterator[Entry]:
         return (entry for entries in self._leases.values() for entry in entries)
 
+    def has(self, tenant: str, lease_id: str) -> bool:
+        """Return whether this node holds a part of a lease."""
+        return (tenant, lease_id) in self._leases
+
     def check_room(self, entry: Entry, share: float) -> None:
         """Raise Busy if adding an entry would exceed the table's limits, or the tenant's ``share`` of them."""
         tenant = entry.layout.tenant
-        siblings = self._leases.get((tenant, entry.lease_id), ())
-        hashes = set(entry.hashes) if siblings else ()
-        replaced = [len(each.hashes) for each in siblings if _is_covered(each, entry, hashes)]
+        overlaps = self._overlaps(tenant, entry.lease_id, entry.namespace, entry.hashes)
+        replaced = sum(len(shared) == len(old.hashes) and _outlasts(entry, old) for old, shared in overlaps.items())
         for used, more, limit, what in (
-            (self._entries, 1 - len(replaced), ENTRIES_MAX, "leases"),
-            (self._references, len(entry.hashes) - sum(replaced), REFERENCES_MAX, "blocks in leases"),
+            (self._entries, 1 - replaced, ENTRIES_MAX, "prompts in leases"),
+            (
+                self._references,
+                len(entry.hashes) - sum(map(len, overlaps.values())),
+                REFERENCES_MAX,
+                "blocks in leases",
+            ),
         ):
             if more > 0 and (used.total() + more > limit or used[tenant] + more > share * limit):
-                raise Busy(f"the node has too many {what}", limit=int(share * limit))
-        if len(siblings) - len(replaced) >= ENTRIES_PER_LEASE_MAX:
-            raise Busy("the lease has too many prompts", limit=ENTRIES_PER_LEASE_MAX)
+                raise Busy(f"a node holds at most {limit} {what}, and this tenant {int(min(share, 1) * limit)} of them")
 
     def add(self, entry: Entry) -> None:
-        """Add an entry with distinct hashes. It takes its blocks over from the lease's entries that end earlier."""
+        """Add an entry with distinct hashes. Of two entries of a lease, the one that ends later keeps a block."""
         name = tenant, _ = entry.layout.tenant, entry.lease_id
+        overlaps = self._overlaps(*name, entry.namespace, entry.hashes)
+        if kept := {block for old, shared in overlaps.items() if not _outlasts(entry, old) for block in shared}:
+            entry.hashes = list(filterfalse(kept.__contains__, entry.hashes))
+        if not entry.hashes:
+            return
         self._counts.setdefault(entry.namespace, Counter()).update(entry.hashes)
-        self.trim(tenant, entry.lease_id, entry.namespace, entry.hashes, before=entry.stamp + 1)
-        self._leases.setdefault(name, []).append(entry)
+        for old, shared in overlaps.items():
+            if _outlasts(entry, old):
+                entry.stamp = max(entry.stamp, old.stamp)  # or the REVOKE of a concurrent renewal could end both
+                self._remove(old, shared)
+        self._owners.setdefault((*name, entry.namespace), {}).update(dict.fromkeys(entry.hashes, entry))
+        self._leases.setdefault(name, {})[entry] = None
         self._entries[tenant] += 1
         self._references[tenant] += len(entry.hashes)
 
     def trim(self, tenant: str, lease_id: str, namespace: int, hashes: Sequence[bytes], *, before: int) -> int:
         """Remove blocks from a lease's entries with a stamp below ``before``, and return their number."""
-        entries = self._leases.get((tenant, lease_id), ())
-        older = [each for each in entries if each.namespace == namespace and each.stamp < before]
-        wanted, count = set(hashes) if older else set(), 0
-        for entry in older:
-            if removed := wanted.intersection(entry.hashes):
-                count += len(removed)
-                self._shrink(entry, removed, list(filterfalse(removed.__contains__, entry.hashes)))
+        count = 0
+        for entry, shared in self._overlaps(tenant, lease_id, namespace, hashes).items():
+            if entry.stamp < before:
+                count += len(shared)
+                self._remove(entry, shared)
         return count
 
     def release(self, tenant: str, lease_id: str) -> int:
         """End a lease, and return its number of distinct blocks."""
-        named: dict[int, set[bytes]] = {}
-        for entry in list(self._leases.get((tenant, lease_id), ())):
-            named.setdefault(entry.namespace, set()).update(entry.hashes)
+        entries = list(self._leases.get((tenant, lease_id), ()))
+        count = sum(len(entry.hashes) for entry in entries)
+        for entry in entries:
             self._shrink(entry, entry.hashes, [])
-        return sum(map(len, named.values()))
+        return count
 
     def release_namespace(self, namespace: int) -> None:
         """Remove the blocks of a namespace from all leases."""
@@ -103,10 +115,23 @@ class LeaseTable:
         for entry in [entry for entry in self if entry.expires_at <= now]:
             self._shrink(entry, entry.hashes, [])
 
+    def _overlaps(self, tenant: str, lease_id: str, namespace: int, hashes: Sequence[bytes]) -> dict[Entry, set[bytes]]:
+        """Return the entries of a lease that name some of the blocks, each with those blocks."""
+        found: dict[Entry, set[bytes]] = {}
+        if owners := self._owners.get((tenant, lease_id, namespace)):
+            for entry, run in groupby(filter(owners.__contains__, hashes), owners.__getitem__):
+                found.setdefault(entry, set()).update(run)
+        return found
+
+    def _remove(self, entry: Entry, hashes: set[bytes]) -> None:
+        self._shrink(entry, hashes, list(filterfalse(hashes.__contains__, entry.hashes)))
+
     def _shrink(self, entry: Entry, removed: Collection[bytes], left: list[bytes]) -> None:
         name = tenant, _ = entry.layout.tenant, entry.lease_id
         counts, unreferenced = self._counts[entry.namespace], []
+        owners = self._owners[*name, entry.namespace]
         for block in removed:
+            del owners[block]
             if (count := counts[block]) > 1:
                 counts[block] = count - 1
             else:
@@ -115,17 +140,20 @@ class LeaseTable:
         self._references[tenant] -= len(removed)
         entry.hashes = left
         if not left:
-            self._leases[name].remove(entry)
+            del self._leases[name][entry]
             self._entries[tenant] -= 1
             if not self._leases[name]:
                 del self._leases[name]
             if not self._entries[tenant]:
                 del self._entries[tenant], self._references[tenant]
+        if not owners:
+            del self._owners[*name, entry.namespace]
         if not counts:
             del self._counts[entry.namespace]
         if unreferenced:
             self._on_unreferenced(entry.namespace, unreferenced)
 
 
-def _is_covered(old: Entry, new: Entry, hashes: Collection[bytes]) -> bool:
-    return old.namespace == new.namespace and old.stamp <= new.stamp and all(map(hashes.__contains__, old.hashes))
+def _outlasts(new: Entry, old: Entry) -> bool:
+    """Return whether a new entry ends later, by the senders' clocks or by this node's."""
+    return new.stamp >= old.stamp or new.expires_at > old.expires_at

@@ -19,13 +19,14 @@ import msgspec
 
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError, PeerUnavailable
 from p2pkv.gossip.tasks import Tasks
+from p2pkv.gossip.views import PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.query.retained_blocks import blocks_to_retain
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.routing.fallbacks import RECENT_S
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.types import DEFAULT_TENANT
-from p2pkv.wire.retention import FEATURE, EndLease, PlaceLease, Retained, RetentionEnded
+from p2pkv.wire.retention import FEATURE, EndLease, PlaceLease, Retained, RetentionEnded, in_requests
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ class Leases:
                 await self._retain(request, node)
             else:
                 tenant = "" if request.query.tenant_id in (None, DEFAULT_TENANT) else request.query.tenant_id
-                await self._send(node, EndLease(tenant, request.lease_id), RetentionEnded)
+                await self._send(self._agent(node), EndLease(tenant, request.lease_id), RetentionEnded)
                 self.results[LeaseResult.RELEASED] += 1
         except P2PKVError as error:
             self._on_failure(LeaseResult.REFUSED if isinstance(error, Busy) else LeaseResult.FAILED, error.message)
@@ -103,22 +104,25 @@ class Leases:
     async def _retain(self, request: LeaseRequest, node: int) -> None:
         if not request.tokens:
             raise InvalidArgument("the router could not tokenize it")
-        index, placed = self._observer.index, False
+        index, ttl_ms = self._observer.index, math.ceil(request.ttl_s * 1000)
         prompts = self._observer.resolve(request.query, request.tokens)
-        async for layout, hashes in blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of))):
-            await self._send(
-                node, PlaceLease(layout, hashes, request.lease_id, math.ceil(request.ttl_s * 1000)), Retained
-            )
-            placed = True
-        self.results[LeaseResult.RETAINED] += placed
+        found = blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of)))
+        if parts := [part async for part in found]:
+            agent = self._agent(node)
+            for (layout, hashes), *more in in_requests(parts, agent.card.features):
+                await self._send(agent, PlaceLease(layout, hashes, request.lease_id, ttl_ms, more), Retained)
+            self.results[LeaseResult.RETAINED] += 1
 
-    async def _send(self, node: int, message: msgspec.Struct, response: type[msgspec.Struct]) -> None:
+    def _agent(self, preferred: int) -> PeerView:
         network = self._observer.network
-        if not network.supports(node, FEATURE):
-            if not (agents := network.live_with(FEATURE)):
-                raise PeerUnavailable("no live agent supports retention")
-            node = random.choice(agents).node
-        await network.call(node, message, response, REQUEST_S, connect_s=CONNECT_S)
+        if network.supports(preferred, FEATURE) and (peer := network.peer(preferred)) is not None:
+            return peer
+        if not (agents := network.live_with(FEATURE)):
+            raise PeerUnavailable("no live agent supports retention")
+        return random.choice(agents)
+
+    async def _send(self, agent: PeerView, message: msgspec.Struct, response: type[msgspec.Struct]) -> None:
+        await self._observer.network.call(agent.node, message, response, REQUEST_S, connect_s=CONNECT_S)
 
     def _on_failure(self, result: LeaseResult, cause: str) -> None:
         now, self._failure = time.monotonic(), f"a client's prompt could not be retained or released: {cause}"

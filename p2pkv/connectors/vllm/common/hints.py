@@ -11,9 +11,8 @@ fetches only from peers that it already knows.
 
 from __future__ import annotations
 
-import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from p2pkv.client.arguments import lease_id_of, ttl_ms_of
@@ -42,19 +41,25 @@ def wants_prefetch(hints: Any) -> bool:
     return any(kind == PREFETCH for kind, _ in _actions(hints))
 
 
-def lease_actions(hints: Any) -> LeaseActions:
+def lease_actions(hints: Any, on_skipped: Callable[[str], None] = lambda reason: None) -> LeaseActions:
     """Return a request's ``cpu.release`` and ``cpu.retain`` actions. As in vLLM, invalid ones are skipped."""
     found = LeaseActions([], {})
+    if isinstance(actions := getattr(hints, "actions", None), list) and len(actions) > ACTIONS_MAX:
+        on_skipped(f"only the first {ACTIONS_MAX} actions of a request are read")
     for kind, payload in _actions(hints):
         if kind in (RETAIN, RELEASE) and isinstance(payload, dict):
-            with contextlib.suppress(InvalidArgument):
+            try:
                 lease_id, ttl_s = lease_id_of(payload.get("lease_id")), payload.get("ttl_s")
                 if kind == RELEASE:
                     found.retains.pop(lease_id, None)
                     found.releases.append(lease_id)
-                elif ttl_s != math.inf:
+                elif ttl_s == math.inf:
+                    on_skipped("ttl_s is infinite")
+                else:
                     ttl_ms = ttl_ms_of(DEFAULT_TTL_S if ttl_s is None else ttl_s)
                     found.retains[lease_id] = max(ttl_ms, found.retains.get(lease_id, 0))
+            except InvalidArgument as error:
+                on_skipped(error.message)
     return found
 
 

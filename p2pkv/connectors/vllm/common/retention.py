@@ -17,7 +17,7 @@ from p2pkv.query.kv_groups import first_retained, namespace_of
 from p2pkv.types import Layout
 from p2pkv.wire.engine import EngineError
 from p2pkv.wire.limits import KEYS_MAX
-from p2pkv.wire.retention import FEATURE, EndRetention, Retain
+from p2pkv.wire.retention import FEATURE, EndRetention, Retain, in_requests
 
 log = logging.getLogger("vllm.p2pkv")
 
@@ -60,7 +60,7 @@ class RetentionHints:
         """Apply a request's releases, and remember its retains. Repeated calls for a request have no effect."""
         if hints is None or request_id in self._pending:
             return
-        actions, message_id = lease_actions(hints), getattr(hints, "message_id", None)
+        actions, message_id = lease_actions(hints, self._warn), getattr(hints, "message_id", None)
         for lease_id in actions.releases:
             for other in self._pending.values():
                 if other.message_id != message_id:  # the samples of one request share their hints
@@ -87,12 +87,14 @@ class RetentionHints:
             pending.prompt_tokens = max((layout.block_tokens * len(hashes) for layout, hashes in chains), default=0)
         if (session := self._supporting_session()) is None:
             return
-        for layout, hashes in chains:
-            start = first_retained(session.layouts, layout, pending.prompt_tokens)
-            for first in range(start, len(hashes), KEYS_MAX):
-                for lease_id, ttl_ms in pending.retains.items():
-                    keys = list(hashes[first : first + KEYS_MAX])
-                    self._send(session, Retain(namespace_of(layout), keys, lease_id, ttl_ms))
+        parts = [
+            (namespace_of(layout), list(hashes[first : first + KEYS_MAX]))
+            for layout, hashes in chains
+            for first in range(first_retained(session.layouts, layout, pending.prompt_tokens), len(hashes), KEYS_MAX)
+        ]
+        for (namespace, keys), *more in in_requests(parts, session.connection.ready.features):
+            for lease_id, ttl_ms in pending.retains.items():
+                self._send(session, Retain(namespace, keys, lease_id, ttl_ms, more))
 
     def _supporting_session(self) -> AgentSession | None:
         session = self._session()

@@ -7,6 +7,8 @@ import pytest
 from p2pkv.agent.retention import table
 from p2pkv.agent.retention.table import Entry, LeaseTable
 from p2pkv.errors import Busy
+from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.retention import FEATURE, PARTS_FEATURE, in_requests
 from tests.cluster.agents import make_layout
 
 LAYOUT = make_layout()
@@ -42,6 +44,19 @@ def test_only_a_later_grant_takes_blocks_over():
     assert leases.trim("", "a", 1, held.hashes[:3], before=11) == 3
 
 
+def test_one_lease_holds_thousands_of_prompts():
+    leases = LeaseTable(lambda *_: None)
+    for n in range(3_000):
+        leases.check_room(new := Entry(LAYOUT, 1, "a", [b"system prompt", n.to_bytes(8)], n, n), 1.0)
+        leases.add(new)
+    assert leases.release("", "a") == 3_001
+
+
+@pytest.mark.parametrize(("feature", "sizes"), [(PARTS_FEATURE, [3, 1]), (FEATURE, [1] * 4)])
+def test_parts_travel_together_if_the_agent_and_the_frame_allow_it(feature, sizes):
+    assert list(map(len, in_requests([(n, [bytes(8)] * KEYS_MAX) for n in range(4)], [feature]))) == sizes
+
+
 def test_full_table_refuses_new_leases_but_not_renewals(monkeypatch):
     monkeypatch.setattr(table, "ENTRIES_MAX", 4)
     leases = LeaseTable(lambda *_: None)
@@ -49,5 +64,5 @@ def test_full_table_refuses_new_leases_but_not_renewals(monkeypatch):
         leases.add(entry(name, range(4), 10))
     leases.check_room(entry("c", [0], 10), 1.0)
     leases.check_room(entry("a", range(6), 11), 0.5)
-    with pytest.raises(Busy, match="too many leases"):
+    with pytest.raises(Busy, match="at most 4 prompts in leases, and this tenant 2"):
         leases.check_room(entry("c", [0], 10), 0.5)

@@ -1,11 +1,13 @@
-"""Cell-wide eviction in a cell with an agent of a released version."""
+"""Cell-wide eviction and lease reservations in a cell with an agent of a released version."""
 
 import pytest
 
+from tests.cluster.agents import visible
 from tests.cluster.test_admin import OPERATOR, settings  # noqa: F401
 from tests.cluster.test_evict_cell import wait_until_ready
 from tests.cluster.test_operator_commands import command
-from tests.upgrade.conftest import since_1_0
+from tests.cluster.test_retention import LAYOUT, stored
+from tests.upgrade.conftest import since_1_0, since_1_1
 from tests.upgrade.test_released import agent_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -19,3 +21,13 @@ def test_released_agent_is_listed_as_unconfirmed_and_still_evicts_alone(cluster,
     ended = command("evict", "--everything", "--cell", agent=new, P2PKV_TOKEN=OPERATOR)
     assert ended.returncode > 1 and f"{old.address}: its version has no" in ended.stdout, ended
     assert command("evict", "--everything", agent=old, P2PKV_TOKEN=OPERATOR).returncode == 0
+
+
+@since_1_1
+def test_released_agent_takes_a_lease_and_drops_its_reservation(cluster, released):
+    [new], [old] = cluster.start(), cluster.start(program=agent_of(released))
+    cluster.connected()
+    visible(cache := new.open(LAYOUT), keys := stored(old.open(LAYOUT)))
+    assert cache.retain(keys, lease_id="a").blocks == 20
+    assert old.metric("p2pkv_retention_leases") == 1
+    assert cache.release("a") == (20, 0)
