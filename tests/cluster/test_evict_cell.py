@@ -27,7 +27,8 @@ def served(agent, layout, keys):
 def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, tmp_path):  # noqa: F811
     shared = {"shared.url": tmp_path / "kv", "shared.write": "through"}
     disk = {"disk.path": tmp_path / "disk", "disk.capacity": "64MiB", "disk.write": "through"}
-    [asked], [holder] = cluster.start(settings=settings), cluster.start(settings=shared | disk)
+    [asked] = cluster.start(settings=settings)
+    holder = cluster.launch(seeds=[asked.address], settings=shared | disk).ready()
     cluster.connected()
     wait_until_ready(asked)
     keys, replaced = new_keys(8), BLUE.replace(block_tokens=32)

@@ -200,7 +200,8 @@ def test_concurrent_renewals_on_two_nodes_leave_the_lease_in_force(cluster):
 
 
 def test_restarted_seed_is_not_ready_before_it_has_rejoined(cluster, tmp_path):
-    [seed], [other] = cluster.start(settings={"state_dir": tmp_path / "state"}), cluster.start()
+    [seed] = cluster.start(settings={"state_dir": tmp_path / "state"})
+    other = cluster.launch(seeds=[seed.address]).ready()
     cluster.connected()
     other.stop_tree()
     restart(seed)
@@ -224,7 +225,9 @@ def test_refused_prompt_with_two_groups_leaves_the_lease_as_it_was(cluster, admi
 
 def test_node_that_answers_too_late_keeps_nothing_of_a_refused_lease(cluster, admin):
     [holder] = cluster.start(settings=admin)
-    [asker] = cluster.start(settings={"retention.share": "0", "peer.silence_ms": 600_000})
+    asker = cluster.launch(
+        seeds=[holder.address], settings={"retention.share": "0", "peer.silence_ms": 600_000}
+    ).ready()
     cluster.connected()
     visible(cache := asker.open(LAYOUT), keys := stored(holder.open(LAYOUT)))
     eventually(lambda: cache.release("a").unreachable == 0)  # opens the connection

@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 @since_1_0
 def test_released_agent_is_listed_as_unconfirmed_and_still_evicts_alone(cluster, released, settings):  # noqa: F811
-    [new], [old] = cluster.start(settings=settings), cluster.start(settings=settings, program=agent_of(released))
+    [new] = cluster.start(settings=settings)
+    old = cluster.launch(seeds=[new.address], settings=settings, program=agent_of(released)).ready()
     cluster.connected()
     wait_until_ready(new)
     ended = command("evict", "--everything", "--cell", agent=new, P2PKV_TOKEN=OPERATOR)
@@ -25,7 +26,8 @@ def test_released_agent_is_listed_as_unconfirmed_and_still_evicts_alone(cluster,
 
 @since_1_1
 def test_released_agent_takes_a_lease_and_drops_its_reservation(cluster, released):
-    [new], [old] = cluster.start(), cluster.start(program=agent_of(released))
+    [new] = cluster.start()
+    old = cluster.launch(seeds=[new.address], program=agent_of(released)).ready()
     cluster.connected()
     visible(cache := new.open(LAYOUT), keys := stored(old.open(LAYOUT)))
     assert cache.retain(keys, lease_id="a").blocks == 20
