@@ -258,7 +258,8 @@ class Retention:
 
     # --- the leases that this node holds
 
-    async def _on_grant(self, grant: Grant) -> Granted:
+    def _on_grant(self, grant: Grant) -> Awaitable[Granted]:
+        """Take a lease before returning, so that a REVOKE that follows on the connection cannot overtake it."""
         self._intake.check(grant.layout)
         if not grant.keys:
             raise InvalidArgument("the grant has no blocks")
@@ -272,7 +273,11 @@ class Retention:
                 self._transit.add(grant.layout, grant.reserves_for or grant.lease_id, hashes)
                 raise
         self._add(entry)
-        if 0 in (protected := self.guard.protected(namespace, grant.keys)) and not reserved:
+        return self._respond(grant, ttl_ms, wait=not reserved)
+
+    async def _respond(self, grant: Grant, ttl_ms: int, *, wait: bool) -> Granted:
+        namespace = grant.layout.namespace
+        if 0 in (protected := self.guard.protected(namespace, grant.keys)) and wait:
             await self.guard.wait_for_fetch(namespace, FETCH_WAIT_S)
             protected = self.guard.protected(namespace, grant.keys)
         return Granted(protected, ttl_ms)
