@@ -14,7 +14,7 @@ from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.drain_legacy import hand_over_by_replication
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
-from p2pkv.errors import P2PKVError, RemoteProtocolError
+from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, RemoteProtocolError
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.types import Layout, Status, mix64
 from p2pkv.wire.hand_over import FEATURE, HandedOver, HandOver
@@ -57,6 +57,8 @@ class Offers:
         self.came = self.came_bytes = self.refused = self.stalled = 0
         self._chosen: dict[Layout, set[int]] = {}
         self._exhausted: dict[Layout, set[int]] = defaultdict(set)
+        self._responsive: set[int] = set()  # the peers that have taken blocks since they last failed to respond
+        self._unreachable: set[int] = set()
         self._last_problem: dict[Layout, str] = {}
         self._ranks = 0
 
@@ -103,7 +105,8 @@ class Offers:
     def _peers(self, layout: Layout) -> set[int]:
         """Return the peers that may still take a layout's blocks. Those that already have the layout are used first."""
         if not self._chosen.get(layout):
-            peers = [peer for peer in self._network.live_with(HOT) if peer.node not in self._exhausted[layout]]
+            excluded = self._exhausted[layout] | self._unreachable
+            peers = [peer for peer in self._network.live_with(HOT) if peer.node not in excluded]
             preferred = [peer for peer in peers if layout in peer.card.layouts]
             self._chosen[layout] = {int(peer.node) for peer in preferred or peers}
         return self._chosen[layout]
@@ -112,7 +115,7 @@ class Offers:
         stalled = len(self.accepted[layout].intersection(key for _, key in queue))
         self.stalled += stalled
         self.refused += len(queue) - stalled
-        problem = self._last_problem.get(layout, "there is no live peer")
+        problem = self._last_problem.get(layout, "there is no reachable peer")
         log.info("no peer took over %d blocks of %s; %s", len(queue), layout.model, problem)
         queue.clear()
 
@@ -123,11 +126,13 @@ class Offers:
         keys, accepted = [key for _, key in batch], self.accepted[layout]
         new = set(keys) - accepted
         accepted |= new
+        responded = True
         try:
             statuses = await self._send(node, HandOver(layout, keys, int(STALL_S * 1000), on_disk))
             problem = "no room in its arena or quota" if Status.NO_SPACE in statuses else "its pull failed"
         except P2PKVError as error:
             statuses, problem = bytes([Status.NO_SPACE]) * len(keys), error.message
+            responded = not isinstance(error, DeadlineExceeded | PeerUnavailable)
         for (rank, key), status in zip(batch, statuses, strict=True):
             if status == Status.NO_SPACE and key in new:
                 accepted.discard(key)
@@ -138,10 +143,22 @@ class Offers:
         if came := statuses.count(Status.OK):
             self.came += came
             self.came_bytes += came * layout.block_bytes
+            self._responsive.add(node)
         else:
+            self._last_problem[layout] = f"the last one asked was {self._network.label(node)}: {problem}"
+            self._on_nothing_taken(node, layout, responded)
+
+    def _on_nothing_taken(self, node: int, layout: Layout, responded: bool) -> None:
+        """Offer a peer no more of the layout that it refused, or no more of any layout if it does not respond."""
+        if responded:
             self._chosen[layout].discard(node)
             self._exhausted[layout].add(node)
-            self._last_problem[layout] = f"the last one asked was {self._network.label(node)}: {problem}"
+        elif node in self._responsive:  # it gets one more attempt, because the drain itself may saturate the link
+            self._responsive.remove(node)
+        else:
+            self._unreachable.add(node)
+            for chosen in self._chosen.values():
+                chosen.discard(node)
 
     def _still_here(self, layout: Layout, batch: _Queue) -> _Queue:
         """Leave out the blocks that were evicted since they were listed."""
@@ -153,6 +170,8 @@ class Offers:
     async def _send(self, node: int, request: HandOver) -> bytes:
         """Return a peer's status for each block, once its pull has ended."""
         network, layout = self._network, request.layout
+        if not network.supports(node, HOT):
+            raise PeerUnavailable("it has left or become unreachable")
         if not network.supports(node, FEATURE):
             return (await hand_over_by_replication(network, self._prefetcher, self._copies, node, request)).statuses
         # The empty request keeps a frozen peer from holding the hottest blocks for the whole time of a pull.

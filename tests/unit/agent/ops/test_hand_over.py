@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
-from p2pkv.agent.ops import drain
+from p2pkv.agent.ops import drain, drain_offers
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.retention import service
+from p2pkv.errors import DeadlineExceeded
 from p2pkv.wire.hand_over import HandedOver, HandOver
 from p2pkv.wire.retention import Grant, Granted
 from tests.unit.agent.nodes import BLOCK, BLUE, RED, Node, Start, until
@@ -78,3 +81,45 @@ async def test_stalled_leases_hold_up_neither_other_leases_nor_hot_blocks(
     peer.network.on(Grant, lambda _, grant: Granted(bytes([grant.lease_id == str(stalled)]), grant.ttl_ms))
     leaving.ops.drain.apply(DrainRequest(within_s=600))
     await until(lambda: peer.has(keys) == 32 and leaving.plane.retention.leases_left() == stalled)
+
+
+def time_out(monkeypatch: pytest.MonkeyPatch, leaving: Node, peer: Node, when: Callable[[int], bool]) -> list[HandOver]:
+    """Make offers to a peer time out, given the number of earlier timeouts. Return the list of those offers."""
+    call, failed = leaving.network.call, list[HandOver]()
+
+    async def faulty(node: int, request: Any, *arguments: Any) -> Any:
+        if node == peer.node and isinstance(request, HandOver) and when(len(failed)):
+            failed.append(request)
+            raise DeadlineExceeded("peer did not answer in time")
+        return await call(node, request, *arguments)
+
+    monkeypatch.setattr(leaving.network, "call", faulty)
+    return failed
+
+
+async def test_frozen_peer_costs_one_timeout_for_all_layouts(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    leaving, frozen, other = await start(), await start(), await start(tenants=["blue"])
+    for model in "abcd":
+        for node in leaving, frozen:
+            await node.put(1, BLUE.replace(model=model))
+    for peer in frozen, other:
+        await leaving.sees(peer)
+        await peer.sees(leaving)
+    timeouts = time_out(monkeypatch, leaving, frozen, lambda _: True)
+    assert ((await leaving.drain()).came, len(timeouts)) == (4, 1)
+
+
+@pytest.mark.parametrize(("timeouts", "taken"), [(1, 32), (2, 8)])
+async def test_peer_that_has_taken_blocks_may_miss_one_response(
+    start: Start, monkeypatch: pytest.MonkeyPatch, timeouts: int, taken: int
+) -> None:
+    monkeypatch.setattr(drain_offers, "BATCH_BLOCKS", 8)
+    leaving, keys = await leaving_with(start, peer := await start(tenants=["blue"]))
+    time_out(monkeypatch, leaving, peer, lambda earlier: peer.has(keys) > 0 and earlier < timeouts)
+    assert (await leaving.drain()).came == taken
+
+
+async def test_peer_that_died_after_it_was_chosen_is_not_called(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    leaving, _ = await leaving_with(start, await start(tenants=["blue"]))
+    monkeypatch.setattr(leaving.network, "supports", lambda *_: False)
+    assert (await leaving.drain()).refused == 32
