@@ -12,10 +12,13 @@ import asyncio
 import inspect
 import threading
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
 from typing import Any, Final, TypeVar
 
 import torch
@@ -40,6 +43,8 @@ VARIABLES: Final = "AIBRIX_KV_CACHE_OL_P2PKV_"
 ALLOCATED_BYTES_MAX: Final = 4 << 30
 """Maximum total size of the zero-copy write buffers that AIBrix has allocated but not yet stored or discarded."""
 ONE_BATCH: Final = 1 << 30
+PREDECESSORS_MAX: Final = 1 << 15
+"""Number of blocks whose predecessor is remembered until AIBrix stores them."""
 
 CODES: Final = {
     Status.OK: StatusCodes.OK,
@@ -116,6 +121,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         self._arena: _PinnedArena | None = None
         self._arena_lock = threading.Lock()
         self._closed = False
+        self._predecessors: OrderedDict[bytes, bytes] = OrderedDict()
 
     @classmethod
     def from_envs(cls, conn_id: str, executor: Executor, **kwargs: Any) -> P2PKVConnector:
@@ -152,6 +158,20 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
             else AIBrixStatus(StatusCodes.INVALID, "not host memory")
         )
 
+    def link_keys(self, build: Callable[[Any, Any], Any], prefix: Any, query: Any) -> list[tuple[Any, bytes]]:
+        """Return the (tokens, key) pairs that ``build`` makes for a query, and remember each key's predecessor.
+
+        AIBrix stores a prompt in chunks, and does not tell a connector that they belong together.
+        """
+        pairs, size = list(build(prefix, query)), self._layout.block_tokens
+        start = len(prefix or ()) - size
+        last = list(build(prefix[:start] if start else None, prefix[start:])) if start >= 0 else []
+        for before, key in pairwise(key_of(key) for _, key in last + pairs):
+            self._predecessors[key] = before
+        while len(self._predecessors) > PREDECESSORS_MAX:
+            self._predecessors.popitem(last=False)
+        return pairs
+
     def get_batches(self, keys: Sequence[Any], mrs: Sequence[Regions], batch_size: int) -> list[list[Any]]:
         """Return all keys as a single batch, so that the agent sees the whole prefix when it decides where to fetch
         each block from.
@@ -167,7 +187,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
 
     async def exists(self, key: bytes) -> AIBrixStatus:
         """Return ``OK`` if any node in the cluster has the block, and ``NOT_FOUND`` otherwise."""
-        (found,) = await self._run(self._store.present, [key_of(key)])
+        (found,) = await self._run(partial(self._store.present, before=None), [key_of(key)])
         return _to_aibrix_status(Status.OK if found else Status.MISS)
 
     async def get(self, key: bytes, mr: Regions) -> AIBrixStatus:
@@ -290,7 +310,9 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         return [[(region.data_ptr(), region.length) for region in _as_regions(each)] for each in mrs]
 
     async def _put(self, keys: Sequence[bytes], segments: Sequence[Segments]) -> list[Status]:
-        return await self._run(self._store.put, [key_of(key) for key in keys], lambda at, to: gather(segments[at], to))
+        hashes = [key_of(key) for key in keys]
+        before = [self._predecessors.pop(key) for key in hashes[:1] if key in self._predecessors]
+        return await self._run(self._store.put, hashes, lambda at, to: gather(segments[at], to), before)
 
     async def _run(self, call: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, call, self._layout, *arguments)
@@ -343,8 +365,10 @@ def _install() -> None:
             construct(cache, *arguments, **kwargs)
         finally:
             block_spec_var.reset(token)
-        if isinstance(backend := cache._backend, P2PKVConnector) and backend.feature.zero_copy:
-            cache.op_batch = ONE_BATCH
+        if isinstance(backend := cache._backend, P2PKVConnector):
+            cache._cache_block_keys = partial(backend.link_keys, cache._cache_block_keys)
+            if backend.feature.zero_copy:
+                cache.op_batch = ONE_BATCH
         elif isinstance(backend, Placement) and (config := backend.conn_config).backend_name == NAME:
             config.p2pkv_options = from_environment(Options, VARIABLES)
             config.p2pkv_layout = _layout(config.p2pkv_options, conn_id(config), cache.block_spec)

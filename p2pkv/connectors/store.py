@@ -100,23 +100,39 @@ class Store:
             log.warning("p2pkv: routers cannot look up this engine's blocks: %s", recipe.problem)
         self._recipes.setdefault(encoded, False)
 
-    def present(self, layout: Layout, keys: Sequence[bytes]) -> list[bool]:
-        """Return, for each key, whether any node has cached the block, according to the agent's block index."""
+    def present(
+        self, layout: Layout, keys: Sequence[bytes], *, before: Sequence[bytes] | None = (), more: bool = False
+    ) -> list[bool]:
+        """Return, for each key, whether any node has cached the block, according to the agent's block index.
+
+        ``before`` and ``more`` place the keys in their prompt, as in :meth:`Cache.match`.
+        """
 
         def match(cache: Cache, batch: Sequence[bytes], first: int) -> list[bool]:
-            return [where is not None for where in cache.match(batch, deadline_ms=self._deadline_ms).present]
+            known, unfinished = keys[:first] or before, more or first + len(batch) < len(keys)
+            found = cache.match(batch, deadline_ms=self._deadline_ms, before=known, more=unfinished)
+            return [where is not None for where in found.present]
 
         return self._in_batches(layout, keys, KEYS_MAX, match, lambda status: False)
 
-    def put(self, layout: Layout, keys: Sequence[bytes], write: Callable[[int, memoryview], object]) -> list[Status]:
+    def put(
+        self,
+        layout: Layout,
+        keys: Sequence[bytes],
+        write: Callable[[int, memoryview], object],
+        before: Sequence[bytes] = (),
+    ) -> list[Status]:
         """Store KV blocks, and return one status per key. Blocks that already exist are reported as ``OK``.
 
         The callback ``write(position, block)`` must fill the buffer of each new block. ``position`` is the block's
-        index in ``keys``.
+        index in ``keys``. ``before`` has the key that precedes ``keys`` in their prompt, if it is known.
         """
 
         def put(cache: Cache, batch: Sequence[bytes], first: int) -> list[Status]:
-            statuses = cache.put_from(batch, lambda at, block: write(first + at, block), deadline_ms=self._deadline_ms)
+            known = keys[first - 1 : first] if first else before
+            statuses = cache.put_from(
+                batch, lambda at, block: write(first + at, block), deadline_ms=self._deadline_ms, before=known
+            )
             return [Status.OK if status is Status.EXISTS else status for status in statuses]
 
         return self._in_batches(layout, keys, _batch_size(layout), put, lambda status: status)

@@ -240,8 +240,9 @@ class P2PKVScheduler(base.KvCacheConnectorScheduler):  # type: ignore[misc]
         worker = _workers[id(self._llm_args)]
         size, ranks = worker.layouts[0].block_bytes, len(worker.layouts)
         keys = keys[: LOAD_BYTES_MAX // (size * ranks) - sum(each.blocks for each in self._requests.values())]
-        for layout in worker.layouts:
-            keys = keys[: count_leading(worker.store.present(layout, keys))]
+        own, rest = state.keys[: state.first], state.keys[state.first :]
+        for layout in worker.layouts:  # the eviction policy must see the whole prompt for every rank
+            keys = keys[: count_leading(worker.store.present(layout, rest, before=own))]
         if not keys:
             return 0
         state.fd = fd = memfd.create("p2pkv-load")

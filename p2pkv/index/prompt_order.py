@@ -33,15 +33,12 @@ class PromptOrder:
 
     def record(self, prompt: Chain) -> None:
         """Record a prompt that an engine has looked up. This corrects the positions that stores have implied."""
-        keys = prompt.unpacked
+        known = bisect_left(range(len(prompt)), True, key=lambda at: not _has_position(self._recent, prompt, at))
+        self._add(prompt[known:])
 
-        def is_new(at: int) -> bool:
-            known, position = self._recent.get(keys[at]), prompt.first + at
-            if known is None or not known.first <= position < known.end:
-                return True
-            return known.unpacked[position - known.first] != keys[at]
-
-        self._add(prompt[bisect_left(range(len(prompt)), True, key=is_new) :])
+    def agrees(self, chain: Chain, at: int) -> bool:
+        """Return whether the block at an index of a chain is recorded at the position that the chain gives it."""
+        return _has_position(self._recent, chain, at) or _has_position(self._older, chain, at)
 
     def extend(self, prompt: Chain) -> None:
         """Record the unknown blocks at the end of a store. Known ones stay, because a store may mix several prompts."""
@@ -78,3 +75,9 @@ class PromptOrder:
         self._added += len(blocks) + 2 * bool(blocks)  # a range itself takes as much memory as two blocks
         if self._added >= self._generation_blocks:
             self._recent, self._older, self._added = {}, self._recent, 0
+
+
+def _has_position(ranges: dict[int, Chain], chain: Chain, at: int) -> bool:
+    key, position = chain.unpacked[at], chain.first + at
+    known = ranges.get(key)
+    return known is not None and known.first <= position < known.end and known.unpacked[position - known.first] == key

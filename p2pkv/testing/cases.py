@@ -17,6 +17,7 @@ from p2pkv.testing.cell import Cell, metric, wait_until
 from p2pkv.testing.contract import BLOCK_BYTES, BLOCK_TOKENS, NotConformant, Prompt, Setup, Start
 
 BLOCKS: Final = 6
+SMALL_ARENA_BLOCKS: Final = 256
 DEADLINE_MS: Final = 200
 HANGS_S: Final = 8.0
 """Timeout in seconds after which a prefill is considered hung.
@@ -158,11 +159,31 @@ def _metrics(trial: _Trial) -> None:
     wait_until(lambda: not metric(trial.cell.b, "p2pkv_leases"), "leases are not released")
 
 
+def _full_arena(trial: _Trial) -> None:
+    agent = trial.enter_context(trial.cell.lone_agent(SMALL_ARENA_BLOCKS * BLOCK_BYTES))
+    writer, length = trial.engine(agent), 2 * BLOCKS + 1
+    prompts = [trial.tokens(length) for _ in range(SMALL_ARENA_BLOCKS // length + 1)]
+
+    def wait_for_stores(blocks: int) -> None:
+        wait_until(lambda: metric(agent, "p2pkv_put_blocks_total", result="stored") >= blocks, "blocks are not stored")
+
+    for number, tokens in enumerate(prompts):
+        for turn in (BLOCKS, length):
+            writer.loads(tokens[: turn * BLOCK_TOKENS + 1])
+            wait_for_stores(number * length + turn)
+    writer.close()
+    # One prompt may have had all evictions. Asking only for the rest stores nothing, and so evicts nothing more.
+    reader, kept = trial.engine(agent), length - (len(prompts) * length - SMALL_ARENA_BLOCKS)
+    for tokens in prompts:
+        loaded = reader.loads(tokens[: kept * BLOCK_TOKENS + 1])
+        _expect(loaded == kept, f"a full arena evicted block {loaded} of a prompt before the later blocks")
+
+
 CASES: Final[dict[str, Callable[[_Trial], None]]] = {
     case.__name__[1:]: case
     for case in (
         _round_trip, _prefix_match, _metrics, _layout_mismatch, _concurrency, _deadline,
-        _failure_is_recompute, _restart,
+        _failure_is_recompute, _restart, _full_arena,
     )
 }  # fmt: skip
 

@@ -56,6 +56,11 @@ class CleansUp(Client):
         return super().prefill(prompt)
 
 
+class StoresWithoutPrefix(Client):
+    def store(self, cache, keys, blocks, first):
+        super().store(cache, keys[first:], blocks[first:], 0)
+
+
 @pytest.mark.parametrize(
     ("broken", "case", "says"),
     [
@@ -67,6 +72,7 @@ class CleansUp(Client):
         (IgnoresItsDeadline, "deadline", "hangs"),
         (Raises, "failure_is_recompute", "an exception reached the engine"),
         (CleansUp, "restart", "has restarted does not get its blocks"),
+        (StoresWithoutPrefix, "full_arena", "before the later blocks"),
     ],
 )
 def test_a_broken_connector_fails_at_its_case(cell, monkeypatch, broken, case, says):

@@ -42,7 +42,8 @@ class EnginePrompts:
 
     def of_lookup(self, message: MatchKeys) -> Chain:
         """Return the blocks that a lookup asks for, and report their prompt unless another batch may follow."""
-        if message.for_peer:
+        is_existence_check = message.unplaced and len(message.before) + len(message.keys) == 1
+        if message.for_peer or is_existence_check:
             return Chain.of(message.namespace, message.keys, message.first)
         before = message.before if len(message.before) == message.first else []
         prompt = Chain.of(message.namespace, before + message.keys, message.first - len(before))
@@ -74,6 +75,6 @@ class EnginePrompts:
         """Return the known part of the prompt that ends with a store's blocks."""
         prompt = self._order.complete(Chain.of(message.namespace, message.before + message.keys))
         self._order.extend(prompt)
-        if message.before and message.keys and not prompt.first:
+        if message.before and message.keys and not prompt.first and self._order.agrees(prompt, len(prompt) - 1):
             self._listeners.on_store(prompt, len(prompt) - len(message.keys))
         return prompt

@@ -120,7 +120,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
             return [
                 at
                 for layout, subset in self._by_layout(keys, [(fmt.shapes, fmt.dtypes) for fmt in formats]).items()
-                for at in itertools.compress(subset, self._store.present(layout, _keys(keys, subset)))
+                for at in itertools.compress(subset, self._store.present(layout, _keys(keys, subset), before=None))
             ]
 
         return self._lookups.submit(next(self._task_ids), lookup, lambda found: _bitmap(len(keys), found))

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import functools
 from collections.abc import Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from lmcache.inprocess.v1.storage_backend.connector import ConnectorAdapter, ConnectorContext
 from lmcache.inprocess.v1.storage_backend.connector.base_connector import RemoteConnector
+from lmcache.inprocess.v1.storage_backend.storage_manager import StorageManager
 
 from p2pkv.connectors.agent_metric import AgentMetric
 from p2pkv.connectors.identity import digest, model_fields_from_engine
@@ -17,6 +20,9 @@ from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.store import Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
+
+_prompt: ContextVar[Sequence[Any]] = ContextVar("prompt", default=())
+"""All keys of the lookup in progress. LMCache passes a backend only those that its faster backends lack."""
 
 
 class P2PKVAdapter(ConnectorAdapter):  # type: ignore[misc]
@@ -34,6 +40,22 @@ class P2PKVAdapter(ConnectorAdapter):  # type: ignore[misc]
 
 def _keys(keys: Sequence[Any]) -> list[bytes]:
     return [key_of(key.to_string()) for key in keys]
+
+
+@functools.cache
+def _watch_lookups() -> None:
+    """Patch LMCache's storage manager to set :data:`_prompt` during each lookup."""
+    look_up = StorageManager.batched_contains
+
+    @functools.wraps(look_up)
+    def watched(manager: Any, keys: Sequence[Any], *arguments: Any, **named: Any) -> Any:
+        token = _prompt.set(keys)
+        try:
+            return look_up(manager, keys, *arguments, **named)
+        finally:
+            _prompt.reset(token)
+
+    StorageManager.batched_contains = watched
 
 
 class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
@@ -61,6 +83,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         if first_rank:
             self._store.describe(layout, engine_recipe(config, metadata))
         self._layout = self._store.open(layout)
+        _watch_lookups()
 
     def support_batched_get(self) -> bool:
         """Return True to enable LMCache's batched calls. Batching lets the agent see a whole prefix when it decides
@@ -72,7 +95,9 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
 
     def batched_contains(self, keys: Sequence[Any]) -> int:
         """Return the number of consecutive keys, starting from the first, that are cached on any node."""
-        return count_leading(self._store.present(self._layout, _keys(keys)))
+        prompt = _prompt.get()
+        before = _keys(prompt[: -len(keys)]) if keys and prompt[-1:] == keys[-1:] else None
+        return count_leading(self._store.present(self._layout, _keys(keys), before=before))
 
     async def batched_async_contains(self, lookup_id: str, keys: Sequence[Any], pin: bool = False) -> int:
         """Asynchronously return the number of consecutive keys, starting from the first, that are cached on any

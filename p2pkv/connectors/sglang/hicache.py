@@ -9,6 +9,7 @@ from typing import Any, Final, NoReturn
 
 import torch
 from sglang.srt.mem_cache.hicache_storage import (
+    STORAGE_BATCH_SIZE,
     HiCacheStorage,
     HiCacheStorageConfig,
     PoolHitPolicy,
@@ -22,6 +23,7 @@ from sglang.srt.observability.metrics_collector import StorageMetrics
 from p2pkv.connectors.identity import digest
 from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
+from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_backend
 from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.store import Segments, count_leading, gather, log, scatter
 from p2pkv.errors import ConfigError
@@ -63,6 +65,11 @@ def _pages(pool: Any, indices: torch.Tensor) -> list[Segments]:
     return [sorted(page) if _layer_major(pool) else page for page in pages]
 
 
+def _prefix(extra_info: object) -> Sequence[str]:
+    """Return the keys of the pages that precede those of a call."""
+    return getattr(extra_info, "prefix_keys", None) or ()
+
+
 class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     """The HiCache storage backend for p2pkv. HiCache calls it from its own threads.
 
@@ -86,6 +93,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.tp_rank, config.tp_size
         )
         self._pools = RankPools(parse_options(StoreOptions, given, "storage backend"), place)
+        pass_prefixes_to_backend(P2PKVStorage)
         # MLA pages that also hold a draft model's heads differ between ranks.
         self._replicated: bool = getattr(config, "is_rank_replicated", config.is_mla_model)
         self._samples: deque[tuple[bool, int, float]] = deque(maxlen=SAMPLES_MAX)  # stored, pages, GB/s
@@ -129,7 +137,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def batch_exists(self, keys: list[str], extra_info: object = None) -> int:
         """Return the number of consecutive keys, starting from the first, that are cached on any node."""
-        return count_leading(self._pools.present(PoolName.KV, keys))
+        more = len(keys) == STORAGE_BATCH_SIZE
+        return count_leading(self._pools.present(PoolName.KV, keys, _prefix(extra_info), more=more))
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Sequence[PoolTransfer] | None = None, extra_info: object = None
@@ -138,11 +147,13 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
         Optional pools, which have the ``BLOCK_GROUPS`` hit policy, are ignored and never reported as hits.
         """
-        keys = keys[: self.batch_exists(keys)]
-        by_pool = {PoolName.KV: set(range(1, len(keys) + 1))}
+        hits = count_leading(self._pools.present(PoolName.KV, keys, prefix := _prefix(extra_info)))
+        by_pool = {PoolName.KV: set(range(1, hits + 1))}
         for each in pool_transfers or ():
             if each.hit_policy != PoolHitPolicy.BLOCK_GROUPS:
-                by_pool[each.name] = restorable(each, self._pools.present(each.name, keys))
+                # The eviction policy must see the whole prompt in a pool that will store all of its pages.
+                wanted = keys[:hits] if each.hit_policy == PoolHitPolicy.TRAILING_PAGES else keys
+                by_pool[each.name] = restorable(each, self._pools.present(each.name, wanted, prefix)[:hits])
         common = sorted(set.intersection(*by_pool.values()))
         longest = {name: max(lengths) for name, lengths in by_pool.items() if lengths}
         return PoolTransferResult(max(common, default=0), longest, common)
@@ -153,7 +164,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: object = None) -> list[bool]:
         """Store pages from the full-attention host pool, and return which of them were stored."""
-        return self._transfer(PoolName.KV, keys, host_indices, stores=True)
+        return self._transfer(PoolName.KV, keys, host_indices, stores=True, prefix=_prefix(extra_info))
 
     def batch_get_v2(self, transfers: list[PoolTransfer], extra_info: object = None) -> dict[str, list[bool]]:
         """Load KV pages into several host pools. Return a mapping from each pool name to one success flag per page."""
@@ -164,10 +175,15 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: object = None) -> dict[str, list[bool]]:
         """Store KV pages from several host pools. Return a mapping from each pool name to one success flag per page."""
         return {
-            each.name: self._transfer(each.name, each.keys or [], each.host_indices, stores=True) for each in transfers
+            each.name: self._transfer(
+                each.name, each.keys or [], each.host_indices, stores=True, prefix=_prefix(extra_info)
+            )
+            for each in transfers
         }
 
-    def _transfer(self, name: str, keys: list[str], indices: torch.Tensor | None, *, stores: bool) -> list[bool]:
+    def _transfer(
+        self, name: str, keys: list[str], indices: torch.Tensor | None, *, stores: bool, prefix: Sequence[str] = ()
+    ) -> list[bool]:
         pool, layout, store = self.registered_pools[name], self._pools.layouts.get(name), self._pools.store
         if not keys or layout is None or not self._pools.shares:
             return [self._pools.shares] * len(keys)
@@ -175,7 +191,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             return [False] * len(keys)
         started, pages = time.perf_counter(), _pages(pool, indices)
         if stores:
-            statuses = store.put(layout, keys_of(keys), lambda at, block: gather(pages[at], block))
+            statuses = store.put(
+                layout, keys_of(keys), lambda at, block: gather(pages[at], block), keys_of(prefix[-1:])
+            )
         else:
             statuses = store.get(layout, keys_of(keys), lambda at, block: scatter(block, pages[at]))
         moved = statuses.count(Status.OK)

@@ -27,6 +27,7 @@ from p2pkv.connectors.options import StoreOptions, parse_options
 from p2pkv.connectors.sglang.device_pools import STAGING_BYTES, DevicePool
 from p2pkv.connectors.sglang.pool_groups import pool_group
 from p2pkv.connectors.sglang.pools import LAYER_MAJOR, RankPools, keys_of, restorable
+from p2pkv.connectors.sglang.prefixes import pass_prefixes_to_linker
 from p2pkv.connectors.sglang.ranks import AttentionGroup
 from p2pkv.connectors.store import log
 from p2pkv.errors import ConfigError
@@ -43,6 +44,8 @@ OFFERS_MAX: Final = 64
 A limit is needed because SGLang never releases a lookup result that it does not use. At the limit, the oldest result is
 dropped. This is safe, because SGLang repeats the lookup before loading.
 """
+PREFIXES_MAX: Final = 256
+"""Number of prefixes that are kept for SGLang's next lookups and offloads."""
 
 _linked: weakref.WeakSet[Any] = weakref.WeakSet()
 """The SGLang KV pool allocators that already have a p2pkv connector attached. Attaching a second connector to an
@@ -120,6 +123,18 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         device = next(iter(self._devices.values())).device
         self._loader = _CopyThread("p2pkv-load", device)
         self._offloader = _CopyThread("p2pkv-offload", device)
+        self._prefixes: OrderedDict[str, list[str]] = OrderedDict()
+        pass_prefixes_to_linker(P2PKVLinker)
+
+    def set_prefix(self, page: str, prefix: list[str]) -> None:
+        """Record the keys of the pages before the one with which a lookup or an offload will start."""
+        self._prefixes[page] = prefix
+        self._prefixes.move_to_end(page)
+        if len(self._prefixes) > PREFIXES_MAX:
+            self._prefixes.popitem(last=False)
+
+    def _prefix_of(self, keys: list[str]) -> list[str]:
+        return self._prefixes.get(keys[0], []) if keys else []
 
     # --- loads
 
@@ -149,7 +164,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         """
         trailing = [each for each in pools if each.hit_policy == PoolHitPolicy.TRAILING_PAGES]
         full = [each for each in pools if each.hit_policy != PoolHitPolicy.TRAILING_PAGES]
-        available = {each.name: self._cell.present(each.name, keys) for each in pools}
+        available = {each.name: self._cell.present(each.name, keys, self._prefix_of(keys)) for each in pools}
 
         def agreed(present: Mapping[str, list[bool]]) -> list[int]:
             lengths = set.intersection(*(restorable(each, present[each.name]) for each in pools))
@@ -255,16 +270,18 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
             for each in pools:
                 pool = self._devices[each.name]
                 rows, batch = pool.rows(each.host_indices), max(1, STAGING_BYTES // sum(pool.sizes))
+                before = self._prefix_of(each.keys)
                 for at in range(0, len(rows), batch):
-                    if not self._put(each.name, each.keys[at : at + batch], pool.read(rows[at : at + batch]).numpy()):
+                    keys = each.keys[at : at + batch]
+                    if not self._put(each.name, keys, pool.read(rows[at : at + batch]).numpy(), before):
                         return False
+                    before = keys
         return True
 
-    def _put(self, name: str, keys: list[str], blocks: Any) -> bool:
-        layout = self._cell.layouts[name]
-        return {*self._cell.store.put(layout, keys_of(keys), lambda at, to: _native.copy(to, blocks[at]))} == {
-            Status.OK
-        }
+    def _put(self, name: str, keys: list[str], blocks: Any, before: list[str]) -> bool:
+        store, layout = self._cell.store, self._cell.layouts[name]
+        statuses = store.put(layout, keys_of(keys), lambda at, to: _native.copy(to, blocks[at]), keys_of(before[-1:]))
+        return set(statuses) == {Status.OK}
 
     def num_completed_offloads(self) -> int:
         """Return the number of completed offloads.

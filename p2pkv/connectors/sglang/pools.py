@@ -26,6 +26,7 @@ from p2pkv.connectors.sglang.ranks import ParallelRank
 from p2pkv.connectors.store import Store, count_leading, key_of
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
+from p2pkv.wire.limits import KEYS_MAX
 
 ATTACH_METHOD: Final = "attach_hicache_storage_wrapped"
 """Name of the SGLang scheduler method that attaches a storage backend to a running engine. A backend that is attached
@@ -111,15 +112,15 @@ class RankPools:
         self.notice.close()
         self.store.close()
 
-    def present(self, name: str, keys: Sequence[str]) -> list[bool]:
+    def present(self, name: str, keys: Sequence[str], prefix: Sequence[str] = (), *, more: bool = False) -> list[bool]:
         """Return, for each key, whether any node has cached the corresponding page of the named KV pool.
 
         For some models, SGLang's main KV pool holds no data. Every key of that pool is then reported as cached, because
-        there is nothing to load.
+        there is nothing to load. ``prefix`` has the prompt's earlier pages, and ``more`` says that a batch may follow.
         """
         if not self.shares or name not in self.layouts:
             return [self.shares and name == PoolName.KV] * len(keys)
-        return self.store.present(self.layouts[name], keys_of(keys))
+        return self.store.present(self.layouts[name], keys_of(keys), before=keys_of(prefix[-KEYS_MAX:]), more=more)
 
 
 def _group(name: str) -> int:

@@ -14,7 +14,7 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import compress
+from itertools import compress, groupby
 from typing import Final, NamedTuple
 
 from p2pkv.index.chain import Chain
@@ -248,6 +248,9 @@ class EvictionAdvisor:
         """
         # A policy has a block twice if one lookup began in the middle of its prompt.
         places = [self._kept.pop(key, b"") for key in victims]
+        for name, run in groupby(filter(None, places), key=lambda place: place[:8]):
+            # Apply earlier direct reads now. Otherwise they spare a prompt's tail, and its head is evicted instead.
+            self._store.reused(int.from_bytes(name, "little"), [place[8:] for place in run], self._now)
         queued = self._store.choose(places)
         slots = sum(queued)
         for key in compress(victims, queued.translate(_INVERT_FLAGS)):

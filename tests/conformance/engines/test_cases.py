@@ -25,4 +25,6 @@ CONNECTORS = {
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("connector", CONNECTORS)
 def test_conforms(cell, connector, case):
+    if (connector, case) == ("priskv", "full_arena"):
+        pytest.skip("PrisKV's interface has independent keys, not prompts")
     check(case, CONNECTORS[connector], cell)

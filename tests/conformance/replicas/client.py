@@ -29,8 +29,11 @@ class Client:
         with contextlib.suppress(*self.survives):
             cache = self.client.open(self.layout, **self.within)
             loaded = self.load(cache, keys)
-            cache.put(keys[len(loaded) :], prompt.blocks[len(loaded) :], **self.within)
+            self.store(cache, keys, prompt.blocks, len(loaded))
         return loaded
+
+    def store(self, cache, keys, blocks, first):
+        cache.put(keys[first:], blocks[first:], before=keys[:first], **self.within)
 
     def load(self, cache, keys):
         with cache.hold(keys, **self.within) as held:

@@ -1,8 +1,10 @@
 """SGLang's own pools, ``HiCacheController`` and ``UnifiedRadixCache``, called as its scheduler calls them."""
 
+import json
 import threading
 from array import array
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import torch
 
@@ -16,6 +18,7 @@ from sglang.srt.mem_cache.cache_init_params import CacheInitParams
 from sglang.srt.mem_cache.hybrid_cache.hybrid_pool_assembler import build_kv_host_pool
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool, ReqToTokenPool
 from sglang.srt.mem_cache.radix_cache import RadixKey
+from sglang.srt.mem_cache.registry import create_unified_radix_cache
 from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
 from sglang.srt.mem_cache.unified_cache.linker_factory import create_unified_cache_linker
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
@@ -40,9 +43,11 @@ def _key(prompt, is_bigram=False, **namespace):
 class _Replica:
     def __init__(self, setup, mla=False, rank=0, ranks=1, options=None, **arguments):
         arguments = {"model_path": model_folder(setup.model, setup.revision), "page_size": PAGE} | arguments
-        get_context().override_server_args(
-            **{"device": "cpu", "hicache_ratio": 2.0, "tp_size": ranks} | arguments
-        ).install()
+        self.arguments = (
+            get_context()
+            .override_server_args(**{"device": "cpu", "hicache_ratio": 2.0, "tp_size": ranks} | arguments)
+            .install()
+        )
         dtype = getattr(torch, setup.dtype)
         kind, widths = (MLATokenToKVPool, (96, 32)) if mla else (MHATokenToKVPool, (2, 32))
         with get_parallel().override(tp_rank=rank, pp_rank=0, attn_dcp_rank=0):
@@ -80,6 +85,28 @@ class HiCache(_Replica):
         controller.ack_backup_queue.get(timeout=PATIENCE_S)
         self.host.free(indices)
         return [bytes_of(page) for page in pages[:hits]]
+
+
+class HiCacheTree(_Replica):
+    """HiCache under the radix tree and the controller that SGLang's server creates."""
+
+    def __init__(self, setup):
+        options = BACKEND | {"socket": setup.socket, "deadline_ms": setup.deadline_ms}
+        super().__init__(
+            setup, hicache_storage_backend="dynamic", hicache_storage_backend_extra_config=json.dumps(options),
+            hicache_storage_prefetch_policy="wait_complete", hicache_io_backend="direct",
+            hicache_mem_layout="page_first_direct",
+        )  # fmt: skip
+
+    def attach(self, options):
+        params = CacheInitParams(False, ReqToTokenPool(4, TOKENS, "cpu", False), self.allocator, PAGE)
+        context = SimpleNamespace(
+            server_args=self.arguments, params=params, enable_hierarchical_cache=True, model_config=None,
+            is_hybrid_swa=False, is_hybrid_ssm=False,
+            tp_worker=MagicMock(model_runner=SimpleNamespace(forward_stream=None)),
+        )  # fmt: skip
+        self.tree = create_unified_radix_cache(context)
+        self.close = self.tree.shutdown
 
 
 class Linker(_Replica):
