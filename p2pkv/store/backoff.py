@@ -110,16 +110,19 @@ class Backoff:
             log.info("%s %s work again", "writes to" if write else "reads from", self._name)
 
     def record_failure(self, operation: str, error: object, *, write: bool = False) -> None:
-        """Record a failed storage operation, and pause access after several consecutive failures. Only the first pause
-        of an outage is logged.
+        """Record a failed storage operation, and pause access after several consecutive failures. Only the first error
+        since startup and the first pause of an outage are logged.
         """
         message = f"cannot {operation} {self._name}: {error}"
         with self._lock:
             self._errors[write] += 1
+            is_first = self._errors[write] == 1
             since, errors, _ = self._failure[write] or ErrorStreak(time.time(), 0, "")
             self._failure[write] = ErrorStreak(since, errors + 1, message)
             if errors + 1 >= ERRORS_IN_A_ROW and time.monotonic() >= self._until[write]:
                 self._until[write] = time.monotonic() + PAUSE_S
+        if is_first:
+            log.info("the first %s error of %s: %s", "write" if write else "read", self._name, error)
         if errors + 1 == ERRORS_IN_A_ROW:
             pause = "Writes are paused" if write else "Reads and writes are paused"
             log.error("%s. %s for %.0f s at a time, until it works again.", message, pause, PAUSE_S)

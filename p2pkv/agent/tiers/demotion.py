@@ -396,7 +396,11 @@ class Demotion:
         if not self._tier.register(layout):
             return False if self._tier.write_failing else None
         data = self._arena.view(block.offset, slot_bytes_for(block.length))
-        return self._tier.write(block.namespace, block.key, data, block.checksum, lambda: self._in_memory(block))
+        write = partial(
+            self._tier.write, block.namespace, block.key, data, block.checksum, lambda: self._in_memory(block)
+        )
+        # At shutdown, a block is not offered again, and its loss makes the rest of its prompt useless.
+        return write() or (self._stopping and self._tier.write_failing and self._accepts_writes() and write())
 
     @staticmethod
     def _in_memory(block: Block) -> bool:

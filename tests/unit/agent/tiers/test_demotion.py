@@ -131,6 +131,19 @@ async def test_a_storage_error_is_not_blamed_on_the_block_size(
     assert "too small" not in caplog.text and KEYS[0] in node.writes and node.demotion.missed_blocks == 0
 
 
+async def test_a_write_that_fails_at_shutdown_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node("reused")
+    await node.put(KEYS[:1])
+
+    def fail_once(namespace: int, key: bytes, *_: object) -> bool:
+        node.write_failing = not node.write_failing
+        return not node.write_failing and Node.write(node, namespace, key)
+
+    monkeypatch.setattr(node, "write", fail_once)
+    await node.demotion.stop()
+    assert node.writes == KEYS[:1]
+
+
 async def test_a_new_turn_marks_the_whole_conversation_as_used_from_its_end() -> None:
     touched: list[bytes] = []
     order = TierOrder(prompts := PromptOrder(), lambda namespace, keys: touched.extend(reversed(keys)), 600.0)
