@@ -30,6 +30,7 @@ class Tier(Engine):
     def prefill(self, prompt):
         keys = [make_offload_key(each, 0) for each in hashes(prompt)]
         request = self.request(uuid.uuid4().hex, keys)
+        request._offload_key_positions.update({key: BLOCK_TOKENS * n for n, key in enumerate(keys, 1)})
         hits = count_leading(found is LookupResult.HIT for found in self.settled(request, keys))
         loaded = [self.memory[slot].tobytes() for slot in self.manager.prepare_load(keys[:hits], request).chunk_ids]
         self.manager.complete_load(keys[:hits], request)

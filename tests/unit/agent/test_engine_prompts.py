@@ -1,0 +1,105 @@
+"""Tests that a prompt counts as one use and loses its end first, however an engine divides it. Time is virtual."""
+
+import asyncio
+import random
+
+import pytest
+
+from p2pkv.agent.engine import prompts as prompts_module
+from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners
+from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.store.base import Reservation
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.pooled import PooledAdvisor
+from p2pkv.wire.engine import MatchKeys, Store
+from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, keys_of
+
+
+class Node:
+    """A real store under the default policy, and one engine's connection."""
+
+    def __init__(self, blocks: int = 256) -> None:
+        self.store, self.now, self.uses = DramStore(blocks * PAGE, extent_bytes=blocks * PAGE), 0.0, list[int]()
+        self.namespace = self.store.register(LAYOUT)
+        self.advisor = PooledAdvisor(self.store, self.namespace)
+        listeners = PromptListeners(self._on_lookup, lambda prompt, start: self.advisor.extend(prompt, start, self.now))
+        self.prompts = EnginePrompts(PromptOrder(), listeners)
+
+    def _on_lookup(self, prompt: Chain, start: int) -> None:
+        self.uses.append(len(prompt))
+        self.advisor.use(prompt, self.now)
+        self._select()
+
+    def _select(self) -> None:
+        while self.advisor.select_victims(self.now):
+            pass
+
+    def usable(self, keys: list[bytes]) -> int:
+        return (self.store.present(self.namespace, keys) + b"\0").index(0)
+
+    def behind_gap(self, keys: list[bytes]) -> int:
+        return sum(self.store.present(self.namespace, keys)) - self.usable(keys)
+
+    def serve(self, keys: list[bytes], lookup_batch: int = 1_000, store_batch: int = 32) -> int:
+        hits = self.usable(keys)
+        for at in range(0, min(hits + 1, len(keys)), lookup_batch):
+            batch = keys[at : at + lookup_batch]
+            self.prompts.of_lookup(MatchKeys(self.namespace, batch, False, first=at, before=keys[:at], more=True))
+        self.prompts.finish_lookup()
+        for at in range(hits, len(keys), store_batch):
+            self.prompts.of_store(Store(self.namespace, batch := keys[at : at + store_batch], 0, [], 0, keys[:at][-1:]))
+            for key in batch:
+                if isinstance(slot := self.store.reserve(self.namespace, key, self.now), Reservation):
+                    self.store.commit(slot, bytes(16), self.now)
+            if (changes := self.store.take_changes()) is not None:
+                self.advisor.on_blocks_stored(changes.dram)
+            self._select()
+        return hits
+
+
+@pytest.mark.parametrize("pause_s", [0.01, 5.0])
+async def test_batched_lookups_hit_as_often_as_whole_ones(pause_s: float) -> None:
+    prompts, hits = [keys_of(f"prompt {n}", 128) for n in range(14)], {128: 0, 32: 0}
+    for batch in hits:
+        node = Node(1_024)
+        for keys in random.Random(0).choices(prompts, k=400):
+            node.now += pause_s
+            hits[batch] += node.serve(keys, batch)
+        assert len(node.uses) == 400 and not sum(map(node.behind_gap, prompts))
+    assert hits[32] >= 0.95 * hits[128]
+
+
+@pytest.mark.parametrize("length", [40, 100, 150])
+async def test_rejected_prompt_arrives_whole_and_leaves_from_its_end(length: int) -> None:
+    node, prompts = Node(), [keys_of(f"prompt {n}", length) for n in range(12)]
+    for keys in prompts:
+        node.now += 0.05
+        node.serve(keys)
+        assert node.usable(keys) == length, "a lower tier needs time to write it"
+        assert not sum(map(node.behind_gap, prompts))
+
+
+async def test_policy_survives_lookups_that_start_inside_a_prompt() -> None:
+    node = Node()
+    for n in range(12):
+        node.now += 10
+        node.serve(keys := keys_of(f"prompt {n}", 60))
+        assert node.serve(keys[30:]) == 30
+
+
+async def test_lookup_is_reported_if_no_batch_follows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prompts_module, "NEXT_BATCH_S", 0.0)
+    reported = asyncio.Event()
+    prompts = EnginePrompts(PromptOrder(), PromptListeners(lambda *_: reported.set(), lambda *_: None))
+    prompts.of_lookup(MatchKeys(1, keys_of("prompt", 4), False, more=True))
+    assert not reported.is_set()
+    await reported.wait()
+
+
+async def test_unplaced_lookup_uses_its_whole_prompt_unless_it_has_one_key() -> None:
+    node, keys = Node(), keys_of("prompt", 12)
+    node.serve(keys[:8])
+    for part in keys[6:], keys[3:4]:
+        assert node.prompts.of_lookup(MatchKeys(node.namespace, part, False, unplaced=True)).hashes == part
+    assert node.uses == [8, 12]
