@@ -50,7 +50,8 @@ class PromptOrder:
     def complete(self, chain: Chain) -> Chain:
         """Return a chain with the known blocks before it. The result starts after position 0 if some are forgotten."""
         ranges = list(self.ranges_to(chain.unpacked[0]))[::-1] if chain else []
-        if not ranges:
+        # Index keys can collide, and callers store and look up blocks under the result's namespace and hashes.
+        if {each.namespace for each in ranges} != {chain.namespace} or ranges[-1].hashes[-1] != chain.hashes[0]:
             return chain
         if len(ranges) > RANGES_MAX:
             self._add(Chain.join(ranges))
