@@ -15,6 +15,7 @@ nav:
       - vLLM: engines.md
       - vLLM models: models.md
       - P2PKVConnector in detail: hbm.md
+      - RDMA: rdma.md
       - vLLM offloading connector: offloading-connector.md
       - Replicas on several hosts: multi-node.md
       - Running on GPUs: gpu.md

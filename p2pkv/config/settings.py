@@ -282,7 +282,7 @@ class Transport(Section, frozen=True):
     """Settings for transferring KV block data between nodes."""
 
     kind: Literal["auto", "tcp", "nixl"] = "auto"
-    """Transport for block data. `auto`: NIXL if both nodes can use RDMA, otherwise TCP."""
+    """Transport for block data. `auto`: NIXL for peers that RDMA reaches, otherwise TCP."""
     deadline_ms: Annotated[int, number(1, 600_000, "ms")] = 2_000
     """Default timeout for an engine's block read requests, used when a request does not specify a deadline."""
     in_flight: Annotated[str, size(percent_of="the arena")] = "50%"
@@ -313,12 +313,21 @@ class Transport(Section, frozen=True):
     Enable this setting for long-distance links with packet loss.
     """
     nixl_devices: Annotated[str, text("as UCX_NET_DEVICES")] = ""
-    """Network devices for NIXL, such as `mlx5_0:1`. If empty, the host's [RDMA devices](hbm.md#rdma) are detected
-    automatically, or `lo` is used if the agent is on a loopback address.
+    """Network devices for NIXL, such as `mlx5_0:1`. If empty, the host's [RDMA devices](rdma.md#devices) are detected
+    automatically, or `lo` is used if the agent is on a loopback address. An engine worker uses those of the devices
+    that it has, or detects its own if it has none of them.
     """
     nixl_tls: Annotated[str, text("as UCX_TLS")] = ""
-    """UCX transports that NIXL uses in the agent and in engine workers. Workers whose KV cache is on a GPU also enable
-    `cuda_copy`. If empty, UCX selects the transports.
+    """UCX transports that NIXL uses in the agent and in engine workers. `cuda_copy` is added where NIXL requires it.
+    If empty, UCX selects the transports.
+    """
+    nixl_all_rails: bool = False
+    """Let each engine worker use all rails instead of those nearest to its GPU. Enable this if the network does not
+    route between rails. Each worker then registers its KV cache with every port.
+    """
+    nixl_backend: Literal["ucx", "libfabric"] = "ucx"
+    """NIXL's backend in the agent and in engine workers, which must be the same on all nodes. NIXL recommends
+    `libfabric` for AWS EFA; it is [untested](rdma.md#what-is-untested).
     """
     quarantine: Annotated[str, size(percent_of="the arena")] = "25%"
     """Maximum amount of arena memory that may be held for abandoned NIXL reads. Such a read may still write to its

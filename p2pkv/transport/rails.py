@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 ROOT: Final = Path("/")
 RAILS_MAX: Final = 4
 """Maximum number of RDMA ports across which one transfer is striped. Each port costs one queue pair per peer."""
-GPU_VENDORS: Final = ("0x10de", "0x1002")
+NVIDIA: Final = "0x10de"
+GPU_VENDORS: Final = (NVIDIA, "0x1002")
 GPU_CLASSES: Final = ("0x03", "0x12")
 """PCI class prefixes that identify a GPU: display controllers and processing accelerators."""
 
@@ -65,11 +66,21 @@ def _subnet(port: Path) -> str:
         return ""
 
 
-def _gpus(root: Path) -> list[Path]:
+def has_nvidia_gpu(root: Path = ROOT) -> bool:
+    """Return whether sysfs lists an NVIDIA GPU, which this process need not be able to open."""
+    return bool(_gpus(root, [NVIDIA]))
+
+
+def drivers(root: Path = ROOT) -> set[str]:
+    """Return the names of the rails' kernel drivers, such as ``mlx5_core`` or ``efa``."""
+    return {(port.device / "driver").resolve().name for port in rails(usable_ports(root))}
+
+
+def _gpus(root: Path, vendors: Sequence[str] = GPU_VENDORS) -> list[Path]:
     gpus = []
     for device in root.glob("sys/bus/pci/devices/*"):
         with contextlib.suppress(OSError):
-            if _text(device / "vendor") in GPU_VENDORS and _text(device / "class").startswith(GPU_CLASSES):
+            if _text(device / "vendor") in vendors and _text(device / "class").startswith(GPU_CLASSES):
                 gpus.append(device.resolve())
     return gpus
 
@@ -161,8 +172,7 @@ def load_verbs() -> None:
     for library in (*wheels, "libnl-route-3.so.200"):
         with contextlib.suppress(OSError):
             ctypes.CDLL(library)
-    drivers = {(port.device / "driver").resolve().name for port in rails(usable_ports())}
-    if drivers and not any(driver.startswith("mlx5") for driver in drivers):
+    if (found := drivers()) and not any(driver.startswith("mlx5") for driver in found):
         with contextlib.suppress(OSError):
             ctypes.CDLL("libibverbs.so.1", os.RTLD_GLOBAL)
 
@@ -175,13 +185,16 @@ def with_ports(devices: str, root: Path = ROOT) -> str:
     return ",".join(f"{name}:1" if (root / "sys/class/infiniband" / name).is_dir() else name for name in names)
 
 
-def with_cuda_copy(transports: str) -> str:
-    """Return a ``UCX_TLS`` list that allows ``cuda_copy``, without which UCX mistakes GPU memory for host memory."""
-    names, providing = transports.removeprefix("^").split(","), ("cuda", "cuda_copy")
+def with_cuda_copy(transports: str, runtime: str = "cuda") -> str:
+    """Return a ``UCX_TLS`` list that allows ``cuda_copy``, without which UCX mistakes GPU memory for host memory.
+
+    With ``runtime="rocm"``, allow ROCm's counterpart instead.
+    """
+    names, copy = transports.removeprefix("^").split(","), f"{runtime}_copy"
     if transports.startswith("^"):
-        excluded = ["cuda_ipc" if name == "cuda" else name for name in names if name != "cuda_copy"]
+        excluded = [f"{runtime}_ipc" if name == runtime else name for name in names if name != copy]
         return "^" + ",".join(excluded) if excluded else "all"
-    return transports if {"all", *providing} & set(names) else f"{transports},cuda_copy"
+    return transports if {"all", runtime, copy} & set(names) else f"{transports},{copy}"
 
 
 def _text(path: Path) -> str:

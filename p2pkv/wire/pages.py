@@ -68,10 +68,16 @@ class AskFabric(msgspec.Struct, frozen=True, array_like=True):
 class Fabric(msgspec.Struct, frozen=True, array_like=True):
     """Response to an engine worker's request for NIXL settings (ASK_FABRIC). It states whether the agent uses NIXL, and
     lists the ``UCX_*`` environment variables derived from the agent's configuration.
+
+    With ``with_own_rdma``, a worker that has an RDMA port uses NIXL even if the agent does not. ``all_rails`` and
+    ``backend`` are the settings ``transport.nixl_all_rails`` and ``transport.nixl_backend``.
     """
 
     nixl: bool
     ucx: Annotated[dict[Name, Text], Meta(max_length=16)]
+    with_own_rdma: bool = False
+    all_rails: bool = False
+    backend: Name = "ucx"
 
 
 class AttachWorker(msgspec.Struct, frozen=True, array_like=True):

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import secrets
+import time
 from pathlib import Path
 
 import pytest
 
 from p2pkv.bench.harness.raw_nixl import installed
+from p2pkv.client.connection import Connection
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import KEY_BYTES, Key, Keyring
+from p2pkv.wire.pages import AskFabric, Fabric
 from tests.cluster.agents import Cluster, make_layout, visible
 from tests.unit.gossip.certificates import Authority
 
@@ -28,7 +32,7 @@ def test_pulls_go_through_tls(cluster: Cluster, tmp_path: Path) -> None:
             "peer.keys": tmp_path / "keys",
         }  # fmt: skip
         seeds = tuple(agent.address for agent in agents)
-        agents += cluster.start(1, seeds=seeds, settings=settings)
+        agents += cluster.start(1, seeds=seeds, transport="auto", settings=settings)
     cluster.connected()
     owner, reader = (agent.open(make_layout(BLOCK_BYTES)) for agent in agents)
     keys = [secrets.token_bytes(16) for _ in range(24)]
@@ -41,6 +45,9 @@ def test_pulls_go_through_tls(cluster: Cluster, tmp_path: Path) -> None:
         assert reader.get_into(some, out, deadline_ms=10_000) == [True] * 8
         assert out == blocks[turn * 8 : turn * 8 + 8]
     assert agents[0].metric("p2pkv_data_protocol_errors_total") == 0
+    deadline = time.monotonic() + 60
+    with contextlib.closing(Connection(agents[0].socket, name="worker", deadline=deadline)) as connection:
+        assert not connection.request(AskFabric(), Fabric, deadline=deadline).with_own_rdma, "it would bypass TLS"
 
 
 @pytest.mark.nixl

@@ -37,6 +37,9 @@ def test_preset_installs_and_prints_notes(server: ApiServer, preset: str) -> Non
     name = f"try-{preset.replace('+', '-')}"
     notes = release(server, "install", name, str(CHART), "--create-namespace", files=PRESETS[preset])
     assert f"rollout status daemonset/{name}" in notes and "examples/kubernetes/vllm.yaml" in notes
+    assert "DRANET" not in notes
+    if preset == "rdma-dra":
+        assert "DRANET" in release(server, "upgrade", name, str(CHART), files=PRESETS[preset], hostNetwork=True)
     release(server, "uninstall", name)
 
 

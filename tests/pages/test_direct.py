@@ -1,6 +1,7 @@
 """Tests for a page worker's NIXL calls, using a mock NIXL agent."""
 
 import os
+import sys
 import time
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -33,8 +34,18 @@ def read_scattered_pages(reader):
     reader.read("pool", lambda: [worker()], 0, pages, pages, time.monotonic() + 30)
 
 
-@pytest.mark.parametrize(("memory", "transports"), [("VRAM", "rc,cuda_copy"), ("DRAM", "rc")])
-def test_gpu_worker_adds_cuda_to_the_agents_ucx_transports(nixl, memory, transports):
+@pytest.mark.parametrize(
+    ("memory", "gpu", "transports"),
+    [
+        ("VRAM", "", "rc,cuda_copy"),
+        ("DRAM", "", "rc"),
+        ("DRAM", "nvidia", "rc,cuda_copy"),
+        ("VRAM", "amd", "rc,rocm_copy"),
+    ],
+)
+def test_gpu_worker_adds_cuda_to_the_agents_ucx_transports(nixl, monkeypatch, memory, gpu, transports):
+    monkeypatch.setattr(direct, "has_nvidia_gpu", lambda: gpu == "nvidia")
+    monkeypatch.setitem(sys.modules, "nixl_rocm", direct.load_nixl() if gpu == "amd" else None)
     seen = []
     nixl.create_backend.side_effect = lambda *_: seen.append(os.environ["UCX_TLS"])
     direct.DirectReader(worker(memory), [(1 << 32, PAGE)], {"UCX_TLS": "rc"})

@@ -2,10 +2,12 @@
 
 import json
 import time
+from unittest.mock import Mock
 
 import pytest
 
-from p2pkv.errors import InvalidArgument
+from p2pkv.connectors.pages import direct, worker
+from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.types import Tier
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
@@ -41,6 +43,24 @@ def test_a_holder_without_nixl_is_read_through_the_arenas(cluster, start, kind):
     visible(b.open(LAYOUT), keys)
     assert start(b).load(keys, range(4))
     assert a.metric('p2pkv_hbm_workers{way="staged"}') == 1
+
+
+@pytest.mark.parametrize("kind", [NIXL])
+def test_workers_with_rdma_read_directly_although_their_agents_have_none(cluster, start, kind, monkeypatch):
+    a, b = cluster.start(2, transport="auto")
+    monkeypatch.setattr(worker, "usable_ports", lambda: ["a virtual function"])
+    monkeypatch.setattr(direct, "PROBE_S", 30.0)
+    holder, reader = start(a), start(b)
+    holder.compute(keys := new_keys(4), range(4))
+    visible(b.open(LAYOUT), keys)
+    for agent in (a, b):
+        agent.wait_for_counter('p2pkv_hbm_workers{way="direct"}', 1)
+    assert reader.load(keys, range(4))
+    assert (b.metric("p2pkv_blocks"), b.metric("p2pkv_hbm_direct_read_failures_total")) == (0, 0)
+
+    monkeypatch.setattr(direct.DirectReader, "read", Mock(side_effect=PeerUnavailable("another rail")))
+    assert reader.load(keys, range(4, 8))
+    b.wait_for_counter("p2pkv_hbm_direct_read_failures_total", 1)
 
 
 def test_evicted_pages_are_reloaded_from_arena(cluster, start):

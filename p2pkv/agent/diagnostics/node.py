@@ -64,6 +64,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
             *_node(plane),
             *_engines(plane, last_hour),
             *cell,
+            *_rdma_paths(plane, last_hour),
             *_blocks(plane, history),
             *_retention(plane, last_hour),
             *tiers,
@@ -168,6 +169,17 @@ def _cell(plane: DataPlane) -> Iterator[Finding]:
         why = plane.transfers.transports.why_no_nixl or "it has no usable RDMA device"
         text = f"{rdma_peers} peers support RDMA, but all transfers to and from this node use TCP: {why}"
         yield Finding("rdma-differs", WARNING, text, "p2pkv doctor")
+
+
+def _rdma_paths(plane: DataPlane, last_hour: Counter[str]) -> Iterator[Finding]:
+    todo = "Check the routes, GIDs and MTU of the RDMA network (docs/rdma.md)."
+    if causes := plane.transfers.transports.fallback.causes:
+        peers, latest = abbreviate([plane.network.label(node) for node in causes]), next(reversed(causes.values()))
+        text = f"RDMA cannot reach {len(causes)} peers, so pulls from them use TCP: {peers}; the latest cause: {latest}"
+        yield Finding("rdma-unreachable", WARNING, text, todo)
+    if failed := last_hour["direct reads"]:
+        text = f"{failed} direct reads of peers' HBM failed in the last hour; vLLM's log has the cause"
+        yield Finding("rdma-unreachable", WARNING if failed > BLOCKS_MIN else NOTE, text, todo)
 
 
 def _index(network: PeerNetwork) -> Iterator[Finding]:
@@ -288,6 +300,7 @@ def faults(plane: DataPlane) -> Counter[str]:
         plane.engines.refused,
     )
     found["refused leases"], found["lost retained"] = plane.retention.refused, plane.retention.guard.lost_blocks
+    found["direct reads"] = plane.hbm.reads.failed
     found.update(tier_faults(plane.tiers.blocks))
     found.update({NOT_SAVED + cause: blocks for cause, blocks in plane.hbm.dropped_saves.blocks.items()})
     return found

@@ -28,9 +28,9 @@ from p2pkv.wire.pages import (
     ReleasePages,
 )
 
-REQUEST_TIMEOUT_S: Final = 1.0
-"""Timeout in seconds for a GPU page lease request to a peer. It applies separately to connecting and to waiting for the
-response. The peer does no storage I/O to respond.
+REQUEST_TIMEOUT_S: Final = 2.0
+"""Timeout in seconds for a GPU page lease request to a peer, including the time to connect. The peer does no storage
+I/O to respond.
 """
 
 A = TypeVar("A", bound=msgspec.Struct)
@@ -40,21 +40,23 @@ class PageReads:
     """Leases peers' GPU pages so that local engine workers can read them directly.
 
     Args:
-        over_nixl: callback that takes a peer's node id, and returns whether reads from that peer use NIXL. Direct reads
-            require NIXL. Without it, KV blocks are copied through the peer's arena and the local arena.
+        allowed: callback that returns whether workers may read a peer's pages directly. Otherwise, KV blocks are copied
+            through the peer's arena and the local arena.
     """
 
-    def __init__(self, service: CacheService, network: PeerNetwork, over_nixl: Callable[[int], bool]) -> None:
+    def __init__(self, service: CacheService, network: PeerNetwork, allowed: Callable[[int], bool]) -> None:
         self._service = service
         self._network = network
-        self._over_nixl = over_nixl
+        self._allowed = allowed
+        self.failed = 0
+        """Number of direct reads that workers could not make, and that went through the arenas instead."""
 
     async def lease(self, message: LeasePages) -> PagesLeased:
         """Lease the peers' GPU pages that the fetch plan selects as the source of the requested KV blocks."""
         requests = [
             self._lease(message, run)
             for run in self._service.plan(message.namespace, message.keys, None).runs
-            if run.source.tier is Tier.HBM and run.source.is_peer and self._over_nixl(run.source.node)
+            if run.source.tier is Tier.HBM and run.source.is_peer and self._allowed(run.source.node)
         ]
         return PagesLeased([lease for leases in await asyncio.gather(*requests) for lease in leases])
 
@@ -80,6 +82,7 @@ class PageReads:
         """Release a lease on a peer's GPU pages. The response says, for each page, whether the page stayed unchanged
         during the read.
         """
+        self.failed += not message.took_us
         response = await self._request(message.node, message, PagesReleased)
         if counted and message.took_us:
             self._count(message, response.intact, counted)
@@ -101,7 +104,4 @@ class PageReads:
         fetcher.on_pulled(Pulled(source, "direct", took_s, blocks, size, [Status.MISS] * intact.count(0)))
 
     async def _request(self, node: int, message: msgspec.Struct, kind: type[A]) -> A:
-        link = await self._network.reach(node, REQUEST_TIMEOUT_S)
-        response = await link.request(message, REQUEST_TIMEOUT_S)
-        assert isinstance(response, kind)  # the link has checked it
-        return response
+        return await self._network.call(node, message, kind, REQUEST_TIMEOUT_S)

@@ -58,7 +58,7 @@ class HbmTier:
         self.pools = pages.pools
         self.transport = pages
         self.leases = PageLeases(self.pools, network, service.lease_ttl_s, transports.server.may_send)
-        self.reads = PageReads(service, network, lambda node: transports.pick(node) is transports.nixl)
+        self.reads = PageReads(service, network, transports.allows_direct_reads)
 
     @property
     def blocks(self) -> int:
@@ -77,10 +77,8 @@ class HbmTier:
 
     @property
     def fabric(self) -> Fabric:
-        """The NIXL configuration for engine workers. Workers use NIXL only if the agent uses it, and with the agent's
-        UCX settings.
-        """
-        return Fabric(self._transports.nixl is not None, self._transports.ucx)
+        """The NIXL configuration for engine workers."""
+        return self._transports.fabric
 
     def add_worker(self, pages: WorkerPages, fd: int) -> None:
         """Attach an engine worker process. ``fd`` is the socket on which the worker receives commands. The descriptor

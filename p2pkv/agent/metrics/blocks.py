@@ -122,6 +122,8 @@ def hbm(tier: HbmTier) -> Iterator[Metric]:
     yield gauge("p2pkv_hbm_leases", "In-flight reads of shared KV pages by peers.", len(tier.leases))
     text = "Direct reads rejected because too many were in flight. They were staged through the arena."
     yield counter("p2pkv_hbm_leases_refused", text, tier.leases.refused)
+    text = "Direct reads by this node's workers that failed, or were skipped after a failure."
+    yield counter("p2pkv_hbm_direct_read_failures", text, tier.reads.failed)
     text = "Pages read by peers' workers. overwritten: the page was reused, so the read was discarded."
     yield counter("p2pkv_hbm_served_pages", text, tier.leases.pages, by="result")
     yield counter(

@@ -166,6 +166,10 @@ def _fallback(transports: Transports) -> Iterator[Metric]:
     yield counter("p2pkv_nixl_start_failures", "Times the NIXL process failed to start.", failures)
     text = "1 while pulls use TCP although the host has RDMA and the settings allow it."
     yield gauge("p2pkv_rdma_unused", text, int(transports.rdma_unused))
+    text = "Times that pulls from a peer moved to TCP because RDMA to it failed or stalled."
+    yield counter("p2pkv_rdma_fallbacks", text, transports.fallback.total)
+    text = "Peers whose pulls use TCP because RDMA cannot reach them."
+    yield gauge("p2pkv_rdma_unreachable_peers", text, len(transports.fallback.causes))
 
 
 def _events(events: KvEvents | None) -> Iterator[Metric]:

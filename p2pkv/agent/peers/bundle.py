@@ -66,6 +66,9 @@ class Transfers:
             host=host,
             lease_ttl_s=lease_ttl_s,
             on_change=on_transports_changed,
+            on_path_change=self._on_path_change,
+            arena_ready=tiers.prefaulter.wait_for_huge_pages,
+            encrypted=bool(config.peer.tls_certificate),
         )
         self.sources = SourceMonitor(network, self.transports, host, on_answer=self._on_probe_answered)
         self.estimates_file = EstimatesFile(identity.directory, self.sources.peers)
@@ -139,6 +142,9 @@ class Transfers:
         await wait_for_fetch(
             self.fetcher.fetch(namespace, hashes, timeout_s, lambda _: None, background=True, source=source)
         )
+
+    def _on_path_change(self, node: int) -> None:
+        self.sources.peers.estimates.forget(node)  # they describe the other transport
 
     def _on_probe_answered(self, node: int) -> None:
         self.fetcher.on_peer_recovered(node)

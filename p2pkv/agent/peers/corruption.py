@@ -106,16 +106,15 @@ class CorruptionReports:
 
     async def _report(self, node: int, suspect: Suspect) -> None:
         label = self._network.label(node)
-        response: object = None
+        response = None
         for pause_s in REPORT_PAUSES_S:
             await asyncio.sleep(pause_s)
             try:
-                link = await self._network.reach(node, REPORT_TIMEOUT_S)
-                response = await link.request(suspect, REPORT_TIMEOUT_S)
+                response = await self._network.call(node, suspect, Suspected, REPORT_TIMEOUT_S)
                 break
             except P2PKVError as error:
                 log.info("cannot report %d corrupt block(s) to %s: %s", len(suspect.hashes), label, error)
-        if not isinstance(response, Suspected) or len(response.statuses) != len(suspect.hashes):
+        if response is None or len(response.statuses) != len(suspect.hashes):
             return
         good = [key for key, status in zip(suspect.hashes, response.statuses, strict=True) if status == Status.OK]
         for key in good:

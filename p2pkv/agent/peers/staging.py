@@ -21,7 +21,7 @@ from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import IN_PAGES, Estimate, Source
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.store.base import Reservation
-from p2pkv.transport.base import PullRequest, PullResult, Transport
+from p2pkv.transport.base import PullRequest, PullResult, Transport, is_timeout
 from p2pkv.types import Status
 from p2pkv.wire.peer import Prepare, Prepared
 
@@ -89,16 +89,13 @@ class StagingTransport:
         """
         message = Prepare(request.namespace, list(request.hashes), int(request.deadline_s * 1000))
         try:
-            async with asyncio.timeout(request.deadline_s):
-                link = await self._network.reach(request.node, request.deadline_s)
-                response = await link.request(message, request.deadline_s)
-        except TimeoutError:
-            return Status.TIMEOUT, "the peer did not stage the blocks in time", 0
+            response = await self._network.call(request.node, message, Prepared, request.deadline_s)
         except Busy as error:
             return Status.BUSY, str(error), 0
         except P2PKVError as error:
+            if is_timeout(error):
+                return Status.TIMEOUT, "the peer did not stage the blocks in time", 0
             return Status.UNREACHABLE, str(error), 0
-        assert isinstance(response, Prepared)  # the link has checked it
         return Status.OK, "", response.here
 
 

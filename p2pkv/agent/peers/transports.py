@@ -2,7 +2,8 @@
 
 With ``transport.kind: auto``, NIXL is used if both nodes have a usable RDMA device. Otherwise p2pkv's own TCP transport
 is used, which is faster than NIXL over TCP. Setting ``transport.kind`` to ``tcp`` or ``nixl`` forces that transport. If
-a peer does not support NIXL, transfers from that peer fall back to TCP, which every agent supports.
+a peer does not support NIXL, transfers from that peer fall back to TCP, which every agent supports. With
+``auto``, so do transfers from a peer that RDMA cannot reach (:mod:`.tcp_fallback`).
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ import importlib.util
 import logging
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from p2pkv import _native
 from p2pkv.agent.peers import link_speed
 from p2pkv.agent.peers.staging import StagingTransport
+from p2pkv.agent.peers.tcp_fallback import TcpFallback
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.config import Transport as TransportSettings
 from p2pkv.config import is_loopback, parse_size
@@ -26,12 +28,14 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.store.arena import Arena
 from p2pkv.transport.base import Transport
 from p2pkv.transport.io_workers import IoWorkers, default_thread_count
+from p2pkv.transport.nixl import environment
 from p2pkv.transport.nixl.supervisor import NixlOptions
-from p2pkv.transport.nixl.transport import NixlTransport
+from p2pkv.transport.nixl.transport import Failover, NixlTransport
 from p2pkv.transport.nixl.worker import INSTALL_HINT, PACKAGES
-from p2pkv.transport.rails import ucx_settings, ucx_tcp_settings, with_ports
+from p2pkv.transport.rails import drivers
 from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Tier
+from p2pkv.wire.pages import Fabric
 from p2pkv.wire.peer import Hello
 
 log = logging.getLogger(__name__)
@@ -44,6 +48,9 @@ NIXL_WAIT_S: Final = 5.0
 Registering a large arena with NIXL takes minutes. After this timeout, the agent continues starting and uses TCP until
 NIXL is ready.
 """
+
+FAILOVER_SHARE: Final = 0.8
+"""Fraction of ``transport.stall_ms`` after which a silent NIXL pull moves to TCP, before the fetch blames the peer."""
 
 UNKNOWN_LINK_BYTES_PER_S: Final = 1.25e9
 """The link speed that is assumed if the host reports none: 10 Gb/s."""
@@ -81,6 +88,9 @@ class Transports:
     Args:
         pages: the transport that reads the GPU pages of this node's engines.
         on_change: callback invoked when the set of transports that this node offers to peers changes.
+        on_path_change: callback invoked with a peer whose pulls have moved from RDMA to TCP, or back.
+        arena_ready: awaited before NIXL registers the arena.
+        encrypted: whether connections to peers use TLS.
     """
 
     def __init__(
@@ -97,7 +107,11 @@ class Transports:
         host: str,
         lease_ttl_s: float,
         on_change: Callable[[], None],
+        on_path_change: Callable[[int], None],
+        arena_ready: Callable[[], Awaitable[None]],
+        encrypted: bool,
     ) -> None:
+        self._encrypted = encrypted
         self._settings = settings
         self._network = network
         self._why_no_rdma = link_speed.why_no_rdma()
@@ -128,15 +142,20 @@ class Transports:
             allow_bbr=settings.allow_bbr,
             lease_ttl_s=lease_ttl_s,
         )
-        self.ucx = ucx = ucx_tcp_settings(os.environ)
-        if settings.nixl_devices:
-            ucx["UCX_NET_DEVICES"] = with_ports(settings.nixl_devices)
-        elif is_loopback(host):
-            ucx["UCX_NET_DEVICES"] = "lo"  # UCX's own sockets would listen on every interface
-        if settings.nixl_tls:
-            ucx["UCX_TLS"] = settings.nixl_tls
+        # On loopback, UCX's own sockets would otherwise listen on every interface.
+        devices = settings.nixl_devices or ("lo" if is_loopback(host) else "")
+        self.ucx = environment.configured(devices, settings.nixl_tls, os.environ)
+        self.fallback: TcpFallback = TcpFallback(
+            connect=lambda node: self._nixl.connect(node),
+            is_alive=lambda node: (peer := network.peer(node)) is not None and peer.alive,
+            label=network.label,
+            on_change=on_path_change,
+        )
+        failover = Failover(
+            FAILOVER_SHARE * settings.stall_ms / 1000, self.fallback.on_failure, self.fallback.causes.__contains__
+        )
         self._preparing: dict[tuple[int, str], asyncio.Task[None]] = {}
-        self._nixl = NixlTransport(
+        self._nixl: NixlTransport = NixlTransport(
             arena=arena,
             io=io,
             source=blocks,
@@ -144,7 +163,8 @@ class Transports:
             node=node,
             epoch=epoch,
             options=NixlOptions(
-                ucx={name: os.environ.get(name, value) for name, value in ucx_settings().items()} | ucx,
+                ucx=environment.for_agent(self.ucx, os.environ),
+                backend=settings.nixl_backend,
                 quarantine_bytes_max=parse_size(
                     settings.quarantine, key="transport.quarantine", percent_of=arena.capacity_bytes
                 ),
@@ -154,6 +174,8 @@ class Transports:
             on_clear=lambda token: blocks.clear_quarantine(("nixl", token)),
             on_endpoint=on_change,
             may_send=self.server.may_send,
+            failover=failover if settings.kind == "auto" else None,
+            arena_ready=arena_ready,
         )
         self._pages = pages
         self._disk = None if blocks.disk is None else blocks.disk.transport
@@ -178,6 +200,25 @@ class Transports:
         """
         return self.rdma and self._settings.kind != "tcp" and bool(self.why_no_nixl)
 
+    @property
+    def fabric(self) -> Fabric:
+        """The NIXL configuration of engine workers.
+
+        Only workers move the bytes of a direct read, so they may use their own RDMA devices if the agent has none.
+        That is not allowed with TLS, because all of this node's transfers are otherwise encrypted.
+        """
+        settings = self._settings
+        own_rdma = settings.kind == "auto" and not self._encrypted
+        return Fabric(self.nixl is not None, self.ucx, own_rdma, settings.nixl_all_rails, settings.nixl_backend)
+
+    def allows_direct_reads(self, node: int) -> bool:
+        """Return whether local workers may try to read a peer's GPU pages. The peer knows if its workers use NIXL."""
+        fabric, card = self.fabric, self._network.card_of(node)
+        if card is None or not (fabric.nixl or fabric.with_own_rdma) or self._nixl.avoids(node):
+            return False
+        nixl_over_tcp = "nixl" in card.transports and "rdma" not in card.transports
+        return self._settings.kind == "nixl" or not nixl_over_tcp
+
     async def start(self) -> None:
         """Start the TCP transport, and also the NIXL transport if it is enabled and the host supports it.
 
@@ -191,6 +232,8 @@ class Transports:
         if kind == "auto" and not any(map(importlib.util.find_spec, PACKAGES)):
             log.warning("this host has RDMA, but NIXL is not installed, so pulls use TCP. %s", INSTALL_HINT)
             return
+        if self._settings.nixl_backend == "ucx" and "efa" in drivers():
+            log.warning("this host has EFA devices, for which NIXL recommends transport.nixl_backend: libfabric")
         await self._nixl.start(wait_s=NIXL_WAIT_S if kind == "auto" else None)
         self.nixl = self._nixl
         if not self._nixl.ready and not self._nixl.process.failure:
@@ -206,6 +249,7 @@ class Transports:
             await self.tcp.stop()
             if self.nixl is not None:
                 await self.nixl.stop()
+            await self.fallback.stop()
 
     def for_source(self, source: Source) -> Transport:
         """Return the transport for a pull from a source: a local tier, shared storage or a peer."""
@@ -221,8 +265,8 @@ class Transports:
         return self._staged.setdefault(transport, StagingTransport(self._network, transport))
 
     def pick(self, node: int) -> Transport:
-        """Return the transport for a pull from a peer's arena: NIXL if both ends can use it, otherwise TCP."""
-        if self.nixl is None or not self.nixl.ready:
+        """Return the transport for a pull from a peer's arena: NIXL if it works between both ends, otherwise TCP."""
+        if self.nixl is None or not self.nixl.ready or self.nixl.avoids(node):
             return self.tcp
         card = self._network.card_of(node)
         if card is None or "nixl" not in card.transports:
@@ -260,5 +304,6 @@ class Transports:
     def peer_gone(self, node: int) -> None:
         """Drop the connections to a peer that is unreachable or has left."""
         self.tcp.peer_gone(node)
+        self.fallback.forget(node)
         if self.nixl is not None:
             self.nixl.peer_gone(node)

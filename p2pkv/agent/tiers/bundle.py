@@ -35,6 +35,7 @@ class Tiers:
     """This node's storage tiers. The disk tier and shared storage are ``blocks.disk`` and ``blocks.shared``."""
 
     arena: Arena
+    prefaulter: Prefaulter
     store: DramStore
     io: IoWorkers
     blocks: LocalBlocks
@@ -146,6 +147,7 @@ async def open_tiers(
     holders = KnownHolders(index, store, network.slot_node, blocks.below)
     return Tiers(
         arena=arena,
+        prefaulter=populator,
         store=store,
         io=io,
         blocks=blocks,

@@ -35,6 +35,9 @@ STOP_S: Final = 1.0
 """Seconds to wait for the prefault process to exit after it is killed. Exiting takes milliseconds, unless the arena has
 terabytes of small pages.
 """
+WAIT_S: Final = 30.0
+WAIT_BYTES_PER_S: Final = 1e9
+"""Registration waits for the prefault process for :data:`WAIT_S`, plus the time that prefaulting takes at this rate."""
 MAP_BYTES: Final = 256 << 10
 """Number of arena bytes prefaulted per system call. The value is small because each call blocks the agent's other
 threads from mapping memory.
@@ -63,6 +66,14 @@ class Prefaulter:
         """Start prefaulting in the background."""
         if self._wanted_bytes:
             self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def wait_for_huge_pages(self) -> None:
+        """Wait until the arena may be pinned. A page that is pinned first stays small, as the kernel cannot move it."""
+        if self._task is None or self._arena.backing.pages is not ArenaPages.THP:
+            return
+        await asyncio.wait([self._task], timeout=WAIT_S + self._wanted_bytes / WAIT_BYTES_PER_S)
+        if not self._task.done():
+            log.warning("prefaulting is slow, so NIXL registers the arena now; the rest of it may get small pages")
 
     async def _run(self) -> None:
         try:

@@ -28,21 +28,18 @@ hard-coded because pyverbs has moved these constants between versions.
 """
 
 NIXL_PROBE: Final = """
-import importlib.metadata, importlib.util, json, os, sys
-from p2pkv.transport import rails
-from p2pkv.transport.nixl import worker
-os.environ.update(rails.ucx_settings() | os.environ)
+import importlib.util, json, os, sys
+from p2pkv.transport.nixl import environment, worker
+backend, devices, transports = sys.argv[1:]
+os.environ.update(environment.for_agent(environment.configured(devices, transports, os.environ), os.environ))
 answer = {"wheel": "", "error": ""}
-def wheel(package):
-    name = package.replace("_", "-")
-    return name + " " + importlib.metadata.version(name)
 if installed := list(filter(importlib.util.find_spec, worker.PACKAGES)):
     try:
-        answer["wheel"] = wheel(installed[0])
+        answer["wheel"] = worker.describe_package(installed[0])
         nixl = worker.load_nixl()  # the build that the agent uses
-        answer["wheel"] = wheel(nixl.__name__)
+        answer["wheel"] = worker.describe_package(nixl.__name__)
         agent = nixl.nixl_agent("doctor", nixl.nixl_agent_config(False, False, 0, backends=[]))
-        agent.create_backend("UCX", {"ucx_error_handling_mode": "peer"})
+        worker.create_backend(agent, backend)
     except Exception as error:
         answer["error"] = type(error).__name__ + ": " + str(error).splitlines()[0][:200]
 sys.stdout.write("\\n" + json.dumps(answer) + "\\n")
@@ -51,15 +48,16 @@ os._exit(0)  # tearing UCX down can hang, and nothing here needs it
 """
 
 
-def probe_nixl() -> dict[str, str]:
-    """Test NIXL by loading it and creating a UCX backend in a child process.
+def probe_nixl(transport: Transport) -> dict[str, str]:
+    """Test NIXL by loading it and creating its backend in a child process, with the agent's settings.
 
     Returns a dict with two keys. ``wheel`` is the name and version of the installed NIXL package. ``error`` is the
     error message, or an empty string on success.
     """
+    settings = transport.nixl_backend, transport.nixl_devices, transport.nixl_tls
     try:
         child = subprocess.run(
-            [sys.executable, "-c", NIXL_PROBE], stdin=subprocess.DEVNULL, capture_output=True,
+            [sys.executable, "-c", NIXL_PROBE, *settings], stdin=subprocess.DEVNULL, capture_output=True,
             timeout=PROBE_TIMEOUT_S, check=False,
         )  # fmt: skip
         return msgspec.json.decode(child.stdout.rstrip().rpartition(b"\n")[2], type=dict[str, str])
@@ -68,10 +66,10 @@ def probe_nixl() -> dict[str, str]:
 
 
 def check_nixl(transport: Transport) -> Check:
-    """Check that NIXL is installed and can create a UCX backend."""
-    answer = probe_nixl()
+    """Check that NIXL is installed and can create the configured backend."""
+    answer = probe_nixl(transport)
     if answer["wheel"] and not answer["error"]:
-        return ok(f"{answer['wheel']}, UCX backend works")
+        return ok(f"{answer['wheel']}, {transport.nixl_backend.upper()} backend works")
     if answer["wheel"]:
         value = f"{answer['wheel']}: {answer['error']}"
         hint = "Set UCX_LOG_LEVEL=info for details. UCX_TLS and UCX_NET_DEVICES select transports and devices."

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import mmap
 import os
+import sys
 import threading
 import time
 from collections import OrderedDict
@@ -23,8 +24,8 @@ from p2pkv import _native
 from p2pkv.connectors.pages.attached import log
 from p2pkv.connectors.pages.runs import Overlap, Runs, overlaps, runs_of
 from p2pkv.errors import DeadlineExceeded, PeerUnavailable
-from p2pkv.transport.nixl.worker import PROBE_BYTES, SETTLE_S, describe, load_nixl
-from p2pkv.transport.rails import with_cuda_copy
+from p2pkv.transport.nixl.worker import PROBE_BYTES, SETTLE_S, create_backend, describe, load_nixl
+from p2pkv.transport.rails import has_nvidia_gpu, with_cuda_copy
 from p2pkv.wire.pages import Memory, WorkerPages
 
 PROBE_S: Final = 2.0
@@ -102,7 +103,9 @@ class DirectReader:
             precedence.
     """
 
-    def __init__(self, own: WorkerPages, allocations: Sequence[tuple[int, int]], ucx: Mapping[str, str]) -> None:
+    def __init__(
+        self, own: WorkerPages, allocations: Sequence[tuple[int, int]], ucx: Mapping[str, str], backend: str = "ucx"
+    ) -> None:
         self._own = own
         self._lock = threading.Lock()
         self._holders: OrderedDict[str, _Holder] = OrderedDict()
@@ -117,11 +120,12 @@ class DirectReader:
         self._nixl = module.nixl_agent(own.name, module.nixl_agent_config(enable_prog_thread=False, backends=[]))
         _native.never_free(self)  # UCX's destructors may wait for peers
         added = {name: value for name, value in ucx.items() if name not in os.environ}
-        if own.memory == "VRAM" and "UCX_TLS" in added:  # the agent's list is for host memory
-            added["UCX_TLS"] = with_cuda_copy(added["UCX_TLS"])
+        if "UCX_TLS" in added and (own.memory == "VRAM" or has_nvidia_gpu()):  # the agent's list is for host memory
+            runtime = "rocm" if module is sys.modules.get("nixl_rocm") else "cuda"
+            added["UCX_TLS"] = with_cuda_copy(added["UCX_TLS"], runtime)
         os.environ.update(added)
         try:
-            self._nixl.create_backend("UCX", {"ucx_error_handling_mode": "peer"})
+            create_backend(self._nixl, backend)
         finally:
             for name in added:
                 del os.environ[name]

@@ -30,7 +30,8 @@ from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.runs import in_arena, runs_of
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
-from p2pkv.transport.rails import ucx_settings
+from p2pkv.transport.nixl import environment
+from p2pkv.transport.rails import usable_ports
 from p2pkv.types import Layout, Status
 from p2pkv.wire import pages as wire
 from p2pkv.wire.engine import Got, Ok, Open, Opened
@@ -245,11 +246,15 @@ class PageWorker:
                 os.close(fds[0])
 
     def _register(self, fabric: wire.Fabric) -> None:
-        if not fabric.nixl or not self._unregistered:
+        if not self._unregistered or not (fabric.nixl or (fabric.with_own_rdma and usable_ports())):
             return
         allocations, self._unregistered = self._unregistered, ()
         try:
-            self._direct = DirectReader(self._own, allocations, ucx_settings(self._device.pci_address) | fabric.ucx)
+            ucx = environment.for_worker(fabric.ucx, self._device.pci_address, all_rails=fabric.all_rails)
+            used = ucx.get(environment.DEVICES, "all")
+            if (given := fabric.ucx.get(environment.DEVICES, used)) != used:
+                log.warning("p2pkv: transport.nixl_devices is %s, but this worker's devices are: %s", given, used)
+            self._direct = DirectReader(self._own, allocations, ucx, fabric.backend)
         except Exception as error:  # NIXL's errors have no common base class
             log.warning("p2pkv: cannot register KV pages with NIXL, so all blocks go through the arena: %s", error)
 

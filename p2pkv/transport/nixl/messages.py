@@ -23,6 +23,10 @@ Descriptors = list[tuple[int, int, int]]
 """Memory ranges in NIXL's format: (address, length in bytes, device 0)."""
 
 
+TEST_READ_BYTES: Final = 64 << 10
+"""Maximum size of the read that tests a connection. It spans several packets, so that an MTU mismatch fails it."""
+
+
 class Ready(msgspec.Struct, frozen=True, array_like=True):
     """Reports that the NIXL process has registered the arena. ``base`` is the arena's address in that process."""
 
@@ -40,12 +44,13 @@ class Fatal(msgspec.Struct, frozen=True, array_like=True):
 
 class Connect(msgspec.Struct, frozen=True, array_like=True):
     """Message that tells the NIXL worker process to connect to a peer's NIXL worker process. The connection is tested
-    by reading a few bytes from the remote address ``address``.
+    by reading ``length`` bytes from the remote address ``address``.
     """
 
     name: str
     metadata: bytes
     address: int
+    length: int = 8
 
 
 class Disconnect(msgspec.Struct, frozen=True, array_like=True):

@@ -18,7 +18,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -56,6 +56,7 @@ class NixlOptions:
     """Settings for the NIXL process and its supervision."""
 
     ucx: Mapping[str, str] = field(default_factory=dict)  # UCX_* variables, e.g. {"UCX_NET_DEVICES": "mlx5_0:1"}
+    backend: str = "ucx"
     start_s: float = 60.0  # timeout for importing NIXL; time for registering the arena is added
     hang_s: float = 5.0  # ping timeout after an abandoned read; the process is killed if it expires
     quarantine_bytes_max: int = 1 << 30  # the process is killed if more bytes are in quarantine
@@ -91,6 +92,7 @@ class NixlProcess:
             number of times that the child process has been started.
         on_ready: callback invoked when the child process is ready for transfers.
         on_down: callback invoked when the child process has died. All NIXL connections to peers are lost at that point.
+        arena_ready: awaited before the first process starts and pins the arena's pages. It must have a timeout.
     """
 
     def __init__(
@@ -103,7 +105,9 @@ class NixlProcess:
         options: NixlOptions | None = None,
         on_ready: Callable[[], None] = lambda: None,
         on_down: Callable[[], None] = lambda: None,
+        arena_ready: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._arena_ready = arena_ready
         self._arena_fd = arena_fd
         self._arena_bytes = arena_bytes
         self._node = node
@@ -168,6 +172,8 @@ class NixlProcess:
 
     async def _supervise(self, first: asyncio.Future[None], *, retry: bool) -> None:
         options, pause = self._options, self._options.backoff_s
+        if self._arena_ready is not None:
+            await self._arena_ready()
         while True:
             self.incarnation += 1
             self._was_ready, began = False, time.monotonic()
@@ -199,7 +205,7 @@ class NixlProcess:
             P2PKVError, OSError: the reason why the process ended.
         """
         name = f"{self._node:x}:{self._epoch}:{self.incarnation}"  # never reused
-        process, sock = spawn(name, self._arena_fd, self._arena_bytes, self._options.ucx)
+        process, sock = spawn(name, self._arena_fd, self._arena_bytes, self._options.ucx, self._options.backend)
         reader, writer = await asyncio.open_connection(sock=sock)
         self._process, self._writer = process, writer
         died = TransportUnavailable("the NIXL process died")
@@ -298,7 +304,8 @@ class NixlProcess:
             if not result.done():
                 result.set_result(error)
 
-        self.ask(wire.Connect(endpoint.name, endpoint.metadata, endpoint.base), RequestCallbacks(end, end))
+        length = min(wire.TEST_READ_BYTES, endpoint.arena_bytes)
+        self.ask(wire.Connect(endpoint.name, endpoint.metadata, endpoint.base, length), RequestCallbacks(end, end))
         await asyncio.wait([result], timeout=deadline_s)
         end(DeadlineExceeded("the NIXL processes did not connect in time", peer=endpoint.name))
         if (error := result.result()) is not None:
@@ -348,7 +355,7 @@ class NixlProcess:
 
 
 def spawn(
-    name: str, arena_fd: int, arena_bytes: int, ucx: Mapping[str, str]
+    name: str, arena_fd: int, arena_bytes: int, ucx: Mapping[str, str], backend: str = "ucx"
 ) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start a NIXL worker process. Return the process and the agent's end of the socket pair that connects the two.
 
@@ -362,6 +369,7 @@ def spawn(
         "--arena-fd", str(arena_fd),
         "--arena-bytes", str(arena_bytes),
         "--name", name,
+        "--backend", backend,
         "--parent-pid", str(os.getpid()),
     ]  # fmt: skip
     agent_end, child_end = socket.socketpair()

@@ -20,14 +20,15 @@ import functools
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from p2pkv.errors import Busy, DeadlineExceeded, P2PKVError, PeerUnavailable, TransportUnavailable
 from p2pkv.transport.base import STATUSES, BlockSource, PullRequest, PullResult, is_timeout
 from p2pkv.transport.connect_time import SetupTime
 from p2pkv.transport.io_workers import IoWorkers
-from p2pkv.transport.nixl.reads import BATCH_BYTES_MAX, NixlReads, ReadRange
+from p2pkv.transport.nixl.environment import PEERS_EXPECTED
+from p2pkv.transport.nixl.reads import BATCH_BYTES_MAX, NixlRead, NixlReads, ReadRange
 from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess
 from p2pkv.types import CHECKSUM_BYTES, Status
 from p2pkv.wire.fields import Extent
@@ -51,6 +52,28 @@ SETUP_S: Final = 0.05
 """Initial estimate of the time in seconds needed to connect two NIXL worker processes."""
 RELEASE_S: Final = 1.0
 ADDRESS_MAX: Final = 1 << 64
+STALL_CHECKS: Final = 8
+"""Number of consecutive checks without data after which a read has stalled. Counting checks instead of seconds keeps a
+pause of this process from looking like a stall.
+"""
+IDLE_S: Final = 600.0
+"""Seconds after which an unused connection is closed, if there are more than UCX expects."""
+
+
+class Failover(NamedTuple):
+    """How the NIXL transport gives up on a peer for which the caller has another transport.
+
+    The undelivered blocks of such a pull are ``LOST``, so that the caller asks the same peer again.
+
+    Attributes:
+        after_s: how long a pull waits for a connection, or for more data.
+        on_failure: callback that receives a peer to which NIXL failed, and the cause.
+        has_failed: returns whether the caller currently avoids NIXL for a peer.
+    """
+
+    after_s: float
+    on_failure: Callable[[int, str], None]
+    has_failed: Callable[[int], bool]
 
 
 class _Lease(NamedTuple):
@@ -72,6 +95,8 @@ class NixlTransport:
         io: the native thread pools that verify the checksums of received blocks.
         may_send: callback that takes a number of bytes, and returns True if the rate limit allows serving that many
             bytes to peers now.
+        failover: None if a pull must wait for NIXL until its deadline.
+        arena_ready: see :class:`NixlProcess`.
     """
 
     name = "nixl"
@@ -90,7 +115,10 @@ class NixlTransport:
         on_clear: Callable[[int], None],
         on_endpoint: Callable[[], None],
         may_send: Callable[[int], bool] = lambda size: True,
+        failover: Failover | None = None,
+        arena_ready: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._failover = failover
         self._may_send = may_send
         self._io = io
         self._source = source
@@ -100,6 +128,8 @@ class NixlTransport:
         self._setup = SetupTime(SETUP_S)
         self._owners: dict[int, NixlEndpoint] = {}  # node -> its NIXL process, for connected peers
         self._connecting: dict[int, asyncio.Task[NixlEndpoint]] = {}
+        self._overdue: set[int] = set()  # peers whose pending connection has outlasted a pull
+        self._active_at: dict[int, float] = {}  # connected peer -> when data last arrived from it
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stopping = False
         self.process = NixlProcess(
@@ -110,6 +140,7 @@ class NixlTransport:
             options=options,
             on_ready=self._endpoint_changed,
             on_down=self._on_down,
+            arena_ready=arena_ready,
         )
         self.reads = NixlReads(
             self.process,
@@ -122,6 +153,10 @@ class NixlTransport:
     def ready(self) -> bool:
         """Whether the NIXL process is running and has registered the arena."""
         return self.process.ready is not None
+
+    def avoids(self, node: int) -> bool:
+        """Return whether pulls from a peer should use another transport, because NIXL failed or is slow to connect."""
+        return self._failover is not None and (node in self._overdue or self._failover.has_failed(node))
 
     async def start(self, *, wait_s: float | None = None) -> None:
         """Start the NIXL worker process and begin serving KV blocks to peers.
@@ -147,6 +182,7 @@ class NixlTransport:
 
     def peer_gone(self, node: int) -> None:
         """Disconnect from the peer's NIXL process. The next pull from that peer connects again."""
+        self._active_at.pop(node, None)
         owner = self._owners.pop(node, None)
         if owner is not None:
             self.process.disconnect(owner)
@@ -157,6 +193,7 @@ class NixlTransport:
 
     def _on_down(self) -> None:
         self._owners.clear()
+        self._active_at.clear()
         self._endpoint_changed()
 
     # --- reader ---
@@ -168,41 +205,91 @@ class NixlTransport:
         cancel_signal: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         request.cancel.on_cancel(cancel_signal.cancel)
         either: list[asyncio.Future[Any]] = [pinning, cancel_signal]
-        await asyncio.wait(either, timeout=request.deadline_s, return_when=asyncio.FIRST_COMPLETED)
+        deadline, overdue = began + request.deadline_s, False
+        if self._failover is not None:
+            wait_s = min(request.deadline_s, self._failover.after_s)
+            await asyncio.wait(either, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            if overdue := not pinning.done() and request.node in self._connecting:
+                self._overdue.add(request.node)
+        if not overdue and not pinning.done():
+            await asyncio.wait(either, timeout=deadline - time.monotonic(), return_when=asyncio.FIRST_COMPLETED)
         took_s = time.monotonic() - began
         if not pinning.done():
             pinning.add_done_callback(functools.partial(self._release_late_lease, request.node))
             if cancel_signal.done():
                 return PullResult(all_lost, 0, "cancelled", setup_s=took_s)
+            if overdue:
+                return PullResult(all_lost, 0, "NIXL is still connecting", setup_s=took_s)
             return PullResult([Status.TIMEOUT] * len(all_lost), 0, "the peer did not answer in time", setup_s=took_s)
         if pinning.cancelled():
             return PullResult(all_lost, 0, "the transport is stopping", setup_s=took_s)
         try:
             lease = pinning.result()
         except P2PKVError as error:
-            status = _status_of(error)
+            status = self._status_of(request.node, error)
             waited_s = took_s if status is Status.BUSY else 0.0  # busy counts as a response
             return PullResult([status] * len(all_lost), 0, str(error), waited_s=waited_s, setup_s=took_s)
-        deadline = began + request.deadline_s
         waited_s, setup_s = time.monotonic() - lease.asked_at, lease.asked_at - began
         progress = _PullProgress(self._io, request, lease, deadline)
         if not progress.runs:
             self._release(request.node, lease.pinned.lease)
             return PullResult(progress.statuses, 0, progress.rejection, waited_s=waited_s, setup_s=setup_s)
-        read = self.reads.begin(lease.owner, progress.runs, progress.on_received)
+
+        def on_received(some: range) -> None:
+            if request.node in self._active_at:
+                self._active_at[request.node] = time.monotonic()
+            progress.on_received(some)
+
+        read = self.reads.begin(lease.owner, progress.runs, on_received)
+        self._watch(request.node, lease.owner, read)
         request.cancel.on_cancel(lambda: read.end(DeadlineExceeded("the NIXL read was cancelled")))
         await asyncio.wait([read.over], timeout=max(0.0, deadline - time.monotonic()))
         read.end(DeadlineExceeded("the NIXL read did not end in time"))
         self._release(request.node, lease.pinned.lease)
         failure = read.over.result()
-        if failure is not None:
-            progress.fail(_status_of(failure))
-            if isinstance(failure, PeerUnavailable) and self._owners.get(request.node) is lease.owner:
-                self.peer_gone(request.node)
+        if isinstance(failure, PeerUnavailable):
+            self._on_read_failed(request.node, lease.owner, failure)
         await progress.verified()
+        if failure is not None:
+            progress.fail(self._status_of(request.node, failure))
         unsafe = frozenset(progress.wanted[run] for run in read.leave())
         reason = str(failure or progress.rejection)
         return PullResult(progress.statuses, progress.bytes, reason, unsafe, read.token, waited_s, setup_s)
+
+    def _watch(self, node: int, owner: NixlEndpoint, read: NixlRead, seen: object = None, quiet: int = 0) -> None:
+        """Fail a read once no data arrives from its peer. A NIC retransmits for many seconds before it reports that.
+
+        An abandoned read is watched too, or pulls with short deadlines would never detect a broken path.
+        """
+        if self._failover is None or not read.in_flight_bytes:
+            return
+        state = self._active_at.get(node, 0.0), read.in_flight_bytes
+        quiet = quiet + 1 if state == seen else 0
+        if quiet < STALL_CHECKS and not self._failover.has_failed(node):
+            interval_s = self._failover.after_s / STALL_CHECKS
+            asyncio.get_running_loop().call_later(interval_s, self._watch, node, owner, read, state, quiet)
+            return
+        error = PeerUnavailable("a NIXL read stalled")
+        self._on_read_failed(node, owner, error)
+        if self.avoids(node):
+            read.end(error)
+
+    def _on_read_failed(self, node: int, owner: NixlEndpoint, error: P2PKVError) -> None:
+        if self._owners.get(node) is owner:  # a failure on an earlier connection says nothing about this one
+            self.peer_gone(node)
+            self._report(node, error)
+
+    def _report(self, node: int, error: P2PKVError) -> None:
+        if self._failover is not None and not self._stopping:
+            self._failover.on_failure(node, str(error))
+
+    def _status_of(self, node: int, error: P2PKVError) -> Status:
+        """Map the error that ended a NIXL pull to the status of its undelivered blocks."""
+        if isinstance(error, Busy):
+            return Status.BUSY
+        if isinstance(error, TransportUnavailable) or self.avoids(node):  # NIXL failed, not the peer
+            return Status.LOST
+        return Status.TIMEOUT if is_timeout(error) else Status.UNREACHABLE
 
     async def _pin(self, request: PullRequest) -> _Lease:
         """Connect to the peer's NIXL worker process, and ask the peer to pin the requested blocks.
@@ -234,12 +321,15 @@ class NixlTransport:
 
     async def prepare(self, node: int) -> None:
         """Connect to the node's NIXL process in advance of a pull. Failures are only logged."""
-        if node in self._owners or node in self._connecting:
-            return
         try:
-            await self._connect(node, await self._network.reach(node, CONNECT_S))
+            await self.connect(node)
         except P2PKVError as error:
             log.debug("cannot connect to the NIXL process of node %016x: %s", node, error)
+
+    async def connect(self, node: int) -> None:
+        """Connect to the node's NIXL process, unless it is connected. Raise P2PKVError if the test read fails."""
+        if node not in self._owners:
+            await self._connect(node, await self._network.reach(node, CONNECT_S))
 
     async def _connect(self, node: int, link: PeerLink) -> NixlEndpoint:
         """Connect the local NIXL worker process to a peer's NIXL worker process. Concurrent callers share one
@@ -253,8 +343,13 @@ class NixlTransport:
 
     def _connected(self, node: int, task: asyncio.Task[NixlEndpoint]) -> None:
         del self._connecting[node]
+        self._overdue.discard(node)
         if not task.cancelled() and task.exception() is None:
             self._owners[node] = task.result()
+            self._active_at[node] = now = time.monotonic()
+            for other in sorted(self._active_at, key=self._active_at.__getitem__)[:-PEERS_EXPECTED]:
+                if now - self._active_at[other] > IDLE_S:
+                    self.peer_gone(other)
 
     async def _connect_once(self, node: int, link: PeerLink) -> NixlEndpoint:
         local, began = self.process.ready, time.monotonic()
@@ -262,9 +357,15 @@ class NixlTransport:
             raise TransportUnavailable("the local NIXL process is being restarted")
         reply = await link.request(NixlConnect(local, int(CONNECT_S * 1000)), CONNECT_S)
         assert isinstance(reply, NixlEndpointReply)
-        if reply.endpoint is None:
-            raise PeerUnavailable("the peer's NIXL process is being restarted")
-        await self.process.connect(reply.endpoint, CONNECT_S)
+        try:
+            if reply.endpoint is None:
+                raise PeerUnavailable("the peer's NIXL process is being restarted")
+            await self.process.connect(reply.endpoint, CONNECT_S)
+        except (PeerUnavailable, DeadlineExceeded) as error:  # although the peer's agent has just responded
+            self._report(node, error)
+            if is_timeout(error):
+                self.process.check_liveness()
+            raise
         self._setup.learn(time.monotonic() - began)
         return reply.endpoint
 
@@ -337,15 +438,6 @@ class NixlTransport:
             until = time.monotonic() + min(connect.serve_ms / 1000, CONNECT_S)
             self.process.serve(("connect", requester.node_id), until)
         return NixlEndpointReply(self.process.ready)
-
-
-def _status_of(error: P2PKVError) -> Status:
-    """Map the error that ended a NIXL pull to the status of its undelivered blocks."""
-    if isinstance(error, Busy):
-        return Status.BUSY
-    if isinstance(error, TransportUnavailable):  # the local NIXL process failed, not the peer
-        return Status.LOST
-    return Status.TIMEOUT if is_timeout(error) else Status.UNREACHABLE
 
 
 class _PullProgress:

@@ -25,7 +25,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from importlib.metadata import version
+from importlib.metadata import PackageNotFoundError, version
 from types import ModuleType
 from typing import Any, Final
 
@@ -36,8 +36,8 @@ from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.rails import load_verbs
 from p2pkv.wire.frame import FrameDecoder
 
-PACKAGES: Final = ("nixl_cu13", "nixl_cu12")
-"""Names of NIXL's CUDA-specific packages, in the order that the ``nixl`` meta package tries them.
+PACKAGES: Final = ("nixl_cu13", "nixl_cu12", "nixl_rocm")
+"""Names of NIXL's packages: those for CUDA in the order that the ``nixl`` meta package tries them, then ROCm's.
 
 The meta package itself is not imported because it may import torch.
 """
@@ -162,7 +162,7 @@ class NixlWorker:
         except Exception as error:  # NIXL's exceptions have no common base class
             return self._reject(request_id, error)
         self._peers.add(name)
-        return self._read(request_id, name, [(self._scratch, PROBE_BYTES, 0)], [(peer.address, PROBE_BYTES, 0)], now)
+        return self._read(request_id, name, [(self._scratch, peer.length, 0)], [(peer.address, peer.length, 0)], now)
 
     def _finish_disconnects(self) -> None:
         """Complete the pending disconnects of peers that have no transfer in flight."""
@@ -227,20 +227,23 @@ def describe(error: Exception) -> str:
 
 
 def _compatible_builds() -> Sequence[str]:
-    """Return the names of the NIXL packages (one per CUDA version) that this process may import.
+    """Return the names of the NIXL packages (one per CUDA version, and one for ROCm) that this process may import.
 
     A process can load only one NIXL package, so a package that is already imported takes precedence. Otherwise, if a
-    CUDA build of torch is loaded, the package must match torch's CUDA version, because an engine that imports NIXL will
-    choose that package.
+    GPU build of torch is loaded, the package must match that build, because an engine that imports NIXL will choose
+    that package.
     """
     if loaded := [package for package in PACKAGES if sys.modules.get(package) is not None]:
         return loaded
-    cuda = getattr(getattr(sys.modules.get("torch"), "version", None), "cuda", None)
+    build = getattr(sys.modules.get("torch"), "version", None)
+    if getattr(build, "hip", None):
+        return ["nixl_rocm"]
+    cuda = getattr(build, "cuda", None)
     return [f"nixl_cu{cuda.partition('.')[0]}"] if cuda else PACKAGES
 
 
 def load_nixl() -> ModuleType:
-    """Import and return the NIXL package that is compatible with this process's CUDA version.
+    """Import and return the NIXL package that is compatible with this process's GPU runtime.
 
     Raises:
         ImportError: no compatible NIXL package is installed or can be loaded.
@@ -255,6 +258,23 @@ def load_nixl() -> ModuleType:
     raise ImportError("; ".join(reasons))
 
 
+def create_backend(nixl: Any, backend: str) -> None:
+    """Add the backend that ``transport.nixl_backend`` names to a NIXL agent."""
+    try:
+        nixl.create_backend(backend.upper(), {"ucx_error_handling_mode": "peer"} if backend == "ucx" else {})
+    except Exception as error:  # NIXL's message is only a status code
+        raise RuntimeError(f"cannot create NIXL's {backend.upper()} backend: {error}") from error
+
+
+def describe_package(package: str) -> str:
+    """Return a NIXL package's name and version. A build from source may have no version under that name."""
+    name = package.replace("_", "-")
+    try:
+        return f"{name} {version(name)}"
+    except PackageNotFoundError:
+        return name
+
+
 def start(options: argparse.Namespace, send: Callable[[msgspec.Struct, int], None]) -> NixlWorker:
     """Create the NIXL agent, register the arena, and send READY to the p2pkv agent."""
     module = load_nixl()
@@ -262,15 +282,14 @@ def start(options: argparse.Namespace, send: Callable[[msgspec.Struct, int], Non
     if (actual_bytes := os.fstat(options.arena_fd).st_size) < options.arena_bytes:
         raise ValueError(f"the arena has {actual_bytes} bytes, not {options.arena_bytes}")
     arena = _native.Mapping(options.arena_fd, options.arena_bytes, True)
-    scratch = mmap.mmap(-1, mmap.PAGESIZE)
+    scratch = mmap.mmap(-1, wire.TEST_READ_BYTES)
     scratch_base = ctypes.addressof(ctypes.c_char.from_buffer(scratch))
     nixl = module.nixl_agent(options.name, module.nixl_agent_config(enable_prog_thread=False, backends=[]))
-    nixl.create_backend("UCX", {"ucx_error_handling_mode": "peer"})
-    regions = [(arena.address, options.arena_bytes, 0, ""), (scratch_base, mmap.PAGESIZE, 0, "")]
+    create_backend(nixl, options.backend)
+    regions = [(arena.address, options.arena_bytes, 0, ""), (scratch_base, len(scratch), 0, "")]
     registered = nixl.register_memory(regions, "DRAM")
     globals()["_kept"] = arena, scratch, registered  # must never be freed, because peers know the addresses
-    package = module.__name__.replace("_", "-")
-    send(wire.Ready(nixl.get_agent_metadata(), arena.address, f"{package} {version(package)}"), 0)
+    send(wire.Ready(nixl.get_agent_metadata(), arena.address, describe_package(module.__name__)), 0)
     return NixlWorker(nixl, scratch_base, send)
 
 
@@ -308,6 +327,7 @@ def main() -> None:
     parser.add_argument("--arena-fd", type=int, required=True)
     parser.add_argument("--arena-bytes", type=int, required=True)
     parser.add_argument("--name", required=True)
+    parser.add_argument("--backend", default="ucx")
     parser.add_argument("--parent-pid", type=int, required=True)
     options = parser.parse_args()
     bind_to_parent(options.parent_pid)

@@ -225,7 +225,7 @@ class TestTransport:
         assert transport.check_nixl(Transport(kind="nixl")).status is wanted
 
     def test_the_probe_answers_whether_nixl_is_there_or_not(self) -> None:
-        answer = transport.probe_nixl()
+        answer = transport.probe_nixl(Transport())
         assert set(answer) == {"wheel", "error"}
         assert "probe process died" not in answer["error"]
 

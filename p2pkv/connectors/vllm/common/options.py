@@ -46,6 +46,10 @@ class CommonOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Whether an engine whose weights cannot be checksummed stops sharing after any call that may have changed them,
     such as level-2 sleep. If false, it stops only after an evident update.
     """
+    canonical_kv: bool = False
+    """Whether to tell vLLM that every loaded block came from vLLM's own cache writer, which keeps some fast attention
+    paths on ROCm. Only the operator knows that no engine in the cell stores blocks that another connector loaded.
+    """
 
     @property
     def hang_timeout_s(self) -> float:
@@ -70,6 +74,6 @@ class ConnectorOptions(CommonOptions, frozen=True, kw_only=True):
     after vLLM reuses its GPU page.
     """
     direct: bool = True
-    """Whether workers register their GPU pages with NIXL for direct transfers between engines, if the agent uses NIXL.
+    """Whether workers register their GPU pages with NIXL for direct transfers between engines, where NIXL is in use.
     If false, blocks are transferred through the agents' host memory.
     """

@@ -89,12 +89,19 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     def _configure(self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> None:
         with checking("imports"):
             from p2pkv.connectors.vllm.paged.support import require_supported
+        if self._options.canonical_kv:  # a discarded direct read can leave another KV cache group's bytes in a page
+            self._options = msgspec.structs.replace(self._options, direct=False)
         if self._options.direct and vllm_config.model_config.enable_sleep_mode:
             # Memory that is registered with a NIC is not freed by sleep, and peers would keep reading it afterwards.
             self._options = msgspec.structs.replace(self._options, direct=False)
             if self.role == KVConnectorRole.SCHEDULER:
                 log.info("p2pkv: sleep mode is enabled, so blocks go through the arena instead of GPU to GPU")
         require_supported(vllm_config, kv_cache_config, self._options)
+
+    @classmethod
+    def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
+        """Return the option ``canonical_kv``. vLLM asks while it builds the model."""
+        return kv_transfer_config.kv_connector_extra_config.get("canonical_kv") is True
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:

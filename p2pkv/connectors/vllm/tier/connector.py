@@ -104,6 +104,11 @@ class P2PKVOffloadingConnector(OffloadingConnector):  # type: ignore[misc]
             self._pool_files.close()
 
     @classmethod
+    def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
+        """Return the option ``canonical_kv``. vLLM asks while it builds the model."""
+        return kv_transfer_config.kv_connector_extra_config.get("canonical_kv") is True
+
+    @classmethod
     def build_prom_metrics(cls, vllm_config: VllmConfig, *arguments: Any, **named: Any) -> Any:
         """Create the Prometheus metrics in vLLM's front-end process, including those of p2pkv's tier."""
         exported = super().build_prom_metrics(_with_tier(vllm_config), *arguments, **named)

@@ -74,7 +74,7 @@ def test_a_peer_is_read_over_nixl_where_both_have_rdma_or_it_is_forced(
     transports.__dict__ |= {
         "_settings": SimpleNamespace(kind=kind), "_network": SimpleNamespace(card_of=lambda node: card),
             "tcp": "tcp",
-        "nixl": SimpleNamespace(ready=True) if here or kind == "nixl" else None,
+        "nixl": SimpleNamespace(ready=True, avoids=lambda node: False) if here or kind == "nixl" else None,
     }  # fmt: skip
     assert transports.pick(1) == (transports.nixl if picked == "nixl" else "tcp")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,8 +13,10 @@ import pytest
 from p2pkv.agent.daemon import Agent  # noqa: TID251
 from p2pkv.agent.metrics.collector import render
 from p2pkv.agent.peers import link_speed, transports
+from p2pkv.agent.tiers import prefault
 from p2pkv.config import Config, Engine, Http, Peer, Store
 from p2pkv.monitor.findings import NOTE, WARNING
+from p2pkv.store.arena import ArenaPages
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl import supervisor
 from tests.unit.transport.nixl.test_supervisor import Script
@@ -31,12 +34,12 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
 
 
 @asynccontextmanager
-async def running(script: Script, directory: Path) -> AsyncIterator[Agent]:
+async def running(script: Script, directory: Path, prefault: str = "0") -> AsyncIterator[Agent]:
     agent = Agent(
         Config(
             state_dir=":memory:",
             engine=Engine(socket=str(directory / "s")),
-            store=Store(capacity="16MiB"),
+            store=Store(capacity="16MiB", prefault=prefault),
             peer=Peer(port=0),
             http=Http(enabled=False),
         )
@@ -98,3 +101,18 @@ async def test_a_missing_package_is_reported(script: Script, tmp_path: Path, mon
     monkeypatch.setattr(transports, "PACKAGES", ["nixl_missing"])
     async with running(script, tmp_path) as agent:
         assert fallback(agent) == [(WARNING, "NIXL is not installed")]
+
+
+@pytest.mark.parametrize("finishes", [True, False])
+async def test_registration_waits_for_huge_pages_but_not_forever(
+    script: Script, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, finishes: bool
+) -> None:
+    monkeypatch.setattr(transports, "NIXL_WAIT_S", 0.01)
+    monkeypatch.setattr(prefault, "WAIT_S", 600 if finishes else 0)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:  # noqa: ASYNC220
+        monkeypatch.setattr(prefault.Prefaulter, "_spawn", lambda self: process)
+        async with running(script, tmp_path, "100%") as agent:
+            if finishes:
+                assert script.spawned.is_set() == (agent.plane.tiers.arena.backing.pages is not ArenaPages.THP)
+                process.terminate()
+            await until_on_rdma(agent)

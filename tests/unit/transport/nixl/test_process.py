@@ -494,3 +494,10 @@ def no_descriptor_is_left_open() -> Iterator[None]:
     count = before()
     yield
     assert before() <= count + 3, "descriptors leak"  # the event loop's own descriptors vary
+
+
+@needs_nixl
+def test_a_backend_that_cannot_start_is_named() -> None:
+    with pytest.raises(TransportUnavailable, match="NIXL's ABSENT backend"), open(memfd.create("arena"), "wb") as arena:
+        arena.truncate(MIB)
+        asyncio.run(NixlProcess(arena.fileno(), MIB, node=1, epoch=1, options=NixlOptions(backend="absent")).start())

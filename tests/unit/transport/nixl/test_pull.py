@@ -15,7 +15,7 @@ from p2pkv.errors import Busy
 from p2pkv.transport.base import CancelToken, PullRequest, PullResult
 from p2pkv.transport.io_workers import VerifyResult
 from p2pkv.transport.nixl import messages as wire
-from p2pkv.transport.nixl import supervisor
+from p2pkv.transport.nixl import supervisor, transport
 from p2pkv.transport.nixl.supervisor import NixlOptions
 from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.types import Status
@@ -78,7 +78,7 @@ class FakeVerifier:
 class Reader:
     """A NIXL transport, and the child's end of the socket to its process."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, failover: transport.Failover | None = None) -> None:
         self.script = Script()
         monkeypatch.setattr(supervisor, "spawn", self.script.spawn)
         self.owner = Owner()
@@ -96,6 +96,7 @@ class Reader:
             lease_ttl_s=1.0,
             on_clear=self.cleared.append,
             on_endpoint=lambda: None,
+            failover=failover,
         )
 
     def pull(self, blocks: int = 1, length: int = LENGTH, deadline_s: float = 5.0) -> asyncio.Task[PullResult]:
@@ -274,3 +275,37 @@ async def test_partly_received_block_fails_and_is_quarantined(reader: Reader) ->
     reader.script.say((wire.Ended(), await reader.read()), (wire.Failed("because"), await reader.read()))
     result = await pull
     assert (result.statuses, result.unsafe) == ([Status.UNREACHABLE], {0})
+
+
+@pytest.mark.parametrize("fault", ["fails", "stalls", "stalls after the pull ended", "local"])
+async def test_a_broken_path_is_reported_for_failover(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    failed = asyncio.Event()
+    after_s = 0.1 if "stalls" in fault else 600
+    reader = Reader(monkeypatch, transport.Failover(after_s, lambda *_: failed.set(), lambda node: failed.is_set()))
+    await reader.transport.start()
+    await asyncio.gather(reader.transport.connect(NODE), reader.connect())
+    pulling = reader.pull(deadline_s=600)
+    request_id = await reader.read()
+    if fault == "fails":
+        reader.script.say((wire.Failed("retry count exceeded"), request_id))
+    elif fault == "local":
+        reader.die()
+    elif fault != "stalls":
+        reader.cancel()
+    result = await pulling
+    assert reader.cancel.cancelled or result.statuses == [Status.LOST]
+    if fault != "local":
+        assert result.unsafe == {0}
+        await asyncio.wait_for(failed.wait(), 60)
+    assert reader.transport.avoids(NODE) == (fault != "local")
+    await reader.transport.stop()
+
+
+async def test_only_idle_connections_beyond_the_limit_are_closed(
+    reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "PEERS_EXPECTED", 2)
+    for node, idle_s, connected in ((1, 0, [1]), (2, 0, [1, 2]), (3, 600, [1, 2, 3]), (4, 0, [3, 4])):
+        monkeypatch.setattr(transport, "IDLE_S", idle_s)
+        await asyncio.gather(reader.transport.connect(node), reader.connect())
+        assert [each for each in range(5) if not reader.transport.setup_s(each)] == connected

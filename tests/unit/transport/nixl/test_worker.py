@@ -195,3 +195,13 @@ def test_the_build_follows_torch_unless_one_is_imported(
             load_nixl()
     else:
         assert load_nixl().__name__ == loaded
+
+
+def test_rocm_loads_its_own_build_beside_those_for_cuda(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(version=SimpleNamespace(cuda=None, hip="7.0")))
+    for package in PACKAGES:
+        (tmp_path / f"{package}.py").touch()
+        monkeypatch.setitem(sys.modules, package, None)
+        del sys.modules[package]
+    assert load_nixl().__name__ == "nixl_rocm"
