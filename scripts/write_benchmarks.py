@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pkv.bench.fleet.plot import LABELS
+from p2pkv.bench.harness.report import describe_overrides
 from p2pkv.bench.ttft_plot import svg
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -190,6 +191,20 @@ def targets_table(reports: dict[str, Report]) -> str:
     )
 
 
+def overrides_table(reports: dict[str, Report]) -> str:
+    """Return the non-default settings of each published run, with a warning about those that used LRU."""
+    used = {name: report["overrides"] for name, report in reports.items() if report.get("overrides")}
+    text = table(
+        ["Run", "Non-default settings"], ([f"`{name}`", describe_overrides(each, "`")] for name, each in used.items())
+    )
+    if lru := [f"`{name}`" for name, each in used.items() if each.get("agents", {}).get("store.eviction") == "lru"]:
+        text += (
+            f"\n\n**The figures of {', '.join(lru)} were measured with LRU eviction, which also disables the pool.** "
+            "The commands use the default policy, so their results can differ."
+        )
+    return text
+
+
 TABLES: dict[str, Callable[[Report], str]] = {
     "ttft": ttft_table,
     "fetch": fetch_table,
@@ -210,8 +225,12 @@ def render(page: str, reports: dict[str, Report]) -> str:
     def section(match: re.Match[str]) -> str:
         if (name := match[2]) == "targets":
             text = targets_table(reports)
+        elif name == "overrides":
+            text = overrides_table(reports)
         elif report := reports.get(name.partition("_")[0]):
             text = f"{TABLES[name](report)}\n\n*Measured on {report['when'][:10]}: {report['cpu']}.*"
+            if overrides := report.get("overrides"):
+                text += f" *Non-default settings: {describe_overrides(overrides, '`')}.*"
         else:
             return match[0]
         return f"{match[1]}\n{text}\n\n{match[3]}"

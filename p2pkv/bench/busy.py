@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness import report
+from p2pkv.bench.harness.hosted import engine_overrides
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, percentile, ratio
 from p2pkv.errors import ConfigError
@@ -117,7 +118,7 @@ def run(engines: BusySource, *, quick: bool = False, progress: Progress | None =
     pull("stopped", 1)
     engines.kill()
     pull("dead", 1)
-    return report.make_report("busy", rows, check_targets(rows), quick=quick)
+    return report.make_report("busy", rows, check_targets(rows), quick=quick, overrides={"engines": engine_overrides()})
 
 
 def make_row(source: str, pulled: MeasuredPull) -> BusyRow:

@@ -142,7 +142,8 @@ def run(*, quick: bool = False, transport: str = "tcp", progress: Progress | Non
         if not quick:
             progress.say(f"killing an agent that holds {FULL_BYTES >> 30} GiB of blocks")
             rows.append(make_row(rounds, "killed", FULL_BYTES, setup.run_round("killed", full=True)))
-    return report.make_report("failover", rows, check_targets(rows), quick=quick)
+    overrides = {} if transport == "auto" else {"agents": {"transport.kind": transport}}
+    return report.make_report("failover", rows, check_targets(rows), quick=quick, overrides=overrides)
 
 
 def make_row(number: int, fault: str, victim_bytes: int, kill: RoundSamples) -> FailoverRow:

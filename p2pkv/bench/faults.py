@@ -2,7 +2,7 @@
 
 Each host is a network namespace. Each holder (a peer that has the blocks) is behind a link that is rate-limited to 1
 Gb/s. One reader agent repeatedly fetches prompt prefixes from the holders. The reader cycles through several prefixes,
-but has memory for only 1.5 prefixes, so every fetch is remote.
+and has memory for 1.5 of them. What it has kept of a prefix is removed before the next fetch, so every fetch is remote.
 
 The cases run in a new random order each round. In a fault case, one of four holders fails during or just before the
 fetch. The holder recovers or is replaced afterwards.
@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 import xxhash
 
 from p2pkv.bench.harness import netns, report
-from p2pkv.bench.harness.agents import Fleet, fleet, layout_of, put_all, wait_until
+from p2pkv.bench.harness.agents import OVER_TCP, Fleet, fleet, layout_of, put_all, wait_until
 from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Target, at_least, at_most, ratio
@@ -74,6 +74,7 @@ BURST_BLOCKS: Final = 64
 SERVED: Final = "p2pkv_served_bytes_total"
 OPEN_BREAKERS: Final = "p2pkv_peers_not_asked"
 RECOVERY_TIMEOUT_S: Final = 60.0
+OVERRIDES: Final = {"agents": OVER_TCP}
 
 
 class FaultRow(report.Row, frozen=True, kw_only=True):
@@ -135,7 +136,9 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
         samples = setup.measure(ROUNDS_QUICK if quick else ROUNDS)
         burst = setup.burst()
     rows = [make_row(case, samples[case.name]) for case in CASES]
-    return report.make_report("faults", [*rows, burst], [*check_targets(rows), check_burst_target(burst)], quick=quick)
+    return report.make_report(
+        "faults", [*rows, burst], [*check_targets(rows), check_burst_target(burst)], quick=quick, overrides=OVERRIDES
+    )
 
 
 def check_burst_target(burst: BurstRow) -> Target:
@@ -263,7 +266,6 @@ class FaultSetup:
             name,
             capacity_bytes=capacity_bytes,
             transport="tcp",
-            http=True,
             host=self._network.address(host),
             prefix=self._network.prefix(host),
         )
@@ -283,16 +285,25 @@ class FaultSetup:
         self._network.rate(1 + holder, GIGABIT)
         return owner
 
-    def _wait_visible(self, case: FaultCase, prefix: int) -> None:
-        """Wait until the reader agent's block index lists every peer that holds the prefix in this benchmark case."""
+    def _make_remote(self, case: FaultCase, prefix: int) -> None:
+        """Remove a prefix from the reader, and wait until its index lists every holder of this case."""
         keys = self._keys[case.holders, prefix]
+        if kept := [i for i, where in enumerate(self._cache.match(keys).present) if where not in ("peer", None)]:
+            # A deletion reaches the holders too, so they get those blocks again, under keys that no index has seen.
+            self._cache.delete([keys[i] for i in kept], deadline_ms=DEADLINE_MS)
+            for i in kept:
+                keys[i] = self._rng.randbytes(32)
+            for owner in self._owners[: case.holders]:
+                client, cache = self._agents.open(owner, self._layout)
+                with client:
+                    put_all(cache, [keys[i] for i in kept], [self._blocks[prefix][i] for i in kept])
 
         def known() -> bool:
             depths = [depth[Tier.GONE] for depth in self._cache.match(keys).nodes.values()]
             return depths.count(len(keys)) == case.holders
 
         wait_until("the reader to discover all holders", known)
-        if present := self._cache.match(keys).local:
+        if present := sum(where != "peer" for where in self._cache.match(keys).present):
             raise P2PKVError(
                 "the reader still caches part of the prefix, so the get would not be fully remote", blocks=present
             )
@@ -331,7 +342,7 @@ class FaultSetup:
     def _get(self, case: FaultCase) -> GetSample:
         prefix = self._gets_done % PREFIXES
         self._gets_done += 1
-        self._wait_visible(case, prefix)
+        self._make_remote(case, prefix)
         keys = self._keys[case.holders, prefix]
         with self._fault(case.fault) as given:
             began = time.perf_counter()
@@ -352,7 +363,7 @@ class FaultSetup:
         self._wait_breakers_closed()
         self._warm_until_all_serve()
         prefix = self._gets_done % PREFIXES
-        self._wait_visible(case, prefix)
+        self._make_remote(case, prefix)
         keys = self._keys[case.holders, prefix][:BURST_BLOCKS]
         digests = self._digests[prefix][:BURST_BLOCKS]
         shared = [memoryview(bytearray(BLOCK_BYTES)) for _ in range(BURST_BLOCKS)]

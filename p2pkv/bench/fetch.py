@@ -5,8 +5,8 @@ stores blocks in the owner agent and reads them through the reader agent. A read
 writes into a shared memory region as it does for the vLLM connector, or ``get_into``, which fills this process's own
 buffers.
 
-* Every read is remote. The reader agent evicts each block before the block is read again, and the benchmark confirms
-  the eviction before each read.
+* Every read is remote. As an engine does, the benchmark looks the blocks up first. It skips those that the reader
+  agent has kept.
 * p2pkv and the raw transport are interleaved in a new random order each round, so they see the same machine load.
 * Every block is verified outside the timed interval, using a checksum implementation that the agents do not use.
 * All blocks are read once as a warm-up before timing starts.
@@ -22,6 +22,7 @@ import mmap
 import os
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -40,11 +41,12 @@ from p2pkv.bench.harness.raw_nixl import RawNixl
 from p2pkv.bench.harness.raw_tcp import RawTcp
 from p2pkv.bench.harness.report import Report, Target, Times, at_least, at_most, ratio
 from p2pkv.errors import IntegrityError, InvalidArgument, P2PKVError, TransportUnavailable
-from p2pkv.launch.procfs import descendants, process_seconds
+from p2pkv.launch.procfs import command_of, descendants, process_seconds
 
 MIB: Final = 1 << 20
 KIB: Final = 1 << 10
 TRANSPORTS: Final = ("tcp", "nixl")
+NIXL_WORKER: Final = "p2pkv.transport.nixl.worker"
 DEADLINE_MS: Final = 20_000
 FAILED_SHARE_MAX: Final = 0.05
 """Maximum fraction of reads that may fail before the measurement is rejected."""
@@ -56,6 +58,8 @@ SPARE_BLOCKS: Final = 1_024
 QUICK_BYTES: Final = 64 * MIB
 SMALL_BYTES: Final = 4 * MIB
 OVER_BASELINE_MAX: Final = 1.1
+NIXL_SETTINGS: Final = {"transport.nixl_tls": "tcp"}
+"""Keeps UCX from detecting that both hosts are one machine, and copying in memory."""
 
 
 class FetchCase(NamedTuple):
@@ -156,7 +160,8 @@ def run(
             targets += check_targets(case, times)
             if case.transport == "tcp" and case.target == "share" and case.with_baselines:
                 targets += check_baseline(case, times, hosts, progress)
-    return report.make_report("fetch", rows, targets, quick=quick)
+    overrides = {"NIXL agents": NIXL_SETTINGS} if "nixl" in chosen else {}
+    return report.make_report("fetch", rows, targets, quick=quick, overrides=overrides)
 
 
 def choose(transports: Sequence[str], progress: Progress) -> Sequence[str]:
@@ -330,10 +335,6 @@ class AgentPair:
 
     def __init__(self, agents: Fleet, case: FetchCase, hosts: Hosts) -> None:
         self.agents, self.case, self.hosts = agents, case, hosts
-        # The warm-up touches all memory, so prefaulting is not needed.
-        settings = {"store.prefault": "0"}
-        if case.transport == "nixl":
-            settings["transport.nixl_tls"] = "tcp"  # otherwise UCX detects that both hosts are one machine
         self.owner, self.reader = (
             agents.start(
                 name,
@@ -341,7 +342,7 @@ class AgentPair:
                 transport=case.transport,
                 host=host.address,
                 prefix=host.prefix,
-                settings=settings,
+                settings=NIXL_SETTINGS if case.transport == "nixl" else {},
             )
             for name, capacity, host in (
                 ("owner", case.ring_reads * case.read_bytes + SPARE_BYTES, hosts.owner),
@@ -351,7 +352,10 @@ class AgentPair:
 
         # Looked up once, because walking /proc around each read would evict the agents' data from the CPU caches.
         self._processes = {
-            side: [agent.process.pid, *descendants(agent.process.pid)]
+            side: [
+                agent.process.pid,
+                *(pid for pid in descendants(agent.process.pid) if NIXL_WORKER in command_of(pid)),
+            ]
             for side, agent in (("owner", self.owner), ("reader", self.reader))
         }
 
@@ -368,7 +372,7 @@ class BlockRing:
     def __init__(self, pair: AgentPair, reads: int) -> None:
         self._pair, self._case = pair, (case := pair.case)
         layout = layout_of(case.block_bytes)
-        _, at_owner = pair.agents.open(pair.owner, layout)
+        _, self._at_owner = pair.agents.open(pair.owner, layout)
         self._client, self._cache = pair.agents.open(pair.reader, layout)
         fd = memfd.create("p2pkv-bench")
         os.ftruncate(fd, case.read_bytes)
@@ -378,23 +382,47 @@ class BlockRing:
         self._region = self._cache.map_region(fd, slots=case.blocks)
         os.close(fd)
         self._digests: dict[bytes, bytes] = {}
-        self._next = 0
-        rng = random.Random(case.block_bytes)
+        self._rng = random.Random(case.block_bytes)
+        self._remote: deque[list[bytes]] = deque()
+        self._kept: list[list[bytes]] = []  # batches of which the reader had blocks when their turn came
+        self._store(reads)
+
+    def _store(self, reads: int) -> None:
+        """Store a new batch of blocks for each read, and wait until the reader knows them."""
+        case, rng = self._case, self._rng
         content = memoryview(rng.randbytes(case.block_bytes + MIB))  # each block starts at a different offset in this
+        self._digests.clear()
         for _ in range(reads):
             keys = [rng.randbytes(32) for _ in range(case.blocks)]
             blocks = [content[at : at + case.block_bytes] for at in rng.sample(range(MIB), case.blocks)]
-            put_all(at_owner, keys, blocks)
+            put_all(self._at_owner, keys, blocks)
             self._digests |= {key: xxhash.xxh3_128_digest(block) for key, block in zip(keys, blocks, strict=True)}
-        self._keys = list(self._digests)
-        for at in range(0, len(self._keys), 1_024):
-            wait_remote(self._cache, self._keys[at : at + 1_024])
+            self._remote.append(keys)
+        for keys in self._remote:
+            wait_remote(self._cache, keys)
 
     def next_keys(self) -> list[bytes]:
-        """Return the block keys for the next read, cycling through the owner agent's blocks."""
-        keys = self._keys[self._next :][: self._case.blocks]
-        self._next = (self._next + self._case.blocks) % len(self._keys)
-        return keys
+        """Return the next batch that only the owner has. If the reader has kept a part of each, replace them all."""
+        if keys := self._next_remote():
+            return keys
+        self._remote, self._kept = deque(self._kept), []  # the reader may have evicted them since
+        if keys := self._next_remote():
+            return keys
+        old, self._kept = self._kept, []
+        for keys in old:
+            self._cache.delete(keys, deadline_ms=DEADLINE_MS)
+        self._store(len(old))
+        self._remote.rotate(-1)
+        return self._remote[-1]
+
+    def _next_remote(self) -> list[bytes]:
+        while self._remote:
+            keys = self._remote.popleft()
+            if set(self._cache.match(keys, deadline_ms=DEADLINE_MS).present) == {"peer"}:
+                self._remote.append(keys)
+                return keys
+            self._kept.append(keys)
+        return []
 
     def call(self, keys: Sequence[bytes]) -> bool:
         """Read the given KV blocks once, and return True if all of them arrived. If the case uses the ``load`` client
@@ -413,9 +441,8 @@ class BlockRing:
             IntegrityError: the read returned corrupt data.
         """
         keys = self.next_keys()
-        remote = set(self._cache.match(keys).present) == {"peer"}
         cost = measure_cpu(lambda: self._timed(keys), self._pair.cpu)
-        if cost is None or not remote:
+        if cost is None:
             return None
         for key, block in zip(keys, self.buffers, strict=True):
             if xxhash.xxh3_128_digest(block) != self._digests[key]:

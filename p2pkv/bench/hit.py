@@ -16,6 +16,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness import netns
+from p2pkv.bench.harness.agents import OVER_TCP
 from p2pkv.bench.harness.hosted import ANSWER_TOKENS, HOLDER, READER, SETTLE_S, THREADS, HostedCluster
 from p2pkv.bench.harness.hosts import hosts_of
 from p2pkv.bench.harness.netns import Network
@@ -35,6 +36,7 @@ TRANSFERS_MAX: Final = 2.0
 RAW_READS: Final = 5
 SUFFIX_TOKENS: Final = 1
 """The tokens after the cached prefix. An engine always computes the last one."""
+OVERRIDES: Final = {"agents": OVER_TCP, "engines": {"cost_aware": "false", **IN_PROCESS_WORKER}}
 
 
 class Sample(NamedTuple):
@@ -92,7 +94,7 @@ def run(engines: Mapping[str, Engines], workload: Workload, *, quick: bool, prog
         del samples[0]  # it opened the connections
         rows.append(row := _row(connector, workload, samples))
         targets += _targets(row, samples)
-    return make_report("hit", rows, targets, quick=quick)
+    return make_report("hit", rows, targets, quick=quick, overrides=OVERRIDES)
 
 
 def _row(connector: str, workload: Workload, samples: Sequence[Sample]) -> HitRow:

@@ -18,11 +18,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness import report
-from p2pkv.bench.harness.agents import fleet, wait_remote, wait_until
+from p2pkv.bench.harness.agents import OVER_TCP, fleet, wait_remote, wait_until
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most
 from p2pkv.bench.saves_replica import BLOCK_TOKENS, Model, Replica, new_keys
-from p2pkv.config import Config
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.launch.agent import LocalAgent
 
@@ -44,6 +43,7 @@ publishing the saved blocks during the first sample.
 """
 SAVED: Final = 'p2pkv_put_blocks_total{result="stored"}'
 EVICTED: Final = "p2pkv_evictions_total"
+OVERRIDES: Final = {"agents": OVER_TCP}
 
 
 class SavesCase(NamedTuple):
@@ -114,7 +114,7 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
     """Run the KV page saving benchmark, starting new agents for each workload."""
     progress = progress or Progress()
     rows = [measure(case, QUICK if quick else FULL, progress) for case in CASES]
-    return report.make_report("saves", rows, check_targets(rows), quick=quick)
+    return report.make_report("saves", rows, check_targets(rows), quick=quick, overrides=OVERRIDES)
 
 
 def check_targets(rows: list[SavesRow]) -> list[Target]:
@@ -133,8 +133,7 @@ def measure(case: SavesCase, scale: Scale, progress: Progress) -> SavesRow:
     model = case.model
     arena_blocks = scale.arena_bytes // model.block_bytes
     with fleet() as agents, contextlib.ExitStack() as exits:
-        settings = {"store.eviction": Config().store.eviction, "store.prefault": "0"}  # the warm-up prefaults
-        agent = agents.start("agent", capacity_bytes=scale.arena_bytes, transport="tcp", http=True, settings=settings)
+        agent = agents.start("agent", capacity_bytes=scale.arena_bytes, transport="tcp")
         peer = agents.start("peer", capacity_bytes=64 << 20, transport="tcp")
         _, at_peer = agents.open(peer, model.layout)
 

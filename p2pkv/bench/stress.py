@@ -92,6 +92,7 @@ SETTINGS: Final = {"peer.hold_ms": "0", "peer.flush_ms": "10"}
 needs a short delay because it evicts blocks after only one second.
 """
 TRANSPORTS: Final = ("tcp", "nixl")
+OVERRIDES: Final = {"agents": SETTINGS}
 
 
 class StressRow(Row, frozen=True, kw_only=True):
@@ -104,6 +105,7 @@ class StressRow(Row, frozen=True, kw_only=True):
             overwritten.
         held_blocks: total number of blocks that read leases protected during those pauses.
         evicted: number of blocks that the owner agent evicted since it was last restarted.
+        borrowed: number of batches that the reader agent borrowed through the pool.
     """
 
     transport: str
@@ -122,6 +124,7 @@ class StressRow(Row, frozen=True, kw_only=True):
     owner_kills: int
     written: int
     evicted: int
+    borrowed: int = 0
     seconds: float
     pulled_per_s: float | None
     gb_s: float | None
@@ -162,7 +165,7 @@ def run(*, reads: int = READS, transport: str = "tcp", progress: Progress | None
             if thread.error is not None:
                 raise thread.error
         row = make_row(transport, readers, setup, first, written.value, seconds)
-    return report.make_report("stress", [row], check_targets(row, reads), quick=reads < READS)
+    return report.make_report("stress", [row], check_targets(row, reads), quick=reads < READS, overrides=OVERRIDES)
 
 
 class StressSetup:
@@ -179,7 +182,7 @@ class StressSetup:
 
     def _start(self, name: str, slots: int) -> LocalAgent:
         size = slots * BLOCK_BYTES
-        return self._agents.start(name, capacity_bytes=size, transport=self._transport, http=True, settings=SETTINGS)
+        return self._agents.start(name, capacity_bytes=size, transport=self._transport, settings=SETTINGS)
 
     def pause_reader(self, writer: Child, rng: random.Random) -> None:
         """Try to suspend the reading agent in the middle of a block transfer. While it is suspended, overwrite the
@@ -284,6 +287,7 @@ def make_row(
         owner_kills=setup.kills,
         written=written,
         evicted=int(owner["p2pkv_evictions_total"]),
+        borrowed=int(reader["p2pkv_pool_borrowed_prompts_total"]),
         seconds=report.rounded(seconds) or seconds,
         pulled_per_s=report.rounded(pulled / seconds),
         gb_s=report.rounded(pulled * BLOCK_BYTES / seconds / 1e9),
@@ -331,6 +335,8 @@ class VerifyingReader(threading.Thread):
                     self._verify(keys, buffers, cache.get_statuses(keys, buffers, DEADLINE_MS))
                     if not (keys := self._choose()):
                         break
+                    with contextlib.suppress(DeadlineExceeded):  # the pool acts only on prompts that are looked up
+                        cache.match(keys, deadline_ms=DEADLINE_MS)
                     job = cache.load(keys, region, range(BATCH), deadline_ms=DEADLINE_MS)
                     results = client.poll(4 * DEADLINE_MS)
                     if [result.job_id for result in results] != [job] or results[0].lost:

@@ -23,7 +23,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pkv.bench.harness import netns, report
-from p2pkv.bench.harness.hosted import ANSWER_TOKENS, HOLDER, READER, SETTLE_S, THREADS, HostedCluster
+from p2pkv.bench.harness.agents import OVER_TCP
+from p2pkv.bench.harness.hosted import ANSWER_TOKENS, HOLDER, READER, SETTLE_S, THREADS, HostedCluster, engine_overrides
 from p2pkv.bench.harness.netns import Network
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_most, percentile, ratio, rounded
@@ -136,7 +137,11 @@ def run(
     points = [point(tokens, rate, some, first.get((tokens, rate))) for (tokens, rate), some in samples.items()]
     cold_miss = point(COLD_TOKENS, 0.0, cold)
     return report.make_report(
-        "ttft", [*points, cold_miss], check_targets(points, cold_miss, requests, rates[0]), quick=quick
+        "ttft",
+        [*points, cold_miss],
+        check_targets(points, cold_miss, requests, rates[0]),
+        quick=quick,
+        overrides={"agents": OVER_TCP, "engines": engine_overrides()},
     )
 
 

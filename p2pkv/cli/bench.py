@@ -16,7 +16,7 @@ from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
 from p2pkv.errors import InvalidArgument
-from p2pkv.launch.engine import Connector
+from p2pkv.launch.engine import IN_PROCESS_WORKER, Connector
 
 app = application(
     help="Run benchmarks and compare them with baselines measured in the same run.",
@@ -116,6 +116,7 @@ def fleet(
         cache_tokens = Shape.cache_tokens // 2 if quick else Shape.cache_tokens
     traces = tuple(str(path.absolute()) for path in trace or ())
     shape = Shape(cache_tokens, prompt_tokens, output_tokens, concurrency, runs or (1 if quick else 3), seed, traces)
+    overrides = {} if engines else {"engines": IN_PROCESS_WORKER}
     find_aiperf()
     workloads, directory = phases(shape), ResultDirectory(out, shape, add=add)
     with interruptible():
@@ -126,7 +127,9 @@ def fleet(
             systems = bench_fleet.local_systems(
                 names, shape, out, replicas=replicas, connector=connector, changes=changes
             )
-        measured = bench.run(systems, shape, workloads, directory, note=note, quick=quick, progress=Progress())
+        measured = bench.run(
+            systems, shape, workloads, directory, note=note, overrides=overrides, quick=quick, progress=Progress()
+        )
     unmeasured = any(isinstance(row, FleetRow) and row.requests_per_s is None for row in measured.rows)
     finish(measured, json=json, check=check or unmeasured)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import time
 from collections.abc import Iterable, Iterator
@@ -28,10 +29,19 @@ def group_of(pid: int, proc: Path = Path("/proc")) -> int | None:
 
 def descendants(pid: int, proc: Path = Path("/proc")) -> Iterator[int]:
     """Yield the process IDs of all descendants of a process."""
-    for task in sorted((proc / str(pid) / "task").iterdir()):
-        for child in (task / "children").read_text().split():
-            yield int(child)
-            yield from descendants(int(child), proc)
+    for children in sorted(glob.glob(f"{proc}/{pid}/task/*/children")):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread may exit meanwhile
+            for child in map(int, Path(children).read_text().split()):
+                yield child
+                yield from descendants(child, proc)
+
+
+def command_of(pid: int) -> list[str]:
+    """Return a process's command line, which is empty if the process has exited."""
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")[:-1]
+    except OSError:
+        return []
 
 
 def shared_memory(pids: Iterable[int], proc: Path = Path("/proc"), shm: Path = Path("/dev/shm")) -> set[Path]:

@@ -14,7 +14,7 @@ from p2pkv.bench.fleet.measure import Changes, Measurement
 from p2pkv.bench.fleet.results import ResultDirectory
 from p2pkv.bench.fleet.workloads import Phase, Shape
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, make_report
+from p2pkv.bench.harness.report import Overrides, Report, make_report
 from p2pkv.errors import InvalidArgument
 
 PERIOD_S: Final = 16.0
@@ -47,6 +47,7 @@ def run(
     out: ResultDirectory,
     *,
     note: str,
+    overrides: Overrides | None = None,
     quick: bool,
     progress: Progress,
 ) -> Report:
@@ -75,7 +76,7 @@ def run(
     if note:
         progress.say(note)
     changes = [row for name, timeline in timelines.items() for row in results.change_rows(name, timeline)]
-    return make_report("fleet", [*rows, *changes], list(results.targets(rows)), quick=quick)
+    return make_report("fleet", [*rows, *changes], list(results.targets(rows)), quick=quick, overrides=overrides)
 
 
 def _write_plots(directory: Path, plots: Mapping[str, str], progress: Progress) -> None:

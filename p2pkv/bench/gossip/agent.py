@@ -53,7 +53,7 @@ async def run(keys: str, changes_per_s: float) -> None:
     """
     log, index = OwnershipLog(1), PrefixIndex()
     rng = random.Random(1)
-    settings = Peer(port=0, keys=keys, members_max=1_024)
+    settings = Peer(port=0, keys=keys)
     card = NodeMetadata(rng.getrandbits(63), 1, Address("", 0), "", "", [], ["tcp"])
     network = PeerNetwork(settings=settings, cell="bench", card=card, log=log, index=index)
     await network.start()

@@ -15,6 +15,8 @@ from p2pkv.launch.agent import LOOPBACK, LocalAgent, agent_arguments
 from p2pkv.types import Layout
 
 WAIT_TIMEOUT_S: Final = 30.0
+OVER_TCP: Final = {"transport.kind": "tcp"}
+"""The override of a benchmark whose agents must not use this host's RDMA devices, which ``auto`` would choose."""
 
 
 class Fleet:
@@ -31,7 +33,7 @@ class Fleet:
         *,
         capacity_bytes: int,
         transport: str,
-        http: bool = False,
+        http: bool = True,
         settings: Mapping[str, str] = {},
         host: str = LOOPBACK,
         prefix: Sequence[str] = (),
@@ -39,13 +41,13 @@ class Fleet:
         """Start an agent, using the agents that are already running as its seeds.
 
         ``host`` is the address on which it listens for peers. ``prefix`` is prepended to its command, to run it in
-        another network namespace.
+        another network namespace. The benchmark must list ``settings`` in its report's ``overrides``.
 
         Raises:
             ProcessFailed: the agent did not start. The error includes the end of its log.
         """
         seeds = [address for agent, address in self._addresses.items() if agent.child.alive]
-        merged = {"http.enabled": None if http else "false", "store.eviction": "lru", **settings}
+        merged = {"http.enabled": None if http else "false", **settings}
         arguments = agent_arguments(
             capacity=capacity_bytes, transport=transport, host=host, seeds=seeds, settings=merged
         )

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from p2pkv.bench.harness import netns
 from p2pkv.bench.harness.netns import Network
 from p2pkv.launch.agent import LocalAgent
-from p2pkv.launch.cluster import Cluster
+from p2pkv.launch.cluster import ENGINE_TIMER_SLACK_S, Cluster
+from p2pkv.launch.engine import gpus
 
 HOLDER = 0
 READER = 1
@@ -39,3 +40,9 @@ class HostedCluster(Cluster):
         """Wait until an agent is ready, polling it from within its network namespace."""
         with netns.inside(self.network.names[self.agents.index(agent)]):
             super().wait_for_agent(agent)
+
+
+def engine_overrides() -> dict[str, str]:
+    """Return how the engines of a :class:`Cluster` with default options differ from the recommended setup."""
+    common = {"kv_connector": "P2PKVOffloadingConnector", "timer_slack_ms": f"{ENGINE_TIMER_SLACK_S * 1e3:g}"}
+    return common | ({"cost_aware": "false"} if gpus() else {})

@@ -23,6 +23,10 @@ SIGNIFICANT_DIGITS: Final = 4
 """Significant digits in reported values. More digits would overstate how repeatable the measurements are."""
 
 
+Overrides = Mapping[str, Mapping[str, str]]
+"""Non-default settings, by the processes that they apply to. Sizes and addresses are omitted."""
+
+
 class Target(msgspec.Struct, frozen=True, kw_only=True):
     """A measured value checked against a limit. Created by :func:`at_most`, :func:`below` or :func:`at_least`.
 
@@ -164,6 +168,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     when: str
     cpu: str
     quick: bool = False
+    overrides: Overrides = {}
     rows: Sequence[Row]
     claims: Sequence[Target]
 
@@ -177,11 +182,27 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.json.encode(self).decode()
 
 
-def make_report(bench: str, rows: Sequence[Row], targets: Sequence[Target], *, quick: bool = False) -> Report:
+def make_report(
+    bench: str,
+    rows: Sequence[Row],
+    targets: Sequence[Target],
+    *,
+    quick: bool = False,
+    overrides: Overrides | None = None,
+) -> Report:
     """Create a report stamped with the current time, the p2pkv version and the CPU model."""
     when = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     cpu = describe_host()
-    return Report(bench=bench, version=p2pkv.__version__, when=when, cpu=cpu, quick=quick, rows=rows, claims=targets)
+    return Report(
+        bench=bench,
+        version=p2pkv.__version__,
+        when=when,
+        cpu=cpu,
+        quick=quick,
+        overrides=overrides or {},
+        rows=rows,
+        claims=targets,
+    )
 
 
 def describe_host(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
@@ -198,11 +219,21 @@ def describe_host(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
     return f"{model}, {len(os.sched_getaffinity(0))} cores"
 
 
+def describe_overrides(overrides: Overrides, quote: str = "") -> str:
+    """Format overrides as one line, with ``quote`` around each setting."""
+    return "; ".join(
+        ", ".join(f"{quote}{name}={value}{quote}" for name, value in settings.items()) + f" ({scope})"
+        for scope, settings in overrides.items()
+    )
+
+
 def write_tables(report: Report, out: TextIO) -> None:
     """Write a benchmark report as human-readable tables: first the result rows, then the pass/fail checks."""
     quick = " (quick)" if report.quick else ""
     command = report.bench if report.bench.startswith("sim") else f"bench {report.bench}"
     out.write(f"p2pkv {command}{quick}: version {report.version}, {report.when}, {report.cpu}\n")
+    if report.overrides:
+        out.write(f"non-default settings: {describe_overrides(report.overrides)}\n")
     for kind in dict.fromkeys(type(row) for row in report.rows):
         rows = [row for row in report.rows if type(row) is kind]
         names = [name for name in kind.__struct_fields__ if any(getattr(row, name) not in ("", {}) for row in rows)]

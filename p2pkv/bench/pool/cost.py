@@ -35,6 +35,7 @@ ROUND_REQUESTS: Final = 25
 """Number of requests that a cell serves before the next cell takes its turn."""
 PROBE_BLOCKS: Final = 16
 PROBE_PROMPTS: Final = 16
+POOL_OFF: Final = {"pool.enabled": "false"}
 PARTS: Final = 5
 """Number of consecutive parts of a run whose p99 ratios show the noise."""
 SETTLE_S: Final = 2.0
@@ -99,13 +100,13 @@ class Cell:
         self.case = case
         self.probes_s: list[float] = []
         self.failed_probes = 0
-        settings = {"pool.enabled": str(case.pooled).lower()}
+        settings = {} if case.pooled else POOL_OFF
         self._nodes = [start_agent(agents, f"node{number}", settings) for number in range(NODES)]
         self._engines = [Engine(agents.open(node, LAYOUT)[1]) for node in self._nodes[: case.engines]]
         self._served: list[tuple[Engine, Served]] = []
         self._prompts, self._rng = conversations(seed=1), random.Random(2)
         self._before: Counter[str] = Counter()
-        source = start_agent(agents, "source", {"pool.enabled": "false", "store.eviction": "lru"})
+        source = start_agent(agents, "source", POOL_OFF)
         self._source = agents.open(source, LAYOUT)[1]
         self._probes: deque[list[bytes]] = deque()
         for _ in range(PROBE_PROMPTS):

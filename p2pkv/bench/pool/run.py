@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from p2pkv.bench.harness.agents import OVER_TCP
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, make_report
 from p2pkv.bench.pool import cost, soak
+from p2pkv.bench.pool.workload import SETTINGS
 
 WARM_UP_ROUNDS: Final = 40
 WARM_UP_ROUNDS_QUICK: Final = 16
@@ -14,6 +16,11 @@ ROUNDS: Final = 160
 ROUNDS_QUICK: Final = 10
 SOAK_S: Final = 600
 SOAK_QUICK_S: Final = 20
+OVERRIDES: Final = {
+    "agents": OVER_TCP | SETTINGS,
+    "baseline cell and probe source": cost.POOL_OFF,
+    "soak": {"pool.bandwidth": soak.BANDWIDTH},
+}
 
 
 def run(*, quick: bool = False, soak_s: int | None = None, progress: Progress | None = None) -> Report:
@@ -24,4 +31,4 @@ def run(*, quick: bool = False, soak_s: int | None = None, progress: Progress | 
     if soak_s is None:
         soak_s = SOAK_QUICK_S if quick else SOAK_S
     soak_rows, soak_targets = soak.measure(soak_s, progress) if soak_s else ([], [])
-    return make_report("pool", rows + soak_rows, targets + soak_targets, quick=quick)
+    return make_report("pool", rows + soak_rows, targets + soak_targets, quick=quick, overrides=OVERRIDES)

@@ -23,7 +23,7 @@ CONVERSATIONS: Final = 100
 """Number of open conversations. Together they are about as large as the cell's memory."""
 DEADLINE_MS: Final = 1_000
 LAYOUT: Final = layout_of(BLOCK_BYTES)
-SETTINGS: Final = {"store.eviction": "reuse", "peer.flush_ms": "5", "peer.hold_ms": "0"}
+SETTINGS: Final = {"peer.flush_ms": "5", "peer.hold_ms": "0"}
 """Turns follow each other much faster than in a real chat, so index updates must travel faster too."""
 
 FORWARDED: Final = 'p2pkv_pool_moved_bytes_total{reason="forwarded"}'
@@ -55,7 +55,7 @@ def block_of(key: bytes) -> bytes:
 def start_agent(agents: Fleet, name: str, settings: Mapping[str, str]) -> LocalAgent:
     """Start one node of a cell."""
     capacity = ARENA_BLOCKS * BLOCK_BYTES
-    return agents.start(name, capacity_bytes=capacity, transport="tcp", http=True, settings=SETTINGS | dict(settings))
+    return agents.start(name, capacity_bytes=capacity, transport="tcp", settings=SETTINGS | dict(settings))
 
 
 def total_metrics(agents: Iterable[LocalAgent]) -> Counter[str]:

@@ -110,3 +110,9 @@ def test_small_reads_over_loopback(case: FetchCase, monkeypatch: pytest.MonkeyPa
     assert (p2pkv_us.way, raw.way) == (case.way, f"raw_{case.transport}")
     assert p2pkv_us.samples == raw.samples == (4 if case.blocks > 1 else 40) and p2pkv_us.over.keys() == {raw.way}
     assert p2pkv_us.cpu_s_gb.keys() == raw.cpu_s_gb.keys() == {"owner", "reader"}
+
+
+def test_reads_stay_remote_when_the_reader_keeps_every_block() -> None:
+    with fleet() as agents:
+        ring = fetch.BlockRing(AgentPair(agents, FetchCase("tcp", "load", 4, 4 * KIB, "cpu", 1.0), Hosts()), 2)
+        assert all(ring.read() for _ in range(5))

@@ -89,3 +89,9 @@ def test_ttft_section_names_the_worst_request(script):
     assert "The worst single request had a ratio of 3.00" in page
     assert page.startswith("before") and page.endswith("after\n")
     assert (script.DOCS / "ttft.svg").read_text().startswith("<svg")
+
+
+def test_lru_warning_lasts_until_the_run_is_replaced(script):
+    old = make_report("stress", [], [], overrides={"agents": {"store.eviction": "lru"}})
+    assert "`stress` were measured with LRU" in publish(script, "overrides", stress=old)
+    assert "LRU" not in publish(script, "overrides", stress=make_report("stress", [], []))

@@ -95,7 +95,7 @@ def _report(*claims: Target) -> report.Report:
 
 def test_json_field_names() -> None:
     found = json.loads(_report(at_most("a.b", 1.0, 2.0, "x", "of what")).to_json())
-    assert set(found) == {"bench", "version", "when", "cpu", "quick", "rows", "claims"}
+    assert set(found) == {"bench", "version", "when", "cpu", "quick", "overrides", "rows", "claims"}
     assert found["claims"][0].items() >= {"id": "a.b", "value": 1.0, "limit": 2.0, "unit": "x", "ok": True}.items()
     assert found["rows"][0]["p50_us"] == 1000
 
