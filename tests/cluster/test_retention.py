@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.index.hashing import VllmHasher
+from p2pkv.wire.retention import Retain, Retained
 from tests.cluster.agents import eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.test_admin import OPERATOR, ask, drained
@@ -218,6 +220,10 @@ def test_refused_prompt_with_two_groups_leaves_the_lease_as_it_was(cluster, admi
     call, hashes = {"model": LAYOUT.model, "lease_id": "a"}, [key.hex() for key in keys]
     assert ask(agent, "/v1/retain", RETAINER, hashes=hashes[:4], ttl_s=600, **call)[0] == 200
     assert ask(agent, "/v1/retain", RETAINER, hashes=hashes, ttl_s=3_600, **call)[0] == 503
+    with agent.client() as client, pytest.raises(Busy):  # as a connector asks
+        first, second = (client.open(LAYOUT.replace(group=group)).namespace for group in (0, 1))
+        request, deadline = Retain(first, keys, "a", 3_600_000, [(second, keys)]), time.monotonic() + 60
+        client.connection(deadline).request(request, Retained, deadline=deadline)
     leases = json.loads(agent.http("/v1/retention", token=RETAINER)[1])["leases"]
     assert [(each["lease_id"], each["protected"], each["ttl_s"] <= 600) for each in leases] == [("a", 4, True)] * 2
     assert retained(agent) == 8
