@@ -11,11 +11,18 @@ from p2pkv.config.values import number
 from p2pkv.errors import ConfigError
 
 
-def duration_option(flag: str, low: float, high: float, help_: str, *, unit: str = "s", whole: bool = False) -> Any:
-    """Declare an option whose value is a duration from ``low`` to ``high``. The command receives it in ``unit``."""
+def duration_option(
+    flag: str, low: float, high: float, help_: str, *, unit: str = "s", whole: bool = False, optional: bool = False
+) -> Any:
+    """Declare an option whose value is a duration from ``low`` to ``high``. The command receives it in ``unit``.
+
+    With ``optional``, an empty value becomes None.
+    """
     kind = number(low, high, unit, whole=whole)
 
     def parse(value: object) -> Any:
+        if optional and value == "":
+            return None
         try:
             return kind.read(str(value))
         except ValueError:

@@ -28,7 +28,9 @@ POLL_INTERVAL_S: Final = 1.0
 
 def record(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="Output file; gzipped if the name ends in .gz.")],
-    for_s: Annotated[float | None, duration_option("--for", 1, 30 * 86_400, "Duration; default: until Ctrl-C.")] = None,
+    for_s: Annotated[
+        float | None, duration_option("--for", 1, 30 * 86_400, "Duration; default: until Ctrl-C.", optional=True)
+    ] = None,
     agent: AgentOption = "",
     config: ConfigOption = None,
 ) -> None:

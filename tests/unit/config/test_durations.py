@@ -42,6 +42,10 @@ OPTIONS = {
 def test_same_syntax_everywhere(read):
     for text in 2_160, "2160", "2160s", "2160000ms", "36m", " 36 MIN", "0.6H", "0.025d", "35m60s":
         assert read(text) == 2_160
-    for text in "", "soon", "-1", "-1s", "nan", "inf", "1.2.3s", "1h30", "1mo", "9" * 10_000 + "s":
+    for text in " ", "soon", "-1", "-1s", "nan", "inf", "1.2.3s", "1h30", "1mo", "9" * 10_000 + "s":
         with pytest.raises(P2PKVError):
             read(text)
+
+
+def test_empty_duration_records_until_interrupted():
+    assert load("record").make_context("record", ["file", "--for", ""]).params["for_s"] is None
