@@ -122,6 +122,10 @@ class Fetcher(Generic[P]):
         """The number of KV blocks that are being fetched or are queued to be fetched."""
         return len(self.flights)
 
+    def running(self, namespace: int) -> list[asyncio.Future[None]]:
+        """Return the futures of the running fetches of a namespace. See :meth:`fetch`."""
+        return [done for done, fetch in self._fetches.items() if fetch.namespace == namespace]
+
     def batch_bytes_max(self) -> int:
         """Return the current maximum size, in bytes, of the batch of blocks in one request to a source."""
         return self.admission.limit_bytes // (self._batch_limit_divisor if len(self._fetches) > 1 else 1)

@@ -90,7 +90,7 @@ class FetchRequest(Generic[P]):
         holders: HoldersOf,
     ) -> None:
         self._fetcher = fetcher
-        self._namespace = namespace
+        self.namespace = namespace
         self._hashes = hashes
         self._deadline = deadline
         self._places = places
@@ -350,7 +350,7 @@ class FetchRequest(Generic[P]):
         stored, and otherwise the block store's error status.
         """
         keys = [self._hashes[position] for position in batch.positions]
-        slots, statuses = self._fetcher.destination.reserve_all(self._namespace, keys)
+        slots, statuses = self._fetcher.destination.reserve_all(self.namespace, keys)
         if len(slots) < len(keys):
             without_slot = {position: Status(s) for position, s in zip(batch.positions, statuses, strict=True) if s}
             for position, status in without_slot.items():
@@ -369,7 +369,7 @@ class FetchRequest(Generic[P]):
             transport, started = fetcher.transport(batch.source), time.monotonic()
             request = PullRequest(
                 batch.source.node,
-                self._namespace,
+                self.namespace,
                 pull.keys,
                 pull.slots,
                 max(0.001, self._deadline - started),
@@ -516,7 +516,7 @@ class FetchRequest(Generic[P]):
         rejected = statuses.count(Status.REJECTED)
         if rejected:
             corrupt = [i for i, status in zip(missing, statuses, strict=True) if status is Status.REJECTED]
-            self._fetcher.on_rejected(node, self._namespace, [pull.keys[i] for i in corrupt])
+            self._fetcher.on_rejected(node, self.namespace, [pull.keys[i] for i in corrupt])
         counts = PullCounts(len(batch.positions) - len(missing), len(missing), rejected, statuses.count(Status.MISS))
         only_busy = set(statuses) == {Status.BUSY}  # retried several times per second, so not logged
         self._fetcher.count_failures(node, counts, "" if result is None or only_busy else result.reason)

@@ -1,5 +1,6 @@
 """The races and failures of a cell-wide eviction, on in-process agents."""
 
+import asyncio
 import threading
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from p2pkv.agent.ops import evict_steps
 from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.index.hashing import index_keys
 from p2pkv.types import Status
 from p2pkv.wire.eviction import Evict, Selection, Step
 from tests.cluster.agents import make_layout
@@ -14,10 +16,12 @@ from tests.cluster.test_tier_commands import objects
 from tests.storage import test_shared_repair
 from tests.storage.test_shared_changes import until
 from tests.storage.test_shared_store import SIZE, SPACE, key
+from tests.unit.agent import nodes
 
 LAYOUT = make_layout(SIZE)
 FIRST = Evict(7, Step.LOCAL, True, Selection(model=LAYOUT.model), False, "alice")
 cell = test_shared_repair.cell
+start = nodes.start
 
 
 @pytest.fixture
@@ -37,6 +41,29 @@ async def test_transfer_that_began_earlier_does_not_land(agent):
     slot = store.reserve(LAYOUT.namespace, key(0), 0.0)
     assert (await evict(agent)).state == "complete"
     assert store.commit(slot, bytes(16), 0.0) is None
+
+
+async def test_pull_in_flight_does_not_restore_an_evicted_prompt(start, monkeypatch):
+    holder, reader = await start(), await start()
+    await reader.sees(holder, keys := await holder.put(1))
+    pull, pulling, resume = reader.transports.tcp.pull, asyncio.Event(), asyncio.Event()
+
+    async def slow_pull(request):
+        pulling.set()
+        await asyncio.wait_for(resume.wait(), 60)
+        return await pull(request)
+
+    monkeypatch.setattr(reader.transports.tcp, "pull", slow_pull)
+    monkeypatch.setattr(evict_steps, "RESPONSE_S", 0.1)
+    namespace = reader.plane.tiers.blocks.layouts.open(nodes.BLUE)
+    fetching = reader.plane.transfers.fetcher.fetch(namespace, keys, 60, lambda *_: None)
+    await until(pulling.is_set)
+    request = Evict(7, Step.LOCAL, True, Selection(prompt=[(nodes.BLUE, index_keys(namespace, keys))]), False, "alice")
+    while not (await reader.ops.evictions._steps.handle(reader.plane.node, request)).done:
+        resume.set()
+    resume.set()
+    await fetching
+    assert not reader.has(keys)
 
 
 async def test_fence_covers_the_selection_until_the_coordinator_falls_silent(agent, monkeypatch):

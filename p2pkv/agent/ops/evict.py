@@ -94,7 +94,7 @@ class OperatorEviction:
         """Evict the selected blocks. Unless their caches are fenced, blocks that are stored meanwhile may remain.
 
         Raises:
-            Busy: a write to a lower tier does not finish.
+            Busy: a fetch, or a write to a lower tier, does not finish.
         """
         if selection.prompt is not None:
             await self._evict_prompt(selection.prompt)
@@ -136,6 +136,14 @@ class OperatorEviction:
         self._blocks.publish()
         await self._wait_for_writes(namespace, None)
 
+    async def _wait_for_fetches(self, namespace: int) -> None:
+        """Wait for the fetches that began before the fence, whose blocks would otherwise arrive after the eviction."""
+        transfers = self._plane.transfers
+        if fetches := transfers.fetcher.running(namespace) + transfers.stager.fetcher.running(namespace):
+            _, unfinished = await asyncio.wait(fetches, timeout=WRITE_WAIT_S)
+            if unfinished:
+                raise Busy("cannot evict the prompt: a fetch into its cache has not finished", hint="Evict again.")
+
     async def _wait_for_writes(self, namespace: int, keys: Sequence[bytes] | None) -> None:
         deadline = time.monotonic() + WRITE_WAIT_S
         while any(tier.demotion.is_writing(namespace, keys) for tier in self._blocks.below):
@@ -155,6 +163,8 @@ class OperatorEviction:
             if in_pages := (len(keys) - len(self._blocks.pages.without(keys))) // KEY_BYTES:
                 self._note(f"engines keep {in_pages} of these blocks in HBM, where peers can read them: {RESET_HINT}")
         for namespace, wanted in by_namespace.items():
+            if not self._dry_run and self._blocks.store.is_fenced(namespace):
+                await self._wait_for_fetches(namespace)
             below = await self._lower_tier_keys(namespace)
             await self._evict(namespace, await asyncio.to_thread(_take_wanted, namespace, below, wanted))
             await self._evict_from_arena(namespace, wanted)
