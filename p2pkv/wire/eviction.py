@@ -14,6 +14,8 @@ from p2pkv.wire.fields import U64, Name, Text
 FEATURE: Final = "evict"
 ROWS_MAX: Final = 4_096
 NOTES_MAX: Final = 16
+MISSING_MAX: Final = 64
+NODES_MAX: Final = 65_536
 PROMPT_BLOCKS_MAX: Final = 1 << 18
 """Maximum number of blocks of a selected prompt, in all its caches. Their keys fill half of a frame."""
 
@@ -22,6 +24,7 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
     """The blocks to evict. A field that is None matches every cache.
 
     ``prompt`` has the layouts and packed index keys of one prompt. The default tenant is "".
+    An empty ``prompt`` selects no blocks, and asks for the layouts of the tenant's caches.
     """
 
     tenant: Text | None = None
@@ -61,12 +64,24 @@ class Evict(msgspec.Struct, frozen=True, array_like=True):
     selection: Selection
     dry_run: bool
     user: Name
+    asked: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # in the last step: the nodes that were asked
+    absent: Annotated[list[U64], Meta(max_length=NODES_MAX)] = []  # and those whose absence the sender knows of
+
+
+class MissingNode(msgspec.Struct, frozen=True, array_like=True):
+    """A node that may still have selected blocks. ``node`` is 0 for a seed that has never responded."""
+
+    node: U64
+    name: Text
+    address: Text
+    reason: Text
 
 
 class EvictProgress(msgspec.Struct, frozen=True, array_like=True):
     """Response to EVICT. A row has a namespace, its model, and the evicted blocks and bytes.
 
     ``error`` says why copies may remain. ``storage`` identifies the node's shared storage, and is 0 without one.
+    ``missing`` has nodes that the request does not account for. ``layouts`` omits those that the node advertises.
     """
 
     done: bool
@@ -75,3 +90,5 @@ class EvictProgress(msgspec.Struct, frozen=True, array_like=True):
     notes: Annotated[list[Text], Meta(max_length=NOTES_MAX)] = []
     storage: U64 = 0
     read_only: bool = False
+    missing: Annotated[list[MissingNode], Meta(max_length=MISSING_MAX)] = []
+    layouts: Annotated[list[Layout], Meta(max_length=ROWS_MAX)] = []

@@ -5,6 +5,8 @@ import signal
 
 import pytest
 
+from p2pkv.cli.ops.evict import evict
+from p2pkv.errors import ConfigError
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.cluster.test_admin import DRAINER, LAYOUT, OPERATOR, SIZE, ask, settings  # noqa: F401
@@ -42,6 +44,8 @@ def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, t
     assert served(asked, BLUE, keys) == 8
 
     assert ask(asked, "/v1/evict", DRAINER, tenant_id="blue", cell=True)[0] == 403
+    for empty in {"model": "", "tenant_id": "blue"}, {"everything": True, "tenant_id": ""}:
+        assert ask(asked, "/v1/evict", OPERATOR, cell=True, **empty)[0] == 400
     assert asked.http("/v1/evict?job=0")[0] == 401
     for dry_run in True, False:
         status, reply = ask(asked, "/v1/evict", OPERATOR, tenant_id="blue", cell=True, dry_run=dry_run)
@@ -63,3 +67,32 @@ def test_selection_is_evicted_from_every_tier_of_every_node(cluster, settings, t
     assert [each["address"] for each in json.loads(ended.stdout)["unconfirmed"]] == [holder.address]
     status, reply = ask(asked, "/v1/evict", OPERATOR, everything=True, cell=True)
     assert (status, asked.metric("p2pkv_blocks")) == (503, 0) and "did not confirm" in reply["error"]
+
+
+@pytest.mark.parametrize("tier", ["disk", "shared"])
+def test_prompt_is_evicted_from_a_cache_that_only_a_lower_tier_has(cluster, settings, tmp_path, tier):  # noqa: F811
+    where = (
+        {"disk.path": tmp_path / "kv", "disk.capacity": "64MiB"} if tier == "disk" else {"shared.url": tmp_path / "kv"}
+    )
+    [asked] = cluster.start(settings=settings)
+    holder = cluster.launch(seeds=[asked.address], settings=settings | where | {f"{tier}.write": "through"}).ready()
+    cluster.connected()
+    wait_until_ready(asked)
+    keys = new_keys(4)
+    for number, layout in enumerate((BLUE.replace(block_tokens=32), BLUE), 1):  # the second replaces the first
+        with holder.client() as client:
+            assert all(client.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
+        holder.wait_for_counter(f"p2pkv_{tier}_written_blocks_total", 4 * number)
+    visible(asked.open(BLUE), keys)
+    for agent, key in (asked, keys[0]), (holder, keys[1]):
+        prompt = {"model": BLUE.model, "tenant_id": "blue", "hashes": [key.hex()]}
+        assert ask(agent, "/v1/evict", OPERATOR, cell=agent is asked, **prompt)[1]["blocks"] == 2
+    assert (holder.metric("p2pkv_disk_blocks") if tier == "disk" else objects(tmp_path / "kv")) == 4
+
+
+@pytest.mark.parametrize(
+    "options", [{"model": "", "tenant": "blue"}, {"namespace": "", "model": "m"}, {"tenant": "", "everything": True}]
+)
+def test_empty_selector_is_an_error(options, tmp_path):
+    with pytest.raises(ConfigError, match="selector is empty"):
+        evict(**options, config=tmp_path / "missing")

@@ -1,16 +1,20 @@
 """The races and failures of a cell-wide eviction, on in-process agents."""
 
 import asyncio
+import socket
 import threading
 from pathlib import Path
 
 import pytest
 
-from p2pkv.agent.ops import evict_steps
+from p2pkv.agent.ops import evict_absent, evict_steps
+from p2pkv.agent.ops.evict import OperatorEviction
 from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.gossip import joining
+from p2pkv.gossip.addresses import parse
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Status
-from p2pkv.wire.eviction import Evict, Selection, Step
+from p2pkv.wire.eviction import Evict, MissingNode, Selection, Step
 from tests.cluster.agents import make_layout
 from tests.cluster.test_tier_commands import objects
 from tests.storage import test_shared_repair
@@ -120,3 +124,47 @@ async def test_node_that_may_still_flush_to_shared_storage_is_unconfirmed(cell, 
     await until(lambda: not agent.network.peer(2).alive)
     [node] = (await evict(agent)).unconfirmed
     assert "shutting down" in node.reason
+
+
+async def test_node_that_stopped_before_the_coordinator_joined_is_unconfirmed(cell, agent, monkeypatch):
+    monkeypatch.setattr(evict_absent, "SHUTDOWN_S", 3_600.0)
+    await cell.start(2)
+    await until(lambda: agent.network.supports(2, "evict"))
+    await cell.agents.pop(2).stop()
+    await until(lambda: not agent.network.peer(2).alive)
+    await cell.start(3)
+    result = await evict(cell.agents[3])
+    assert (result.confirmed, [int(each.node, 16) for each in result.unconfirmed]) == (2, [2])
+
+
+async def test_seed_that_never_responded_is_unconfirmed(agent, monkeypatch):
+    monkeypatch.setattr(joining, "PROBE_AFTER_S", 0.0)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        agent.network._on_seeds(0, [parse(address := f"127.0.0.1:{closed.getsockname()[1]}")])
+        await until(agent.network.unmet_seeds)
+        result = await evict(agent)
+    assert [each.address for each in result.unconfirmed] == [address]
+    assert "knows no other agent" in result.remains[0]
+
+
+async def test_node_whose_caches_were_not_listed_is_unconfirmed(agent):
+    job = agent.ops.evictions.start(Selection(), "alice", dry_run=False, unsearched=[MissingNode(1, "", "", "timeout")])
+    result = await agent.ops.evictions.result(job, 60)
+    assert (result.state, result.confirmed) == ("incomplete", 0)
+
+
+@pytest.mark.parametrize("cause", ["eviction", "new layout"])
+async def test_retained_blocks_that_are_gone_free_their_share_at_once(agent, monkeypatch, cause):
+    blocks, guard = agent.plane.tiers.blocks, agent.plane.retention.guard
+    monkeypatch.setattr(guard, "tick", lambda: None)
+    blocks.store.commit(blocks.reserve(LAYOUT.namespace, key(0)), bytes(16), 0.0)
+    await agent.plane.retention.retain(LAYOUT, [key(0)], "old", 3_600_000)
+    guard.capacity_bytes, layout = guard.used_bytes(), LAYOUT
+    if cause == "eviction":
+        await OperatorEviction(agent.plane, dry_run=False).evict_namespaces([LAYOUT.namespace])
+    else:
+        blocks.layouts.close(LAYOUT)
+        blocks.layouts.open(layout := LAYOUT.replace(block_tokens=32))
+    blocks.store.commit(blocks.reserve(layout.namespace, key(1)), bytes(16), 0.0)
+    assert (await agent.plane.retention.retain(layout, [key(1)], "new", 3_600_000)).blocks == 1

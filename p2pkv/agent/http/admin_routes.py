@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import secrets
+import time
 from collections.abc import Iterable, Sequence
 from logging import WARNING
 from typing import Annotated, Any, Final
@@ -42,13 +43,14 @@ from p2pkv.gossip.limited_log import LimitedLog
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.shared.urls import without_password
 from p2pkv.types import DEFAULT_TENANT, Layout
-from p2pkv.wire.eviction import PROMPT_BLOCKS_MAX, Selection
+from p2pkv.wire.eviction import PROMPT_BLOCKS_MAX, ROWS_MAX, MissingNode, Selection
 
 log = logging.getLogger(__name__)
 
 SECURITY: Final[list[dict[str, list[str]]]] = [{"token": []}]
 EVICT_WAIT_S: Final = 60.0
 """Maximum time in seconds that a response waits for a cell-wide eviction. It is below the limit of a request."""
+_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryReader) -> None:
@@ -90,23 +92,34 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
     async def evict(request: Request) -> Response:
         user = admit(request, EVICT)
         body = await _read_strict(queries, request, EvictRequest)
-        selection, notes = _selection(body), list[str]()
+        selection, notes, unsearched = _selection(body), list[str](), list[MissingNode]()
+        if body.tenant_id and not body.model and "model" in _FIELDS.decode(await request.body()):
+            raise HttpError(400, "cannot evict: model is empty", hint="Omit it to evict all of the tenant's models.")
+        until = time.monotonic() + EVICT_WAIT_S
         eviction = OperatorEviction(plane, dry_run=body.dry_run)
         await eviction.find_layouts(with_shared=not body.cell)
         if body.token_ids is not None or body.hashes is not None:
-            _, _, prompts, notes = await queries.resolve(request, EvictRequest)
+            stored = eviction.layouts
+            if body.cell:
+                stored, unsearched = await ops.evictions.find_layouts(selection.tenant or "", user, EVICT_WAIT_S)
+            _, _, prompts, notes = await queries.resolve(request, EvictRequest, stored)
             if others := sorted(_tenants(eviction.layouts, body.model) - {body.tenant_id or DEFAULT_TENANT}):
                 notes.append(f"caches of other tenants were skipped: {', '.join(others)}")
             if not prompts:
+                eviction.raise_if_failed()
+                if unsearched:
+                    notes.append(f"these nodes may have it: {abbreviate([each.address for each in unsearched])}")
                 raise HttpError(400, "; ".join(notes), hint="Nothing was evicted. /v1/blocks lists all caches.")
-            selection = Selection(prompt=[part for prompt in prompts for part in prompt.stored()])
+            selection = Selection(prompt=list(dict.fromkeys(part for prompt in prompts for part in prompt.stored())))
         elif not body.everything and not eviction.namespaces(selection):
             eviction.raise_if_failed()  # the cache may be in the storage that could not be listed
             if not body.cell:
                 raise _no_match(eviction.layouts, body)
             notes.append(_no_match(eviction.layouts, body).message)
         if body.cell:
-            return as_json(await _evict_from_cell(ops, selection, body, user), notes=notes)
+            return as_json(
+                await _evict_from_cell(ops, selection, body, user, unsearched=unsearched, until=until), notes=notes
+            )
         await eviction.evict(selection)
         evicted = eviction.result()
         if not body.dry_run:
@@ -182,6 +195,7 @@ def _selection(body: EvictRequest) -> Selection:
     one_prompt = body.token_ids is not None or body.hashes is not None
     if (
         [body.everything, body.namespace is not None, bool(body.model or body.tenant_id)].count(True) != 1
+        or ("" in (body.tenant_id, body.lora_name, body.cache_salt) and not body.model)
         or ((one_prompt or body.lora_name or body.cache_salt) and not body.model)
         or ((body.lora_path or body.block_size) and not one_prompt)
     ):
@@ -211,15 +225,25 @@ def _no_match(layouts: Sequence[Layout], body: EvictRequest) -> InvalidArgument:
     return InvalidArgument("cannot evict by adapter or salt: no namespace holds only those blocks", hint=hint)
 
 
-async def _evict_from_cell(ops: Operations, selection: Selection, body: EvictRequest, user: str) -> Evicted:
+async def _evict_from_cell(
+    ops: Operations,
+    selection: Selection,
+    body: EvictRequest,
+    user: str,
+    *,
+    unsearched: Sequence[MissingNode],
+    until: float,
+) -> Evicted:
     """Start a cell-wide eviction. Unless it runs in the background, raise Busy if it does not complete in time."""
     if sum(len(keys) for _, keys in selection.prompt or ()) > PROMPT_BLOCKS_MAX * KEY_BYTES:
         raise InvalidArgument(f"the prompt has more than {PROMPT_BLOCKS_MAX} blocks", hint="Evict its model.")
-    job = ops.evictions.start(selection, user, dry_run=body.dry_run)
-    evicted = await ops.evictions.result(job, 0 if body.background else EVICT_WAIT_S)
+    if len(selection.prompt or ()) > ROWS_MAX:
+        raise InvalidArgument(f"the prompt may be in more than {ROWS_MAX} caches", hint="Evict its model.")
+    job = ops.evictions.start(selection, user, dry_run=body.dry_run, unsearched=unsearched)
+    evicted = await ops.evictions.result(job, 0 if body.background else max(0, until - time.monotonic()))
     if body.background or evicted.state == "complete":
         return evicted
-    nodes = abbreviate([f"{each.node} ({each.reason})" for each in evicted.unconfirmed])
+    nodes = abbreviate([f"{each.node} at {each.address} ({each.reason})" for each in evicted.unconfirmed])
     problem = f"these nodes did not confirm the eviction: {nodes}" if nodes else "the eviction is still running"
     raise Busy(problem, hint=f"GET /v1/evict?job={job} has the full result.")
 

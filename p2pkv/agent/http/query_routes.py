@@ -5,7 +5,7 @@ Small queries run on the event loop. Large ones run in threads, and are skipped 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -18,6 +18,7 @@ from p2pkv.query.prompts import KnownLayouts, PromptKeys, adapter_paths, resolve
 from p2pkv.query.scoring import IndexedCell
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.query.types import PromptQuery, ScoreCompletions
+from p2pkv.types import Layout
 from p2pkv.web.thread_pool import ThreadPool, threads_for_hashing
 
 SHORT_BYTES: Final = 40 << 10
@@ -65,8 +66,10 @@ class QueryReader:
         data = await request.body()
         return await self._run(len(data), lambda: read(data, kind), request)
 
-    async def resolve(self, request: Request, kind: type[_Query]) -> ParsedQuery[_Query]:
+    async def resolve(self, request: Request, kind: type[_Query], stored: Sequence[Layout] = ()) -> ParsedQuery[_Query]:
         """Decode an HTTP prompt query, and compute the prompt's block index keys in every cache that the query selects.
+
+        ``stored`` has the layouts of further caches to consider, which no node may have open.
 
         Raises:
             HttpError: the body does not match its schema.
@@ -85,6 +88,9 @@ class QueryReader:
             body, tokens, notes = decoded
             hashes: list[str | int] | None = getattr(body, "hashes", None)
             caches, more = select(layouts, body)
+            if stored:  # selected separately, because a stored model's name would hide an engine's alias
+                others, more_with_stored = select([*layouts, stored], body)
+                caches, more = list(dict.fromkeys([*caches, *others])), more and more_with_stored
             if tokens is not None and hashes is None:
                 found = resolve_tokens(caches, tokens, body, paths=self._paths)
                 return ParsedQuery(body, len(tokens) // TOKEN_BYTES, found.prompts, notes + more + found.notes)

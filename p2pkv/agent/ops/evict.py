@@ -229,6 +229,8 @@ class OperatorEviction:
         for start in range(0, len(keys), STEP_BLOCKS):
             batch = keys[start : start + STEP_BLOCKS]
             deleted = batch if self._dry_run else await delete_local(self._blocks, namespace, batch, self._tiers())
+            if not self._dry_run:
+                self._plane.retention.guard.on_blocks_deleted(namespace, batch)
             if packed := index_keys(namespace, list(deleted)):
                 self._counts[namespace] += len(deleted) - sum(self._counted.contains_any(packed))
                 self._counted.apply(0, packed, Tier.DRAM)

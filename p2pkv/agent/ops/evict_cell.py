@@ -6,22 +6,22 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
 
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.ops.evict import REMAINS
+from p2pkv.agent.ops.evict_absent import missing_nodes
 from p2pkv.agent.ops.evict_steps import ABANDON_S, JOBS_MAX, RESPONSE_S, EvictionSteps
 from p2pkv.agent.ops.types import Evicted, EvictedNamespace, UnconfirmedNode
-from p2pkv.agent.tiers.disk import FEATURE as DISK
-from p2pkv.agent.tiers.shared import FEATURE as SHARED
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.roster import KnownAgent, Roster
 from p2pkv.gossip.tasks import Tasks
-from p2pkv.wire.eviction import FEATURE, NOTES_MAX, Evict, EvictProgress, Selection, Step
+from p2pkv.types import Layout
+from p2pkv.wire.eviction import FEATURE, NOTES_MAX, Evict, EvictProgress, MissingNode, Selection, Step
 
 log = logging.getLogger(__name__)
 
@@ -31,8 +31,6 @@ CALLS_MAX: Final = 256
 STEP_S: Final = 3_600.0
 """Time in seconds after which a node that still works on a step counts as unconfirmed."""
 RESULTS_MAX: Final = 64
-SHUTDOWN_S: Final = 10.0
-"""Time in seconds between a node's departure and the start of its last writes to shared storage, at most."""
 
 
 class CellEvictions:
@@ -41,12 +39,14 @@ class CellEvictions:
     def __init__(self, plane: DataPlane, roster: Roster) -> None:
         self._plane = plane
         self._roster = roster
-        self._steps = EvictionSteps(plane)
+        self._steps = EvictionSteps(plane, roster)
         self._tasks = Tasks(JOBS_MAX)
         self._jobs: dict[str, tuple[_Coordinator, asyncio.Task[None]]] = {}
 
-    def start(self, selection: Selection, user: str, *, dry_run: bool) -> str:
+    def start(self, selection: Selection, user: str, *, dry_run: bool, unsearched: Sequence[MissingNode] = ()) -> str:
         """Start an eviction, and return its job ID. It continues if the operator disconnects.
+
+        The ``unsearched`` nodes, from :meth:`find_layouts`, count as unconfirmed.
 
         Raises:
             Busy: too many evictions are running, or this node may not know its peers yet.
@@ -54,11 +54,23 @@ class CellEvictions:
         if self._plane.state.label == "starting":
             raise Busy("cannot evict from the cell while this node is joining it", hint="Retry when it is ready.")
         request = Evict(secrets.randbits(64), Step.LOCAL, True, selection, dry_run, user)
-        coordinator = _Coordinator(self._plane, self._roster, self._steps, request)
+        coordinator = _Coordinator(self._plane, self._roster, self._steps, request, unsearched)
         self._jobs[job := f"{request.job:016x}"] = coordinator, self._tasks.start(coordinator.run(), "p2pkv-evict")
         if len(self._jobs) > RESULTS_MAX:
             del self._jobs[next(each for each, (_, task) in self._jobs.items() if task.done())]
         return job
+
+    async def find_layouts(self, tenant: str, user: str, wait_s: float) -> tuple[list[Layout], list[MissingNode]]:
+        """Return a tenant's caches in all nodes' tiers that gossip does not show, and the nodes that may have more.
+
+        Raises:
+            Busy: as for :meth:`start`, or the search takes more than ``wait_s`` seconds.
+        """
+        job = self.start(Selection(tenant, prompt=[]), user, dry_run=True)
+        coordinator, _ = self._jobs[job]
+        if (await self.result(job, wait_s)).state == "running":
+            raise Busy(f"cannot list the cell's caches within {wait_s:g} s", hint="Retry, or evict the whole model.")
+        return coordinator.layouts(), coordinator.unconfirmed()
 
     async def result(self, job: str, wait_s: float) -> Evicted:
         """Wait up to ``wait_s`` seconds for an eviction to end, and return its state.
@@ -84,11 +96,14 @@ class CellEvictions:
 class _Coordinator:
     """Leads all agents through the steps of one eviction."""
 
-    def __init__(self, plane: DataPlane, roster: Roster, steps: EvictionSteps, request: Evict) -> None:
+    def __init__(
+        self, plane: DataPlane, roster: Roster, steps: EvictionSteps, request: Evict, unsearched: Sequence[MissingNode]
+    ) -> None:
         self._plane = plane
         self._roster = roster
         self._steps = steps
         self._request = request
+        self._unsearched = unsearched
         self._calls = asyncio.Semaphore(CALLS_MAX)
         self._progress: dict[int, EvictProgress] = {}
         self._asked: dict[int, tuple[Step, float]] = {}  # each node's latest request
@@ -104,6 +119,8 @@ class _Coordinator:
         ranked = sorted(self._progress.items(), key=lambda each: (not each[1].read_only, each[0] == self._plane.node))
         for node in {progress.storage: node for node, progress in ranked if progress.storage}.values():
             await self._run_step(Step.SHARED, [node])  # in turn, because two URLs may name the same storage
+        absent = [each.node for each in self._agents() if each.absent_since is not None]
+        self._request = msgspec.structs.replace(self._request, asked=agents, absent=absent)
         await self._run_step(Step.FINISH, list(self._progress))
         self.result = result = self._summary()
         if not result.dry_run:
@@ -145,24 +162,28 @@ class _Coordinator:
         self._progress.pop(node, None)
         del self._asked[node]
 
-    def _why_unconfirmed(self, agent: KnownAgent) -> str:
-        """Return why an agent may still have selected blocks, or "" if it has none."""
-        if agent.node in self._progress:
-            return self._progress[agent.node].error
-        if agent.node in self._failures:
-            return self._failures[agent.node]
-        if agent.absent_since is None:
-            old = "its version has no cell-wide eviction; run p2pkv evict on that node, or upgrade it"
-            return "it joined during the eviction" if FEATURE in agent.features else old
-        absent_s = time.time() - agent.absent_since
-        if not agent.left:
-            return f"it has been unreachable for {absent_s:.0f} s"
-        if DISK in agent.features:
-            return f"it stopped {absent_s:.0f} s ago, and its disk keeps its blocks"
-        flush_s = SHUTDOWN_S + self._plane.config.shared.stop_s
-        if SHARED in agent.features and self._began_at - agent.absent_since < flush_s:
-            return "it was shutting down, and may have written its blocks to shared storage"
-        return ""
+    def layouts(self) -> list[Layout]:
+        """Return the layouts that the nodes have reported."""
+        return list(dict.fromkeys(layout for each in self._progress.values() for layout in each.layouts))
+
+    def unconfirmed(self) -> list[MissingNode]:
+        """Return the nodes that may still have selected blocks."""
+        agents, errors = self._agents(), {node: each.error for node, each in self._progress.items()} | self._failures
+        found = [
+            MissingNode(each.node, each.name, each.address, errors[each.node])
+            for each in agents
+            if errors.get(each.node)
+        ]
+        including_absent = msgspec.structs.replace(self._request, absent=[])
+        found += missing_nodes(self._plane, self._roster, including_absent, self._began_at)
+        found += (node for each in self._progress.values() for node in each.missing)
+        found += self._unsearched
+        identified = {each.address for each in agents} | {each.address for each in found if each.node}
+        distinct: dict[int | str, MissingNode] = {}
+        for node in found:
+            if node.node or node.address not in identified:
+                distinct.setdefault(node.node or node.address, node)
+        return list(distinct.values())
 
     def _summary(self) -> Evicted:
         rows: dict[int, EvictedNamespace] = {}
@@ -170,19 +191,18 @@ class _Coordinator:
             for namespace, model, blocks, size in progress.rows:
                 row = rows.setdefault(namespace, EvictedNamespace(f"{namespace:016x}", model, 0, 0))
                 row.blocks, row.bytes = row.blocks + blocks, row.bytes + size
-        unconfirmed = [
-            UnconfirmedNode(f"{agent.node:016x}", agent.name, agent.address, reason)
-            for agent in self._agents()
-            if (reason := self._why_unconfirmed(agent))
-        ]
+        missing = self.unconfirmed()
+        unconfirmed = [UnconfirmedNode(f"{each.node:016x}", each.name, each.address, each.reason) for each in missing]
         notes = list(dict.fromkeys(note for each in self._progress.values() for note in each.notes))
+        if self._roster.is_empty:
+            notes.insert(0, "this node knows no other agent, so any others keep their copies")
         return msgspec.structs.replace(
             self.result,
             blocks=sum(row.blocks for row in rows.values()),
             size=sum(row.bytes for row in rows.values()),
             namespaces=list(rows.values()),
             state="incomplete" if unconfirmed else "complete",
-            confirmed=sum(not each.error for each in self._progress.values()),
+            confirmed=len(self._progress.keys() - {each.node for each in missing}),
             unconfirmed=unconfirmed,
             remains=[] if self._request.dry_run else [*notes[:NOTES_MAX], *REMAINS],
         )

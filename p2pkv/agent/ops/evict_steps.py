@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,10 +16,12 @@ import xxhash
 
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.ops.evict import OperatorEviction
+from p2pkv.agent.ops.evict_absent import missing_nodes
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
+from p2pkv.gossip.roster import Roster
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.store.shared.urls import without_password
-from p2pkv.wire.eviction import FEATURE, NOTES_MAX, ROWS_MAX, Evict, EvictProgress, Step
+from p2pkv.wire.eviction import FEATURE, MISSING_MAX, NOTES_MAX, ROWS_MAX, Evict, EvictProgress, Step
 from p2pkv.wire.limits import TEXT_CHARS_MAX
 from p2pkv.wire.pages import PAGES_MAX, PagesChanged
 
@@ -34,6 +37,7 @@ ABANDON_S: Final = 30.0
 @dataclass(slots=True)
 class _Job:
     eviction: OperatorEviction
+    began_at: float
     step: Step | None = None
     task: asyncio.Task[None] | None = None
     timer: asyncio.TimerHandle | None = None
@@ -43,8 +47,9 @@ class _Job:
 class EvictionSteps:
     """Handles EVICT requests. Runs on the event loop thread."""
 
-    def __init__(self, plane: DataPlane) -> None:
+    def __init__(self, plane: DataPlane, roster: Roster) -> None:
         self._plane = plane
+        self._roster = roster
         self._jobs: dict[int, _Job] = {}
         self._tasks = Tasks()
         plane.network.on(Evict, lambda link, request: self.handle(int(link.node_id), request))
@@ -73,7 +78,20 @@ class EvictionSteps:
             return EvictProgress(True, storage=storage, read_only=write == "none")
         self._end(request.job)
         rows = [(int(row.namespace, 16), row.model, row.blocks, row.bytes) for row in job.eviction.rows()]
-        return EvictProgress(True, job.error[:TEXT_CHARS_MAX], rows[:ROWS_MAX], job.eviction.notes[:NOTES_MAX])
+        layouts = []
+        if request.selection.prompt == []:
+            unadvertised = set(job.eviction.layouts).difference(self._plane.network.card.layouts)
+            layouts = [each for each in unadvertised if each.tenant == request.selection.tenant]
+            if len(layouts) > ROWS_MAX:
+                job.error = f"it has more than {ROWS_MAX} caches of this tenant; evict the whole model"
+        return EvictProgress(
+            True,
+            job.error[:TEXT_CHARS_MAX],
+            rows[:ROWS_MAX],
+            job.eviction.notes[:NOTES_MAX],
+            missing=missing_nodes(self._plane, self._roster, request, job.began_at)[:MISSING_MAX],
+            layouts=layouts[:ROWS_MAX],
+        )
 
     async def stop(self) -> None:
         """Cancel all jobs."""
@@ -93,7 +111,7 @@ class EvictionSteps:
         if not request.dry_run:
             log.info("%r began the cell-wide eviction %016x at %s", request.user, request.job, network.label(sender))
             self._plane.store.fences[request.job] = request.selection.matches
-        self._jobs[request.job] = job = _Job(OperatorEviction(self._plane, dry_run=request.dry_run))
+        self._jobs[request.job] = job = _Job(OperatorEviction(self._plane, dry_run=request.dry_run), time.time())
         return job
 
     def _abandon(self, number: int) -> None:

@@ -119,6 +119,9 @@ class Guard:
 
         A tenant's limit falls when another tenant arrives. While the tenant is above it, renewals are refused too.
         """
+        for space, blocks in list(self._spaces.items()):
+            if blocks.counts[Place.MEMORY] > self._store.count(space):  # a new layout has replaced it, for example
+                self._settle(space, list(blocks.places))
         known = self._spaces[namespace].places if namespace in self._spaces else {}
         new, tenant, disk = list(filterfalse(known.__contains__, hashes)), layout.tenant, self._disk
         size = len(new) * slot_bytes_in(disk.store if disk else self._store, layout)
@@ -169,6 +172,10 @@ class Guard:
         for namespace, blocks in [each for each in self._spaces.items() if each[1].awaited]:
             if arrived := [block for key in keys if (block := blocks.awaited.get(key))]:
                 self._settle(namespace, arrived)
+
+    def on_blocks_deleted(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Stop counting deleted blocks against the limits, without waiting for :meth:`tick` to find them."""
+        self._settle(namespace, hashes)
 
     def tick(self) -> None:
         """Check that some of the protected blocks still exist. Called about once a second."""

@@ -24,10 +24,12 @@ from p2pkv.errors import Busy, ConfigError
 
 
 def evict(
-    model: Annotated[str, typer.Option(help="Evict this model's blocks; one prompt's with --tokens or --hashes.")] = "",
+    model: Annotated[
+        str | None, typer.Option(help="Evict this model's blocks; one prompt's with --tokens or --hashes.")
+    ] = None,
     tokens: TokensOption = None,
     hashes: HashesOption = None,
-    namespace: Annotated[str, typer.Option(help="Evict all blocks of a namespace listed by /v1/blocks.")] = "",
+    namespace: Annotated[str | None, typer.Option(help="Evict all blocks of a namespace listed by /v1/blocks.")] = None,
     everything: Annotated[bool, typer.Option("--everything", help="Evict all blocks.")] = False,
     cell: Annotated[bool, typer.Option("--cell", help="Evict on all nodes of the cell, not only on one.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", "-n", help="Count the blocks without evicting them.")] = False,
@@ -46,12 +48,16 @@ def evict(
 
     Without --cell, peers keep their copies, which engines can fetch again.
     """
+    if "" in (model, namespace) or (not model and "" in (tenant, lora, salt)):
+        raise ConfigError("cannot evict: a selector is empty", hint="Give each option a value, or omit it.")
     if [bool(model or tenant), bool(namespace), everything].count(True) != 1:
         raise ConfigError(
             "evict requires exactly one selector", hint="Give --model and/or --tenant, --namespace, or --everything."
         )
-    request = {"model": model, "namespace": namespace or None, "everything": everything, "dry_run": dry_run}
+    request = {"namespace": namespace, "everything": everything, "dry_run": dry_run}
     request |= {"tenant_id": tenant, "lora_name": lora, "lora_path": lora_path, "cache_salt": salt}
+    if model:
+        request["model"] = model
     if tokens is not None or hashes is not None:
         request |= prompt_fields(tokens, hashes, hashes_as="hashes")
     if cell:  # older agents reject these fields
