@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final
 
@@ -11,6 +12,7 @@ from p2pkv.wire.limits import KEYS_MAX
 
 GENERATION_BLOCKS: Final = 1 << 17
 """Number of blocks in each of the two generations of a :class:`PromptOrder`, at about 170 bytes each."""
+PROMPTS_MAX: Final = 4_096
 RANGES_MAX: Final = 64
 """Number of ranges of one prompt beyond which they are merged, so that finding the prompt's start stays cheap."""
 
@@ -27,6 +29,7 @@ class PromptOrder:
         self._recent: dict[int, Chain] = {}  # by index key, the range that has the block
         self._older: dict[int, Chain] = {}
         self._added = 0
+        self._looked_up: OrderedDict[int, None] = OrderedDict()  # the first block of each recent prompt
 
     def __contains__(self, key: int) -> bool:
         return key in self._recent or key in self._older
@@ -35,6 +38,15 @@ class PromptOrder:
         """Record a prompt that an engine has looked up. This corrects the positions that stores have implied."""
         known = bisect_left(range(len(prompt)), True, key=lambda at: not _has_position(self._recent, prompt, at))
         self._add(prompt[known:])
+        for key in prompt.unpacked[:1]:
+            self._looked_up[key] = None
+            self._looked_up.move_to_end(key)
+        if len(self._looked_up) > PROMPTS_MAX:
+            self._looked_up.popitem(last=False)
+
+    def was_looked_up(self, prompt: Chain) -> bool:
+        """Return whether a recent lookup began with the first block of a non-empty chain."""
+        return prompt.unpacked[0] in self._looked_up
 
     def agrees(self, chain: Chain, at: int) -> bool:
         """Return whether the block at an index of a chain is recorded at the position that the chain gives it."""

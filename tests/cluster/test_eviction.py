@@ -71,7 +71,7 @@ def test_recorded_trace_can_be_simulated(cluster: Cluster, tokens: Path, tmp_pat
 
 def test_prompts_lose_their_end_after_direct_reads_and_if_they_exceed_the_arena(cluster: Cluster) -> None:
     """The arena holds 1,024 blocks."""
-    [agent] = cluster.start(settings={"store.capacity": "4MiB"})
+    [agent] = cluster.start(capacity="4MiB")
     cache, prompts = agent.open(make_layout(4096)), [new_keys(150) for _ in range(12)]
     for keys in prompts:
         cache.match(keys)
@@ -81,13 +81,13 @@ def test_prompts_lose_their_end_after_direct_reads_and_if_they_exceed_the_arena(
     assert [each.present.count("local") - each.local for each in map(cache.match, prompts)] == [0] * 12
     keys = new_keys(2_000)
     assert all(cache.put(keys, [bytes(4096)] * 2_000, deadline_ms=30_000))
-    assert cache.match(keys).local >= 768
+    assert 768 <= cache.match(keys).local <= 1_024
 
 
 def test_long_prompts_are_written_through_whole(cluster: Cluster, tmp_path: Path) -> None:
     """Each prompt fills more than half of the arena."""
     disk = {"disk.path": tmp_path / "disk", "disk.capacity": "128MiB", "disk.write": "through"}
-    [agent] = cluster.start(settings=disk | {"store.capacity": "16MiB"})
+    [agent] = cluster.start(capacity="16MiB", settings=disk)
     cache, prompts = agent.open(make_layout(65_536)), [new_keys(150) for _ in range(5)]
     for count, keys in enumerate(prompts, 1):
         cache.match(keys)

@@ -11,7 +11,6 @@ from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.index.chain import Chain
 from p2pkv.store.base import Reservation
-from p2pkv.store.eviction.advisor import ONE_PROMPT_FRACTION
 from p2pkv.transport.io_workers import CopyOperation
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done
@@ -38,23 +37,18 @@ async def store_blocks(
     deadline = time.monotonic() + deadline_s
     namespace, start = prompt.namespace, len(prompt) - len(slots)
     keys, addresses = prompt.hashes[start:], region.addresses(slots)
-    live, free, _ = service.store.core.room(namespace)
-    fills_arena = len(prompt) > ONE_PROMPT_FRACTION * (live + free)
-    # Such a prompt must leave memory in the order in which a lower tier writes it, or it loses unwritten blocks.
-    keeps_head = not (fills_arena and service.blocks.below)
+    storable = service.blocks.heads.storable(prompt, start)
     statuses: list[Status] = []
     region.acquire()  # between slices, too
     try:
-        for first in range(0, len(keys), SLICE_BLOCKS):
-            if keeps_head and (fills_arena or not first):
-                service.store.touch(namespace, prompt.hashes[: start + first], time.monotonic())
-            part = slice(first, first + SLICE_BLOCKS)
-            statuses += await _store_slice(
-                service, namespace, keys[part], region, addresses[part], deadline, is_connected
-            )
+        for first in range(0, storable, SLICE_BLOCKS):
+            part = addresses[first : min(first + SLICE_BLOCKS, storable)]
+            statuses += await _store_slice(service, prompt, start + first, region, part, deadline, is_connected)
     finally:
         region.release()
-    service.store.touch(namespace, prompt.hashes if keeps_head else keys, time.monotonic())  # the tail is evicted first
+    statuses += [
+        Status.EXISTS if here else Status.NO_SPACE for here in service.store.present(namespace, keys[storable:])
+    ]
     for i, status in enumerate(statuses):
         if status is Status.BUSY and service.store.lookup(namespace, keys[i]) is not None:
             statuses[i] = Status.EXISTS  # its writer has finished (this request, if it has the key twice)
@@ -66,13 +60,16 @@ async def store_blocks(
 
 async def _store_slice(
     service: CacheService,
-    namespace: int,
-    keys: Sequence[bytes],
+    prompt: Chain,
+    start: int,
     region: MappedRegion,
     addresses: Sequence[int],
     deadline: float,
     is_connected: Callable[[], bool],
 ) -> list[Status]:
+    namespace, end = prompt.namespace, start + len(addresses)
+    keys = prompt.hashes[start:end]
+    service.blocks.heads.protect(prompt, start, end)
     statuses = [Status.EXISTS] * len(keys)
     reservations: list[tuple[int, Reservation]] = []
     draining = service.state.draining
@@ -108,5 +105,6 @@ async def _store_slice(
         service.stats.record_copy(committed_bytes, discarded=discarded)
         for _, reservation in reservations[committed:]:
             service.store.abort(reservation)
+        service.blocks.heads.protect(prompt, start, end)  # before the quota is enforced
         service.blocks.stored(namespace, [keys[i] for i, _ in reservations])
     return statuses

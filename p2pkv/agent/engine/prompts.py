@@ -75,6 +75,7 @@ class EnginePrompts:
         """Return the known part of the prompt that ends with a store's blocks."""
         prompt = self._order.complete(Chain.of(message.namespace, message.before + message.keys))
         self._order.extend(prompt)
-        if message.before and message.keys and not prompt.first and self._order.agrees(prompt, len(prompt) - 1):
+        continues = message.before and message.keys and not prompt.first and self._order.was_looked_up(prompt)
+        if continues and self._order.agrees(prompt, len(prompt) - 1):
             self._listeners.on_store(prompt, len(prompt) - len(message.keys))
         return prompt

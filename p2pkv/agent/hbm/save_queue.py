@@ -200,7 +200,7 @@ class SaveQueue:
             if results and not saved:
                 await asyncio.sleep(BATCH_S)  # a full batch of requeued blocks would be retried without a pause
         self._in_progress = 0
-        service.store.touch(namespace, keys, time.monotonic())  # so that the tail of a chain is evicted first
+        service.blocks.heads.protect_all(namespace, keys)  # so that the tail of a chain is evicted first
         if service.loans is not None and service.loans.active:  # a home may have responded meanwhile
             service.loans.on_delivered(namespace, keys)
 

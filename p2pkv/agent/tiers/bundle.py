@@ -137,6 +137,7 @@ async def open_tiers(
         ownership,
         quotas=quotas,
         tenants=tenants,
+        prompts=prompts,
         disk=disk,
         shared=shared,
         recently_evicted=recently_evicted,

@@ -195,6 +195,11 @@ class Demotion:
         """Whether the tier accepts writes now."""
         return self._accepts_writes() and self._may_write()
 
+    @property
+    def writes_all(self) -> bool:
+        """Whether the write policy also selects blocks that were not reused."""
+        return self._write_policy in ("all", "through")
+
     def is_writing(self, namespace: int, keys: Sequence[bytes] | None = None) -> bool:
         """Return whether any of the given KV blocks, or by default any of the namespace, is being written."""
         if keys is None:

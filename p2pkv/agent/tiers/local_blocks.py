@@ -19,11 +19,14 @@ from p2pkv._native import PageTable
 from p2pkv.agent.tiers.arena_sample import ArenaSample
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
 from p2pkv.agent.tiers.layouts import Layouts
+from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import Busy, P2PKVError
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import hbm_keys, pack_keys, unpack_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
@@ -92,6 +95,7 @@ class LocalBlocks:
         ownership: OwnershipLog,
         *,
         quotas: Quotas | None = None,
+        prompts: PromptOrder | None = None,
         tenants: Collection[str] = (),
         disk: DiskTier | None = None,
         shared: SharedTier | None = None,
@@ -102,6 +106,7 @@ class LocalBlocks:
     ) -> None:
         self.store = store
         self._quotas = quotas
+        self.heads = PromptHeads(store, prompts or PromptOrder(), quotas, self._kept_below)
         self.arena = arena
         self.layouts = Layouts(store, on_layouts, self.publish, tenants)
         self._foreign: set[int] = set()  # the namespaces on disk whose tenants are no longer allowed here
@@ -273,6 +278,9 @@ class LocalBlocks:
     def below(self) -> list[TierBelow]:
         """This node's storage tiers below DRAM (disk and shared storage), fastest first."""
         return [each for each in (self.disk, self.shared) if each is not None]
+
+    def _kept_below(self, prompt: Chain) -> bool:
+        return any(each.demotion.writes_all or any(each.has(prompt[:1].keys)) for each in self.below)
 
     def _advertise_next_tier(self, keys: Sequence[int], below: Sequence[TierBelow]) -> None:
         """Announce to peers the new location of KV blocks that were removed from a storage tier.

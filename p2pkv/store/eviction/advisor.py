@@ -11,7 +11,6 @@ stored by peers or other programs, are evicted in plain LRU order.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import compress, groupby
@@ -39,13 +38,12 @@ ARRIVAL_TIMEOUT_S: Final = 60.0
 """Timeout in seconds for an engine to compute and store a block after a cache miss on that block."""
 VICTIMS_PER_STEP: Final = 1024
 """Maximum number of blocks selected for eviction in one step. Selecting this many takes about 2 ms."""
+ROUNDS_PER_STEP: Final = 32
 ATTEMPTS_PER_STEP: Final = 4
 """Maximum number of calls to the eviction policy in one round of selecting blocks to evict.
 
 Several calls may be needed because the policy can return blocks that are no longer stored.
 """
-PROMPTS_MAX: Final = 4_096
-"""Number of recently looked-up prompts that a store can continue after the policy has rejected all of their blocks."""
 
 _INVERT_FLAGS: Final = bytes([1, 0]) + bytes(254)
 
@@ -104,7 +102,6 @@ class EvictionAdvisor:
         self._now = 0.0
         self._latest_missing = 0  # blocks of the latest prompt that were not stored
         self._latest_awaited: set[Key] = set()  # those of them that have yet to arrive, even if they were rejected
-        self._looked_up: OrderedDict[Key, None] = OrderedDict()  # the first block of each recent prompt
         self._sizes: dict[int, tuple[int, float]] = {}
         """Maps each slot size to the namespace that used it last, and to the time of that use."""
         self._kept: dict[Key, bytes] = {}
@@ -119,18 +116,12 @@ class EvictionAdvisor:
 
         Blocks that are not in the store are recorded as expected, because the engine will compute and store them soon.
         """
-        if not chain:
-            return
-        self._policy.use(keys := self._track(chain, now), self._now)
-        self._looked_up[keys[0]] = None
-        self._looked_up.move_to_end(keys[0])
-        if len(self._looked_up) > PROMPTS_MAX:
-            self._looked_up.popitem(last=False)
+        self._policy.use(self._track(chain, now), self._now)
 
     def extend(self, prompt: Chain, start: int, now: float) -> None:
         """Report a store of a prompt's blocks from position ``start``, if they go beyond the prompt's lookup."""
         keys = prompt.unpacked
-        if keys[-1] in self._kept or keys[-1] in self._rejected or keys[0] not in self._looked_up:
+        if keys[-1] in self._kept or keys[-1] in self._rejected:
             return
         kept = bisect_left(keys, True, key=lambda key: key not in self._kept)
         if all(self._store.owned(prompt.namespace, prompt.hashes[kept:start])):
@@ -195,7 +186,18 @@ class EvictionAdvisor:
         while self._rejected and next(iter(self._rejected.values())).until < now:
             del self._rejected[key := next(iter(self._rejected))]
             self._latest_awaited.discard(key)
-        shortfalls, rejected = self._shortfalls(now), len(self._rejected)
+        # Rejected blocks free no slot for the rest of their prompt, which may arrive before the next call.
+        rejected_max = len(self._rejected) + VICTIMS_PER_STEP
+        for _ in range(ROUNDS_PER_STEP):
+            rejected, more = len(self._rejected), self._select_round(now)
+            if len(self._rejected) == rejected:
+                return more
+            if more or len(self._rejected) >= rejected_max:
+                break
+        return True
+
+    def _select_round(self, now: float) -> bool:
+        shortfalls = self._shortfalls(now)
         total = sum(shortfalls.values())
         shortfall = min(total, VICTIMS_PER_STEP)
         for namespace, count in shortfalls.items():
@@ -205,8 +207,6 @@ class EvictionAdvisor:
             if count <= 0:
                 break
             shortfall -= self._queue_victims(self._policy.evict(count, now))
-        if len(self._rejected) > rejected:  # they free no slot for the rest of their prompt
-            return True
         # The victims may have had other sizes than the one that is short.
         return total > VICTIMS_PER_STEP or (total > 0 >= shortfall and len(self._sizes) > 1)
 

@@ -32,8 +32,7 @@ class Node:
         self._select()
 
     def _select(self) -> None:
-        while self.advisor.select_victims(self.now):
-            pass
+        self.advisor.select_victims(self.now)  # once: the engine's store may arrive before the next step
 
     def usable(self, keys: list[bytes]) -> int:
         return (self.store.present(self.namespace, keys) + b"\0").index(0)

@@ -1,0 +1,43 @@
+"""A prompt that outgrows the arena or its tenant's quota keeps its beginning."""
+
+import pytest
+
+from p2pkv.agent.tiers.prompt_heads import PromptHeads
+from p2pkv.agent.tiers.quotas import Quotas
+from p2pkv.index.chain import Chain
+from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.store.dram import DramStore
+from tests.cluster.agents import Cluster, make_layout
+from tests.cluster.blocks import new_keys
+from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, put
+
+SIZE = 65_536
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(("capacity", "limit"), [("4MiB", {}), ("8MiB", {"store.quotas": "default=4MiB"})])
+def test_prompt_that_outgrows_its_limit_keeps_its_beginning(
+    cluster: Cluster, capacity: str, limit: dict[str, object]
+) -> None:
+    [agent] = cluster.start(capacity=capacity, settings=limit)
+    cache = agent.open(make_layout(SIZE))
+    for turn, batch in (120, 120), (120, 16), (10, 10):
+        keys = new_keys(120)
+        for end in range(turn, 121, turn):
+            for at in range(cache.match(keys[:end]).local, end, batch):
+                part = keys[at : min(end, at + batch)]
+                cache.put(part, [bytes(SIZE)] * len(part), before=keys[:at], deadline_ms=30_000)
+        assert cache.match(keys).local == 64, (turn, batch)
+        cache.delete(keys)
+    cache.put(keys := new_keys(96), [bytes(SIZE)] * 96, deadline_ms=30_000)
+    assert cache.match(keys).local == 64, "without a lookup"
+
+
+def test_quota_evicts_the_ends_of_prompts_that_were_saved_together() -> None:
+    store, order, quotas = DramStore(100 * PAGE), PromptOrder(), Quotas([f"default={14 * PAGE}"], 0, key="")
+    namespace, one, other = store.register(LAYOUT), new_keys(8), new_keys(8)
+    for keys in one, other:
+        order.record(Chain.of(namespace, keys))
+        put(store, namespace, keys)
+    PromptHeads(store, order, quotas, lambda prompt: False).protect_all(namespace, one[4:] + other[4:])
+    assert quotas.excess(store) == {namespace: [other[7], other[6]]}
