@@ -1,8 +1,8 @@
 """``p2pkv bench faults``: measure the throughput of a fetch from several peers, and the cost of one faulty peer.
 
 Each host is a network namespace. Each holder (a peer that has the blocks) is behind a link that is rate-limited to 1
-Gb/s. One reader agent repeatedly fetches prompt prefixes from the holders. The reader cycles through several prefixes,
-and has memory for 1.5 of them. What it has kept of a prefix is removed before the next fetch, so every fetch is remote.
+Gb/s. One reader agent repeatedly fetches prompt prefixes from the holders. Each fetch has new keys, and the previous
+prefix is deleted first, so every fetch is remote and the reader has free memory for it.
 
 The cases run in a new random order each round. In a fault case, one of four holders fails during or just before the
 fetch. The holder recovers or is replaced afterwards.
@@ -243,16 +243,10 @@ class FaultSetup:
         rng = random.Random(0)
         self._blocks = [[rng.randbytes(BLOCK_BYTES) for _ in range(PREFIX_BLOCKS)] for _ in range(PREFIXES)]
         self._digests = [[xxhash.xxh3_128_digest(block) for block in blocks] for blocks in self._blocks]
-        # Each holder count has its own keys for the same bytes, so the keys determine which holders have a prefix.
-        self._keys = {
-            (holders, prefix): [rng.randbytes(32) for _ in range(PREFIX_BLOCKS)]
-            for holders in sorted({case.holders for case in CASES})
-            for prefix in range(PREFIXES)
-        }
-        prefix_bytes = PREFIX_BLOCKS * BLOCK_BYTES
+        self._keys: list[bytes] = []
         self._buffers = [memoryview(bytearray(BLOCK_BYTES)) for _ in range(PREFIX_BLOCKS)]
         self._rng = rng
-        self._reader = self._start("reader", READER, prefix_bytes + 128 * MIB)
+        self._reader = self._start("reader", READER)
         self._cache = agents.open(self._reader, self._layout)[1]
         self._started = 0
         self._owners: list[LocalAgent] = []
@@ -261,52 +255,38 @@ class FaultSetup:
             self._owners.append(self._new_holder(holder))
         self._gets_done = 0
 
-    def _start(self, name: str, host: int, capacity_bytes: int) -> LocalAgent:
+    def _start(self, name: str, host: int) -> LocalAgent:
         return self._agents.start(
             name,
-            capacity_bytes=capacity_bytes,
+            capacity_bytes=2 * PREFIX_BLOCKS * BLOCK_BYTES,
             transport="tcp",
             host=self._network.address(host),
             prefix=self._network.prefix(host),
         )
 
     def _new_holder(self, holder: int) -> LocalAgent:
-        """Start an agent that acts as a source peer. Store the benchmark's prompt prefixes in the agent, and limit its
-        network link to 1 Gb/s.
-        """
-        assigned = [which for which in self._keys if which[0] > holder]
-        capacity = len(assigned) * PREFIX_BLOCKS * BLOCK_BYTES + 64 * MIB
+        """Start a source peer behind a link of 1 Gb/s."""
         self._started += 1
-        owner = self._start(f"holder{holder}-{self._started}", 1 + holder, capacity)
-        client, cache = self._agents.open(owner, self._layout)
-        for which in assigned:
-            put_all(cache, self._keys[which], self._blocks[which[1]])
-        client.close()
+        owner = self._start(f"holder{holder}-{self._started}", 1 + holder)
         self._network.rate(1 + holder, GIGABIT)
         return owner
 
-    def _make_remote(self, case: FaultCase, prefix: int) -> None:
-        """Remove a prefix from the reader, and wait until its index lists every holder of this case."""
-        keys = self._keys[case.holders, prefix]
-        if kept := [i for i, where in enumerate(self._cache.match(keys).present) if where not in ("peer", None)]:
-            # A deletion reaches the holders too, so they get those blocks again, under keys that no index has seen.
-            self._cache.delete([keys[i] for i in kept], deadline_ms=DEADLINE_MS)
-            for i in kept:
-                keys[i] = self._rng.randbytes(32)
-            for owner in self._owners[: case.holders]:
-                client, cache = self._agents.open(owner, self._layout)
-                with client:
-                    put_all(cache, [keys[i] for i in kept], [self._blocks[prefix][i] for i in kept])
+    def _make_remote(self, case: FaultCase, prefix: int) -> list[bytes]:
+        """Store a prefix at this case's holders under new keys, and return them once the reader has indexed them."""
+        if self._keys:
+            self._cache.delete(self._keys, deadline_ms=DEADLINE_MS)  # on all nodes
+        keys = self._keys = [self._rng.randbytes(32) for _ in range(PREFIX_BLOCKS)]
+        for owner in self._owners[: case.holders]:
+            client, cache = self._agents.open(owner, self._layout)
+            with client:
+                put_all(cache, keys, self._blocks[prefix])
 
         def known() -> bool:
             depths = [depth[Tier.GONE] for depth in self._cache.match(keys).nodes.values()]
             return depths.count(len(keys)) == case.holders
 
         wait_until("the reader to discover all holders", known)
-        if present := sum(where != "peer" for where in self._cache.match(keys).present):
-            raise P2PKVError(
-                "the reader still caches part of the prefix, so the get would not be fully remote", blocks=present
-            )
+        return keys
 
     def measure(self, rounds: int) -> dict[str, list[GetSample]]:
         """Run every case once per round in random order, after one untimed warm-up round."""
@@ -342,8 +322,7 @@ class FaultSetup:
     def _get(self, case: FaultCase) -> GetSample:
         prefix = self._gets_done % PREFIXES
         self._gets_done += 1
-        self._make_remote(case, prefix)
-        keys = self._keys[case.holders, prefix]
+        keys = self._make_remote(case, prefix)
         with self._fault(case.fault) as given:
             began = time.perf_counter()
             ok = self._cache.get_into(keys, self._buffers, deadline_ms=DEADLINE_MS)
@@ -363,8 +342,7 @@ class FaultSetup:
         self._wait_breakers_closed()
         self._warm_until_all_serve()
         prefix = self._gets_done % PREFIXES
-        self._make_remote(case, prefix)
-        keys = self._keys[case.holders, prefix][:BURST_BLOCKS]
+        keys = self._make_remote(case, prefix)[:BURST_BLOCKS]
         digests = self._digests[prefix][:BURST_BLOCKS]
         shared = [memoryview(bytearray(BLOCK_BYTES)) for _ in range(BURST_BLOCKS)]
         own = PREFIX_BLOCKS // BURST_GETS
