@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +20,7 @@ from tests.cluster.agents import eventually
 from tests.e2e.pair import engine_metric, has_nixl, reset_caches, stored_blocks
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
-from tests.router.process import RouterProcess, ask
+from tests.router.process import RouterProcess, always_hand_off, ask
 
 pytestmark = [
     pytest.mark.e2e,
@@ -60,6 +61,8 @@ class Fleet:
             "UCX_NET_DEVICES": "lo", "VLLM_HOST_IP": "127.0.0.1", "VLLM_SERVER_DEV_MODE": "1",
         }  # fmt: skip
         flags = ["--kv-transfer-config", json.dumps(config)]
+        flags += ["--enable-auto-tool-choice", "--tool-call-parser", "pythonic"]
+        flags += ["--reasoning-config", json.dumps({"reasoning_start_str": "<", "reasoning_end_str": ">"})]
         return self.cluster.start_replica(None, name=role, flags=flags, variables=variables)
 
     def router(self, *settings):
@@ -147,6 +150,41 @@ def test_chat_is_handed_off(fleet):
     assert status == 200 and "via=nixl" in headers["x-p2pkv-why"], data
     alone = ask(f"{fleet.decoder.url}/v1/chat/completions", body | {"cache_salt": "cold"})[1]
     assert json.loads(data)["choices"][0]["token_ids"] == json.loads(alone)["choices"][0]["token_ids"]
+
+
+def cached_counts(response):
+    return {int(each) for each in re.findall(rb'"cache(?:d|_read_input)_tokens":(\d+)', response)}
+
+
+@pytest.mark.parametrize("via", ["nixl", "cell"])
+def test_every_api_is_handed_off_and_a_new_prompt_is_not_called_cached(fleet, tmp_path, via):
+    text = "Why is the sky blue? " * 50
+    messages = {"messages": [{"role": "user", "content": text}], "max_tokens": 2}
+    tool = {"name": "f", "input_schema": {"type": "object", "properties": {"a": {"type": "integer"}}}}
+    requests = [
+        (path, fields | {"stream": stream} | ({"stream_options": {"include_usage": True}} if stream and asks else {}))
+        for path, fields, asks in [
+            ("completions", {"prompt": text, "max_tokens": 2}, True),
+            ("chat/completions", messages, True),
+            ("messages", messages, False),
+            ("responses", {"input": text, "max_output_tokens": 2}, False),
+        ]
+        for stream in (False, True)
+    ]
+    requests += [
+        ("messages", messages | {"stream": True, "tools": [tool], "tool_choice": {"type": "tool", "name": "f"}})
+    ]
+    thinking = {"thinking": {"type": "enabled", "budget_tokens": 1_024}, "max_tokens": 1_025}
+    requests += [("messages", messages | thinking | {"temperature": 1, "stop_sequences": list("aeio")})]
+    with fleet.router(f"router.handoff={via}", always_hand_off(tmp_path)) as router:
+        seen = []
+        for path, fields in requests:
+            body = {"model": "demo", "temperature": 0, "cache_salt": f"new {next(seeds)}"} | fields
+            status, data, headers = ask(f"{router.url}/v1/{path}", body)
+            assert status == 200, data
+            seen.append((path, headers["x-p2pkv-why"].split()[-1], cached_counts(data)))
+        assert seen == [(path, f"via={via}", {0}) for path, _ in requests]
+        assert handoffs(router) == handoffs(router, result="completed")
 
 
 def test_picker_names_the_prefiller_for_a_sidecar(fleet):
