@@ -84,9 +84,10 @@ def test_prompt_is_evicted_from_a_cache_that_only_a_lower_tier_has(cluster, sett
             assert all(client.open(layout).put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))
         holder.wait_for_counter(f"p2pkv_{tier}_written_blocks_total", 4 * number)
     visible(asked.open(BLUE), keys)
-    for agent, key in (asked, keys[0]), (holder, keys[1]):
-        prompt = {"model": BLUE.model, "tenant_id": "blue", "hashes": [key.hex()]}
-        assert ask(agent, "/v1/evict", OPERATOR, cell=agent is asked, **prompt)[1]["blocks"] == 2
+    prompt = {"model": BLUE.model, "tenant_id": "blue", "hashes": [key.hex() for key in keys[:2]]}
+    status, reply = ask(holder, "/v1/evict", OPERATOR, **prompt)
+    assert (status, reply["blocks"], len(reply["spared"])) == (200, 2, 1)
+    assert ask(asked, "/v1/evict", OPERATOR, cell=True, **prompt)[1]["blocks"] == 2
     assert (holder.metric("p2pkv_disk_blocks") if tier == "disk" else objects(tmp_path / "kv")) == 4
 
 

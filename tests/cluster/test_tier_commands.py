@@ -145,7 +145,10 @@ def test_evict_finds_a_cache_that_is_only_in_shared_storage(
     restart(agent)
     assert ask(agent, "/v1/evict", OPERATOR, model=LAYOUT.model, dry_run=True)[1]["blocks"] == 4
     result = command("evict", "--everything", agent=agent, P2PKV_TOKEN=OPERATOR)
-    assert result.returncode == 0 and "4 blocks" in result.stdout and "until they are overwritten" in result.stdout
+    assert (result.returncode, objects(storage)) == (2, 4) and "--cell" in result.stderr
+    assert LAYOUT.model in result.stdout and "until they are overwritten" in result.stdout
+    assert ask(agent, "/v1/evict", OPERATOR, model=LAYOUT.model)[1]["blocks"] == 4
+    assert ask(agent, "/v1/evict", OPERATOR, everything=True)[1]["spared"] == []
     assert objects(storage) == 0
 
 

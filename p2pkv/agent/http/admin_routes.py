@@ -99,18 +99,12 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
         eviction = OperatorEviction(plane, dry_run=body.dry_run)
         await eviction.find_layouts(with_shared=not body.cell)
         if body.token_ids is not None or body.hashes is not None:
-            stored = eviction.layouts
+            stored = list[Layout]()
             if body.cell:
                 stored, unsearched = await ops.evictions.find_layouts(selection.tenant or "", user, EVICT_WAIT_S)
-            _, _, prompts, notes = await queries.resolve(request, EvictRequest, stored)
-            if others := sorted(_tenants(eviction.layouts, body.model) - {body.tenant_id or DEFAULT_TENANT}):
-                notes.append(f"caches of other tenants were skipped: {', '.join(others)}")
-            if not prompts:
-                eviction.raise_if_failed()
-                if unsearched:
-                    notes.append(f"these nodes may have it: {abbreviate([each.address for each in unsearched])}")
-                raise HttpError(400, "; ".join(notes), hint="Nothing was evicted. /v1/blocks lists all caches.")
-            selection = Selection(prompt=list(dict.fromkeys(part for prompt in prompts for part in prompt.stored())))
+            selection, notes = await _select_prompt(queries, request, eviction, stored, unsearched)
+        elif body.everything and not body.cell:
+            await eviction.spare_unused()
         elif not body.everything and not eviction.namespaces(selection):
             eviction.raise_if_failed()  # the cache may be in the storage that could not be listed
             if not body.cell:
@@ -122,6 +116,8 @@ def add_admin(app: FastAPI, plane: DataPlane, ops: Operations, queries: QueryRea
             )
         await eviction.evict(selection)
         evicted = eviction.result()
+        if evicted.spared:  # older commands show only notes
+            notes.append(f"caches that this node does not use were skipped: {abbreviate(evicted.spared)}")
         if not body.dry_run:
             log.info("%s evicted %d blocks, %d bytes", user, evicted.blocks, evicted.size)
         return as_json(evicted, notes=notes + eviction.notes)
@@ -205,6 +201,29 @@ def _selection(body: EvictRequest) -> Selection:
         return Selection(namespace=None if body.namespace is None else int(body.namespace, 16))
     tenant = "" if body.tenant_id == DEFAULT_TENANT else body.tenant_id
     return Selection(tenant, body.model or None, body.lora_name, body.cache_salt)
+
+
+async def _select_prompt(
+    queries: QueryReader,
+    request: Request,
+    eviction: OperatorEviction,
+    stored: Sequence[Layout],
+    unsearched: Sequence[MissingNode],
+) -> tuple[Selection, list[str]]:
+    """Return a prompt's blocks in the advertised and the ``stored`` caches, and notes. Raise HttpError without any."""
+    body, _, prompts, notes = await queries.resolve(request, EvictRequest, stored)
+    if others := sorted(_tenants(eviction.layouts, body.model) - {body.tenant_id or DEFAULT_TENANT}):
+        notes.append(f"caches of other tenants were skipped: {', '.join(others)}")
+    if not prompts:
+        if unsearched:
+            notes.append(f"these nodes may have it: {abbreviate([each.address for each in unsearched])}")
+        hint = "/v1/blocks lists all caches." if body.cell else "--cell also searches the caches that no node uses."
+        raise HttpError(400, "; ".join(notes), hint=f"Nothing was evicted. {hint}")
+    parts = dict.fromkeys(part for prompt in prompts for part in prompt.stored())
+    if not body.cell:
+        everywhere = (await queries.resolve(request, EvictRequest, eviction.layouts)).prompts
+        await eviction.spare_prompt({part for prompt in everywhere for part in prompt.stored()} - parts.keys())
+    return Selection(prompt=list(parts)), notes
 
 
 def _no_match(layouts: Sequence[Layout], body: EvictRequest) -> InvalidArgument:

@@ -64,6 +64,7 @@ class OperatorEviction:
         self._synced_at = -1  # the count of evicted blocks when the journals were last rewritten
         self._with_shared = True
         self._undescribed: set[int] = set()
+        self._spared: set[int] = set()
         self.layouts: list[Layout] = []
         self.notes: list[str] = []
 
@@ -73,7 +74,7 @@ class OperatorEviction:
         ``with_shared`` includes shared storage, here and in the following calls of :meth:`evict`.
         """
         self._with_shared, self._undescribed, blocks = with_shared, set(), self._blocks
-        found = [*self.layouts, *blocks.store.layouts(), *(blocks.disk.store.layouts() if blocks.disk else ())]
+        found = [*self.layouts, *self._own_layouts()]
         if with_shared and (shared := blocks.shared) is not None:
             # A bucket's lifecycle rule may have deleted the description of a layout that is still in use.
             found += (layout for peer in self._plane.network.peers() for layout in peer.card.layouts)
@@ -84,6 +85,26 @@ class OperatorEviction:
                 shared.store.backoff.record_failure("list", error)
         self.layouts = _caches(found)
         self._undescribed -= {layout.namespace for layout in self.layouts}
+
+    def _own_layouts(self) -> list[Layout]:
+        return [*self._blocks.store.layouts(), *(self._blocks.disk.store.layouts() if self._blocks.disk else ())]
+
+    async def spare_unused(self) -> None:
+        """Exclude the caches that only shared storage has, which may be another cell's. The result names them."""
+        own = {layout.namespace for layout in self._own_layouts()}
+        if (shared := self._blocks.shared) is not None:
+            for namespace in set(self.namespaces(Selection())) - own:
+                if shared in self._tiers() and await asyncio.to_thread(shared.store.keys, namespace, 1):
+                    self._spared.add(namespace)
+        self.layouts = [each for each in self.layouts if each.namespace in own or each.namespace in self._spared]
+        self._undescribed = set()
+
+    async def spare_prompt(self, prompt: Iterable[tuple[Layout, bytes]]) -> None:
+        """Name in the result those of these caches that have blocks of a prompt in a lower tier."""
+        for layout, keys in prompt:
+            below = await self._lower_tier_keys(layout.namespace)
+            if await asyncio.to_thread(_take_wanted, layout.namespace, below, set(unpack_keys(keys))):
+                self._spared.add(layout.namespace)
 
     def namespaces(self, selection: Selection) -> list[int]:
         """Return the namespaces that a selection covers."""
@@ -99,7 +120,7 @@ class OperatorEviction:
         if selection.prompt is not None:
             await self._evict_prompt(selection.prompt)
         else:
-            await self.evict_namespaces(self.namespaces(selection))
+            await self.evict_namespaces(each for each in self.namespaces(selection) if each not in self._spared)
         if not self._dry_run and self._blocks.disk is not None and self._counts.total() != self._synced_at:
             self._synced_at = self._counts.total()
             await asyncio.gather(*(asyncio.to_thread(disk.rewrite_journal) for disk in self._blocks.disk.store.all))
@@ -182,13 +203,14 @@ class OperatorEviction:
             Busy: a disk or the shared storage failed during the eviction, so copies may remain in that tier.
         """
         self.raise_if_failed()
-        rows = self.rows()
+        rows, models = self.rows(), {layout.namespace: layout.model for layout in self.layouts}
         return Evicted(
             blocks=sum(row.blocks for row in rows),
             size=sum(row.bytes for row in rows),
             dry_run=self._dry_run,
             namespaces=rows,
             confirmed=1,
+            spared=[f"{each:016x} ({models.get(each, 'unknown model')})" for each in sorted(self._spared)],
             remains=[] if self._dry_run else ["other nodes keep their copies, unless you evict with --cell", *REMAINS],
         )
 

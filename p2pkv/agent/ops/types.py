@@ -94,6 +94,7 @@ class Evicted(msgspec.Struct, kw_only=True):
     confirmed: Annotated[int, Meta(description="The number of nodes that have finished without an error.")] = 0
     unconfirmed: list[UnconfirmedNode] = []
     remains: Annotated[list[str], Meta(description="What the eviction has not removed.")] = []
+    spared: Annotated[list[str], Meta(description="Caches with selected blocks that are evicted only with cell.")] = []
 
 
 class RetainRequest(PromptQuery, kw_only=True, forbid_unknown_fields=True):

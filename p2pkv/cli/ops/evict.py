@@ -67,12 +67,17 @@ def evict(
     print_note(note)
     while evicted.get("state") == "running":  # the agent limits the time of each step
         evicted = endpoint.get_with(f"/v1/evict?job={evicted['job']}", EVICT)
-    found = everything or evicted["blocks"] > 0
+    found = everything or evicted["blocks"] > 0 or bool(evicted.get("spared"))
     print(json.dumps(evicted)) if json_ else _print_result(evicted, cell=cell, found=found)
     if unconfirmed := evicted.get("unconfirmed"):
         raise Busy(
             f"{len(unconfirmed)} of {len(unconfirmed) + evicted['confirmed']} nodes did not confirm the eviction",
             hint="Their blocks can spread through the cell again. Repeat the command when they are back or repaired.",
+        )
+    if (spared := evicted.get("spared")) and not dry_run:
+        raise Busy(
+            f"matching blocks remain in {len(spared)} cache(s) that this node does not use",
+            hint="Evict them by --model or --namespace, or add --cell. Other cells may use those in shared storage.",
         )
     raise typer.Exit(0 if found else 1)
 
@@ -82,6 +87,8 @@ def _print_result(evicted: Any, *, cell: bool, found: bool) -> None:
         print(f"{row['namespace']}  {plain(row['model']) or '?'}: {row['blocks']} blocks, {size(row['bytes'])}")
     for text in evicted.get("remains", ()):
         print(f"Not removed: {plain(text)}.")
+    for cache in evicted.get("spared", ()):
+        print(f"Not removed: the blocks in {plain(cache)}.")
     where = f"{evicted['confirmed']} node(s) and their" if cell else "this node and its"
     if found:
         outcome = "would be evicted without --dry-run" if evicted["dry_run"] else f"were evicted from {where} storage"

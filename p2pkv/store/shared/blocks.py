@@ -14,6 +14,7 @@ import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -384,13 +385,13 @@ class SharedStore:
             self.changed = True
         return stored
 
-    def keys(self, namespace: int) -> list[bytes]:
+    def keys(self, namespace: int, limit: int | None = None) -> list[bytes]:
         """Return the hashes of a namespace's KV blocks in shared storage, without listing the objects of other
         namespaces.
         """
         try:
             blocks = map(_parse, self.objects.names(f"{FORMAT}/{namespace:016x}"))
-            return [key for owner, key in blocks if owner == namespace]
+            return list(islice((key for owner, key in blocks if owner == namespace), limit))
         except OSError as error:
             self.backoff.record_failure("list", error)
             return []
