@@ -28,7 +28,6 @@ DISTINCT_BLOCKS_MAX: Final = 20_000_000
 """Limits on a whole trace, which is held in memory. Each of the three stands for 2 to 4 GB."""
 ID_CHARS_MAX: Final = 256
 OUTPUT_TOKENS_MAX: Final = 10_000_000
-TIMESTAMP_MAX_MS: Final = 1e15
 
 
 class Request(NamedTuple):
@@ -46,7 +45,7 @@ def session_of(request: Request) -> int:
 
 
 class _Line(msgspec.Struct):
-    timestamp: Annotated[float, msgspec.Meta(ge=-TIMESTAMP_MAX_MS, le=TIMESTAMP_MAX_MS)]
+    timestamp: float
     hash_ids: list[int | Annotated[str, msgspec.Meta(max_length=ID_CHARS_MAX)]]
     output_length: object = None
 

@@ -9,6 +9,7 @@ import pytest
 from p2pkv.bench.fleet.results import ResultDirectory
 from p2pkv.bench.fleet.workloads import Shape
 from p2pkv.bench.harness import trace
+from p2pkv.bench.harness.trace import read as read_trace
 from p2pkv.cli import main
 from p2pkv.cli.ops.support_bundle import secrets
 from p2pkv.config import Config, Http
@@ -53,7 +54,7 @@ def test_endless_file(error_of, command):
     [
         ("sim-cache --trace", '{"extra":' + DEEP + "}", "100 levels"),
         ("sim-cache --trace", request(hash_ids=[LONG] * 2), "<= 256"),
-        ("sim-cache --trace", request(timestamp=1e300), "timestamp"),
+        ("sim-cache --trace", '{"timestamp": 1e999, "hash_ids": [1]}', "timestamp"),
         ("sim-cache --trace", request(output_length=10**400), "10,000,000"),
         ("sim --replay", DEEP, "100 levels"),
         ("sim --replay", '{"rows": [{"case": 1}]}', "not a simulation report"),
@@ -126,3 +127,8 @@ def test_files_in_the_directories_of_benchmarks(tmp_path):
         token_bytes(tmp_path)
     with pytest.raises(InvalidArgument, match="output directory"):
         ResultDirectory(tmp_path, Shape(), add=True)
+
+
+def test_trace_may_have_any_finite_timestamp(tmp_path):
+    (path := tmp_path / "trace").write_text('{"timestamp": 1.8e18, "hash_ids": [1]}')
+    assert read_trace(path)[0].at_s == 1.8e15
