@@ -94,7 +94,9 @@ class OperatorEviction:
         own = {layout.namespace for layout in self._own_layouts()}
         if (shared := self._blocks.shared) is not None:
             for namespace in set(self.namespaces(Selection())) - own:
-                if shared in self._tiers() and await asyncio.to_thread(shared.store.keys, namespace, 1):
+                if shared not in self._tiers():
+                    break
+                if await asyncio.to_thread(shared.store.keys, namespace, 1):
                     self._spared.add(namespace)
         self.layouts = [each for each in self.layouts if each.namespace in own or each.namespace in self._spared]
         self._undescribed = set()
