@@ -23,6 +23,8 @@ from p2pkv.bench.route.simulation import SimulationResult
 from p2pkv.errors import InvalidArgument
 
 DEFAULT: Final = SimulatedEngines()
+SPAN_MAX_S: Final = 1e12
+"""Maximum simulated time. The event loop advances by at most a day per iteration."""
 
 
 class RouteRow(Row, frozen=True, kw_only=True):
@@ -81,6 +83,8 @@ def run(
     for trace in traces:
         requests = split_crowded(read(trace))[: 500 if quick else None]
         for speed in speeds:
+            if (requests[-1].at_s - requests[0].at_s) / speed > SPAN_MAX_S:
+                raise InvalidArgument(f"the timestamps span more than {SPAN_MAX_S:g} s", path=trace, speed=speed)
             new_rows, new_targets = comparisons[comparison](
                 Experiment(trace.name.partition(".")[0], requests, speed, engines, runs, progress)
             )

@@ -54,6 +54,7 @@ def test_endless_file(error_of, command):
     [
         ("sim-cache --trace", '{"extra":' + DEEP + "}", "100 levels"),
         ("sim-cache --trace", request(hash_ids=[LONG] * 2), "<= 256"),
+        ("bench route --trace", request() + request(timestamp=1e300), "timestamps span"),
         ("sim-cache --trace", '{"timestamp": 1e999, "hash_ids": [1]}', "timestamp"),
         ("sim-cache --trace", request(output_length=10**400), "10,000,000"),
         ("sim --replay", DEEP, "100 levels"),
