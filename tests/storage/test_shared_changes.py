@@ -50,7 +50,7 @@ def test_a_peer_s_listing_counts_once_its_log_has_been_received(received: int, l
     card = SimpleNamespace(node=1, features=[*shared.FEATURES, f"{shared.LISTED}7"])
     network: Any = SimpleNamespace(
         card=SimpleNamespace(node=2, features=shared.FEATURES),
-        peers=lambda: [SimpleNamespace(alive=True, seq=received, card=card)],
+        live_with=lambda feature: [SimpleNamespace(seq=received, card=card)],
     )
     assert shared.sharing(network).listed == listed
 

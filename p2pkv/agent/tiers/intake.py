@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -135,17 +136,16 @@ class Intake:
 
     async def pull(self, admitted: Admitted, timeout_s: float, source: Source | None = None) -> int:
         """Fetch admitted blocks in batches, and return how many arrived. Without a source, the index supplies them."""
-        loop, arrived = asyncio.get_running_loop(), 0
-        until = loop.time() + timeout_s
+        until, arrived = time.monotonic() + timeout_s, 0
         try:
-            while admitted.started < len(admitted.hashes) and loop.time() < until:
+            while admitted.started < len(admitted.hashes) and time.monotonic() < until:
                 with contextlib.ExitStack() as turn:
                     if not admitted.room.arena_bytes:
-                        async with asyncio.timeout_at(until):
+                        async with asyncio.timeout(until - time.monotonic()):
                             await self._filling.acquire()
                         turn.callback(self._filling.release)
                     if batch := self._start_batch(admitted):
-                        await self._fetch(admitted.namespace, batch, max(0.001, until - loop.time()), source)
+                        await self._fetch(admitted.namespace, batch, max(0.001, until - time.monotonic()), source)
                         arrived += sum(self._store.present(admitted.namespace, batch))
         except TimeoutError:
             pass  # other pulls took all the time; the count tells the caller

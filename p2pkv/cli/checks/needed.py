@@ -62,8 +62,8 @@ def check_startup(config: Config) -> None:
     failed = [check for check in run_checks(startup_checks(config)) if check.status is Status.FAIL]
     if failed:
         raise ConfigError(
-            "; ".join(f"{check.name}: {check.value}" for check in failed),
-            hint=" ".join(check.hint for check in failed if check.hint),
+            "\n".join(f"{check.name}: {check.value}" for check in failed),
+            hint="\n".join(check.hint for check in failed if check.hint),
         )
 
 

@@ -46,7 +46,7 @@ async def test_stop_waits_for_a_drain_in_progress() -> None:
     agent: Any = Agent(Config())
     agent.config = SimpleNamespace(peer=SimpleNamespace(hand_over_s=5.0))
     agent.state.begin_drain()
-    agent.ops, agent.plane = mock.AsyncMock(), mock.Mock()
+    agent.ops, agent.plane, agent._roster = mock.AsyncMock(), mock.Mock(), mock.Mock()
     agent.plane.engines.in_flight, agent.plane.hbm.leases = 0, []
     agent.plane.transfers.estimates_file = mock.AsyncMock()
     agent.plane.store.stats.return_value.leases = 0
