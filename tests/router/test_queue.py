@@ -122,9 +122,9 @@ def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tm
         "disk": {"disk.path": tmp_path, "disk.capacity": "256MiB", "disk.write": "through"},
         "shared": {"shared.url": tmp_path, "shared.write": "through"},
     }[tier]
-    [agent] = cluster.start(1, settings=settings)
+    [agent] = cluster.start(1, settings=settings | {"store.eviction": "lru"})  # whose order ignores elapsed time
     cache, tokens = agent.open(LAYOUT), random.Random(1).choices(range(30_000), k=10 * LAYOUT.block_tokens + 1)
-    serve(cache, VllmHasher("sha256", none_hash=bytes(32)).block_hashes(tokens, LAYOUT.block_tokens))
+    serve(cache, keys := VllmHasher("sha256", none_hash=bytes(32)).block_hashes(tokens, LAYOUT.block_tokens))
     eventually(lambda: agent.metric(f"p2pkv_{tier}_written_blocks_total") == 10)
     turn_over(cache)
     fleet = Overloaded(exits, "router.queue_size=50", f"peer.seeds={agent.address}")
@@ -135,6 +135,7 @@ def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tm
         connection = fleet.send(SHORT | {"prompt": tokens})
         with contextlib.closing(connection), contextlib.suppress(AssertionError):
             eventually(lambda: fleet.metric("prefetched_blocks_total"), 2.0)
-        return fleet.metric("prefetched_blocks_total") == 10
+        return fleet.metric("prefetched_blocks_total") >= 10  # overlapping prefetches each count the blocks
 
     eventually(prefetched, 30.0)
+    assert cache.match(keys).local == 10

@@ -22,6 +22,7 @@ from sglang.srt.mem_cache.registry import create_unified_radix_cache
 from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
 from sglang.srt.mem_cache.unified_cache.linker_factory import create_unified_cache_linker
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
+from sglang.srt.mem_cache.utils import get_hash_str
 from sglang.srt.runtime_context import get_context, get_memory, get_parallel
 from sglang.version import __version__
 
@@ -42,6 +43,7 @@ def _key(prompt, is_bigram=False, **namespace):
 
 class _Replica:
     def __init__(self, setup, mla=False, rank=0, ranks=1, options=None, **arguments):
+        get_hash_str(array("q", [0]))  # the first call compiles it, which would exceed the timeout of a lookup
         arguments = {"model_path": model_folder(setup.model, setup.revision), "page_size": PAGE} | arguments
         self.arguments = (
             get_context()
