@@ -79,6 +79,7 @@ class _Trial(contextlib.ExitStack):
 
         Blocks until the prompt's KV blocks are stored and appear in the block index of agent ``b``.
         """
+        self.cell.wait_for_gossip()  # it compares counts, in which earlier deletions could offset the new blocks
         tokens, before = self.tokens(), metric(self.cell.a, "p2pkv_blocks")
         _expect((engine or self.engine(self.cell.a)).loads(tokens) == 0, "blocks of a new prompt were loaded")
         wait_until(lambda: metric(self.cell.a, "p2pkv_blocks") >= before + BLOCKS, "a prompt's blocks are not stored")
