@@ -38,7 +38,19 @@ from p2pkv.client.link import DEADLINE_MS, Link
 from p2pkv.client.region import Region, Staging
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from p2pkv.types import MASK64, Layout, Status, Tier
-from p2pkv.wire.engine import Done, Load, Matched, MatchKeys, Open, Opened, Prefetch, Replicate, Replicated, Store
+from p2pkv.wire.engine import (
+    MATCH_BATCHES,
+    Done,
+    Load,
+    Matched,
+    MatchKeys,
+    Open,
+    Opened,
+    Prefetch,
+    Replicate,
+    Replicated,
+    Store,
+)
 from p2pkv.wire.engine_types import PrefillRate
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.limits import KEYS_MAX, REGION_FILES_MAX
@@ -129,9 +141,11 @@ class Cache:
         self.layout = layout
         self.namespace = namespace
         self._block_bytes = layout.block_bytes
+        self._continues_at: list[bytes] = []  # the last key of a lookup whose next batch the agent expects
 
     def announce(self, connection: Connection, deadline: float) -> None:
         """Reopen the cache namespace after a reconnect, since an upgraded agent may assign it a different ID."""
+        self._continues_at = []
         self.namespace = connection.request(Open(self.layout), Opened, deadline=deadline).namespace
 
     # --- blocking ---
@@ -323,13 +337,17 @@ class Cache:
         Raises:
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
-        known = [] if before is None else preceding_keys(before)
-        unplaced = before is None or len(known) == KEYS_MAX
-        request = MatchKeys(
-            self.namespace, block_keys(keys), True, first=len(known), before=known, more=bool(more), unplaced=unplaced
-        )
+        keys, known = block_keys(keys), self._continues_at
+        if known and isinstance(before, Sequence) and before and type(last := before[-1]) is bytes and [last] == known:
+            first, unplaced = len(before), True
+        else:
+            known = [] if before is None else preceding_keys(before)
+            first, unplaced = len(known), before is None or len(known) == KEYS_MAX
+        request = MatchKeys(self.namespace, keys, True, first=first, before=known, more=bool(more), unplaced=unplaced)
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
-        answer = self._client.connection(deadline).request(request, Matched, deadline=deadline)
+        connection = self._client.connection(deadline)
+        answer = connection.request(request, Matched, deadline=deadline)
+        self._continues_at = keys[-1:] if more and MATCH_BATCHES in connection.ready.features else []
         nodes = {
             f"{row.node:016x}": {
                 Tier.GONE: row.depth,

@@ -6,7 +6,7 @@ import ctypes
 import hashlib
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from p2pkv import _native
@@ -31,6 +31,22 @@ T = TypeVar("T")
 def key_of(name: str | bytes) -> bytes:
     """Hash an engine's cache key of any length to a 32-byte block key."""
     return hashlib.blake2b(name.encode() if isinstance(name, str) else name, digest_size=32).digest()
+
+
+class LazyKeys(Sequence[bytes]):
+    """A view of an engine's cache keys as block keys. Of ``before``, a continued lookup hashes only the last one."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self._names = names
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return map(key_of, self._names)
+
+    def __getitem__(self, at: int | slice) -> Any:
+        return LazyKeys(self._names[at]) if isinstance(at, slice) else key_of(self._names[at])
 
 
 def count_leading(flags: Iterable[object]) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from p2pkv.index.chain import Chain
@@ -35,10 +35,11 @@ class PromptOrder:
         return key in self._recent or key in self._older
 
     def record(self, prompt: Chain) -> None:
-        """Record a prompt that an engine has looked up. This corrects the positions that stores have implied."""
+        """Record a lookup of a prompt, or its next batch. This corrects the positions that stores have implied."""
         known = bisect_left(range(len(prompt)), True, key=lambda at: not _has_position(self._recent, prompt, at))
         self._add(prompt[known:])
-        for key in prompt.unpacked[:1]:
+        if prompt and not prompt.first:
+            key = prompt.unpacked[0]
             self._looked_up[key] = None
             self._looked_up.move_to_end(key)
         if len(self._looked_up) > PROMPTS_MAX:
@@ -47,6 +48,14 @@ class PromptOrder:
     def was_looked_up(self, prompt: Chain) -> bool:
         """Return whether a recent lookup began with the first block of a non-empty chain."""
         return prompt.unpacked[0] in self._looked_up
+
+    def reaches_beyond(self, keys: Sequence[int], blocks: int) -> bool:
+        """Return whether any of the keys was recorded in a range that ends after a prompt's first ``blocks`` blocks."""
+        return any(
+            known is not None and known.end > blocks
+            for ranges in (self._recent, self._older)
+            for known in set(map(ranges.get, keys))
+        )
 
     def agrees(self, chain: Chain, at: int) -> bool:
         """Return whether the block at an index of a chain is recorded at the position that the chain gives it."""

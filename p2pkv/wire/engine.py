@@ -194,6 +194,10 @@ class ReleaseLease(msgspec.Struct, frozen=True, array_like=True):
     lease: U64
 
 
+MATCH_BATCHES: Final = "match-batches"
+"""Feature of an agent that needs only the last key of ``before`` in an unplaced MATCH that continues another."""
+
+
 class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     """An engine's request to look up which nodes hold the given KV blocks, using the agent's local block index. The
     response is MATCHED.

@@ -7,7 +7,7 @@ from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.dram import DramStore
-from tests.cluster.agents import Cluster, make_layout
+from tests.cluster.agents import Cluster, make_layout, visible
 from tests.cluster.blocks import new_keys
 from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, put
 
@@ -31,6 +31,36 @@ def test_prompt_that_outgrows_its_limit_keeps_its_beginning(
         cache.delete(keys)
     cache.put(keys := new_keys(96), [bytes(SIZE)] * 96, deadline_ms=30_000)
     assert cache.match(keys).local == 64, "without a lookup"
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(("capacity", "limit"), [("4MiB", {}), ("16MiB", {"store.quotas": "default=4MiB"})])
+def test_fetched_prompt_is_delivered_whole_and_keeps_its_beginning(
+    cluster: Cluster, capacity: str, limit: dict[str, object]
+) -> None:
+    [holder] = cluster.start(capacity="64MiB", settings={"pool.enabled": "false"})
+    [reader] = cluster.start(capacity=capacity, seeds=[holder.address], settings=limit)
+    source, cache = holder.open(make_layout(SIZE)), reader.open(make_layout(SIZE))
+
+    def offered(count: int) -> tuple[list[bytes], list[bytes]]:
+        keys = new_keys(count)
+        blocks = [key.ljust(SIZE) for key in keys]
+        assert all(source.put(keys, blocks, deadline_ms=30_000))
+        visible(cache, keys)
+        return keys, blocks
+
+    for batch in 160, 16:
+        keys, blocks = offered(160)
+        buffers = [bytearray(SIZE) for _ in keys]
+        for at in range(0, 160, batch):
+            assert all(cache.get_into(keys[at : at + batch], buffers[at : at + batch], 30_000))
+        assert buffers == blocks
+        assert cache.match(keys).local >= (64 if limit else 8), batch  # pinned blocks take up to half of the arena
+    if limit:
+        keys, _ = offered(96)
+        assert all(cache.get_into(keys[:64], buffers[:64], 30_000))
+        with cache.hold(keys[64:], deadline_ms=30_000):
+            assert cache.match(keys).local == 64, "pinned blocks beyond the quota displace nothing"
 
 
 def test_quota_evicts_the_ends_of_prompts_that_were_saved_together() -> None:

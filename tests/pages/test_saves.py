@@ -185,6 +185,21 @@ def test_saves_that_find_no_slot_are_counted(cluster, start):
     assert b"saves-dropped" in a.http("/v1/status")[1]
 
 
+@pytest.mark.parametrize(("capacity", "limit"), [("4MiB", {}), ("8MiB", {"store.quotas": "default=4MiB"})])
+def test_saved_prompt_that_outgrows_its_limit_keeps_its_beginning(cluster, start, capacity, limit):
+    (a,) = cluster.start(capacity=capacity, settings=limit)
+    fit = (4 << 20) // LAYOUT.block_bytes
+    engine, cache, handled = start(a, pages=2 * fit, save=True), a.open(LAYOUT), 0
+    for step in 2 * fit, 2 * fit // 5:
+        cache.match(keys := new_keys(2 * fit))
+        for at in range(0, len(keys), step):
+            engine.compute(keys[at : at + step], range(at, at + step))
+            handled += step
+            eventually(lambda n=handled: a.metric(saves.SAVED) + a.metric(dropped("no_space")) == n, PATIENCE_S)
+        assert cache.match(keys).local >= 7 * fit // 8, step  # the last part may displace the end of the one before
+        cache.delete(keys)
+
+
 def test_a_stalled_worker_gets_no_more_orders_and_delays_no_other_engine(cluster, start, monkeypatch):
     (a,) = cluster.start()
     stalled, healthy = start(a, save=True), start(a, save=True)

@@ -16,6 +16,7 @@ import msgspec
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.fetch.destination import Fetched
+from p2pkv.index.chain import Chain
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.fields import Extent
@@ -61,6 +62,7 @@ class BlockReader(ABC):
         self._lease_ttl_s = lease_ttl_s
         self._cancelled = False
         self._fetches: set[asyncio.Future[None]] = set()
+        self._oversized: Chain | None = None  # the prompt, if it exceeds the arena or its tenant's quota
         self._waiting_since = 0.0  # when the request first had to wait for capacity; 0 if it never had to
 
     def cancel(self) -> None:
@@ -118,6 +120,7 @@ class BlockReader(ABC):
     ) -> None:
         """Start fetching KV blocks into the arena. Blocks that no node holds are immediately reported as misses, in a
         single callback. A borrowed prompt is fetched in parts, so that it displaces few of this node's own blocks.
+        So is an oversized prompt, so that it does not displace its own beginning.
 
         Args:
             places: memory addresses to which the blocks may also be written, indexed by position in the request.
@@ -132,18 +135,27 @@ class BlockReader(ABC):
             positions = available
         if positions:
             window = service.loans and service.loans.window(namespace, self._keys[positions[-1]])
-            self._fetch_part(positions, window or len(positions), places, until)
+            count, heads = window or len(positions), service.blocks.heads
+            self._oversized = self._oversized or heads.oversized(namespace, self._keys)
+            if self._oversized:
+                count = min(count, heads.part_blocks(namespace))
+            self._fetch_part(positions, count, places, until)
 
     def _fetch_part(
         self, positions: Sequence[int], count: int, places: Sequence[int], until: Callable[[int], float] | None
     ) -> None:
         """Fetch the first ``count`` of the positions, and then the others in the same way."""
 
-        rest = positions[count:]
+        part, rest = positions[:count], positions[count:]
+        heads, prompt = self._service.blocks.heads, self._oversized
+        surplus = heads.prepare_fetch(prompt, self._keys_at(part)) if prompt else None
 
         def on_fetched(fetched: Fetched) -> None:
             nonlocal rest
-            self._on_fetched(fetched)
+            if surplus and fetched.status is Status.OK:
+                self._deliver_and_delete(fetched, surplus)
+            else:
+                self._on_fetched(fetched)
             if rest and fetched.status is Status.RECOMPUTE:  # the engine also recomputes everything after these blocks
                 skipped, rest = rest, ()
                 self._on_fetched(Fetched(skipped, Status.RECOMPUTE, False))
@@ -153,6 +165,8 @@ class BlockReader(ABC):
             try:
                 if rest and not self._cancelled:
                     self._fetch_part(rest, count, places, until)
+                elif prompt:
+                    heads.protect(prompt, len(prompt), len(prompt))
             finally:
                 self._end_if_idle()
 
@@ -162,12 +176,21 @@ class BlockReader(ABC):
             self._keys,
             left_s,
             on_fetched,
-            positions=positions[:count],
+            positions=part,
             places=places,
             until=until,
         )
         self._fetches.add(fetching)
         fetching.add_done_callback(on_done)
+
+    def _deliver_and_delete(self, fetched: Fetched, surplus: set[bytes]) -> None:
+        """Deliver blocks, and delete those in ``surplus``. The reader's lease keeps their slots until it has read."""
+        store, keys = self._service.store, [key for key in self._keys_at(fetched.positions) if key in surplus]
+        in_use = store.spare_unevictable(self._namespace, keys)
+        self._on_fetched(fetched)
+        for key, spared in zip(keys, in_use, strict=True):
+            if not spared:
+                store.delete(self._namespace, key)
 
     def _keys_at(self, positions: Sequence[int]) -> Sequence[bytes]:
         keys = self._keys

@@ -37,6 +37,7 @@ from p2pkv.agent.framing import EngineWire
 from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, RemoteProtocolError
 from p2pkv.wire.engine import (
     CODEC,
+    MATCH_BATCHES,
     Attach,
     Done,
     EngineError,
@@ -232,7 +233,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [RETENTION, RETENTION_PARTS],
+            [RETENTION, RETENTION_PARTS, MATCH_BATCHES],
         )
         descriptors: list[int] = []
         try:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.wire.engine import MatchKeys, Store
+from p2pkv.wire.limits import KEYS_MAX
 
 NEXT_BATCH_S: Final = 0.1
 """Time in seconds that the report of a lookup waits for the next batch of the same prompt."""
+LOOKUP_BLOCKS_MAX: Final = 3 * KEYS_MAX
+"""Number of blocks at which a lookup in batches is reported, and its next batch starts another."""
 
 
 class PromptListeners(NamedTuple):
@@ -26,10 +30,13 @@ class PromptListeners(NamedTuple):
     on_store: Callable[[Chain, int], None]
 
 
-class _Unfinished(NamedTuple):
-    prompt: Chain
-    start: int
-    timer: asyncio.TimerHandle
+@dataclass(slots=True)
+class _Lookup:
+    """A prompt's batches so far. They are joined only for a report, so a batch takes time only for its own blocks."""
+
+    ranges: list[Chain]
+    start: int | None  # the first position that was looked up and is not yet reported
+    missed: bool = False
 
 
 class EnginePrompts:
@@ -38,41 +45,74 @@ class EnginePrompts:
     def __init__(self, order: PromptOrder, listeners: PromptListeners) -> None:
         self._order = order
         self._listeners = listeners
-        self._unfinished: _Unfinished | None = None
+        self._lookup: _Lookup | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     def of_lookup(self, message: MatchKeys) -> Chain:
         """Return the blocks that a lookup asks for, and report their prompt unless another batch may follow."""
         is_existence_check = message.unplaced and len(message.before) + len(message.keys) == 1
         if message.for_peer or is_existence_check:
             return Chain.of(message.namespace, message.keys, message.first)
-        before = message.before if len(message.before) == message.first else []
-        prompt = Chain.of(message.namespace, before + message.keys, message.first - len(before))
-        if message.unplaced:
-            prompt = self._order.complete(prompt)
-        if not prompt.first:
-            self._order.record(prompt)
-        asked = prompt[len(prompt) - len(message.keys) :]
-        start, earlier = asked.first, self._unfinished
-        if earlier is not None and earlier.prompt.unpacked[-1] == asked.predecessor:
-            earlier.timer.cancel()
-            start, self._unfinished = max(earlier.start, prompt.first), None
-        self.finish_lookup()
-        if message.more and asked:
-            timer = asyncio.get_running_loop().call_later(NEXT_BATCH_S, self.finish_lookup)
-            self._unfinished = _Unfinished(prompt, start, timer)
+        lookup = self._continued_by(message)
+        if lookup is None:
+            self.finish_lookup()
+            self._lookup = lookup = _Lookup([], None)
+        if lookup.ranges and message.unplaced:
+            last = lookup.ranges[-1]
+            blocks = replace(Chain.of(message.namespace, message.keys, last.end), predecessor=last.unpacked[-1])
+            lookup.ranges.append(blocks)
         else:
-            self._listeners.on_lookup(prompt, start)
+            lookup.ranges = [blocks := self._prompt_of(message)]
+        if not lookup.ranges[0].first:
+            self._order.record(blocks)
+        asked = blocks[len(blocks) - len(message.keys) :]
+        lookup.start = asked.first if lookup.start is None else max(lookup.start, lookup.ranges[0].first)
+        if self._timer is not None:
+            self._timer.cancel()
+        if message.more and asked and blocks.end - lookup.ranges[0].first < LOOKUP_BLOCKS_MAX:
+            self._timer = asyncio.get_running_loop().call_later(NEXT_BATCH_S, self.finish_lookup)
+        else:
+            self.finish_lookup()
         return asked
+
+    def on_miss(self) -> None:
+        """Report a prompt at its first miss, where most engines stop. Any further batches are reported together."""
+        if self._lookup is not None and not self._lookup.missed:
+            self._lookup.missed = True
+            self._report(self._lookup)
 
     def finish_lookup(self) -> None:
         """Report the prompt that is waiting for its next batch, if there is one."""
-        if self._unfinished is not None:
-            (prompt, start, timer), self._unfinished = self._unfinished, None
-            timer.cancel()
-            self._listeners.on_lookup(prompt, start)
+        lookup, self._lookup = self._lookup, None
+        if lookup is not None:
+            self._report(lookup)
+
+    def _report(self, lookup: _Lookup) -> None:
+        ranges, start, lookup.start = lookup.ranges, lookup.start, None
+        if start is not None:
+            self._listeners.on_lookup(Chain.join(ranges) if len(ranges) > 1 else ranges[0], start)
+
+    def _continued_by(self, message: MatchKeys) -> _Lookup | None:
+        if self._lookup is None:
+            return None
+        last = self._lookup.ranges[-1]
+        if last.namespace != message.namespace:
+            return None
+        if message.before:
+            return self._lookup if message.before[-1] == last.hashes[-1] else None
+        asked = self._prompt_of(message)[-len(message.keys) :]
+        return self._lookup if asked.predecessor == last.unpacked[-1] else None
+
+    def _prompt_of(self, message: MatchKeys) -> Chain:
+        omitted = message.first - len(message.before)
+        before = message.before if omitted == 0 or (omitted > 0 and message.unplaced) else []
+        prompt = Chain.of(message.namespace, before + message.keys, message.first - len(before))
+        return self._order.complete(prompt) if message.unplaced else prompt
 
     def of_store(self, message: Store) -> Chain:
         """Return the known part of the prompt that ends with a store's blocks."""
+        if self._lookup is not None and self._lookup.missed:  # the policy must expect the blocks
+            self.finish_lookup()
         prompt = self._order.complete(Chain.of(message.namespace, message.before + message.keys))
         self._order.extend(prompt)
         continues = message.before and message.keys and not prompt.first and self._order.was_looked_up(prompt)

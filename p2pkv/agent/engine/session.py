@@ -150,8 +150,8 @@ class EngineSession:
         self.pages.on_prefix_hit(message.namespace, message.before)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
         found = self._service.match(chain, detail=message.detail, prefill=_prefill(message), counted=counted)
-        if counted and found.anywhere < len(chain):  # no batch follows a miss
-            self._prompts.finish_lookup()
+        if counted and found.anywhere < len(chain):
+            self._prompts.on_miss()
         return found
 
     def load(self, message: Load, on_done: OnDone) -> None:

@@ -58,7 +58,7 @@ the worker responds again.
 CAUSES: Final = {
     "page_reused": "the engine reused their pages first",
     "timeout": "a worker of the engine repeatedly did not copy them in time",
-    "no_space": "the arena had no free or evictable slot; raise store.capacity",
+    "no_space": "the arena or the tenant's quota had no free or evictable slot; raise store.capacity or store.quotas",
 }
 """Reasons why a KV block was not saved from GPU memory, as a map from the metric label to the log message."""
 
@@ -183,6 +183,10 @@ class SaveQueue:
         service = self._service
         block_bytes = service.store.block_bytes(namespace)
         fetch_blocks = max(1, min(PAGES_MAX, FETCH_BYTES // max(1, block_bytes)))
+        if surplus := service.blocks.heads.prepare_save(namespace, keys):
+            self._dropped.add("no_space", len(surplus))
+            keys = [key for key in keys if key not in surplus]
+            fetch_blocks = min(fetch_blocks, service.blocks.heads.part_blocks(namespace))
         for at in range(0, len(keys), fetch_blocks):
             self._in_progress = len(keys) - at
             # After a restart of the agent the scheduler can attach long before its workers do.
@@ -190,6 +194,8 @@ class SaveQueue:
                 await asyncio.sleep(BATCH_S)
             if service.state.draining or service.store.is_fenced(namespace):
                 break
+            if surplus:  # the arena may have fewer usable slots than its size implies
+                service.blocks.heads.protect_all(namespace, keys[:at])
             results = await self._stager.stage(namespace, keys[at : at + fetch_blocks], SAVE_S, background=True)
             saved = results.pop(Status.OK, [])
             service.stats.record_store(stored=len(saved))

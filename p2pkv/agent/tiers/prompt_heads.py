@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
+from typing import Final
 
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.index.chain import Chain
@@ -13,9 +14,12 @@ from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ONE_PROMPT_FRACTION
 
+PART_FRACTION: Final = 1 / 8
+"""Fraction of the arena that a read of an oversized prompt fetches at a time."""
+
 
 class PromptHeads:
-    """Applies block order to the arena while an engine stores blocks. Runs on the event loop thread.
+    """Applies block order to the arena while an engine stores or fetches blocks. Runs on the event loop thread.
 
     Args:
         kept_below: callback that returns whether a lower tier has a prompt's first blocks, or will write them.
@@ -56,14 +60,55 @@ class PromptHeads:
     def protect_all(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Mark new blocks of several prompts as used. A quota evicts in LRU order, so it needs their heads marked."""
         self._store.touch(namespace, hashes, time.monotonic())
-        if self._quota_bytes(namespace) is None:
-            return
+        longer_than = self._blocks_max(namespace) if self._quota_bytes(namespace) is None else 0
+        for prompt in self._prompts_of(namespace, hashes, longer_than):
+            self.protect(prompt, len(prompt), len(prompt))
+
+    def prepare_save(self, namespace: int, hashes: Sequence[bytes]) -> set[bytes]:
+        """Protect the oversized prompts that new blocks belong to, and return the blocks that must not be saved."""
+        most, new, surplus = self._blocks_max(namespace), set(hashes), set[bytes]()
+        for prompt in self._prompts_of(namespace, hashes, most):
+            if len(prompt) > most and self._order.was_looked_up(prompt) and not self._kept_below(prompt):
+                self.protect(prompt, len(prompt), len(prompt))
+                surplus |= self._surplus(prompt, new)
+        return surplus
+
+    def oversized(self, namespace: int, hashes: Sequence[bytes]) -> Chain | None:
+        """Return the prompt that ends with a read's blocks, if fetching them at once could evict its beginning."""
+        most = self._blocks_max(namespace)
+        if len(hashes) <= most and not self._order.reaches_beyond(Chain.of(namespace, hashes[-1:]).unpacked, most):
+            return None
+        prompt = self._order.complete(Chain.of(namespace, hashes))
+        return prompt if len(prompt) > most and not self._kept_below(prompt) else None
+
+    def part_blocks(self, namespace: int) -> int:
+        """Return how many blocks of an oversized prompt to fetch at a time. Each part displaces the one before it."""
+        return max(1, int(PART_FRACTION * self._capacity_bytes) // self._slot_bytes(namespace))
+
+    def prepare_fetch(self, prompt: Chain, hashes: Sequence[bytes]) -> set[bytes]:
+        """Protect an oversized prompt, and return the blocks of its next part that must be deleted on delivery.
+
+        A quota counts the blocks that a reader has pinned but cannot evict them, so it would evict earlier ones.
+        """
+        self.protect(prompt, len(prompt), len(prompt))
+        return set() if self._quota_bytes(prompt.namespace) is None else self._surplus(prompt, set(hashes))
+
+    def _surplus(self, prompt: Chain, new: set[bytes]) -> set[bytes]:
+        """Return the new blocks that do not fit beside the stored and new blocks before them."""
+        stored = set(compress(prompt.hashes, self._store.core.owned(prompt.namespace, prompt.hashes)))
+        wanted = [key for key in prompt.hashes if key in stored or key in new]
+        return set(wanted[self._blocks_max(prompt.namespace) :]) - stored
+
+    def _prompts_of(self, namespace: int, hashes: Sequence[bytes], longer_than: int) -> Iterator[Chain]:
+        """Yield each prompt of the blocks, up to its last one among them, unless all prompts are short."""
         blocks, done = Chain.of(namespace, hashes), set[bytes]()
+        if not self._order.reaches_beyond(blocks.unpacked, longer_than):
+            return
         for at in reversed(range(len(blocks))):
             if hashes[at] not in done:
                 prompt = self._order.complete(blocks[at : at + 1])
-                self.protect(prompt, len(prompt), len(prompt))
                 done.update(prompt.hashes)
+                yield prompt
 
     def _quota_bytes(self, namespace: int) -> int | None:
         layout = self._store.layout(namespace)
@@ -72,4 +117,7 @@ class PromptHeads:
     def _blocks_max(self, namespace: int) -> int:
         quota = self._quota_bytes(namespace)
         limit = self._capacity_bytes if quota is None else min(quota, self._capacity_bytes)
-        return limit // slot_bytes_for(self._store.block_bytes(namespace) or 1)
+        return limit // self._slot_bytes(namespace)
+
+    def _slot_bytes(self, namespace: int) -> int:
+        return slot_bytes_for(self._store.block_bytes(namespace) or 1)

@@ -23,10 +23,9 @@ from p2pkv.connectors.options import StoreOptions
 from p2pkv.connectors.sglang.adapters import identify_adapters
 from p2pkv.connectors.sglang.arguments import SUPPORTED, check_engine, digest_of_arguments, key_recipe
 from p2pkv.connectors.sglang.ranks import ParallelRank
-from p2pkv.connectors.store import Store, count_leading, key_of
+from p2pkv.connectors.store import LazyKeys, Store, count_leading, key_of
 from p2pkv.errors import ConfigError
 from p2pkv.types import Layout
-from p2pkv.wire.limits import KEYS_MAX
 
 ATTACH_METHOD: Final = "attach_hicache_storage_wrapped"
 """Name of the SGLang scheduler method that attaches a storage backend to a running engine. A backend that is attached
@@ -120,7 +119,7 @@ class RankPools:
         """
         if not self.shares or name not in self.layouts:
             return [self.shares and name == PoolName.KV] * len(keys)
-        return self.store.present(self.layouts[name], keys_of(keys), before=keys_of(prefix[-KEYS_MAX:]), more=more)
+        return self.store.present(self.layouts[name], keys_of(keys), before=LazyKeys(prefix), more=more)
 
 
 def _group(name: str) -> int:

@@ -7,12 +7,14 @@ import pytest
 
 from p2pkv.agent.engine import prompts as prompts_module
 from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners
+from p2pkv.connectors import store as store_module
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.wire.engine import MatchKeys, Store
+from tests.cluster.agents import Cluster
 from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, keys_of
 
 
@@ -40,11 +42,16 @@ class Node:
     def behind_gap(self, keys: list[bytes]) -> int:
         return sum(self.store.present(self.namespace, keys)) - self.usable(keys)
 
+    def look_up(self, batch: list[bytes], before: list[bytes]) -> Chain:
+        at = len(before)
+        message = MatchKeys(self.namespace, batch, False, first=at, before=before[-1:], more=True, unplaced=at > 0)
+        return self.prompts.of_lookup(message)
+
     def serve(self, keys: list[bytes], lookup_batch: int = 1_000, store_batch: int = 32) -> int:
         hits = self.usable(keys)
         for at in range(0, min(hits + 1, len(keys)), lookup_batch):
             batch = keys[at : at + lookup_batch]
-            self.prompts.of_lookup(MatchKeys(self.namespace, batch, False, first=at, before=keys[:at], more=True))
+            self.look_up(batch, keys[:at])
         self.prompts.finish_lookup()
         for at in range(hits, len(keys), store_batch):
             self.prompts.of_store(Store(self.namespace, batch := keys[at : at + store_batch], 0, [], 0, keys[:at][-1:]))
@@ -102,3 +109,34 @@ async def test_unplaced_lookup_uses_its_whole_prompt_unless_it_has_one_key() -> 
     for part in keys[6:], keys[3:4]:
         assert node.prompts.of_lookup(MatchKeys(node.namespace, part, False, unplaced=True)).hashes == part
     assert node.uses == [8, 12]
+
+
+@pytest.mark.parametrize(("misses", "uses"), [(False, [200]), (True, [10, 200])])
+async def test_batches_are_joined_once(monkeypatch: pytest.MonkeyPatch, misses: bool, uses: list[int]) -> None:
+    node, keys, joins, join = Node(), keys_of("prompt", 200), [], Chain.join
+    monkeypatch.setattr(Chain, "join", lambda ranges: joins.append(len(ranges)) or join(ranges))
+    for at in range(0, 200, 10):
+        assert node.look_up(keys[at : at + 10], keys[:at]).first == at
+        if misses:
+            node.prompts.on_miss()
+    node.prompts.finish_lookup()
+    assert (node.uses, joins) == (uses, [20])
+
+
+async def test_batch_after_a_report_still_finds_its_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prompts_module, "LOOKUP_BLOCKS_MAX", 20)
+    node, keys = Node(), keys_of("prompt", 30)
+    for at in 0, 10, 20:
+        node.look_up(keys[at : at + 10], keys[:at])
+    assert node.uses == [20, 30]
+
+
+@pytest.mark.cluster
+def test_client_reads_one_preceding_key_per_batch(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    [agent] = cluster.start()
+    cache, names, hashed, key_of = agent.open(LAYOUT), [str(n) for n in range(40)], [], store_module.key_of
+    monkeypatch.setattr(store_module, "key_of", lambda name: hashed.append(name) or key_of(name))
+    for at in 10, 20, 30:
+        batch = [key_of(name) for name in names[at : at + 10]]
+        cache.match(batch, before=store_module.LazyKeys(names[:at]), more=True, deadline_ms=30_000)
+    assert hashed == [*names[:10], "19", "29"]
