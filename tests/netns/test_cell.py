@@ -164,15 +164,10 @@ def test_one_way_cut_marks_peer_unreachable_only_at_the_receiver(hosts: Hosts) -
     hosts.wait_converged(10.0)
 
 
-def test_all_agents_are_restarted_one_after_another(hosts: Hosts) -> None:
-    for host in range(HOSTS):
-        hosts.restart(host)
-        hosts.put(host, 5)
-    took = hosts.wait_converged()
-    print(f"converged {took:.1f} s after the last of {HOSTS} restarts")
-
-
-def test_key_rotation_under_load_loses_no_frames(hosts: Hosts) -> None:
+def test_key_rotation_under_load_loses_no_frames(hosts: Hosts, request: pytest.FixtureRequest) -> None:
+    hosts.network.loss(0)  # lost SYNs also make a peer unreachable
+    request.addfinalizer(lambda: hosts.network.loss(LOSS))
+    hosts.wait_converged()
     refused = ("frames_unknown_key", "frames_forged", "frames_malformed")
     before = {host: hosts.counts(host) for host in hosts.up}
     installed = hosts.keys("install")
@@ -188,6 +183,14 @@ def test_key_rotation_under_load_loses_no_frames(hosts: Hosts) -> None:
         after = hosts.counts(host)
         assert {name: after.get(name, 0) - before[host].get(name, 0) for name in refused} == dict.fromkeys(refused, 0)
         assert after.get("hidden", 0) == before[host].get("hidden", 0)
+
+
+def test_all_agents_are_restarted_one_after_another(hosts: Hosts) -> None:
+    for host in range(HOSTS):
+        hosts.restart(host)
+        hosts.put(host, 5)
+    took = hosts.wait_converged()
+    print(f"converged {took:.1f} s after the last of {HOSTS} restarts")
 
 
 def test_node_without_state_rejoins_with_new_id(hosts: Hosts) -> None:
