@@ -22,7 +22,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from p2pkv import _native, memfd
+from p2pkv import _native, fence, memfd
 from p2pkv.errors import ConfigError, InvalidArgument, LocalProtocolError
 from p2pkv.store.memory import HUGE_PAGE_BYTES, available_memory, free_huge_pages, shared_thp_allowed
 
@@ -61,8 +61,9 @@ class Arena:
     Thread-safe: only ``close`` modifies it after creation.
     """
 
-    def __init__(self, fd: int, memory: _native.Mapping, backing: ArenaBacking) -> None:
+    def __init__(self, fd: int, memory: _native.Mapping, backing: ArenaBacking, run: int = 0) -> None:
         self._fd = fd
+        self._run = run
         self._memory: _native.Mapping | None = memory
         self._view = memoryview(memory)
         self._backing = backing
@@ -95,6 +96,28 @@ class Arena:
             if huge == "huge":
                 raise ConfigError("no huge pages for the arena: " + reasons[-1], hint=_hugetlb_hint(capacity_bytes))
         return cls._on_shmem(capacity_bytes, root, huge, reasons)
+
+    @classmethod
+    def attach(cls, fd: int, backing: ArenaBacking, run: int) -> Arena:
+        """Map a kept arena behind the fence of ``run`` (see :mod:`p2pkv.fence`). The caller still owns ``fd``.
+
+        Raises:
+            ConfigError: the kernel refused.
+        """
+        own = -1
+        try:
+            own = fence.open_for(fd, run, True)
+            memory = _native.Mapping(own, os.fstat(own).st_size, True)
+        except OSError as error:
+            if own >= 0:
+                os.close(own)
+            hint = "Check the limit on address space, and run the agent as the keeper's user"
+            raise ConfigError(f"cannot map the kept arena: {error.strerror}", hint=hint) from error
+        # No MADV_HUGEPAGE: khugepaged would replace remaining small pages, and charge the new ones to this process.
+        _advise(memory, mmap.MADV_DONTDUMP)
+        if backing.pages is ArenaPages.SMALL:
+            _advise(memory, mmap.MADV_NOHUGEPAGE)
+        return cls(own, memory, backing, run)
 
     @classmethod
     def _on_hugetlb(cls, capacity_bytes: int, root: Path, reasons: list[str]) -> Arena | None:
@@ -172,12 +195,26 @@ class Arena:
         """The kind of pages that back the arena."""
         return self._backing
 
+    @property
+    def run(self) -> int:
+        """The number of this agent's run on a kept arena, or 0 if the arena is not kept.
+
+        All descriptors of a kept arena hold the fence of this run.
+        """
+        return self._run
+
+    def writable_fd(self) -> int:
+        """Open a writable file descriptor of the arena for one engine worker. The caller must close the descriptor."""
+        return fence.open_for(self._fd, self._run, True) if self._run else os.dup(self._fd)
+
     def readonly_fd(self) -> int:
         """Open a read-only file descriptor of the arena for an engine. The caller must close the descriptor.
 
         Read-only access only prevents accidental writes. It is not a security boundary, because a malicious process of
         the same user can attach to the agent process.
         """
+        if self._run:
+            return fence.open_for(self._fd, self._run, False)
         return os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_CLOEXEC)
 
     def view(self, offset: int, length: int) -> memoryview:
