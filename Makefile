@@ -133,7 +133,7 @@ endef
 # for as long as possible, so that they share their module's agents.
 PARALLEL := -n $(TEST_JOBS) --dist worksteal
 ELSEWHERE := --ignore=tests/e2e --ignore=tests/netns --ignore=tests/sim --ignore=tests/sanitize --ignore=tests/helm --ignore=tests/rdma \
-  --ignore=tests/cuda --ignore=tests/models
+  --ignore=tests/cuda --ignore=tests/models --ignore=tests/kubernetes
 
 .PHONY: test
 test: setup nixl-if-there $(VENV_S3)/.stamp $(VENV_ENVOY)/.stamp ## set up, then run all tests except real engines, simulations and sanitizers
@@ -219,15 +219,8 @@ test-gpu: environments ## `p2pkv doctor --gpu` in vLLM's environment
 	@$(VLLM_PYTHON) -m p2pkv.cli doctor --gpu
 
 .PHONY: helm-test
-helm-test: setup $(VENV_HELM)/.stamp ## the Helm chart: every preset, in a real API server, and as agents in a sandbox
-	@VENV_HELM=$(VENV_HELM) $(PYTEST) tests/helm -m "not e2e" -n $(JOBS) --dist loadfile --durations=5
-
-# Builds the image's contents without a container engine. Takes minutes.
-.PHONY: image-test
-image-test: ## run every step of images/Dockerfile in a chroot (needs root, debootstrap)
-	@! command -v hadolint >/dev/null || hadolint images/Dockerfile
-	@python3 scripts/try_image.py images/Dockerfile .cache/image -- \
-	  p2pkv doctor --set state_dir=:memory: --set store.capacity=64MiB --set peer.port=0 --set http.port=0
+helm-test: setup $(VENV_HELM)/.stamp ## the Helm chart: every preset, also in a real API server
+	@VENV_HELM=$(VENV_HELM) $(PYTEST) tests/helm -n $(JOBS) --dist loadfile --durations=5
 
 $(VENV_HELM)/.stamp: requirements/helm.txt scripts/setup-helm.sh
 	@PYTHON="$(PYTHON)" scripts/setup-helm.sh $(VENV_HELM)
@@ -240,9 +233,8 @@ environments:
 	@scripts/setup-vllm.sh  # the extensions exist now, so this links the checkout instead of building a copy
 
 .PHONY: test-e2e
-test-e2e: vllm-newest test-connectors $(VENV_HELM)/.stamp $(VENV_S3)/.stamp ## two real vLLM replicas, and two more as pods of the Kubernetes example
-	@code=0; VENV_HELM=$(VENV_HELM) $(PYTEST) tests/helm/test_vllm.py -m e2e || code=1; \
-	$(PYTEST) tests/e2e -m e2e --durations=0 || code=1; exit $$code  # run in sequence, because the engines of both do not fit in memory
+test-e2e: vllm-newest test-connectors $(VENV_S3)/.stamp ## two real vLLM replicas
+	@$(PYTEST) tests/e2e -m e2e --durations=0
 
 .PHONY: test-package
 test-package: setup ## build the wheel, and use it outside the checkout under Python 3.12 to 3.14 (needs them, or micromamba)

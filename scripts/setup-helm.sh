@@ -12,7 +12,6 @@ command -v helm >/dev/null || packages+=("kubernetes-helm>=3.18")
 command -v kubectl >/dev/null || packages+=(kubernetes-client)
 command -v kube-apiserver >/dev/null || packages+=(kubernetes-server)
 command -v etcd >/dev/null || packages+=(etcd)
-command -v socat >/dev/null || packages+=(socat)
 [ "${#packages[@]}" -gt 0 ] || exit 0
 if ! command -v micromamba >/dev/null; then
   echo "warning: ${packages[*]} not found and micromamba is not available to install them; their tests will be skipped" >&2
