@@ -15,7 +15,8 @@ LIMIT_MS = 100.0
 """CPU time allowed for the import. msgspec accounts for two thirds of the measured time."""
 BARE_STARTUP_MULTIPLE = 8
 """On a slow or busy machine, the time limit rises to this multiple of a bare interpreter's startup time."""
-MODULES_MAX = 110
+MODULES_MAX = 90
+"""Modules of other packages that the import may add."""
 RUNS_MAX = 60
 HEAVY = (
     "torch", "numpy", "nixl", "nixl_cu12", "nixl_cu13", "vllm", "fastapi", "starlette", "pydantic", "uvicorn", "uvloop",
@@ -47,7 +48,7 @@ def imports() -> list[str]:
 
 def main() -> int:
     """Print the import cost, and return 1 if it exceeds a limit."""
-    added = imports()  # also writes the bytecode cache
+    added = [name for name in imports() if name.partition(".")[0] != "p2pkv"]  # also writes the bytecode cache
     heavy = sorted(set(HEAVY) & set(added))
     bare, full = [cost_s("pass")], [cost_s(f"import {MODULE}")]
     cost_ms = limit_ms = LIMIT_MS
