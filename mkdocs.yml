@@ -29,6 +29,7 @@ nav:
   - Deployment:
       - systemd: install.md
       - Kubernetes: kubernetes.md
+      - Engines on Kubernetes: kubernetes-engines.md
       - Storage tiers: tiers.md
       - Sharing memory: pool.md
       - Retention: retention.md

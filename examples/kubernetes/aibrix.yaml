@@ -1,5 +1,5 @@
 # Two vLLM replicas with p2pkv as AIBrix's L2 cache (docs/aibrix.md). Requires the chart helm/p2pkv.
-# See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
+# See vllm.yaml for comments on each part.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -38,6 +38,9 @@ spec:
           readinessProbe:
             httpGet: {path: /health, port: 8000}
             timeoutSeconds: 10
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "15"]}
           resources:
             limits: {nvidia.com/gpu: "1"}
           volumeMounts:

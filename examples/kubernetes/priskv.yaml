@@ -1,5 +1,5 @@
 # A program that was written for PrisKV (docs/priskv.md). Requires the chart helm/p2pkv.
-# See vllm.yaml for comments on each part. The p2pkv image must have the same Python minor version as the main container.
+# See vllm.yaml for comments on each part.
 # The engine's image must have the msgspec package.
 apiVersion: apps/v1
 kind: Deployment

@@ -48,6 +48,9 @@ spec:
             failureThreshold: 360 # allows time to download the model
           readinessProbe:
             httpGet: {path: /health, port: http}
+          lifecycle:
+            preStop: # keeps serving until routers have stopped choosing this pod
+              exec: {command: [sleep, "15"]}
           resources:
             limits: {nvidia.com/gpu: "1", rdma/hca_shared_devices_a: "1"}
           securityContext:

@@ -1,4 +1,4 @@
-# Two vLLM replicas of two nodes each (docs/kubernetes.md). Every pod uses the agent of its own node.
+# Two vLLM replicas of two nodes each (docs/kubernetes-engines.md). Every pod uses the agent of its own node.
 # Requires the LeaderWorkerSet controller, which sets the LWS_ variables, and the chart helm/p2pkv with presets/rdma.yaml.
 # On RoCE the pods also need an address on the fabric: a secondary network, or hostNetwork.
 apiVersion: leaderworkerset.x-k8s.io/v1
@@ -50,6 +50,9 @@ spec:
               failureThreshold: 1440 # allows time to download the model
             readinessProbe:
               httpGet: {path: /health, port: http}
+            lifecycle:
+              preStop: # keeps serving until routers have stopped choosing this pod
+                exec: {command: [sleep, "15"]}
             resources:
               limits: {nvidia.com/gpu: "8", rdma/hca_shared_devices_a: "1"}
             securityContext:
@@ -95,6 +98,9 @@ spec:
             env:
               - {name: PYTHONPATH, value: /p2pkv}
               - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
+            lifecycle:
+              preStop: # keeps serving until routers have stopped choosing this pod
+                exec: {command: [sleep, "15"]}
             resources:
               limits: {nvidia.com/gpu: "8", rdma/hca_shared_devices_a: "1"}
             securityContext:

@@ -47,6 +47,9 @@ spec:
             failureThreshold: 360 # allows time to download the model
           readinessProbe:
             httpGet: {path: /health, port: http}
+          lifecycle:
+            preStop: # keeps serving until routers have stopped choosing this pod
+              exec: {command: [sleep, "15"]}
           resources:
             limits: {nvidia.com/gpu: "1"}
           volumeMounts:

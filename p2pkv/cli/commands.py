@@ -15,6 +15,7 @@ COMMANDS: Final[dict[str, str]] = {
     "explain": "Show an agent's fetch plan for a prompt.",
     "warm": "Prefetch the blocks that peers used most recently.",
     "doctor": "Check this host, its GPUs or the cluster for problems.",
+    "connect": "Add p2pkv to the engines of a Kubernetes manifest.",
     "verify": "Test that running engines share the right KV.",
     "support-bundle": "Collect diagnostics into an archive, without secrets.",
     "bench": "Run benchmarks.",

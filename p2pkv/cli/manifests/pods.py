@@ -1,0 +1,81 @@
+"""Gives an engine's container the agent's socket and the p2pkv package."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from p2pkv.cli.manifests.documents import Object, entries, find, section
+from p2pkv.errors import InvalidArgument
+
+SOCKET_DIRECTORY: Final = "/run/p2pkv"
+PACKAGE_DIRECTORY: Final = "/p2pkv"
+INIT_CONTAINER: Final = "p2pkv"
+PRE_STOP_S: Final = 15
+"""Time in seconds for routers to stop choosing a terminating pod. On SIGTERM, vLLM aborts its requests at once."""
+DEFAULT_GRACE_S: Final = 30
+
+
+def connect_container(pod: Object, container: Object, *, image: str, socket_volume: Object, group: int) -> None:
+    """Add what a container lacks, and update what it has. ``socket_volume`` is the source of the agent's directory.
+
+    Raises:
+        InvalidArgument: a variable that must be extended has no literal value.
+    """
+    if group not in (groups := entries(section(pod, "securityContext"), "supplementalGroups")):
+        groups.append(group)
+    _mount(pod, container, SOCKET_DIRECTORY, "p2pkv-agent", socket_volume)
+    _copy_package(pod, image, _mount(pod, container, PACKAGE_DIRECTORY, "p2pkv-package", {"emptyDir": {}}))
+    set_default(container, "P2PKV_SOCKET", f"{SOCKET_DIRECTORY}/agent.sock")
+    set_default(container, "PYTHONPATH", PACKAGE_DIRECTORY)
+    _extend(container, "PYTHONPATH", ":", PACKAGE_DIRECTORY)
+    _extend(container, "VLLM_PLUGINS", ",", "p2pkv")  # if it is set, vLLM loads no other plugins
+    if not section(container, "lifecycle").get("preStop"):
+        container["lifecycle"]["preStop"] = {"exec": {"command": ["sleep", str(PRE_STOP_S)]}}
+        pod["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", DEFAULT_GRACE_S) + PRE_STOP_S
+
+
+def set_default(container: Object, name: str, value: str) -> None:
+    """Set an environment variable, unless the container has it."""
+    if find(container, "env", name) is None:
+        entries(container, "env").append({"name": name, "value": value})
+
+
+def _extend(container: Object, name: str, separator: str, item: str) -> None:
+    if (variable := find(container, "env", name)) is None:
+        return
+    if variable.get("valueFrom"):
+        raise InvalidArgument(f"its {name} uses valueFrom, so {item} cannot be added", hint="Give it a literal value.")
+    items = variable["value"].split(separator) if variable.get("value") else []
+    if item not in items:
+        variable["value"] = separator.join([*items, item])
+
+
+def _mount(pod: Object, container: Object, path: str, name: str, source: Object) -> str:
+    """Mount a volume, and return its name. A volume that is already mounted there keeps its name."""
+    mounts = entries(container, "volumeMounts")
+    if existing := [each["name"] for each in mounts if each["mountPath"].rstrip("/") == path]:
+        name = existing[0]
+    else:
+        mounts.append({"name": name, "mountPath": path, "readOnly": True})
+    if (volume := find(pod, "volumes", name)) is None:
+        entries(pod, "volumes").append(volume := {})
+    volume.clear()
+    volume.update(name=name, **source)
+    return name
+
+
+def _copy_package(pod: Object, image: str, volume: str) -> None:
+    if (existing := find(pod, "initContainers", INIT_CONTAINER)) is not None:
+        existing["image"] = image
+        return
+    # A ResourceQuota needs both, and equal values keep a pod in the QoS class Guaranteed.
+    resources = {"cpu": "250m", "memory": "128Mi"}
+    entries(pod, "initContainers").append(
+        {
+            "name": INIT_CONTAINER,
+            "image": image,
+            "command": ["cp", "-r", "/opt/p2pkv/engine/.", PACKAGE_DIRECTORY],
+            "resources": {"requests": resources, "limits": resources},
+            "volumeMounts": [{"name": volume, "mountPath": PACKAGE_DIRECTORY}],
+        }
+    )

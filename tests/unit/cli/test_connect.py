@@ -1,0 +1,157 @@
+"""``p2pkv connect`` on manifests as people write them. Patched scripts run in a real shell."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from p2pkv.cli import main
+
+EXAMPLES = Path(__file__).parents[3] / "examples" / "kubernetes"
+OPTIONS = [
+    "--enable-prompt-tokens-details",
+    "--kv-transfer-config",
+    '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}',
+]
+
+
+def deployment(pod=None, **container):
+    containers = [{"name": "engine", "image": "vllm/vllm-openai:latest", **container}, {"name": "proxy", "image": "x"}]
+    template = {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": containers, **(pod or {})}}
+    spec = {"selector": {"matchLabels": {"app": "a"}}, "template": template}
+    return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"}, "spec": spec}
+
+
+def pod_of(text):
+    return next(each for each in yaml.safe_load_all(text) if each["kind"] == "Deployment")["spec"]["template"]["spec"]
+
+
+@pytest.fixture
+def connect(tmp_path, capsys):
+    def run(manifest, *arguments, code=0, encoding="utf-8"):
+        path = tmp_path / "manifest"
+        path.write_text(manifest if isinstance(manifest, str) else yaml.safe_dump(manifest), encoding=encoding)
+        with pytest.raises(SystemExit) as exited:
+            main(["connect", str(path), "--image", "p2pkv:1.1.0", *arguments])
+        printed = capsys.readouterr()
+        assert exited.value.code == code, printed.err
+        assert not (code and printed.out), "kubectl must not receive a partial manifest"
+        return printed
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "container",
+    [
+        {"args": ["--model", "m"]},
+        {"command": ["/opt/bin/vllm", "serve", "m"], "image": "own", "env": None},
+        {"command": ["python3"], "args": ["-m", "vllm.entrypoints.openai.api_server"], "image": "own"},
+    ],
+)
+def test_only_the_engine_is_connected_and_only_once(connect, container):
+    once = connect(deployment(**container)).out
+    engine, proxy = pod_of(once)["containers"]
+    assert engine["args"] == container.get("args", []) + OPTIONS
+    assert {each["mountPath"] for each in engine["volumeMounts"]} == {"/run/p2pkv", "/p2pkv"}
+    assert proxy == {"name": "proxy", "image": "x"}
+    assert connect(once).out == once
+    assert connect(once, "--image", "new:2").out == once.replace("p2pkv:1.1.0", "new:2")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "vllm serve m --port 1",
+        "set -e\n# don't use vllm serve\nexec vllm serve m \\\n  --port 1 # the port\n",
+        "echo vllm serve >&2; A=1 vllm serve m --port 1 2>&1 | cat",
+        'if false; then vllm serve x; else vllm serve "$(echo "m")" --port $((2 - 1)); fi',
+        "vllm serve ${MODEL:-m} --port $(echo 1 | cat) &\nwait",
+        "(vllm serve m --port 1) && true",
+        "vllm serve m --port 1 \\\n",
+    ],
+)
+def test_a_shell_passes_the_options_to_the_engine(connect, tmp_path, script):
+    (tmp_path / "vllm").write_text('#!/bin/sh\nprintf "%s\\n" "$@"\n')
+    (tmp_path / "vllm").chmod(0o755)
+    once = connect(deployment(command=["/bin/sh", "-ec"], args=[script])).out
+    engine, path = pod_of(once)["containers"][0], f"{tmp_path}:{os.environ['PATH']}"
+    received = subprocess.check_output(engine["command"] + engine["args"], env={"PATH": path}, text=True)
+    assert received.splitlines() == ["serve", "m", "--port", "1", *OPTIONS]
+    assert connect(once).out == once
+
+
+@pytest.mark.parametrize("name", ["vllm", "vllm-hbm", "vllm-llm-d", "vllm-lws", "sglang"])
+def test_the_examples_lack_nothing(connect, name):
+    text = (EXAMPLES / f"{name}.yaml").read_text()
+    before = list(yaml.safe_load_all(text))
+    assert list(yaml.safe_load_all(connect(text).out))[-len(before) :] == before
+
+
+def test_the_users_settings_are_kept(connect):
+    hook = {"preStop": {"sleep": {"seconds": 60}}}
+    env = [{"name": "PYTHONPATH", "value": "/app"}, {"name": "VLLM_PLUGINS", "value": ""}]
+    manifest = deployment(command=["sglang", "serve", "--page-size=16"], env=env, lifecycle=hook)
+    engine = pod_of(connect(manifest).out)["containers"][0]
+    assert [each["value"] for each in engine["env"][:2]] == ["/app:/p2pkv", "p2pkv"]
+    assert engine["lifecycle"] == hook
+    assert "--page-size" not in engine["args"] and "P2PKVStorage" in engine["args"][-1]
+
+
+def test_values_keep_their_types_and_aliases_are_separated(connect):
+    manifest = """
+kind: Pod
+metadata: {name: a, uid: u, annotations: {day: 2026-01-01, time: 1:30, sign: =, answer: "y", rate: "1e3"}}
+status: {}
+spec:
+  volumes: [{name: v, secret: {defaultMode: 0o400}}]
+  containers:
+    - {name: a, command: [vllm, serve], env: &env [{name: A, value: b}]}
+    - {name: b, env: *env}
+"""
+    text = connect(manifest, encoding="utf-16").out
+    assert all(each in text for each in ('"2026-01-01"', '"1:30"', '"y"', '"1e3"', "defaultMode: 256"))
+    as_json = connect(manifest, "--json").out
+    [pod] = json.loads(as_json)["items"]
+    assert len(pod["spec"]["containers"][1]["env"]) == 1 and "status" not in pod and "uid" not in pod["metadata"]
+    assert connect(as_json).out == text
+
+
+def test_restricted_pods_claim_the_directory(connect):
+    manifest = deployment(volumeMounts=[{"name": "cache", "mountPath": "/root/.cache"}])
+    once = connect(connect(manifest, "-n", "team").out, "--restricted", "-n", "team", "--directory", "/mnt/p2pkv")
+    volume, claim, _, _ = yaml.safe_load_all(once.out)
+    assert volume["spec"]["hostPath"]["path"] == "/mnt/p2pkv" and volume["spec"]["claimRef"] == claim["metadata"]
+    assert not any("hostPath" in each for each in pod_of(once.out)["volumes"])
+    assert "cannot use /root/.cache" in once.err
+    assert connect(once.out, "--restricted", "-n", "team", "--directory", "/mnt/p2pkv").out == once.out
+
+
+def test_a_named_container_gets_the_mounts_and_a_warning(connect):
+    printed = connect(deployment(command=["/start.sh"]), "--container", "engine")
+    engine = pod_of(printed.out)["containers"][0]
+    assert "args" not in engine and engine["volumeMounts"] and "add the connector's options" in printed.err
+
+
+@pytest.mark.parametrize(
+    ("manifest", "arguments", "cause"),
+    [
+        (deployment(command=["/start.sh"]), [], "--container"),
+        (deployment(), ["--container", "other"], "no container named other"),
+        (deployment(args=["--kv_transfer_config.kv_connector=NixlConnector"]), [], "MultiConnector"),
+        (deployment(args=["$(X)"], env=[{"name": "X", "value": "--kv-transfer-config={}"}]), [], "already has"),
+        (deployment(command=["sh", "-c", "PYTHONPATH=/a vllm serve"]), [], "replaces PYTHONPATH"),
+        (deployment(env=[{"name": "PYTHONPATH", "valueFrom": {"a": 1}}]), [], "valueFrom"),
+        (deployment(env={"A": "b"}), [], "malformed field"),
+        (deployment(), ["--restricted"], "--namespace"),
+        (deployment({"hostIPC": True}), ["--restricted", "-n", "a"], "forbids hostIPC"),
+        ("name: {{ .Release.Name }}", [], "helm template"),
+        ("replicas: 2", [], "lacks kind"),
+        ("a: &a [*a]", [], "YAML nodes"),
+    ],
+)
+def test_errors_name_the_cause(connect, manifest, arguments, cause):
+    assert cause in connect(manifest, *arguments, code=2).err
