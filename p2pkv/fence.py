@@ -22,6 +22,8 @@ MAPPED: Final = 2
 """The byte that is locked by every description that an agent or an engine may map."""
 RUNS: Final = 16
 """Byte ``RUNS + run`` is locked by every description through which operations of that run may be in flight."""
+TAGS: Final = 1 << 62
+"""The first of the bytes that each identify the description of one engine connection."""
 
 # Part of Linux's 64-bit ABI. Pythons that were built for old systems lack the constants.
 _F_OFD_GETLK: Final = 36
@@ -65,6 +67,22 @@ def is_kept(fd: int) -> bool:
 def is_mapped(fd: int) -> bool:
     """Return whether an agent or an engine has the arena open or mapped through another description."""
     return _is_locked(fd, MAPPED, 1)
+
+
+def tag(fd: int) -> int:
+    """Lock a random byte that identifies this description, and return its offset for :func:`is_tagged`."""
+    offset = TAGS + int.from_bytes(os.urandom(7))
+    with contextlib.suppress(OSError):  # a sandbox without these locks
+        _set(fd, fcntl.F_RDLCK, offset, 1)
+    return offset
+
+
+def is_tagged(fd: int, offset: int) -> bool:
+    """Return whether the description for which :func:`tag` returned ``offset`` is still open or mapped."""
+    try:
+        return _is_locked(fd, offset, 1)
+    except OSError:  # a sandbox without these locks
+        return False
 
 
 def _open_locked(fd: int, offsets: tuple[int, ...], writable: bool) -> int:

@@ -35,8 +35,10 @@ has timed out.
 BACKOFF_S: Final = (0.05, 2.0)
 """Initial and maximum delay between attempts to reconnect to the agent."""
 
-WATCH_MS: Final = 60_000
-"""Interval in milliseconds at which the disconnect-monitoring thread checks whether the client was garbage collected.
+WATCH_MS: Final = 1_000
+"""Interval in milliseconds at which the disconnect-monitoring thread checks for a disconnect that it has missed.
+
+If another thread closes the socket and its descriptor number is reused at once, ``poll`` reports no hangup.
 """
 FINAL_READ_S: Final = 1.0
 """Maximum number of seconds to spend reading buffered responses from the socket after the agent has disconnected."""
@@ -396,9 +398,12 @@ class Link:
 
 
 def _watch(client: weakref.ref[Link], hangup: select.poll) -> None:
-    while not hangup.poll(WATCH_MS):
-        if client() is None:
-            return
+    def is_open() -> bool:
+        connection = None if (link := client()) is None else link.live
+        return connection is not None and connection.hangup is hangup and not connection.ended
+
+    while not hangup.poll(WATCH_MS) and is_open():
+        pass
     if (found := client()) is not None:
         found._on_hangup(hangup)
 

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from p2pkv import memfd
-from p2pkv.client import AgentClient, Cache, JobResult
+from p2pkv.client import AgentClient, Cache, JobResult, link
 from p2pkv.errors import AgentUnavailable, DeadlineExceeded, P2PKVError
 from p2pkv.types import Status
-from tests.cluster.agents import FOREVER_MS, Cluster, eventually, make_layout, visible
+from tests.cluster.agents import FOREVER_MS, AgentProcess, Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import block_of, blocks_of, new_keys
 
 pytestmark = [pytest.mark.cluster]
@@ -302,6 +302,20 @@ def test_client_unmaps_arena_of_dead_agent(cluster: Cluster) -> None:
             agent.ready()
     finally:
         gc.enable()
+
+
+def test_arena_is_unmapped_even_if_the_hangup_is_missed(
+    pair: list[AgentProcess], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watch, watches = link._watch, []
+    monkeypatch.setattr(link, "_watch", lambda *arguments: watches.append(arguments))
+    monkeypatch.setattr(link, "WATCH_MS", 1)
+    others, client = arenas(), pair[0].client()
+    client.open(LAYOUT)
+    client.live.hangup.unregister(client.live._sock)  # as if the descriptor's number were reused
+    client.give_up(client.live, "the agent seems to hang")
+    watch(*eventually(lambda: watches)[0])
+    assert arenas() <= others
 
 
 def test_calls_with_short_deadlines_eventually_reconnect(cluster: Cluster) -> None:

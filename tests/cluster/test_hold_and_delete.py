@@ -32,6 +32,21 @@ def test_held_blocks_outlast_leases_eviction_deletion_and_the_agent(cluster):
         assert [bytes(block) for block in held.blocks[:4]] == blocks_of(keys, MIB.block_bytes)
 
 
+def test_a_hold_outlasts_its_connection(cluster):
+    (agent,) = cluster.start(1, capacity="16MiB", settings={"store.lease_ttl_ms": 200})
+    keys, client = put(cache := agent.open(MIB), 1), agent.client()
+    with client.open(MIB).hold(keys, **PATIENT) as held:
+        client.give_up(client.live, "the agent seems to hang")
+        with AgentClient(agent.socket) as other:
+            assert other.open(MIB).hold(put(cache, 1), **PATIENT).statuses == [Status.OK]
+        eventually(lambda: agent.metric("p2pkv_leases") < 2, why="the hold that was abandoned later expires")
+        cache.delete(keys)
+        for _ in range(8):
+            put(cache, 4)
+        assert [bytes(block) for block in held.blocks] == blocks_of(keys, MIB.block_bytes)
+    eventually(lambda: not agent.metric("p2pkv_leases"), why="the released hold ends")
+
+
 def test_blocks_held_by_a_local_engine_do_not_make_the_node_look_busy_to_peers(cluster):
     a, b = cluster.start(2)
     here, there = a.open(MIB), b.open(MIB)

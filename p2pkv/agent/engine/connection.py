@@ -1,7 +1,8 @@
 """Handles one engine connection: handshake, request dispatch, responses and cleanup.
 
 GET and LOAD requests are driven by event loop callbacks. Other requests that have to wait run as asyncio tasks. After a
-disconnect, unreleased leases are left to expire, because the engine process may still be reading the arena.
+disconnect, unreleased leases are left to expire, because the engine process may still be reading the arena. Holds
+last until it has unmapped the arena.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv import fence
 from p2pkv.agent.cache.gets import BlockGet
 from p2pkv.agent.cache.loads import RegionLoad
 from p2pkv.agent.cache.reader import SettledBlocks
@@ -65,6 +67,7 @@ AnyRequest = Get | Load | ReleaseLease | RequestWithFds | Request
 ReleaseRequest = ReleaseLease | UnmapRegion
 Send = Callable[[bytes], None]
 EMPTY_EXTENT: Final = Extent(0, 0)
+UNMAP_POLL_S: Final = 0.25
 
 _ids = itertools.count(1)
 
@@ -101,6 +104,7 @@ class EngineConnection:
         self._session = EngineSession(context, user_of(sock), self.id, self.is_connected)
         self._pending_gets: set[BlockGet] = set()
         self._long_leases: set[int] = set()  # long-lived leases from KEEP requests
+        self._tag = 0  # identifies the engine's mapping of the arena
         self._attached: Attach | None = None
         self._legacy: LegacyNamespaces | None = None
         self._closed = False
@@ -149,9 +153,22 @@ class EngineConnection:
             task.cancel()
         for get in self._pending_gets:
             get.cancel()
+        if self._long_leases:
+            self._release_holds_once_unmapped(time.monotonic() + HOLD_S)
+        self._cleanup = self._loop.create_task(self._unmap_all())
+
+    def _release_holds_once_unmapped(self, expires_at: float) -> None:
+        """Release a disconnected engine's holds one lease TTL after it has unmapped the arena, as DMA may outlast it.
+
+        Holds that remain at shutdown pass to the next agent.
+        """
+        if self._service.blocks.arena.fd < 0:  # closed
+            return
+        if time.monotonic() < expires_at and fence.is_tagged(self._service.blocks.arena.fd, self._tag):
+            self._loop.call_later(UNMAP_POLL_S, self._release_holds_once_unmapped, expires_at)
+            return
         for lease in self._long_leases:
             self._loop.call_later(self._service.lease_ttl_s, self._on_release, ReleaseLease(lease))
-        self._cleanup = self._loop.create_task(self._unmap_all())
 
     async def closed(self) -> None:
         """Wait until the closed connection has released all its resources."""
@@ -238,6 +255,7 @@ class EngineConnection:
         descriptors: list[int] = []
         try:
             descriptors.append(service.blocks.arena.readonly_fd())
+            self._tag = fence.tag(descriptors[0])
             if self._context.directory is not None:
                 descriptors += self._context.directory.descriptors()
             if protocol < ENGINE_PROTOCOL_MAX:
