@@ -26,7 +26,11 @@ requests before the agent reads any of them. The kernel caps the size at ``net.c
 
 
 class Connection(Channel):
-    """A thread-safe channel to the agent after a successful handshake, with the agent's arena mapped read-only."""
+    """A thread-safe channel to the agent after a successful handshake, with the agent's arena mapped read-only.
+
+    The mapping is this connection's fence (:mod:`p2pkv.fence`). It lasts while this object or any view of
+    :attr:`arena` is referenced, and until then no later agent reuses a slot that was granted on this connection.
+    """
 
     def __init__(self, path: str, *, name: str, deadline: float) -> None:
         """Connect to the agent, perform the handshake and map the agent's arena. ``deadline`` is a ``time.monotonic()``
@@ -35,10 +39,12 @@ class Connection(Channel):
         Raises:
             AgentUnavailable: no agent is listening on the socket, or the agent did not respond before the deadline.
         """
+        self._path, self._name = path, name
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         try:
             self.ready, descriptors = _handshake(sock, path, name, deadline)
             try:
+                self.arena_id = file_id(descriptors[0])
                 self.arena = memoryview(_native.Mapping(descriptors[0], self.ready.arena_bytes, False))
                 self.directory = _directory(descriptors[1:], self.arena)
                 """Reader for the shared-memory index of the arena's blocks. If None, every read requires a request to
@@ -60,6 +66,20 @@ class Connection(Channel):
             raise
         super().__init__(sock)
 
+    def open_arena(self, deadline: float) -> int:
+        """Return a new read-only descriptor of the current agent's arena, whose locks are not this connection's.
+
+        This takes a second handshake, because a process of another user cannot reopen the file.
+
+        Raises:
+            AgentUnavailable: no agent responded before the deadline.
+        """
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+            _, (arena, *others) = _handshake(sock, self._path, self._name, deadline)
+        for descriptor in others:
+            os.close(descriptor)
+        return arena
+
     def leave_to_parent(self) -> None:
         """Close a forked child's copy of the socket, so that the agent can detect when the parent exits.
 
@@ -69,6 +89,12 @@ class Connection(Channel):
         _native.never_free(self)
         if self._sock.fileno() >= 0:  # otherwise already closed, and the number may have been reused
             os.close(self._sock.fileno())
+
+
+def file_id(fd: int) -> tuple[int, int]:
+    """Return the device and inode number of an open file."""
+    status = os.fstat(fd)
+    return status.st_dev, status.st_ino
 
 
 def _directory(descriptors: list[int], arena: memoryview) -> _native.DirectoryReader | None:

@@ -20,14 +20,19 @@ class Hold:
     ``statuses`` holds one status per key. ``blocks`` holds one read-only memory view per key, or None for a block that
     could not be pinned.
 
-    The views stay valid until :meth:`release` is called, even if the agent exits. A pin that is not released expires
-    after one day.
+    The views stay valid until :meth:`release` is called, even if the connection is lost or the agent restarts. A pin
+    that is not released expires after one day.
     """
 
     def __init__(self, count: int, status: Status = Status.LOST) -> None:
         self.statuses = [status] * count
         self.blocks: list[memoryview | None] = [None] * count
         self._leases: list[tuple[Connection, int]] = []
+
+    @property
+    def connection(self) -> Connection:
+        """The connection on which the blocks are pinned. At least one block must be pinned."""
+        return self._leases[0][0]
 
     def take(self, connection: Connection, namespace: int, keys: Sequence[bytes], size: int, deadline: float) -> None:
         """Ask the agent to fetch and pin KV blocks, and record each block's status and memory view."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -34,8 +33,10 @@ from p2pkv.client import Hold
 from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_device
 from p2pkv.connectors.identity import digest, model_fields_from_engine
 from p2pkv.connectors.options import StoreOptions, from_environment
+from p2pkv.connectors.pages.attached import request_deadline
+from p2pkv.connectors.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.store import Segments, Store, count_leading, gather, key_of, scatter
-from p2pkv.errors import ConfigError, InvalidArgument, LayoutMismatch
+from p2pkv.errors import AgentUnavailable, ConfigError, InvalidArgument, LayoutMismatch
 from p2pkv.types import Layout, Status
 
 NAME: Final = "P2PKV"
@@ -80,18 +81,7 @@ class _Block(ConnectorZeroCopyMemoryRegion):  # type: ignore[misc]
     memory: Any
     addr: int = 0
     length: int = 0
-    arena: _PinnedArena | None = None
-
-
-class _PinnedArena:
-    """Keeps an agent's shared-memory arena registered with CUDA. The arena is unregistered once neither the connector
-    nor any KV block in use by AIBrix references this object.
-    """
-
-    def __init__(self, device: int, mapping: Any) -> None:
-        self.mapping = mapping
-        self.registration = HostRegistration(device, mapping.address, len(mapping), owner=mapping, flags=READ_ONLY)
-        weakref.finalize(self, self.registration.release).atexit = False
+    arena: RegisteredArena[HostRegistration] | None = None
 
 
 def _to_aibrix_status(status: Status) -> AIBrixStatus:
@@ -118,8 +108,7 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         self._unreleased: list[Hold] = []  # after a timeout, AIBrix drops acquired blocks without releasing them
         # AIBrix's loop and executor threads have not selected the engine's GPU.
         self._device = torch.cuda.current_device() if zero_copy and torch.cuda.is_available() else None
-        self._arena: _PinnedArena | None = None
-        self._arena_lock = threading.Lock()
+        self._registrar = ArenaRegistrar(self._register, writable=False)
         self._closed = False
         self._predecessors: OrderedDict[bytes, bytes] = OrderedDict()
 
@@ -146,7 +135,8 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
 
     def close(self) -> AIBrixStatus:
         """Disconnect from the agent. Later gets and puts return ``CANCELLED``."""
-        self._closed, self._arena = True, None
+        self._closed = True
+        self._registrar.close()
         self._store.close()
         return AIBrixStatus.ok()
 
@@ -278,11 +268,9 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
             return _to_aibrix_status(held.statuses[0])
         block = _Block(key, held, _native.address_of(view), len(view))
         weakref.finalize(block, self._unreleased.append, held)
-        if self._device is not None:
-            block.arena = await asyncio.wrap_future(self._executor.submit(self._pin, self._device, view))
-            if block.arena is None:
-                held.release()
-                return AIBrixStatus(StatusCodes.ERROR, "cannot register the agent's arena with the GPU")
+        if self._device is not None and (cause := await asyncio.wrap_future(self._executor.submit(self._pin, block))):
+            held.release()
+            return AIBrixStatus(StatusCodes.ERROR, f"cannot register the agent's arena with the GPU: {cause}")
         return AIBrixStatus.ok(block)
 
     async def release(self, mr: _Block) -> None:
@@ -290,15 +278,22 @@ class P2PKVConnector(Connector):  # type: ignore[misc]
         mr.memory.release()
         mr.arena = None
 
-    def _pin(self, device: int, block: memoryview) -> _PinnedArena | None:
-        """Register a block's arena memory with CUDA, because AIBrix's GPU kernels read host memory directly.
+    def _pin(self, block: _Block) -> str:
+        """Point an acquired block at memory that is registered with CUDA, because AIBrix's kernels read it directly.
 
-        Returns the registered arena, or None if registration fails.
+        Returns the cause of a failure, or an empty string.
         """
-        with self._arena_lock:
-            if (arena := self._arena) is None or arena.mapping is not block.obj:
-                arena = self._arena = _PinnedArena(device, block.obj)
-        return arena if arena.registration.require(_native.address_of(block), len(block)) else None
+        connection = block.memory.connection
+        try:
+            block.arena = self._registrar.get(connection, partial(connection.open_arena, request_deadline()))
+        except (AgentUnavailable, OSError) as error:
+            return str(error)
+        block.addr += block.arena.mapping.address - _native.address_of(connection.arena)
+        return "" if block.arena.registration.require(block.addr, block.length) else "cudaHostRegister failed"
+
+    def _register(self, arena: _native.Mapping) -> HostRegistration:
+        assert self._device is not None
+        return HostRegistration(self._device, arena.address, len(arena), owner=arena, flags=READ_ONLY)
 
     def _segments(self, mrs: Sequence[Regions]) -> list[Segments] | AIBrixStatus:
         regions = [region for each in mrs for region in _as_regions(each)]

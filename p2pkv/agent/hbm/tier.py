@@ -97,7 +97,11 @@ class HbmTier:
         duplicate, sock = os.dup(fd), None
         try:
             sock = socket.socket(fileno=duplicate)
-            workers[pages.name] = WorkerConnection(pages, sock, self._service.blocks.arena.fd, on_gone)
+            arena_fd = self._service.blocks.arena.writable_fd()
+            try:
+                workers[pages.name] = WorkerConnection(pages, sock, arena_fd, on_gone)
+            finally:
+                os.close(arena_fd)
         except OSError as error:
             os.close(duplicate if sock is None else sock.detach())
             raise InvalidArgument(

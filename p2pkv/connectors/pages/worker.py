@@ -14,21 +14,20 @@ import select
 import socket
 import threading
 import time
-import weakref
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 import msgspec
 
-from p2pkv import _native
 from p2pkv.client.connection import Connection
 from p2pkv.client.gets import get_through_agent
 from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
-from p2pkv.connectors.pages.device import Device
+from p2pkv.connectors.pages.device import Device, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
 from p2pkv.connectors.pages.runs import in_arena, runs_of
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
+from p2pkv.connectors.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
 from p2pkv.transport.nixl import environment
 from p2pkv.transport.rails import usable_ports
@@ -45,16 +44,16 @@ requests, because a prompt's KV cache may be larger than the whole arena.
 
 
 class _Agent:
-    """A connection to an agent, with that agent's arena. The arena stays mapped and registered for DMA for the lifetime
-    of this object.
+    """A connection to an agent, with that agent's arena.
+
+    Every copy holds a reference to this object, which keeps the arena registered and the connection's fence in place.
     """
 
-    def __init__(self, connection: Connection, fd: int, device: Device) -> None:
+    def __init__(self, connection: Connection, registered: RegisteredArena[Registration]) -> None:
         self.connection = connection
-        self.arena = arena = _native.Mapping(fd, connection.ready.arena_bytes, True)
+        self._registered = registered
+        self.arena, self.registration = registered.mapping, registered.registration
         self.opened: dict[int, Layout] = {}  # by group
-        self.registration = device.pin(arena.address, len(arena), owner=arena)
-        weakref.finalize(self, self.registration.release).atexit = False
 
 
 class PageWorker:
@@ -97,9 +96,16 @@ class PageWorker:
         self._unregistered = allocations
         self._direct: DirectReader | None = None
         self._agent: _Agent | None = None
+        self._registrar = ArenaRegistrar(
+            lambda arena: device.pin(arena.address, len(arena), owner=arena), writable=True
+        )
         self._reconnect = keep_attached(socket_path, name, self._serve, hang_timeout_s)
         self._reconnect.start()
-        self.close = self._reconnect.close
+
+    def close(self) -> None:
+        """Disconnect from the agent, and unregister its arena. Idempotent."""
+        self._reconnect.close()
+        self._registrar.close()
 
     @property
     def node(self) -> int:
@@ -238,12 +244,14 @@ class PageWorker:
             if not (fds := socket.recv_fds(orders, 1, 1)[1]):
                 raise AgentUnavailable("the agent did not send the arena's file descriptor")
             try:
-                self._agent = _Agent(connection, fds[0], self._device)
+                self._agent = _Agent(connection, self._registrar.get(connection, partial(os.dup, fds[0])))
+            finally:
+                os.close(fds[0])
+            try:
                 self._reconnect.ready()
                 self._execute_orders(self._agent, orders, direct)
             finally:
                 self._agent = None
-                os.close(fds[0])
 
     def _register(self, fabric: wire.Fabric) -> None:
         if not self._unregistered or not (fabric.nixl or (fabric.with_own_rdma and usable_ports())):
