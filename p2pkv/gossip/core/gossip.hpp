@@ -80,6 +80,7 @@ struct alignas(64) Member {
   double card_requested_at = -kNever;
   double rtt_s = 0.001;      // shortest HELLO round trip
   double refused_at = -kNever;  // when a snapshot or delta of its log was last rejected
+  std::uint64_t unanswered_hint = 0;  // highest hint that NACKs did not confirm; tips up to it are ignored
   std::uint32_t nacks = 0;   // NACKs sent since the replica last advanced
   std::uint32_t wants = 0;   // WANTs sent since the replica last advanced
   std::uint32_t want_id = 0;
@@ -239,6 +240,7 @@ class Gossip {
   void schedule_repair(std::uint32_t slot, double at);
   void repair(double now, std::uint32_t slot);
   void request_snapshots(double now);
+  void on_tip(double now, const Tip& tip);
   void on_hint(double now, std::uint32_t slot, std::uint64_t seq);
   void send_digest(double now, std::uint32_t slot, bool ask);
   bool serve(const Wanted& wanted, ContactId to, std::size_t& bytes);

@@ -45,7 +45,10 @@ void Gossip::remove_member(double now, std::uint32_t slot) {
   if (!member.hidden) hide(now, slot, "forgotten");
   entries_.remove(slot);
   slots_.erase(member.incarnation.node);
-  const auto tagged = slots_by_tag_.find(tip_tag(member.incarnation.node));
+  const std::uint32_t tag = tip_tag(member.incarnation.node);
+  // A tip has no epoch, so receivers would apply these to the node's next incarnation.
+  std::erase_if(recent_, [tag](const Tip& tip) { return tip.owner == tag; });
+  const auto tagged = slots_by_tag_.find(tag);
   if (tagged != slots_by_tag_.end() && tagged->second == slot) slots_by_tag_.erase(tagged);
   const bool left = member.state == State::kLeft;
   members_[slot].reset();

@@ -53,14 +53,17 @@ void Gossip::on_delta(double now, const Incarnation& from, std::string_view sour
     else
       recent_[recent_at_++ % kRecentMax] = tip;
   }
-  for (std::size_t i = 0; i < delta.tip_count; ++i) {
-    const auto whose = slots_by_tag_.find(delta.tips[i].owner);
-    if (whose == slots_by_tag_.end()) continue;
-    const Replica& replica = members_[whose->second]->replica;
-    const std::uint64_t reached = std::max(replica.seq(), replica.announced_seq());
-    const auto ahead = static_cast<std::int32_t>(delta.tips[i].seq - static_cast<std::uint32_t>(reached));
-    if (ahead > 0) on_hint(now, whose->second, reached + static_cast<std::uint32_t>(ahead));
-  }
+  for (std::size_t i = 0; i < delta.tip_count; ++i) on_tip(now, delta.tips[i]);
+}
+
+/// Turns a plausible tip into a hint. Nodes up to 1.1.0 repeat tips about an owner's earlier incarnation indefinitely.
+void Gossip::on_tip(double now, const Tip& tip) {
+  const auto whose = slots_by_tag_.find(tip.owner);
+  if (whose == slots_by_tag_.end()) return;
+  const Member& owner = *members_[whose->second];
+  const std::uint64_t reached = std::max(owner.replica.seq(), owner.replica.announced_seq());
+  const std::uint32_t ahead = tip.seq - static_cast<std::uint32_t>(reached);  // wraps around if the tip is behind
+  if (ahead > 0 && ahead <= kNackSpan && reached + ahead > owner.unanswered_hint) on_hint(now, whose->second, reached + ahead);
 }
 
 /// Schedules a repair after a second-hand report that a member's log has advanced beyond the local replica.
@@ -129,6 +132,7 @@ void Gossip::repair(double now, std::uint32_t slot) {
     hole = {replica.unconfirmed(), replica.unconfirmed()};
   }
   if (hint_only && (member.nacks >= kHintNacksMax || hole.size() > kNackSpan)) {
+    member.unanswered_hint = std::max(member.unanswered_hint, member.hint);
     member.hint = 0;  // give up on a hint that the owner has not confirmed
     return;
   }

@@ -144,6 +144,22 @@ def test_relay_alone_does_not_make_member_alive(node: Node) -> None:
     assert node.core.alive == 2
 
 
+def test_tips_of_an_earlier_incarnation_stop_causing_nacks(node: Node) -> None:
+    """Agents and routers up to 1.1.0 keep sending such tips."""
+    third = Incarnation(3, 1, 31)
+    node.receive_frame(hello(address="10.0.0.3:1"), third, "10.0.0.3:1")
+
+    def nacks_after(*tips: int) -> int:
+        for seq in tips:
+            node.receive_frame(delta(0, 0))
+            node.receive_frame(delta(0, 0) + struct.pack("<BIIH", 1, PEER.node, seq, 0), third, "10.0.0.3:1")
+            node.wait(0.02, step_s=0.005)
+        return len(node.sent(3))
+
+    assert nacks_after(*[9, 200, 3] * 50) == 4
+    assert nacks_after(10) > 0, "a tip that the owner has not been asked about still counts"
+
+
 def test_owner_over_entry_limit_loses_all_entries() -> None:
     node = Node(entries_per_owner_max=100)
     node.receive_frame(hello())

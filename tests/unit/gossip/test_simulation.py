@@ -101,3 +101,19 @@ def test_full_member_table_rejects_new_nodes() -> None:
     cell.run(10.0)
     assert max(cell.alive_by_node) <= 5 and cell.counts["full"] > 0
     assert cell.results["violations"] == []
+
+
+@pytest.mark.parametrize("down_s", [0.1, 20.0], ids=["replaced", "purged"])
+def test_restart_causes_no_nacks(down_s: float) -> None:
+    cell = started(3, changes_per_s=50.0, settings={"purge_s": 10.0})
+    cell.run(3.0)
+    cell.set_changes_per_s(0.0)
+    cell.crash(0)
+    cell.run(down_s)
+    before = cell.counts["nacks_out"]
+    cell.start(0)
+    cell.run(1.0)
+    rejoined = cell.counts["nacks_out"]
+    cell.run(60.0)
+    assert cell.converged() == (True, "")
+    assert cell.counts["nacks_out"] == rejoined and rejoined - before <= 4, "only to catch up with its two peers"
