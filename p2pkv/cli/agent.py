@@ -71,7 +71,8 @@ def agent(
         nonlocal settings
         settings = reload_config(config, overrides, settings)
 
-    process.run(settings, ready_fd, reload)
+    with process.exit_for_restart():
+        process.run(settings, ready_fd, reload)
 
 
 def reload_config(path: str | None, overrides: list[SettingValue], running: Config) -> Config:

@@ -4,6 +4,7 @@ from typing import Final
 
 COMMANDS: Final[dict[str, str]] = {
     "agent": "Run this node's agent.",
+    "keeper": "Keep this node's memory tier across agent restarts.",
     "router": "Route requests to the engine with the lowest TTFT.",
     "status": "Show a node's usage, hit rate and problems.",
     "top": "Show live usage and throughput for all nodes.",

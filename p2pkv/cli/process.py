@@ -1,8 +1,8 @@
-"""Process management for the agent: signals, standard descriptors and readiness notification."""
+"""Process management for the agent and the keeper: signals, standard descriptors and readiness notification."""
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import fcntl
 import json
 import logging
@@ -10,11 +10,13 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from p2pkv.cli import report
 from p2pkv.config import Config
 from p2pkv.errors import ConfigError
+from p2pkv.keeper.protocol import KeeperUnavailable
 
 if TYPE_CHECKING:
     from p2pkv.agent.daemon import Agent
@@ -37,9 +39,16 @@ def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None
         reload: a callback that reloads the configuration. It is called on SIGHUP, unless the signal was sent because
             the terminal closed.
     """
+    import asyncio  # not at the top, because the keeper uses this module and must stay small
+
     import uvloop
 
     from p2pkv.agent.daemon import Agent
+
+    def finish() -> None:
+        for number in (*STOP_SIGNALS, signal.SIGHUP):
+            signal.signal(number, signal.SIG_IGN)
+        exit_if_storage_hangs()
 
     async def main() -> None:
         daemon = Agent(settings)
@@ -48,17 +57,29 @@ def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None
         nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         ends_with_terminal = has_terminal() and not nohup
 
+        starting = loop.create_task(daemon.start())
+
+        def on_stop() -> None:
+            if settings.store.keeper and not stop.is_set():
+                starting.cancel()  # the wait for the keeper can take minutes
+            stop.set()
+
         def on_signal(number: int, frame: object) -> None:
             if number == signal.SIGHUP and not (ends_with_terminal and not has_terminal()):
                 loop.call_soon_threadsafe(reload)
             else:
-                loop.call_soon_threadsafe(stop.set)
+                loop.call_soon_threadsafe(on_stop)
 
         # Avoid ``loop.add_signal_handler``: removing its handler briefly restores the default action, so a second
         # signal at that moment would kill the process during a clean shutdown.
         for number in (*STOP_SIGNALS, signal.SIGHUP):
             signal.signal(number, on_signal)
-        await daemon.start()
+        try:
+            await starting
+        except asyncio.CancelledError:
+            log.info("the agent was stopped during startup")
+            finish()
+            return
         try:
             if ready_fd is not None:
                 notify_ready(daemon, ready_fd)
@@ -67,11 +88,19 @@ def run(settings: Config, ready_fd: int | None = None, reload: Callable[[], None
         finally:
             notify_systemd("STOPPING=1")
             await daemon.stop()
-            for number in (*STOP_SIGNALS, signal.SIGHUP):
-                signal.signal(number, signal.SIG_IGN)
-            exit_if_storage_hangs()
+            finish()
 
     uvloop.run(main())
+
+
+@contextlib.contextmanager
+def exit_for_restart(*, as_json: bool = False) -> Iterator[None]:
+    """Exit with status 1 if the keeper is unavailable. After status 2, systemd would not restart the service."""
+    try:
+        yield
+    except KeeperUnavailable as error:
+        report(error, as_json=as_json)
+        raise SystemExit(1) from None
 
 
 def exit_if_storage_hangs() -> None:

@@ -72,6 +72,10 @@ class Store(Section, frozen=True):
     capacity: Annotated[str, size(percent_of="the memory available at start")] = "25%"
     """Size of the arena, the shared-memory area that holds this node's blocks. A larger arena raises the hit rate and
     leaves less memory for the rest of the host."""
+    keeper: Annotated[str, PATH] = ""
+    """Unix socket of this node's [keeper](keeper.md), which keeps the memory tier across restarts of the agent. The
+    keeper allocates the whole arena before the agent starts, regardless of `prefault`. Empty: the agent creates its own
+    arena, which is lost when it exits."""
     extent: Annotated[str, size(4_096, 1 << 40, word="auto")] = "auto"
     """Size of the chunks in which arena memory is assigned to each KV block format (a model's block size and layout).
     `auto` selects 2 MiB to 64 MiB, depending on the arena's capacity.

@@ -56,6 +56,14 @@ def available_memory(root: Path = Path("/")) -> AvailableMemory:
     return least
 
 
+def memory_limit(root: Path = Path("/")) -> int:
+    """Return the minimum of the host's memory and the limits of this process's cgroup and its ancestors."""
+    limits = [_fields(root / "proc/meminfo").get("MemTotal:")]
+    for group, version in _cgroups(root, "memory"):
+        limits.append(_number(group / ("memory.max" if version == 2 else "memory.limit_in_bytes")))
+    return min((limit for limit in limits if limit is not None), default=CGROUP_UNLIMITED_BYTES)
+
+
 def usable_cpus(root: Path = Path("/")) -> float:
     """Return the number of CPUs available to this process: its affinity mask, capped by any cgroup CPU quota."""
     least = float(len(os.sched_getaffinity(0)))

@@ -14,10 +14,15 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 
 from p2pkv import _native
 
 STEP_BYTES = 16 << 20
+WINDOW_BYTES = 4 << 30
+"""Bytes that are prefaulted through one mapping. Unmapping it frees its page tables, which take up to 8 MiB."""
+THREADS_MAX = 16
+"""Maximum number of threads that prefault the arena. More threads would only contend for memory."""
 NICE = 10
 """Nice value of the process that prefaults the arena.
 
@@ -26,7 +31,21 @@ avoided, because it would prolong these waits.
 """
 
 
-def make_pages(fd: int, arena_bytes: int, wanted_bytes: int, threads: int, *, huge: bool, rest: bool) -> int:
+def thread_count(cpus: float) -> int:
+    """Return how many threads prefault an arena if this many CPUs are usable."""
+    return max(1, min(THREADS_MAX, int(cpus / 2)))
+
+
+def make_pages(
+    fd: int,
+    arena_bytes: int,
+    wanted_bytes: int,
+    threads: int,
+    *,
+    huge: bool,
+    rest: bool,
+    cancelled: Callable[[], bool] = lambda: False,
+) -> int:
     """Prefault the first ``wanted_bytes`` of the arena without changing their contents.
 
     Return 0 on success, or the errno of the first failure.
@@ -35,14 +54,13 @@ def make_pages(fd: int, arena_bytes: int, wanted_bytes: int, threads: int, *, hu
         huge: whether to collapse the pages into transparent huge pages, if the kernel supports that.
         rest: whether to throttle prefaulting to stay within a CPU quota. If True, each thread sleeps after a chunk for
             as long as the chunk took to populate.
+        cancelled: called before each chunk. If it returns True, the remaining pages are skipped.
     """
-    memory = _native.Mapping(fd, arena_bytes, True)
-    steps = iter(range(0, wanted_bytes, STEP_BYTES))
     failures: list[int] = []
 
-    def work() -> None:
+    def work(memory: _native.Mapping, steps: Iterator[int]) -> None:
         for offset in steps:  # the iterator is shared, so each step goes to one thread
-            if failures:
+            if failures or cancelled():
                 return
             began = time.monotonic()
             length = min(STEP_BYTES, wanted_bytes - offset)
@@ -60,11 +78,17 @@ def make_pages(fd: int, arena_bytes: int, wanted_bytes: int, threads: int, *, hu
             if rest:
                 time.sleep(time.monotonic() - began)
 
-    workers = [threading.Thread(target=work) for _ in range(threads)]
-    for worker in workers:
-        worker.start()
-    for worker in workers:
-        worker.join()
+    def work_on_window(start: int) -> None:
+        memory = _native.Mapping(fd, arena_bytes, True)
+        steps = iter(range(start, min(start + WINDOW_BYTES, wanted_bytes), STEP_BYTES))
+        workers = [threading.Thread(target=work, args=(memory, steps)) for _ in range(threads)]
+        for worker in workers:
+            worker.start()
+        for worker in workers:
+            worker.join()
+
+    for start in range(0, wanted_bytes, WINDOW_BYTES):
+        work_on_window(start)
     return failures[0] if failures else 0
 
 

@@ -34,6 +34,7 @@ from p2pkv.launch.agent import AGENT_S, PROGRAM, ReadyPipe, agent_arguments, age
 from p2pkv.launch.child import clean_environment
 from p2pkv.types import Tier
 from tests.cluster.forked import Forked
+from tests.cluster.keepers import KeeperProcess
 
 READY_S = AGENT_S
 EXIT_S = 20.0
@@ -79,6 +80,7 @@ class AgentProcess:
         self.socket = str(directory / f"{name}.sock")
         self.log_path = directory / f"{name}.log"
         self.arguments = arguments
+        self.keeper: KeeperProcess | None = None
         self.node = ""
         self.peer_port = 0
         self.http_port = 0
@@ -252,6 +254,7 @@ class Cluster:
         # pytest's tmp_path can exceed the 107-byte limit on Unix socket paths.
         self.directory = Path(tempfile.mkdtemp(prefix="p2pkv-test-"))
         self.agents: list[AgentProcess] = []
+        self.keepers: list[KeeperProcess] = []
 
     def launch(
         self,
@@ -262,16 +265,30 @@ class Cluster:
         http_on: bool = True,
         program: list[str] | None = None,
         settings: Mapping[str, object] | None = None,
+        keeper: bool | KeeperProcess = False,
     ) -> AgentProcess:
-        """Start one agent without waiting for it. Settings whose value is None are omitted."""
+        """Start one agent without waiting for it. Settings whose value is None are omitted.
+
+        With ``keeper=True``, the agent gets a new keeper of its own.
+        """
+        if keeper is True:
+            keeper = self.launch_keeper()
+        if keeper:
+            settings = {"store.keeper": keeper.socket, **(settings or {})}
         # Publish stored blocks to peers within milliseconds; the default of 0.3 s would dominate test time.
         # Disable prefaulting, because its short-lived child process confuses tests that inspect children.
         fast_defaults = {"peer.flush_ms": 5, "peer.hold_ms": 0, "store.prefault": 0}
         pairs = {"http.enabled": str(http_on).lower(), **fast_defaults, **(settings or {})}
         arguments = agent_arguments(capacity=capacity, transport=transport, seeds=seeds, settings=pairs)
         agent = AgentProcess(self.directory, f"a{len(self.agents)}", arguments, program)
+        agent.keeper = keeper or None
         self.agents.append(agent)
         return agent
+
+    def launch_keeper(self, name: str = "") -> KeeperProcess:
+        """Start a keeper without waiting for it. Keepers of the same name share a socket path and a log."""
+        self.keepers.append(KeeperProcess(self.directory, name or f"k{len(self.keepers)}"))
+        return self.keepers[-1]
 
     def start(self, count: int = 1, **options: Any) -> list[AgentProcess]:
         """Start ``count`` agents and wait until they are ready. The first agent is the seed of the others."""
@@ -288,9 +305,11 @@ class Cluster:
             eventually(lambda a=agent, o=others: o <= alive_peers(a), deadline_s, why=f"{agent.name} sees its peers")  # type: ignore[misc]
 
     def logs(self) -> Iterator[tuple[str, str]]:
-        """Yield a title and the log tail for each agent."""
+        """Yield a title and the log tail for each agent and keeper."""
         for agent in self.agents:
             yield f"agent {agent.name} (pid {agent.pid}, exit {agent.process.poll()})", agent.log()
+        for keeper in self.keepers:
+            yield f"keeper at {keeper.socket} (exit {keeper.process.poll()})", keeper.log()
 
     def __enter__(self) -> Cluster:
         return self
@@ -298,6 +317,8 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         for agent in self.agents:
             agent.end()
+        for keeper in self.keepers:
+            keeper.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
 

@@ -23,7 +23,7 @@ _CONTEXT.set_forkserver_preload(["tests.cluster.preloaded"])
 _LOCK = threading.Lock()  # an exit status can be read only once, and start() polls the other children
 
 
-def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready: Connection) -> None:
+def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready: Connection | None) -> None:
     from p2pkv.cli import main
 
     os.environ.clear()
@@ -31,17 +31,21 @@ def _run(arguments: list[str], environment: Mapping[str, str], log: Path, ready:
     with log.open("ab") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
-    with ready:
-        descriptor = os.dup(ready.fileno())
-    main([*arguments, "--ready-fd", str(descriptor)])
+    if ready is not None:
+        with ready:
+            arguments = [*arguments, "--ready-fd", str(os.dup(ready.fileno()))]
+    main(arguments)
 
 
 class Forked:
     """The subset of :class:`subprocess.Popen` that tests use. The caller keeps ownership of ``ready_fd``."""
 
-    def __init__(self, arguments: list[str], environment: Mapping[str, str], log: Path, ready_fd: int) -> None:
+    def __init__(
+        self, arguments: list[str], environment: Mapping[str, str], log: Path, ready_fd: int | None = None
+    ) -> None:
         log.touch()
-        with _LOCK, Connection(os.dup(ready_fd), readable=False) as ready:
+        pipe = contextlib.nullcontext() if ready_fd is None else Connection(os.dup(ready_fd), readable=False)
+        with _LOCK, pipe as ready:
             self._process = _CONTEXT.Process(target=_run, args=(arguments, environment, log, ready), daemon=True)
             self._process.start()
         self.pid: int = self._process.pid

@@ -3,7 +3,7 @@ writes.
 
 A low-priority process (:mod:`p2pkv.store.prefault`) touches the pages in the background when the agent starts, using
 one thread for every two CPUs. Prefaulting also claims the arena's memory before an engine or another process can
-allocate it.
+allocate it. A kept arena already has its pages, so they are only mapped.
 """
 
 from __future__ import annotations
@@ -21,11 +21,10 @@ from p2pkv import _native
 from p2pkv.config import parse_size
 from p2pkv.store.arena import Arena, ArenaPages
 from p2pkv.store.memory import available_memory, usable_cpus
+from p2pkv.store.prefault import thread_count
 
 log = logging.getLogger(__name__)
 
-THREADS_MAX: Final = 16
-"""Maximum number of threads that prefault the arena. More threads would only contend for memory."""
 POLL_INTERVAL_S: Final = 0.1
 KEPT_SHARE: Final = 0.25
 """Minimum fraction of the host's or container's memory that must stay available. With ``store.prefault: auto``,
@@ -64,8 +63,12 @@ class Prefaulter:
 
     def start(self) -> None:
         """Start prefaulting in the background."""
-        if self._wanted_bytes:
+        if not self._wanted_bytes:
+            return
+        if not self._arena.run:
             self._task = asyncio.get_running_loop().create_task(self._run())
+        elif self._arena.backing.pages is ArenaPages.SMALL:
+            self._task = asyncio.get_running_loop().create_task(asyncio.to_thread(self._map))
 
     async def wait_for_huge_pages(self) -> None:
         """Wait until the arena may be pinned. A page that is pinned first stays small, as the kernel cannot move it."""
@@ -99,7 +102,7 @@ class Prefaulter:
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         cpus = usable_cpus()
-        threads = max(1, min(THREADS_MAX, int(cpus / 2)))
+        threads = thread_count(cpus)
         kind = "huge" if self._arena.backing.pages is ArenaPages.THP else "small"
         numbers = (self._arena.fd, self._arena.capacity_bytes, self._wanted_bytes, threads)
         paths = [str(Path(p2pkv.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]

@@ -42,7 +42,12 @@ def check_arena(store: Store, available: AvailableMemory, root: Path = ROOT) -> 
     reserved = store.huge_pages in ("auto", "huge") and free_huge_pages(root) >= _huge_pages(wanted)
     if wanted > available.bytes and not reserved:  # reserved pages do not count as available
         return fail(value, 'Set store.capacity lower, e.g. "25%".')
-    if wanted < ARENA_BYTES_SMALL:
+    return check_useful(wanted, value)
+
+
+def check_useful(arena: int, value: str) -> Check:
+    """Return a check with this value, which warns if the arena is too small to be useful."""
+    if arena < ARENA_BYTES_SMALL:
         return warn(value, "The arena holds few blocks. Free some memory, or raise store.capacity.")
     return ok(value)
 
@@ -80,10 +85,17 @@ def may_lock(length: int) -> bool:
 
 
 def check_huge_pages(
-    store: Store, arena: int, root: Path = ROOT, collapses: Callable[[], bool] = shared_memory_collapses
+    store: Store,
+    arena: int,
+    root: Path = ROOT,
+    collapses: Callable[[], bool] = shared_memory_collapses,
+    free: int | None = None,
 ) -> Check:
-    """Check that the arena can use huge pages, which reduce TLB misses and page faults during copies."""
-    free = free_huge_pages(root)
+    """Check that the arena can use huge pages, which reduce TLB misses and page faults during copies.
+
+    ``free`` is the number of reserved pages that the arena's creator may use, if that is another process.
+    """
+    free = free_huge_pages(root) if free is None else free
     needed = _huge_pages(arena)
     if store.huge_pages == "none":
         return ok("disabled (store.huge_pages: none)")

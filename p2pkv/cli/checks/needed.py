@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Callable
 from functools import partial
 
-from p2pkv.cli.checks import memory, network
+from p2pkv.cli.checks import keeper, memory, network
 from p2pkv.cli.checks.base import Check, Group, PendingCheck, Status, ok, run_checks, warn
 from p2pkv.config import Config, Disk, Shared, parse_size
 from p2pkv.errors import ConfigError
@@ -23,7 +23,8 @@ def startup_checks(config: Config, *, running: str = "", ask: bool = False) -> l
     Args:
         running: the socket path of an agent that is already running on this host, or an empty string. If set, ports and
             memory that are in use do not fail the checks.
-        ask: whether to also test access to shared storage. An agent starts even if shared storage is unreachable.
+        ask: whether to also test access to shared storage and the keeper. An agent starts even if shared storage is
+            unreachable, and waits for the keeper.
     """
     available = available_memory()
     arena = memory.arena_bytes(config.store, available)
@@ -32,11 +33,17 @@ def startup_checks(config: Config, *, running: str = "", ask: bool = False) -> l
     in_use: Callable[[], Check] | None = partial(ok, "in use by the running agent") if running else None
     lock = partial(memory.check_memory_lock, config.store, arena)  # RDMA needs it, so check a running agent's host too
     peer, http = config.peer, config.http
+    fits = in_use or partial(memory.check_arena, config.store, available)
+    huge = in_use or partial(memory.check_huge_pages, config.store, arena)
+    if config.store.keeper:  # the arena counts against the keeper's limits, not this process's
+        fits = huge = partial(ok, "provided by the keeper")
+        if ask:
+            fits, huge = partial(keeper.check_arena, config.store), partial(keeper.check_huge_pages, config.store)
     found: list[PendingCheck] = [
-        (Group.MEMORY, "arena", in_use or partial(memory.check_arena, config.store, available)),
+        (Group.MEMORY, "arena", fits),
         (Group.MEMORY, "memfd", partial(memory.check_memfd, arena)),
         (Group.MEMORY, "memory lock", in_use if in_use and config.store.lock_memory else lock),
-        (Group.MEMORY, "huge pages", in_use or partial(memory.check_huge_pages, config.store, arena)),
+        (Group.MEMORY, "huge pages", huge),
         (Group.HOST, "state", partial(check_state, config.state_dir, running=bool(running))),
         (Group.HOST, "disk tier", partial(check_disk, config.disk, running=bool(running))),
         (Group.HOST, "shared storage", partial(check_shared, config.shared, ask=ask)),

@@ -1,0 +1,49 @@
+"""Decides which arena the settings ask for, and whether the keeper has room to create it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from p2pkv.config import Store, parse_size
+from p2pkv.keeper.protocol import Status
+from p2pkv.store.memory import HUGE_PAGE_BYTES
+
+UNMAP_S: Final = 30.0
+UNMAP_BYTES_PER_S: Final = 2e9
+"""Engines get :data:`UNMAP_S` to unmap an old arena, plus the time to unregister it from CUDA at this rate."""
+
+
+def arena_label(store: Store) -> str:
+    """Return the settings that an adopted arena must have been created with. The text is part of the memory format.
+
+    A percentage stays a percentage, because the available memory differs at each start.
+    """
+    text = store.capacity.strip()
+    capacity = f"{float(text[:-1]):g}%" if text.endswith("%") else parse_size(text, key="store.capacity")
+    return f"store.capacity={capacity} store.huge_pages={store.huge_pages}"
+
+
+def wanted_bytes(store: Store, status: Status) -> int:
+    """Return the size of a new arena. A percentage refers to the keeper's available memory."""
+    return parse_size(store.capacity, key="store.capacity", percent_of=status.available_bytes)
+
+
+def has_room(store: Store, status: Status) -> bool:
+    """Return whether a new arena fits now, beside the discarded arenas that are still mapped."""
+    wanted = wanted_bytes(store, status)
+    if store.huge_pages in ("auto", "huge") and 0 < wanted - wanted % HUGE_PAGE_BYTES <= status.free_huge_bytes:
+        return True
+    # An arena that an earlier keeper created is missing from this cgroup's usage, but still counts for the pod or node.
+    room = min(status.available_bytes, status.limit_bytes - status.discarded_bytes)
+    return store.huge_pages != "huge" and wanted <= room
+
+
+def is_too_large(store: Store, status: Status) -> bool:
+    """Return whether a new arena exceeds the keeper's limit, so that waiting for free memory is pointless."""
+    may_get_huge_pages = store.huge_pages == "huge" or status.discarded_bytes
+    return not may_get_huge_pages and not has_room(store, status) and wanted_bytes(store, status) > status.limit_bytes
+
+
+def unmap_timeout_s(store: Store, status: Status) -> float:
+    """Return how long to wait for an old arena to be freed. The keeper cannot see that of an agent without a keeper."""
+    return UNMAP_S + (status.discarded_bytes or wanted_bytes(store, status)) / UNMAP_BYTES_PER_S
