@@ -314,6 +314,7 @@ class Agent:
         network.on_data_connection = transfers.transports.accept
         network.on_peer_change = self._on_peer_change
         network.load_bytes = transfers.bytes_leased_to_peers
+        await network.publish_backlog(self._roster.earlier_peers)
         await network.start()
         exits.push_async_callback(network.stop)
 
@@ -364,7 +365,11 @@ class Agent:
         Engine requests are already served during the sync.
         """
         await wait_for_initial_sync(
-            self.plane.network, self.config.peer, timeout_s=CATCH_UP_S, had_peers=self._roster.had_peers
+            self.plane.network,
+            self.config.peer,
+            timeout_s=CATCH_UP_S,
+            had_peers=self._roster.had_peers,
+            remembered=self._roster.remembered,
         )
         if (shared := self.plane.tiers.blocks.shared) is not None:
             await shared.join(LISTING_S)

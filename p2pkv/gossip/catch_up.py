@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from p2pkv.config import Peer as PeerSettings
+from p2pkv.gossip.discovery import dns
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.wire.peer import OBSERVER
 
@@ -19,25 +21,43 @@ counts as complete.
 """
 REJOIN_S: Final = 5.0
 """Maximum time in seconds that a restarted node waits to meet an agent. Peers greet an absent seed every 4 s."""
+SEEDS_FIRST_S: Final = 0.5
+"""Time in seconds before a restarted node tries its earlier peers. Its seeds go first, because they may have been
+changed to move the node to another cell.
+"""
 
 
 async def wait_for_initial_sync(
-    network: PeerNetwork, settings: PeerSettings, *, timeout_s: float, had_peers: bool = False
+    network: PeerNetwork,
+    settings: PeerSettings,
+    *,
+    timeout_s: float,
+    had_peers: bool = False,
+    remembered: Sequence[str] = (),
 ) -> None:
     """Wait until this node has synced the block indexes of its peers, for at most ``timeout_s`` seconds.
 
     A node that ``had_peers`` before its restart first waits to meet one, because it may be their seed and have none of
-    its own. Any other node returns immediately if no peer discovery is configured.
+    its own. So does an agent whose ``peer.dns`` records may be outdated. If the seeds lead to no agent, the node tries
+    the ``remembered`` addresses. Any other node returns immediately if no peer discovery is configured.
     """
-    if had_peers:
-        deadline = time.monotonic() + REJOIN_S
-        while all(OBSERVER in peer.card.features for peer in network.peers()):
-            if time.monotonic() >= deadline:
-                log.info("no agent has made contact within %g s of the restart; continuing alone", REJOIN_S)
-                return
-            await asyncio.sleep(QUIET_S)
-    elif not (settings.seeds or settings.dns or settings.zeroconf):
+    discovers = settings.seeds or settings.dns or settings.zeroconf
+    if not (had_peers or discovers):
         return
+    began = time.monotonic()
+    while all(OBSERVER in peer.card.features for peer in network.peers()):
+        waited_s = time.monotonic() - began
+        if discovers and remembered and waited_s >= SEEDS_FIRST_S:
+            network.greet(remembered)
+            remembered = ()
+        # A router does not wait for DNS, because it gets no requests until it is ready.
+        in_doubt = settings.dns and OBSERVER not in network.card.features and network.awaits_dns
+        if waited_s >= (dns.CACHE_S + REJOIN_S if in_doubt else REJOIN_S if had_peers else 0):
+            if not had_peers:
+                break
+            log.info("no agent has made contact within %.0f s of the restart; continuing alone", waited_s)
+            return
+        await asyncio.sleep(QUIET_S)
     deadline, changes = time.monotonic() + timeout_s, -1
     while time.monotonic() < deadline and not (network.synced and network.changes == changes):
         changes = network.changes

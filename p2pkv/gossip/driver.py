@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 import socket
-from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from time import monotonic
 from typing import Final, TypeVar, cast
@@ -28,7 +29,7 @@ from p2pkv.gossip.auth import keyring
 from p2pkv.gossip.auth.keyfile import KeyFile
 from p2pkv.gossip.auth.sealed import Incarnation, Opener, Sealer
 from p2pkv.gossip.cell import Cell
-from p2pkv.gossip.discovery import Discovery, from_settings
+from p2pkv.gossip.discovery import Discovery, NamedSeeds, from_settings
 from p2pkv.gossip.index_budget import OWN_SLOT, IndexBudget, sampling_of
 from p2pkv.gossip.joining import JoinFailure, SeedMonitor, UnmetSeed, probe_seed, unreachable
 from p2pkv.gossip.limited_log import LimitedLog
@@ -40,11 +41,11 @@ from p2pkv.gossip.net.requests import Answer, Handler, Requests
 from p2pkv.gossip.own_address import advertised, own_host
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.gossip.views import PeerState, PeerView
-from p2pkv.index.ownership import OwnershipLog
+from p2pkv.index.ownership import KEYS_PER_DELTA, Delta, OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.types import NodeId
 from p2pkv.wire.codec import pack
-from p2pkv.wire.peer import Address, Hello, NodeMetadata
+from p2pkv.wire.peer import OBSERVER, Address, Hello, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
 
 SLOW_TICK_S: Final = 1.0
@@ -60,6 +61,8 @@ DELTAS_RECEIVED_PER_S: Final = 20_000
 """Maximum number of block index deltas per second that a node should receive from all peers combined. Processing this
 many takes half a CPU core. Each sender limits itself to an equal share.
 """
+NACK_SPAN: Final = 64
+"""The largest gap, in deltas, that a peer repairs with NACKs instead of a snapshot (``core/repair.cpp``)."""
 _EVENT_LOG_LINES: Final = {
     "met": "peer {name} joined from {address} (epoch {number})",
     "renewed": "peer {name} restarted (epoch {number})",
@@ -176,6 +179,23 @@ class PeerNetwork:
 
     # --- lifecycle
 
+    async def publish_backlog(self, peers: int) -> None:
+        """Publish the blocks that survived a restart at once. Call this before :meth:`start`.
+
+        Peers then fetch them as one snapshot, whereas deltas take 20 s or more per million blocks. ``peers`` is the
+        expected number of other agents, or 0 if it is unknown. Blocks beyond an equal share of the index budget follow
+        as deltas, once the real share is known.
+        """
+        share = self._budget.equal_share(peers) if peers else 0
+        last = deque[Delta](maxlen=NACK_SPAN)
+        while (most := min(DELTAS_PER_FLUSH, (share - len(self._log)) // KEYS_PER_DELTA)) > 0:
+            if not (deltas := self._log.poll(math.inf, deltas_max=most)):
+                break
+            last += deltas
+            await asyncio.sleep(0)
+        for delta in last:
+            self._core.publish(delta.seq, delta.checksum, delta.keys_by_tier)
+
     async def start(self) -> None:
         """Bind the peer port and start discovery. Peers can connect once this returns.
 
@@ -205,7 +225,8 @@ class PeerNetwork:
                 cell=self.cell.name,
                 node=self.card.node,
                 address=advertised_address,
-                alone=lambda: not self._core.alive,
+                alone=self._alone,
+                unmet=lambda: self._core.unmet(monotonic()),
             )
             for number, source in enumerate(self._sources):
                 await source.start(partial(self._on_seeds, number))
@@ -281,6 +302,30 @@ class PeerNetwork:
         diagnosed yet are omitted.
         """
         return list(self._joining)
+
+    def join_problems(self) -> list[UnmetSeed]:
+        """Return the unmet seeds that need attention. A node with peers omits those that may be deleted pods."""
+        alone = self._alone()
+        return [seed for seed in self._joining if alone or not seed.may_be_deleted]
+
+    @property
+    def awaits_dns(self) -> bool:
+        """Whether the seeds from DNS have not arrived yet, or may be outdated."""
+        return any(source.in_doubt for source in self._named_sources())
+
+    def greet(self, addresses: Sequence[str]) -> None:
+        """Try to join through addresses for ``peer.purge_s``. They are not seeds, so failures are not reported."""
+        for listed in addresses, ():  # the core keeps trying an address that its source has withdrawn
+            self._core.on_seeds(monotonic(), len(self._sources), listed)
+        self._process_output()
+
+    def _named_sources(self) -> list[NamedSeeds]:
+        return [source for source in self._sources if isinstance(source, NamedSeeds)]
+
+    def _alone(self) -> bool:
+        """Return whether no other agent is alive. Routers do not count, because new agents do not look for them."""
+        peers = (self.peer(node) for node, *_ in self._core.members())
+        return not any(peer and peer.alive and OBSERVER not in peer.card.features for peer in peers)
 
     def label(self, node_id: int) -> str:
         """Return a node's name and ID for log lines, or only its ID if its name is unknown."""
@@ -402,7 +447,8 @@ class PeerNetwork:
             self._slow_at = now + SLOW_TICK_S
             self._control.tick()
             self._budget.tick(self.peers(), now)
-            self._joining.tick(now, self._core.unmet(now), alone=not self._core.alive)
+            unconfirmed = {address for source in self._named_sources() for address in source.unconfirmed()}
+            self._joining.tick(now, self._core.unmet(now), alone=self._alone(), unconfirmed=unconfirmed)
             self._datagrams.refresh()
             if self._keys is not None and (ring := self._keys.changed()) is not None:
                 self._sealer.keyring = self._opener.keyring = ring

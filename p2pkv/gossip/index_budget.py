@@ -43,6 +43,10 @@ class IndexBudget:
         usage = [PeerUsage(peer.entries, peer.card.index_room, peer.samples) for peer in present]
         self._ownership.fit(fair_share(self._room, usage), self._index, now)
 
+    def equal_share(self, peers: int) -> int:
+        """Return the number of entries that this node may announce if that many peers need their whole shares."""
+        return room(self._budget_bytes, self._index.count(OWN_SLOT)) // (peers + 1)
+
     def updated(self, card: NodeMetadata) -> NodeMetadata:
         """Return ``card`` with the current room and sampling. Log when the node starts or stops sampling."""
         before, sampling = sampling_of(card), self._ownership.sampling

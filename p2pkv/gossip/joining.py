@@ -14,7 +14,7 @@ import asyncio
 import enum
 import logging
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from typing import Final, NamedTuple, cast
 
 from p2pkv.config import is_loopback
@@ -106,10 +106,18 @@ class UnmetSeed(NamedTuple):
     address: str
     why: JoinFailure | None  # None until the cause is diagnosed
     since: float
+    unconfirmed: bool = False  # the address may come from an outdated DNS record
+
+    @property
+    def may_be_deleted(self) -> bool:
+        """Whether an outdated DNS record would explain the failure."""
+        return self.unconfirmed and self.why in _ROUTINE
 
     @property
     def hint(self) -> str:
         """Advice for the operator on how to fix the join failure, or "" if the cause is unknown."""
+        if self.unconfirmed and self.why is JoinFailure.SILENT:
+            return "DNS may still list a deleted pod or host. The agent repeats the lookup; check again in a minute."
         return self.why.value[1].replace("{port}", self.address.rpartition(":")[2]) if self.why is not None else ""
 
 
@@ -132,11 +140,12 @@ class SeedMonitor:
         """Iterate over the unresponsive seed nodes for which the cause of the failure is known."""
         return (seed for seed in self._unmet.values() if seed.why is not None)
 
-    def tick(self, now: float, unmet: Iterable[str], *, alone: bool) -> None:
+    def tick(self, now: float, unmet: Iterable[str], *, alone: bool, unconfirmed: Container[str] = ()) -> None:
         """Start the diagnostic probes of unresponsive seed nodes that are due. ``unmet`` lists the seed addresses that
-        do not belong to any known cluster member.
+        do not belong to any known cluster member, and ``unconfirmed`` those that may come from outdated DNS records.
         """
-        self._unmet = {address: self._unmet.get(address) or UnmetSeed(address, None, now) for address in unmet}
+        seeds = (self._unmet.get(address) or UnmetSeed(address, None, now) for address in unmet)
+        self._unmet = {seed.address: seed._replace(unconfirmed=seed.address in unconfirmed) for seed in seeds}
         self._probed_at = {address: at for address, at in self._probed_at.items() if address in self._unmet}
         due = [seed.address for seed in self._unmet.values() if now - seed.since >= PROBE_AFTER_S]
         if now < self._round_at or not due:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -23,6 +24,8 @@ BYTES_MAX: Final = 16 << 20
 REMEMBER_S: Final = 86_400.0
 ABSENT_MAX: Final = 4_096
 """Maximum number of absent agents that are remembered. Those absent longest are forgotten first."""
+GREETED_MAX: Final = 32
+"""Maximum number of agents, and of routers, through which a restarted node tries to rejoin. One is enough."""
 WRITE_S: Final = 2.0
 
 
@@ -40,6 +43,7 @@ class KnownAgent(msgspec.Struct, frozen=True):
 class _File(msgspec.Struct):
     format: int
     agents: list[KnownAgent]
+    routers: list[str] = []  # their addresses, which stay valid when all agents restart at once
 
 
 class Roster:
@@ -51,14 +55,20 @@ class Roster:
 
     Attributes:
         had_peers: whether the earlier run knew other agents, or left no record of that.
+        remembered: addresses of the agents that the earlier run saw last, and of its routers.
+        earlier_peers: the number of agents that the earlier run knew.
     """
 
     def __init__(self, directory: Path | None, *, restarted: bool) -> None:
         self._path = None if directory is None else directory / FILE
         self._saved = _read(self._path) if self._path is not None and restarted else None
-        self._agents = self._saved or []
+        earlier = self._saved or _File(FORMAT, [])
+        self._agents, self._routers = earlier.agents, earlier.routers
         self._writing: asyncio.Task[None] | None = None
-        self.had_peers = restarted and self._saved != []
+        self.had_peers = restarted and (self._saved is None or bool(earlier.agents))
+        latest = sorted(earlier.agents, key=lambda each: -(each.absent_since or math.inf))[:GREETED_MAX]
+        self.remembered = [each.address for each in latest] + earlier.routers[:GREETED_MAX]
+        self.earlier_peers = len(earlier.agents)
 
     @property
     def is_empty(self) -> bool:
@@ -76,6 +86,8 @@ class Roster:
             since = None if peer.alive else known[node].absent_since if node in known else now
             left = peer.state is PeerState.LEFT
             known[node] = KnownAgent(node, card.name, format_address(peer.address), card.features, since, left)
+        routers = [each.address for each in known.values() if OBSERVER in each.features and each.absent_since is None]
+        self._routers = sorted(routers)[:GREETED_MAX]
         agents = [each for each in known.values() if OBSERVER not in each.features]
         alive = [each for each in agents if each.absent_since is None]
         taken = {each.address for each in alive}  # an agent without a state directory returns with a new ID
@@ -92,12 +104,13 @@ class Roster:
                 await asyncio.wait([self._writing], timeout=WRITE_S / 2)
 
     def _save(self) -> None:
-        if self._path is not None and self._agents != self._saved and (self._writing is None or self._writing.done()):
-            self._saved = self._agents
-            self._writing = asyncio.create_task(asyncio.to_thread(_write, self._path, self._agents))
+        file = _File(FORMAT, self._agents, self._routers)
+        if self._path is not None and file != self._saved and (self._writing is None or self._writing.done()):
+            self._saved = file
+            self._writing = asyncio.create_task(asyncio.to_thread(_write, self._path, file))
 
 
-def _read(path: Path) -> list[KnownAgent] | None:
+def _read(path: Path) -> _File | None:
     try:
         with open(path, "rb") as file:
             found = msgspec.json.decode(file.read(BYTES_MAX), type=_File)
@@ -108,12 +121,12 @@ def _read(path: Path) -> list[KnownAgent] | None:
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         log.warning("cannot read the list of known agents in %s: %s", path, error)
         return None
-    return found.agents
+    return found
 
 
-def _write(path: Path, agents: list[KnownAgent]) -> None:
+def _write(path: Path, file: _File) -> None:
     try:
-        (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(_File(FORMAT, agents)))
+        (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(file))
         os.replace(new, path)
     except OSError as error:
         log.warning("cannot save the list of known agents in %s: %s", path, error)

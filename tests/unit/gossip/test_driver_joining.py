@@ -10,14 +10,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pkv.gossip import driver, joining
+from p2pkv.gossip import catch_up, driver, joining
 from p2pkv.gossip.auth import keyfile
 from p2pkv.gossip.auth.keyring import Key, Keyring
+from p2pkv.gossip.discovery import dns
 from p2pkv.gossip.joining import JoinFailure
 from p2pkv.gossip.own_address import own_host
 from p2pkv.launch.ports import free_ports
 from p2pkv.types import Tier
-from p2pkv.wire.peer import LAYOUTS_MAX
+from p2pkv.wire.peer import LAYOUTS_MAX, OBSERVER, Address
 from tests.unit.gossip.network import Node
 
 
@@ -200,3 +201,86 @@ async def test_node_restarted_at_new_address_is_synced(nodes: Any) -> None:
             c.vanish()
         else:
             await c.net.stop(1.0)
+
+
+@pytest.fixture
+def records(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The loopback ports that every DNS name resolves to. At first, that is the port of a deleted pod."""
+    ports = list(free_ports(1))
+
+    async def resolve(address: Address) -> list[Address]:
+        return [address] if address.host == "127.0.0.1" else [Address("127.0.0.1", port) for port in ports]
+
+    monkeypatch.setattr(dns, "resolve", resolve)
+    for name, seconds in {"POLL_INTERVAL_S": 0.01, "RECHECK_S": 0.01, "CACHE_S": 3_600, "ALONE_S": 0.01}.items():
+        monkeypatch.setattr(dns, name, seconds)
+    monkeypatch.setattr(catch_up, "QUIET_S", 0.01)
+    return ports
+
+
+async def test_agent_with_outdated_dns_is_ready_only_with_a_peer(nodes: Any, records: list[int]) -> None:
+    peer, joiner = await nodes(1), await nodes(2, dns="peers.test:1")
+    ready = asyncio.create_task(catch_up.wait_for_initial_sync(joiner.net, joiner.settings, timeout_s=0))
+    seed = await unmet(joiner)
+    assert not ready.done() and "firewall" not in seed._replace(why=JoinFailure.SILENT).hint
+    records[:] = [peer.net.port]
+    await ready
+    assert joiner.net.peer(1)
+
+
+async def test_only_agent_of_a_cell_is_ready_once_dns_lists_it(nodes: Any, records: list[int]) -> None:
+    only = await nodes(1, dns="peers.test:1")
+    records[:] = [only.net.port]
+    await catch_up.wait_for_initial_sync(only.net, only.settings, timeout_s=3_600)
+
+
+async def test_agent_rejoins_through_remembered_peers(nodes: Any, records: list[int]) -> None:
+    peer, joiner = await nodes(1), await nodes(2, dns="peers.test:1")
+    known = [f"127.0.0.1:{free_ports(1)[0]}", peer.address]
+    await catch_up.wait_for_initial_sync(joiner.net, joiner.settings, timeout_s=60, had_peers=True, remembered=known)
+    assert joiner.net.peer(1).alive
+    assert joiner.net._core.unmet(0) == [f"127.0.0.1:{records[0]}"], "remembered addresses are not seeds"
+
+
+@pytest.mark.parametrize("deleted", [True, False])
+async def test_dead_address_is_reported_only_if_dns_keeps_it(
+    nodes: Any, records: list[int], monkeypatch: pytest.MonkeyPatch, deleted: bool
+) -> None:
+    records.append((await nodes(1)).net.port)
+    joiner = await nodes(2, dns="peers.test:1")
+    await joiner.until(lambda: joiner.net.unmet_seeds() and not joiner.net._alone())
+    assert joiner.net.join_problems() == []
+    if deleted:
+        del records[0]
+        await joiner.until(lambda: not joiner.net.unmet_seeds())
+    else:
+        monkeypatch.setattr(dns, "CACHE_S", 0)
+        await joiner.until(joiner.net.join_problems)
+
+
+async def test_routers_that_know_only_each_other_keep_looking_for_agents(nodes: Any, records: list[int]) -> None:
+    router = {"card_fields": {"features": [OBSERVER]}}
+    records[:] = [(await nodes(1, **router)).net.port]
+    second = await nodes(2, dns="peers.test:1", **router)
+    await second.until(lambda: second.net.live_with(OBSERVER))
+    await second.until(lambda: not second.net.awaits_dns)
+    records[:] = [(await nodes(3)).net.port]
+    await second.until(lambda: second.net.peer(3))
+
+
+@pytest.mark.parametrize(("peers", "at_once"), [(1, True), (10**6, False)])
+async def test_blocks_from_before_a_restart_arrive_as_a_snapshot_within_the_share(
+    nodes: Any, card: Any, peers: int, at_once: bool
+) -> None:
+    old = await nodes(2, peer := await nodes(1))
+    await peer.until(lambda: peer.net.peer(2))
+    old.vanish()
+    new = Node(card(2, 2, host="", instance=0), seeds=(peer.address,))
+    new.put(keys := range(1, 30_000))
+    await new.net.publish_backlog(peers)
+    assert (len(new.log) == len(keys)) == at_once
+    await new.net.start()
+    try:
+        await peer.until(lambda: peer.keys_of(new) == set(keys))
+    finally:
+        await new.net.stop()

@@ -53,3 +53,12 @@ async def test_only_a_node_that_had_peers_waits_for_one(monkeypatch):
     assert not waiting.done()
     peers.append(peer(2, 2))
     await waiting
+
+
+async def test_restart_remembers_the_addresses_of_agents_and_routers(tmp_path):
+    first = Roster(tmp_path, restarted=False)
+    first.update([peer(1, 1), peer(2, 2)], 10)
+    await first._writing
+    first.update([peer(2, 2), peer(3, 3, OBSERVER)], 20)
+    await first._writing
+    assert Roster(tmp_path, restarted=True).remembered == ["127.0.0.1:2", "127.0.0.1:1", "127.0.0.1:3"]
