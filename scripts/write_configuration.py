@@ -23,7 +23,7 @@ CHART_SCHEMA = ROOT / "helm" / "p2pkv" / "values.schema.json"
 SET_BY_CHART = {
     "state_dir", "engine.socket", "engine.socket_group", "peer.dns", "peer.keys", "peer.tls_certificate",
     "peer.tls_key", "peer.tls_authority", "http.enabled", "http.tokens", "http.tls_certificate", "http.tls_key",
-    "http.tls_authority",
+    "http.tls_authority", "store.keeper",
 }  # fmt: skip
 """Settings that the Helm chart derives from other values, so users cannot set them directly."""
 BEGIN = "<!-- settings: written by scripts/write_configuration.py -->\n"

@@ -41,8 +41,9 @@ def test_documented_configurations_are_valid(example: Block, tmp_path: Path) -> 
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-def test_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
-    [unit] = [block for block in blocks(DOCS / "install.md") if "unit" in block.options]
+@pytest.mark.parametrize("marker", ["unit", "keeper-unit"])
+def test_documented_systemd_unit_is_valid(tmp_path: Path, marker: str) -> None:
+    [unit] = [block for block in blocks(DOCS / "install.md") if marker in block.options]
     path = tmp_path / "p2pkv.service"
     path.write_text(unit.text.replace("/opt/p2pkv/bin/p2pkv", "/bin/true"))
     judged = subprocess.run(
