@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import mmap
 from typing import Final
 
+import msgspec
+
 from p2pkv.config import Store, parse_size
+from p2pkv.errors import ConfigError
 from p2pkv.keeper.protocol import Status
+from p2pkv.store.arena import ArenaPages
 from p2pkv.store.memory import HUGE_PAGE_BYTES
 
 UNMAP_S: Final = 30.0
@@ -38,10 +43,29 @@ def has_room(store: Store, status: Status) -> bool:
     return store.huge_pages != "huge" and wanted <= room
 
 
-def is_too_large(store: Store, status: Status) -> bool:
-    """Return whether a new arena exceeds the keeper's limit, so that waiting for free memory is pointless."""
-    may_get_huge_pages = store.huge_pages == "huge" or status.discarded_bytes
-    return not may_get_huge_pages and not has_room(store, status) and wanted_bytes(store, status) > status.limit_bytes
+def without_arena(status: Status) -> Status:
+    """Return the status that the keeper would have after freeing its arena."""
+    if status.manifest and status.manifest.backing.pages is ArenaPages.HUGETLB:
+        return msgspec.structs.replace(status, free_huge_bytes=status.free_huge_bytes + status.arena_bytes)
+    available = min(status.limit_bytes, status.available_bytes + status.allocated_bytes)
+    return msgspec.structs.replace(status, available_bytes=available)
+
+
+def check_possible(store: Store, status: Status) -> None:
+    """Raise ConfigError if the keeper could not create the arena even after freeing its other arenas."""
+    freed = without_arena(status)
+    wanted = wanted_bytes(store, freed)
+    if wanted < mmap.PAGESIZE:
+        raise ConfigError("the arena is smaller than one memory page", hint='Set store.capacity, e.g. "25%".')
+    # Reserved huge pages do not count against the memory limit, and a discarded arena may consist of them.
+    if wanted - wanted % HUGE_PAGE_BYTES > max(freed.limit_bytes, freed.free_huge_bytes + freed.discarded_bytes):
+        raise ConfigError(
+            "the arena is larger than the keeper's memory limit",
+            arena_bytes=wanted,
+            limit_bytes=freed.limit_bytes,
+            free_huge_page_bytes=freed.free_huge_bytes,
+            hint="Lower store.capacity, or give the keeper more memory.",
+        )
 
 
 def unmap_timeout_s(store: Store, status: Status) -> float:

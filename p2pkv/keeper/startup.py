@@ -20,7 +20,9 @@ from p2pkv.keeper.protocol import START_HINT, Create, Discard, KeeperUnavailable
 log = logging.getLogger("p2pkv.keeper")
 
 WAIT_S: Final = 120.0
-"""Seconds that an agent waits for the previous agent to exit, for the keeper to reply, or for prefaulting to resume."""
+"""Seconds that an agent waits for the previous agent to exit, or for the keeper to reply."""
+STALL_S: Final = 120.0
+"""Seconds that an agent waits for prefaulting that makes no progress."""
 POLL_S: Final = 0.01
 POLL_S_MAX: Final = 0.25
 LOG_S: Final = 5.0
@@ -97,6 +99,7 @@ class Startup:
         """Have the keeper discard its files, and create an arena once there is room. Closes ``old_arena``."""
         store, wait = self._store, _Wait()
         try:
+            room.check_possible(store, (await self._ask(Query()))[0])  # a mistyped size must not cost the cache
             while True:
                 if old_arena is not None and not fence.is_mapped(old_arena):
                     os.close(old_arena)
@@ -104,10 +107,6 @@ class Startup:
                 # Repeated, because a keeper that has restarted must learn about the old arena too.
                 status, _ = await self._ask(Discard(), [] if old_arena is None else [old_arena])
                 wanted, fits = room.wanted_bytes(store, status), room.has_room(store, status)
-                if room.is_too_large(store, status):
-                    hint = "Lower store.capacity, or give the keeper more memory."
-                    problem = "the arena is larger than the keeper's memory limit"
-                    raise ConfigError(problem, arena_bytes=wanted, limit_bytes=status.limit_bytes, hint=hint)
                 freed = old_arena is None and not status.discarded_bytes
                 if (fits and freed) or wait.elapsed_s >= room.unmap_timeout_s(store, status):
                     break
@@ -136,7 +135,7 @@ class Startup:
         while (status := (await self._ask(Query()))[0]).creating is not None:
             if status.allocated_bytes > allocated:
                 allocated, progress_s = status.allocated_bytes, wait.elapsed_s
-            elif wait.elapsed_s - progress_s >= WAIT_S:
+            elif wait.elapsed_s - progress_s >= STALL_S:
                 raise KeeperUnavailable("the keeper's prefaulting has stalled", hint="Check the node's free memory.")
             await wait.pause(f"the keeper to prefault the arena: {allocated >> 20} of {status.arena_bytes >> 20} MiB")
 

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
-
-import msgspec
-
 from p2pkv.cli.checks import memory
 from p2pkv.cli.checks.base import Check, fail, ok, size, warn
 from p2pkv.config import Store
@@ -22,11 +18,10 @@ def check_arena(store: Store) -> Check:
         wanted = status.arena_bytes
         value = f"{size(wanted)} ({store.capacity}), {'kept' if status.manifest else 'being prefaulted'} by the keeper"
     else:
-        freed = _without_arena(status)
+        freed = room.without_arena(status)
         wanted = room.wanted_bytes(store, freed)
         value = f"{size(wanted)} ({store.capacity}) of {size(freed.available_bytes)} available to the keeper"
-        if wanted < mmap.PAGESIZE:
-            return fail(f"{value}: smaller than one page", 'Set store.capacity, e.g. "25%".')
+        room.check_possible(store, status)
         if not room.has_room(store, freed):
             return fail(value + _discarded(status), "Lower store.capacity, or give the keeper more memory.")
         if status.manifest:
@@ -48,18 +43,10 @@ def check_huge_pages(store: Store) -> Check:
         return warn(value, backing.note) if backing.pages is ArenaPages.SMALL and backing.note else ok(value)
     if status.creating == room.arena_label(store):
         return ok("the keeper is prefaulting the arena")
-    freed = _without_arena(status)
+    freed = room.without_arena(status)
     return memory.check_huge_pages(
         store, room.wanted_bytes(store, freed), free=freed.free_huge_bytes // HUGE_PAGE_BYTES
     )
-
-
-def _without_arena(status: Status) -> Status:
-    """Return the status that the keeper would have after freeing its arena."""
-    if status.manifest and status.manifest.backing.pages is ArenaPages.HUGETLB:
-        return msgspec.structs.replace(status, free_huge_bytes=status.free_huge_bytes + status.arena_bytes)
-    available = min(status.limit_bytes, status.available_bytes + status.allocated_bytes)
-    return msgspec.structs.replace(status, available_bytes=available)
 
 
 def _discarded(status: Status) -> str:

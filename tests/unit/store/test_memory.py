@@ -12,6 +12,7 @@ from p2pkv.store.memory import (
     CGROUP_UNLIMITED_BYTES,
     available_memory,
     free_huge_pages,
+    memory_limit,
     shared_thp_allowed,
     usable_cpus,
 )
@@ -39,6 +40,16 @@ def host(tmp_path: Path) -> Host:
 def test_without_cgroups_mem_available_applies(host: Host) -> None:
     found = available_memory(host({"proc/meminfo": MEMINFO}))
     assert (found.bytes, found.limited_by, found.total_bytes) == (32 * GIB, "MemAvailable", 64 * GIB)
+
+
+@pytest.mark.parametrize(
+    ("entry", "file"), [("0::/pod/me", "pod/{}memory.max"), ("3:memory:/pod/me", "memory/pod/{}memory.limit_in_bytes")]
+)
+def test_memory_limit_is_the_lowest_of_the_host_and_all_ancestors(host: Host, entry: str, file: str) -> None:
+    file = f"sys/fs/cgroup/{file}"
+    root = host({"proc/meminfo": MEMINFO, "proc/self/cgroup": entry, file.format("me/"): str(100 * GIB)})
+    assert memory_limit(root) == 64 * GIB
+    assert memory_limit(host({file.format(""): str(8 * GIB)})) == 8 * GIB
 
 
 def test_a_cgroup_v2_limit_counts_and_page_cache_is_not_used_memory(host: Host) -> None:
