@@ -193,6 +193,9 @@ class Block:
     def used_at(self) -> float:
         """When the block was last reserved, committed, pinned or touched, in seconds on the caller's clock."""
     @property
+    def verified(self) -> bool:
+        """False for an adopted block until its bytes have been found to match its checksum."""
+    @property
     def uses(self) -> int:
         """The number of reads and duplicate puts of the block since it was committed, capped at 255."""
     @property
@@ -246,6 +249,15 @@ class LeafPolicy:
     def use(self, chain: Sequence[int], now: float) -> None: ...
     def evict(self, count: int, now: float) -> list[int]:
         """Remove and return ``count`` victims, or all cached blocks if there are fewer."""
+
+    def snapshot(self) -> bytes:
+        """Return the history of the cached blocks."""
+
+    def restore(self, snapshot: bytes, observations: bytes, now: float) -> None:
+        """Load a :meth:`snapshot` and :meth:`observations` into an empty policy. After a ValueError, discard it."""
+
+    def reconcile(self, stored: bytes, now: float) -> bytes:
+        """Cut each prompt after its last block among the packed keys. Return a byte per key: 1 if it is cached."""
 
     def follow_lru(self, follow: bool) -> None:
         """Evict in LRU order instead of the learned order, or stop doing so."""
@@ -327,6 +339,27 @@ class Store:
     def publish(self, table_fd: int, marks_fd: int, entries: int) -> None:
         """Maintain a block directory for engines in these two files. Call this on an empty store. Raises OSError."""
 
+    def adopt(self, table_fd: int, run: int, keep_directory: bool, now: float) -> tuple[int, int, list[int]]:
+        """Restore the open namespaces' blocks from a slot table, and maintain it; see ``p2pkv.store.slot_table``.
+
+        Return the numbers of adopted and deleted blocks, and the first run of each fence. Raises OSError, or ValueError
+        if the table is unreadable."""
+
+    def lift_fence(self, since: int) -> None:
+        """Allow the reuse of the slots that the earlier runs from ``since`` on were using."""
+
+    def fenced_slots(self) -> int: ...
+    def prepare_exit(self) -> None: ...
+    def unverified(self, namespace: int, keys: Sequence[bytes]) -> list[Block]: ...
+    def unverified_blocks(self) -> int: ...
+    def corrupt_blocks(self) -> int: ...
+    def verify_block(self, arena: int, block: Block) -> None:
+        """Hash an unverified block without the GIL, and delete it if it is corrupt. ``arena`` is the base address."""
+
+    def verify_blocks(self, arena: int, blocks: Sequence[Block]) -> None: ...
+    def verify_next(self, arena: int, bytes_wanted: int) -> bool:
+        """Verify the most recently used of the unverified blocks. Return False if none was left."""
+
     def direct_reads(self) -> tuple[int, int]:
         """Return the blocks and bytes that engines report having read directly through the directory."""
 
@@ -335,7 +368,7 @@ class Store:
 
     def drop(self, namespace: int) -> int: ...
     def pin(
-        self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int
+        self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int, verified_only: bool = False
     ) -> tuple[int, float, float, list[Block | None], int]:
         """Lease blocks, and return the fields of ``p2pkv.store.base.Pinned``."""
 

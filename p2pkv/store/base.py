@@ -12,6 +12,8 @@ PARKED    abandoned, but a transfer may write to it  clear_quarantine -> FREE
 FREE      the slot may belong to another block       none
 ========  =========================================  ===========================================================
 
+A slot that an earlier run of the agent may still access is PARKED instead of FREE until its fence is lifted.
+
 :class:`Block` is defined by the C++ core (see ``p2pkv/_native.pyi``). It is owned by the store, read-only, and compared
 and hashed by identity. The bytes at its ``offset`` are valid only under a lease.
 

@@ -29,8 +29,10 @@ ENTRIES_MAX: Final = 1 << 24
 class DirectoryFiles:
     """The two memfds of the block directory: a lookup table, and a file in which engines mark the blocks they read."""
 
-    def __init__(self, store: DramStore, arena_bytes: int) -> None:
+    def __init__(self, store: DramStore, arena_bytes: int, kept: tuple[int, int] | None = None) -> None:
         """Create the block directory's memfds. ``store`` updates them as blocks are added and removed.
+
+        ``kept`` has the descriptors of kept files to use instead; see :class:`p2pkv.store.slot_table.SlotTable`.
 
         Raises:
             ConfigError: the system does not support memfds or is out of memory.
@@ -38,13 +40,14 @@ class DirectoryFiles:
         entries = min(max(arena_bytes // BYTES_PER_ENTRY, ENTRIES_MIN), ENTRIES_MAX)
         self._files: list[int] = []
         try:
-            for name in ("p2pkv-directory", "p2pkv-marks"):
-                self._files.append(memfd.create(name, sealable=True))
+            for i, name in enumerate(("p2pkv-directory", "p2pkv-marks")):
+                self._files.append(os.dup(kept[i]) if kept else memfd.create(name, sealable=True))
             self._table, self._marks = self._files
             store.core.publish(self._table, self._marks, entries)
             os.fchmod(self._table, 0o400)  # a read-only descriptor cannot be reopened for writing by accident
             for descriptor in self._files:
-                memfd.add_seals(descriptor, memfd.Seal.SHRINK | memfd.Seal.GROW | memfd.Seal.SEAL)
+                if memfd.Seal.SEAL not in memfd.get_seals(descriptor):
+                    memfd.add_seals(descriptor, memfd.Seal.SHRINK | memfd.Seal.GROW | memfd.Seal.SEAL)
         except OSError as error:
             self.close()
             raise ConfigError("cannot allocate the arena's block directory", reason=error.strerror) from error

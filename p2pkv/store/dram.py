@@ -348,7 +348,16 @@ class DramStore:
 
     # ---- reading
 
-    def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int) -> Pinned[Block]:
+    def pin(
+        self,
+        namespace: int,
+        keys: Sequence[bytes],
+        ttl_s: float,
+        now: float,
+        holder: int,
+        *,
+        verified_only: bool = False,
+    ) -> Pinned[Block]:
         """Take a lease that protects the requested blocks from eviction. Blocks that are not stored are skipped.
 
         The lease lasts until ``release`` is called or for ``ttl_s`` seconds, clamped to the configured range.
@@ -356,8 +365,11 @@ class DramStore:
 
         The blocks are marked as recently used in reverse key order. A prompt's blocks are therefore evicted from the
         end, which leaves a usable prefix.
+
+        ``verified_only`` also skips adopted blocks that have yet to be verified. Set it unless the reader compares the
+        bytes with their checksum itself.
         """
-        return Pinned(*self.core.pin(namespace, keys, ttl_s, now, holder))
+        return Pinned(*self.core.pin(namespace, keys, ttl_s, now, holder, verified_only))
 
     def release(self, lease_id: int, now: float, holder: int | None = None) -> bool:
         """End a lease. Return True if it was still valid, which means that the bytes read under it are correct.

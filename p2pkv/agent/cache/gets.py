@@ -54,6 +54,9 @@ class BlockGet(BlockReader):
 
     def start(self) -> None:
         """Pin the requested KV blocks that are in the arena, and start fetching the missing blocks."""
+        self._when_verified(self._start)
+
+    def _start(self) -> None:
         try:
             if self._keys:
                 self._request(range(len(self._keys)))

@@ -71,6 +71,9 @@ class RegionLoad(BlockReader):
         """
         self._prefill, self._on_done = prefill, on_done
         self._region.acquire()
+        self._when_verified(lambda: self._start(race))
+
+    def _start(self, race: EngineDeadlines) -> None:
         try:
             self._begin(race)
         except Exception as error:

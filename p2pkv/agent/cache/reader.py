@@ -62,6 +62,7 @@ class BlockReader(ABC):
         self._lease_ttl_s = lease_ttl_s
         self._cancelled = False
         self._fetches: set[asyncio.Future[None]] = set()
+        self._verifying: asyncio.Task[None] | None = None
         self._oversized: Chain | None = None  # the prompt, if it exceeds the arena or its tenant's quota
         self._waiting_since = 0.0  # when the request first had to wait for capacity; 0 if it never had to
 
@@ -81,6 +82,15 @@ class BlockReader(ABC):
     def _end_if_idle(self) -> None:
         """Complete the read request if it has no pending fetches, retries or copies."""
 
+    def _when_verified(self, begin: Callable[[], None]) -> None:
+        """Call ``begin`` once the request's adopted blocks have been verified, or at once if none needs that."""
+        verifier = self._service.verifier
+        self._verifying = verifier.verify(self._namespace, self._keys, self._deadline) if verifier else None
+        if self._verifying is None:
+            begin()
+        else:
+            self._verifying.add_done_callback(lambda _: self._end_if_idle() if self._cancelled else begin())
+
     def _present(self, positions: Sequence[int]) -> bytes:
         """Return one byte per requested position: 1 if the KV block at that position is in the arena, and 0
         otherwise."""
@@ -99,7 +109,12 @@ class BlockReader(ABC):
         are skipped.
         """
         pinned = self._service.store.pin(
-            self._namespace, self._keys_at(positions), self._lease_ttl_s, time.monotonic(), self._holder
+            self._namespace,
+            self._keys_at(positions),
+            self._lease_ttl_s,
+            time.monotonic(),
+            self._holder,
+            verified_only=True,
         )
         indices, extents = [], []
         if pinned.lease_id:

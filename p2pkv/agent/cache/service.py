@@ -22,6 +22,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex, is_inferable
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import NAMESPACES_MAX
+from p2pkv.store.verifier import Verifier
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Status
 from p2pkv.wire.engine import Matched, NodeMatch
@@ -38,6 +39,7 @@ class CacheService:
         fetcher: the component that fetches KV blocks from peers, disks and shared storage.
         cost_model: the model that decides how much of a prefix is faster to fetch than to recompute.
         loans: the component that knows which prompts are borrowed from peers.
+        verifier: the component that verifies adopted blocks, if the memory is kept.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class CacheService:
         io: IoWorkers,
         lease_ttl_s: float,
         loans: Borrower | None = None,
+        verifier: Verifier | None = None,
     ) -> None:
         self.node = node
         self.state = state
@@ -63,6 +66,7 @@ class CacheService:
         self.cost_model = cost_model
         self.io = io
         self.loans = loans
+        self.verifier = verifier
         self.lease_ttl_s = lease_ttl_s
         self.prefill_rates: dict[int, Prefill] = {}  # by namespace, the latest prefill rate that an engine reported
         self.stats = CacheStats(self.store, self.prefill_rates)

@@ -55,6 +55,23 @@ nb::list next_victims(LeafPolicy& policy, size_t count, double value_min, size_t
     return out;
 }
 
+nb::bytes snapshot(const LeafPolicy& policy) {
+    const std::string saved = policy.snapshot();
+    return nb::bytes(saved.data(), saved.size());
+}
+
+void restore(LeafPolicy& policy, const nb::bytes& saved, const nb::bytes& observed, double now) {
+    policy.model().restore(to_observations(observed));
+    policy.restore({saved.c_str(), saved.size()}, now);
+}
+
+nb::bytes reconcile(LeafPolicy& policy, const nb::bytes& packed, double now) {
+    Chain stored(packed.size() / sizeof(LeafPolicy::Key));
+    if (!stored.empty()) std::memcpy(stored.data(), packed.data(), stored.size() * sizeof(LeafPolicy::Key));
+    const std::vector<uint8_t> cached = policy.reconcile(stored, now);
+    return nb::bytes(cached.data(), cached.size());
+}
+
 }  // namespace
 
 void bind_policy(nb::module_& m) {
@@ -71,6 +88,9 @@ void bind_policy(nb::module_& m) {
         .def("learn_from", [](LeafPolicy& policy, const nb::bytes& others) { policy.model().learn_from(to_observations(others)); }, "others"_a)
         .def("adopt", &adopt, "chain"_a, "usage"_a, "now"_a)
         .def("release", &LeafPolicy::release, "chain"_a, "first"_a, "now"_a)
+        .def("snapshot", &snapshot)
+        .def("restore", &restore, "snapshot"_a, "observations"_a, "now"_a)
+        .def("reconcile", &reconcile, "stored"_a, "now"_a)
         .def_prop_ro("cached", &LeafPolicy::cached)
         .def_prop_ro("known", &LeafPolicy::known);
     nb::class_<ShadowCaches>(m, "ShadowCaches")

@@ -11,6 +11,7 @@
 #include <system_error>
 
 #include "bytes_view.hpp"
+#include "guard.hpp"
 #include "store.hpp"
 
 namespace nb = nanobind;
@@ -59,8 +60,8 @@ nb::bytes pack(const std::vector<T>& items) {
 
 nb::bytes to_bytes(std::string_view bytes) { return nb::bytes(bytes.data(), bytes.size()); }
 
-nb::tuple pin(Store& store, uint64_t space, nb::handle keys, double ttl_s, double now, uint64_t holder) {
-    const PinnedBlocks got = store.pin_blocks(space, Keys(keys).views(), ttl_s, now, holder);
+nb::tuple pin(Store& store, uint64_t space, nb::handle keys, double ttl_s, double now, uint64_t holder, bool verified_only) {
+    const PinnedBlocks got = store.pin_blocks(space, Keys(keys).views(), ttl_s, now, holder, verified_only);
     return nb::make_tuple(got.lease, got.ttl_s, got.expires_at, to_list(got.blocks), got.considered);
 }
 
@@ -195,6 +196,45 @@ nb::tuple restore(Store& store, nb::bytes records, double now) {
     return nb::make_tuple(restored.blocks, restored.damaged);
 }
 
+[[noreturn]] void raise_os_error(const std::system_error& error) {
+    errno = error.code().value();
+    PyErr_SetFromErrno(PyExc_OSError);
+    throw nb::python_error();
+}
+
+nb::tuple adopt(Store& store, int table_fd, uint32_t run, bool keep_directory, double now) {
+    Store::Adopted adopted;
+    try {
+        nb::gil_scoped_release unlocked;
+        adopted = store.adopt(table_fd, run, keep_directory, now);
+    } catch (const UnreadableTable& error) {
+        throw nb::value_error(error.what());
+    } catch (const std::system_error& error) {
+        raise_os_error(error);
+    }
+    return nb::make_tuple(adopted.blocks, adopted.dropped, adopted.fences);
+}
+
+// The verify functions run without the GIL.
+void verify_block(Store& store, uintptr_t arena, Block& block) {
+    if (block.verified.load(std::memory_order_relaxed)) return;
+    Digest digest;
+    const bool readable = p2pkv::guarded_hash(reinterpret_cast<const void*>(arena + block.offset), block.length, &digest);
+    store.end_verification(block, readable && digest == block.checksum);
+}
+
+void verify_blocks(Store& store, uintptr_t arena, const std::vector<Block*>& blocks) {
+    for (Block* block : blocks)
+        if (block != nullptr) verify_block(store, arena, *block);
+}
+
+bool verify_next(Store& store, uintptr_t arena, uint64_t bytes_wanted) {
+    const std::optional<Blocks> blocks = store.next_unverified(bytes_wanted);
+    if (!blocks) return false;
+    for (const BlockRef& block : *blocks) verify_block(store, arena, *block);
+    return true;
+}
+
 nb::dict stats(const Store& store) {
     const Stats stats = store.stats();
     nb::dict out;
@@ -255,6 +295,7 @@ void bind_store(nb::module_& m) {
         .def_prop_ro("generation", [](const Block& block) { return block.generation; })
         .def_prop_ro("used_at", [](const Block& block) { return block.used_at.load(std::memory_order_relaxed); })
         .def_prop_ro("state", [](const Block& block) { return static_cast<int>(block.state.load()); })
+        .def_prop_ro("verified", [](const Block& block) { return block.verified.load(); })
         .def_prop_ro("uses", [](const Block& block) { return block.uses; })
         .def_prop_ro("pins", [](const Block& block) { return block.pins.load(std::memory_order_relaxed); })
         .def_prop_ro("checksum",
@@ -274,9 +315,7 @@ void bind_store(nb::module_& m) {
                 try {
                     store.publish(table_fd, marks_fd, entries);
                 } catch (const std::system_error& error) {
-                    errno = error.code().value();
-                    PyErr_SetFromErrno(PyExc_OSError);
-                    throw nb::python_error();
+                    raise_os_error(error);
                 }
             },
             "table_fd"_a, "marks_fd"_a, "entries"_a)
@@ -288,7 +327,7 @@ void bind_store(nb::module_& m) {
              })
         .def("open", &Store::open, "namespace"_a, "block_bytes"_a, "slot_bytes"_a)
         .def("drop", &Store::drop, "namespace"_a, nb::call_guard<nb::gil_scoped_release>())
-        .def("pin", &pin, "namespace"_a, "keys"_a, "ttl_s"_a, "now"_a, "holder"_a)
+        .def("pin", &pin, "namespace"_a, "keys"_a, "ttl_s"_a, "now"_a, "holder"_a, "verified_only"_a = false)
         .def("release", &release, "lease_id"_a, "now"_a, "holder"_a = nb::none())
         .def("expire", &Store::expire, "now"_a)
         .def("reserve", &reserve, "namespace"_a, "key"_a, "now"_a, "mover"_a = nb::none())
@@ -374,6 +413,19 @@ void bind_store(nb::module_& m) {
             "namespace"_a, "key"_a)
         .def("records", &records)
         .def("restore", &restore, "records"_a, "now"_a)
+        .def("adopt", &adopt, "table_fd"_a, "run"_a, "keep_directory"_a, "now"_a)
+        .def("lift_fence", &Store::lift_fence, "since"_a)
+        .def("fenced_slots", &Store::fenced_slots)
+        .def("prepare_exit", &Store::prepare_exit)
+        .def(
+            "unverified",
+            [](const Store& store, uint64_t space, nb::handle keys) { return to_list(store.unverified(space, Keys(keys).views())); },
+            "namespace"_a, "keys"_a)
+        .def("verify_block", &verify_block, "arena"_a, "block"_a, nb::call_guard<nb::gil_scoped_release>())
+        .def("verify_blocks", &verify_blocks, "arena"_a, "blocks"_a, nb::call_guard<nb::gil_scoped_release>())
+        .def("verify_next", &verify_next, "arena"_a, "bytes_wanted"_a, nb::call_guard<nb::gil_scoped_release>())
+        .def("unverified_blocks", &Store::unverified_blocks)
+        .def("corrupt_blocks", &Store::corrupt_blocks)
         .def("take_events", &take_events)
         .def("take_changes", &take_changes)
         .def("index_keys", &index_keys)

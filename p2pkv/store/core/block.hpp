@@ -44,12 +44,15 @@ struct Block {
     std::atomic<uint32_t> pins{0};
     std::atomic<State> state{State::writing};
     std::atomic<bool> has_checksum{false};  // `checksum` is set and final
+    std::atomic<bool> verified{true};  // false from adoption until the bytes have been found to match `checksum`
     const uint8_t key_bytes;
     uint8_t uses = 0;  // since commit, capped at 255. Guarded by the store's mutex
     bool cold : 1 = false;  // close to eviction; see Lru::cool. Guarded by the store's mutex
     bool chosen : 1 = false;  // queued to be evicted first; see Lru::choose. Guarded by the store's mutex
     bool borrowed : 1 = false;  // a peer keeps this block; see Lru::borrow. Guarded by the store's mutex
     bool retained : 1 = false;  // exempt from eviction; see Store::retain. Guarded by the store's mutex
+    bool fenced : 1 = false;  // the slot must not be reused; see Store::adopt. Guarded by the store's mutex
+    uint32_t record = 0;  // its record in the slot table, if the store has one. Guarded by the store's mutex
     uint32_t entry = ~uint32_t{0};  // its directory entry, or Directory::kNoEntry. Guarded by the store's mutex
     char key_data[kKeyBytesMax];
     Digest checksum{};

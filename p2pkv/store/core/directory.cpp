@@ -3,6 +3,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <bit>
 #include <cerrno>
 #include <cstring>
@@ -74,6 +75,33 @@ directory::Way* Directory::free_way(directory::Bucket& bucket, size_t* taken) co
     return free;
 }
 
+void Directory::invalidate_inherited(uint64_t count, const std::function<void(uint64_t, std::string_view)>& on_marked) {
+    for (uint32_t number = 0; number < std::min(count, entries_); ++number) {
+        directory::Entry& at = entry(number);
+        const uint64_t version = at.version.load(kRelaxed);
+        if (version % 2 != 0) continue;
+        at.version.store(version + 1, kRelaxed);
+        if (!take_mark(number)) continue;
+        uint64_t words[directory::kKeyBytes / 8];
+        for (size_t i = 0; i < directory::kKeyBytes / 8; ++i) words[i] = at.key[i].load(kRelaxed);
+        const size_t key_bytes = std::min<size_t>(at.key_bytes.load(kRelaxed), sizeof words);
+        on_marked(at.space.load(kRelaxed), {reinterpret_cast<const char*>(words), key_bytes});
+    }
+    // Punch a hole, because writing zeros would allocate every page of the sparse buckets.
+    const size_t page = static_cast<size_t>(sysconf(_SC_PAGESIZE));
+    const size_t first = directory::buckets_at(), end = directory::entries_at(buckets_);
+    const size_t hole = (first + page - 1) / page * page, hole_end = end / page * page;
+    if (hole < hole_end && madvise(table_ + hole, hole_end - hole, MADV_REMOVE) == 0) {
+        std::memset(table_ + first, 0, hole - first);
+        std::memset(table_ + hole_end, 0, end - hole_end);
+    } else {
+        std::memset(table_ + first, 0, end - first);
+    }
+    counts().blocks.store(0, kRelaxed);
+    counts().bytes.store(0, kRelaxed);
+    std::atomic_thread_fence(std::memory_order_seq_cst);  // order the invalidation before any later write to a slot
+}
+
 uint32_t Directory::add(uint64_t space, std::string_view key, uint64_t offset, uint32_t length, const Digest& checksum) {
     const directory::Hash hash = directory::hash_of(seed_, space, key.data(), key.size());
     size_t in_first, in_second;
@@ -87,7 +115,7 @@ uint32_t Directory::add(uint64_t space, std::string_view key, uint64_t offset, u
         free_.pop_back();
     } else if (fresh_ < entries_) {
         number = fresh_++;
-        entry(number).version.store(1, kRelaxed);
+        entry(number).version.fetch_or(1, kRelaxed);  // versions never repeat, even across runs
     } else {
         return kNoEntry;
     }

@@ -1,6 +1,7 @@
 // The agent's (writing) side of the block directory; see directory_layout.hpp. Callers must hold the store's mutex.
 #pragma once
 #include <cstdint>
+#include <functional>
 #include <string_view>
 #include <vector>
 
@@ -13,12 +14,16 @@ class Directory {
   public:
     static constexpr uint32_t kNoEntry = ~uint32_t{0};
 
-    // Size and map two empty files. The caller keeps ownership of the descriptors.
+    // Size and map two files, which are empty or an earlier run's. The caller keeps ownership of the descriptors.
     // Throws std::system_error.
     Directory(int table_fd, int marks_fd, uint64_t arena_bytes, uint64_t entries, uint64_t seed);
     ~Directory();
     Directory(const Directory&) = delete;
     Directory& operator=(const Directory&) = delete;
+
+    // Invalidate the first `count` entries, which an earlier run may have used, so that reads in flight fail. Calls
+    // `on_marked` with the namespace and key of each block that has a mark. Call this before any slot is reused.
+    void invalidate_inherited(uint64_t count, const std::function<void(uint64_t, std::string_view)>& on_marked);
 
     // Publish a block and return its entry. Returns kNoEntry if the directory is full; engines then ask the agent.
     uint32_t add(uint64_t space, std::string_view key, uint64_t offset, uint32_t length, const Digest& checksum);

@@ -7,6 +7,8 @@
 //
 // There are two files. Engines map the table read-only. They write to the marks file to record which blocks they used and
 // how much they read. Marks are only hints: they affect nothing but the eviction order and some counters.
+//
+// With a keeper, both files outlive the agent. A change here then also needs a new SlotTable::kVersion.
 #pragma once
 #include <atomic>
 #include <cstddef>

@@ -58,11 +58,12 @@ Changes latest_changes(const Events& events) {
         }
         return out;
     }
+    // A key's events alternate, so only a removed key can have several. After an adoption, those are few among millions.
     std::unordered_map<uint64_t, size_t> last;
-    last.reserve(count);
-    for (size_t i = 0; i < count; ++i) last[events.keys[i]] = i;
     for (size_t i = 0; i < count; ++i)
-        if (last.find(events.keys[i])->second == i) emit(i);
+        if (events.tiers[i] == Tier::gone || last.contains(events.keys[i])) last[events.keys[i]] = i;
+    for (size_t i = 0; i < count; ++i)
+        if (const auto found = last.find(events.keys[i]); found == last.end() || found->second == i) emit(i);
     return out;
 }
 

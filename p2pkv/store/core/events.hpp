@@ -28,6 +28,8 @@ class EventQueue {
   public:
     bool empty() const { return waiting_.keys.empty(); }
     void add(uint64_t key, Tier tier, uint64_t space);
+    // Postpone compaction, because the next `count` events have distinct keys.
+    void expect_distinct(size_t count) { compact_at_ += count; }
     Events take();  // drains the queue, oldest first
 
   private:

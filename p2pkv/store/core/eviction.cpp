@@ -129,7 +129,7 @@ Store::Window Store::window_at(uint64_t at, const SizeClass& size, bool with_ret
     Window window;
     const uint64_t units = size.slots.units_min;
     const auto collect = [&](Block& block) {
-        if (block.state.load(std::memory_order_relaxed) != State::live || held(block)) return false;
+        if (block.state.load(std::memory_order_relaxed) != State::live || held(block) || block.fenced) return false;
         if (with_retained ? &block.home->size == &size : block.retained) return false;
         window.blocks.push_back(&block);
         return true;
@@ -173,7 +173,7 @@ bool Store::plan_moves(const Window& window, Moves& moves) {
         Block*& next = cursors.try_emplace(&size, size.lru.coldest()).first->second;
         for (;;) {
             auto to = std::make_shared<Block>(from->space_id, nullptr, from->key(), from->length, 0);
-            while (!slots_.take(size.slots, to)) {
+            while (!take_slot(size, to)) {
                 while (next != nullptr && (!evictable(*next) || inside(*next))) next = size.lru.hotter(*next);
                 if (next == nullptr || !options_.evict) return false;
                 evict(*std::exchange(next, size.lru.hotter(*next)));

@@ -31,6 +31,7 @@ Stats Store::stats() const {
     for (const auto& [id, space] : spaces_) out.blocks_live += space->listed.size();
     out.blocks_writing = writing_;
     out.blocks_unlisted = unlisted_;
+    out.blocks_quarantined = parked_by_fence_;
     for (const auto& [token, blocks] : parked_) out.blocks_quarantined += blocks.size();
     out.leases = leases_.size();
     out.commits = counters_.commits;
@@ -50,7 +51,7 @@ void Store::ignore_leases_for_tests(bool ignore) {
 
 std::string Store::problem() const {
     const std::lock_guard lock(mutex_);
-    for (auto found : {slots_.problem(), leases_.problem(), problem_of_blocks(), problem_of_sums()})
+    for (auto found : {slots_.problem(), leases_.problem(), problem_of_blocks(), problem_of_sums(), problem_of_table()})
         if (!found.empty()) return found;
     return {};
 }
@@ -83,7 +84,7 @@ std::string Store::problem_of_blocks() const {
                 if (pins_of(block) == 0) problem = "unlisted, but not leased";
                 break;
             case State::parked:
-                if (parked.count(&block) == 0) problem = "parked under no token";
+                if (parked.count(&block) == 0 && !block.fenced) problem = "parked under no token";
                 break;
             case State::free:
                 problem = "free, but it has a slot";
@@ -109,7 +110,7 @@ std::string Store::problem_of_sums() const {
     const auto sum = [&](State state) { return bytes[static_cast<size_t>(state)]; };
 
     std::unordered_map<const SizeClass*, size_t> live, namespaces;
-    size_t listed = 0, known = 0, parked = 0;
+    size_t listed = 0, known = 0, parked = parked_by_fence_;
     for (const auto& [id, space] : spaces_) {
         listed += space->listed.size();
         known += space->blocks.size();
@@ -139,6 +140,25 @@ std::string Store::problem_of_sums() const {
         if (!size->lru.in_order()) return "chosen or cold blocks are not at the front of the LRU";
     }
     return {};
+}
+
+// Check that the slot table describes exactly the occupied slots.
+std::string Store::problem_of_table() const {
+    if (table_ == nullptr) return {};
+    size_t slots = 0, records = 0, unverified = 0;
+    const bool described = slots_.each(0, slots_.units(), [&](const Block& block) {
+        const SlotStatus status = table_->status(block.record);
+        const bool live = state_of(block) == State::live;
+        ++slots;
+        unverified += live && !block.verified;
+        return (*table_)[block.record].offset == block.offset &&
+               status.content == (live ? SlotStatus::block : SlotStatus::no_block) &&
+               (status.since != 0) == (!live || block.fenced || pins_of(block) != 0);
+    });
+    if (!described) return "a slot does not match its record";
+    for (uint32_t number = 0; number < table_->size(); ++number) records += table_->status(number).content != SlotStatus::unused;
+    if (records != slots) return "a record has no slot";
+    return unverified == unverified_ ? "" : "unverified blocks do not add up";
 }
 
 }  // namespace p2pkv::store

@@ -8,6 +8,8 @@
 #include <map>
 #include <memory>
 #include <set>
+#include <string>
+#include <string_view>
 #include <tuple>
 #include <unordered_map>
 #include <utility>
@@ -71,6 +73,15 @@ class LeafPolicy {
     void adopt(const std::vector<Key>& chain, const std::vector<Usage>& usage, double now);
     // Stop caching the blocks of a chain from position `first`, because another cache now observes their reuse.
     void release(const std::vector<Key>& chain, size_t first, double now);
+
+    // ---- surviving a restart (leaf_snapshot.cpp)
+
+    // Return the history of the cached blocks.
+    std::string snapshot() const;
+    // Load a snapshot into an empty policy. Throws std::invalid_argument if it is damaged; discard the policy then.
+    void restore(std::string_view snapshot, double now);
+    // Stop caching the end of each prompt, back to its last stored block. Returns one byte per key: 1 if it is cached.
+    std::vector<uint8_t> reconcile(const std::vector<Key>& stored, double now);
 
   private:
     // Consecutive blocks of a chain that have always been used together. The first `cached` of them are cached.

@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "list.hpp"
+#include "slot_table.hpp"
 
 namespace p2pkv::store {
 
@@ -24,11 +25,18 @@ class Lru {
     // If `evict` is false, no victim is ever offered, so a full store returns no_space. The order is still maintained.
     explicit Lru(bool evict) : evict_(evict) {}
 
-    void insert(Block& block) { order_.push_back(block); }
+    // Record all later changes of the order in a slot table, unless it is null.
+    void record_in(SlotTable* table) { table_ = table; }
+
+    void insert(Block& block) {
+        order_.push_back(block);
+        note_queued(block, Queue::lru);
+    }
     // Insert a block as the next victim, without marking it cold. Only allowed while no block is cold or chosen.
     void insert_coldest(Block& block) { order_.push_front(block); }
     void access(Block& block) {
-        if (!block.chosen && !block.borrowed) move_to_hot_end(block);
+        if (!block.chosen && !block.borrowed) return move_to_hot_end(block);
+        if (table_ != nullptr) table_->note_use(block);
     }
     void spare(Block& block) { move_to_hot_end(block); }
     void remove(Block& block) {
@@ -40,6 +48,7 @@ class Lru {
         remove(block);
         block.borrowed = true;
         borrowed_.push_back(block);
+        note_queued(block, Queue::borrowed);
     }
     void keep_borrowed() {
         while (borrowed_.size() != 0) move_to_hot_end(*borrowed_.front());
@@ -54,6 +63,7 @@ class Lru {
         clear_marks(block);
         order_.erase(block);
         order_.insert_after(last_chosen_, block);
+        note_queued(block, Queue::chosen);
         block.chosen = true;
         ++chosen_;
         last_chosen_ = &block;
@@ -130,12 +140,16 @@ class Lru {
             Block* block = borrowed_.front();
             if (!held(*block)) return block;
             borrowed_.move_to_back(*block);
+            note_queued(*block, Queue::borrowed);
         }
         return nullptr;
     }
     void move_to_hot_end(Block& block) {
         remove(block);
-        order_.push_back(block);
+        insert(block);
+    }
+    void note_queued(const Block& block, Queue queue) {
+        if (table_ != nullptr) table_->note_queued(block, queue);
     }
     void clear_marks(Block& block) {
         if (block.chosen) {
@@ -150,6 +164,7 @@ class Lru {
     }
 
     const bool evict_;
+    SlotTable* table_ = nullptr;
     List<&Block::order> order_;
     List<&Block::order> borrowed_;  // oldest first; a block is in one of the two lists
     Block* last_cold_ = nullptr;  // the last block of the cold prefix

@@ -61,6 +61,13 @@ class ReuseModel {
     std::vector<Observation> observations() const;
     // Replace the observations of other caches, and recompute the values. Invalid observations are ignored.
     void learn_from(const std::vector<Observation>& others);
+    // Replace all counts with this cache's own earlier `observations`.
+    void restore(const std::vector<Observation>& own) {
+        learned_.clear();
+        learn_from(own);
+        learned_.swap(others_);
+        counts_ = learned_;
+    }
 
   private:
     struct Counts {

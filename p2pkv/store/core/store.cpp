@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <stdexcept>
 #include <unordered_set>
+#include <utility>
 
 #include "../../index/core/index_key.hpp"
 
@@ -41,6 +42,7 @@ bool Store::open(uint64_t space, uint64_t block_bytes, uint64_t slot_bytes) {
     if (slots == nullptr) return false;
     auto size = std::find_if(sizes_.begin(), sizes_.end(), [&](const auto& each) { return &each->slots == slots; });
     if (size == sizes_.end()) size = sizes_.insert(size, std::make_unique<SizeClass>(*slots, options_.evict));
+    (*size)->lru.record_in(table_.get());
     ++(*size)->namespaces;
     spaces_[space] = std::make_unique<Space>(space, static_cast<uint32_t>(block_bytes), **size, seed_);
     return true;
@@ -89,7 +91,7 @@ Reserved Store::reserve(uint64_t id, std::string_view key, double now, BlockRef*
     }
     SizeClass& size = space->size;
     auto block = std::make_shared<Block>(id, space, key, space->block_bytes, now);
-    while (!slots_.take(size.slots, block)) {
+    while (!take_slot(size, block)) {
         if (!make_room(size, now, moves)) {
             ++counters_.no_space;
             return Reserved::no_space;
@@ -100,6 +102,12 @@ Reserved Store::reserve(uint64_t id, std::string_view key, double now, BlockRef*
     ++writing_;
     *out = std::move(block);
     return Reserved::ok;
+}
+
+bool Store::take_slot(SizeClass& size, const BlockRef& block) {
+    if (!slots_.take(size.slots, block)) return false;
+    if (table_ != nullptr) table_->add(*block, slots_.extent_of(*block));
+    return true;
 }
 
 bool Store::commit(const BlockRef& block, const Digest& checksum, double now) {
@@ -127,6 +135,11 @@ bool Store::commit_move(Block& from, Block& to) {
     to.home = from.home;
     to.retained = from.retained;
     to.uses = from.uses;
+    if (!from.verified.load(kRelaxed)) {
+        to.verified.store(false, kRelaxed);
+        to_verify_.push_back(slots_.occupant(to));
+        ++unverified_;
+    }
     unlist_quietly(from);
     to.home->blocks.insert(to);
     list(to, from.checksum, from.used_at.load(kRelaxed));
@@ -143,8 +156,14 @@ void Store::list(Block& block, const Digest& checksum, double used_at) {
     space.listed.push_back(block);
     space.size.lru.insert(block);
     space.size.retained += block.retained;
-    if (directory_ != nullptr) block.entry = directory_->add(space.id, block.key(), block.offset, block.length, block.checksum);
+    update_record(block);
+    add_to_directory(block);
     live_bytes_ += block.length;
+}
+
+void Store::add_to_directory(Block& block) {
+    if (directory_ == nullptr || !block.verified.load(kRelaxed)) return;
+    block.entry = directory_->add(block.space_id, block.key(), block.offset, block.length, block.checksum);
 }
 
 void Store::abort(const BlockRef& block) { abort(*block); }
@@ -155,6 +174,7 @@ Ended Store::abort(Block& block) {
     if (ended == Ended::over) return ended;
     if (ended == Ended::done) block.home->blocks.erase(block);
     ++counters_.aborts;
+    fence_if_exiting(block);
     free_slot(block);
     return ended;
 }
@@ -178,6 +198,7 @@ size_t Store::clear(uint64_t token) {
     if (parked.empty()) return 0;
     for (Block* block : parked.mapped()) {
         quarantine_bytes_ -= block->length;
+        fence_if_exiting(*block);
         free_slot(*block);
     }
     return parked.mapped().size();
@@ -203,7 +224,7 @@ Pinned Store::pin(uint64_t id, const std::vector<std::string_view>& keys, double
 }
 
 PinnedBlocks Store::pin_blocks(uint64_t id, const std::vector<std::string_view>& keys, double ttl_s, double now,
-                               uint64_t holder) {
+                               uint64_t holder, bool verified_only) {
     PinnedBlocks out{0, 0, now, keys.size(), Blocks(keys.size())};
     LeaseIds::Batch batch;
     const bool drawn = ids_.low();
@@ -221,7 +242,8 @@ PinnedBlocks Store::pin_blocks(uint64_t id, const std::vector<std::string_view>&
     if (space == nullptr) return out;
     uint64_t hits = 0;
     for (size_t i = 0; i < keys.size(); ++i) {
-        if (const Block* block = find_live(*space, keys[i])) {
+        const Block* block = find_live(*space, keys[i]);
+        if (block != nullptr && (!verified_only || block->verified.load(kRelaxed))) {
             out.blocks[i] = slots_.occupant(*block);
             ++hits;
         }
@@ -242,7 +264,10 @@ PinnedBlocks Store::pin_blocks(uint64_t id, const std::vector<std::string_view>&
     for (const BlockRef& block : out.blocks)
         if (block != nullptr) held.push_back(block);
     for (auto block = held.rbegin(); block != held.rend(); ++block) {
-        if ((*block)->pins.fetch_add(1, kRelaxed) == 0) pinned_bytes_ += (*block)->length;
+        if ((*block)->pins.fetch_add(1, kRelaxed) == 0) {
+            pinned_bytes_ += (*block)->length;
+            update_record(**block);
+        }
         use(**block, now);
     }
     uint64_t lease_id = ids_.next();
@@ -357,11 +382,14 @@ std::vector<uint64_t> Store::index_keys() const {
 
 void Store::end_lease(const Lease& lease) {
     for (const BlockRef& block : leases_.end(lease)) {
+        fence_if_exiting(*block);
         if (block->pins.fetch_sub(1, kRelaxed) != 1) continue;
         pinned_bytes_ -= block->length;
         if (block->state.load(kRelaxed) == State::unlisted) {
             --unlisted_;
             free_slot(*block);
+        } else {
+            update_record(*block);
         }
     }
 }
@@ -402,7 +430,9 @@ void Store::use(Block& block, double now) {
 
 // Return whether an engine has read the block through the directory since the last check, and if so count a use.
 bool Store::take_direct_read(Block& block, double now) {
-    if (block.entry == Directory::kNoEntry || !directory_->take_mark(block.entry)) return false;
+    const bool marked = block.entry != Directory::kNoEntry && directory_->take_mark(block.entry);
+    const bool inherited = table_ != nullptr && std::exchange((*table_)[block.record].marked, 0) != 0;
+    if (!marked && !inherited) return false;
     block.uses += block.uses != UINT8_MAX;
     block.used_at.store(now, kRelaxed);
     return true;
@@ -426,17 +456,26 @@ void Store::unlist_quietly(Block& block) {
     space.size.retained -= block.retained;
     block.home = nullptr;
     live_bytes_ -= block.length;
+    unverified_ -= !block.verified.load(kRelaxed);
     if (held(block)) {
         block.state.store(State::unlisted, kRelaxed);
         ++unlisted_;
+        update_record(block);
     } else {
         free_slot(block);
     }
 }
 
-// This may destroy the block, because the slot can hold the last reference to it.
+// Free a slot, or park it until its fence is lifted. This may destroy the block, whose last reference can be the slot's.
 void Store::free_slot(Block& block) {
     block.home = nullptr;
+    if (block.fenced) {
+        block.state.store(State::parked, kRelaxed);
+        quarantine_bytes_ += block.length;
+        ++parked_by_fence_;
+        return update_record(block);
+    }
+    if (table_ != nullptr) table_->remove(block.record);
     block.state.store(State::free, kRelaxed);
     slots_.free(block.offset);
 }

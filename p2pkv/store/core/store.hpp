@@ -18,6 +18,7 @@
 #include "leases.hpp"
 #include "list.hpp"
 #include "lru.hpp"
+#include "slot_table.hpp"
 #include "slots.hpp"
 #include "store_types.hpp"
 #include "table.hpp"
@@ -105,8 +106,9 @@ class Store {
 
     // ---- variants with more detailed results. The caller must hold a reference to any block that it passes.
 
+    // Set `verified_only` unless the reader compares the bytes with their checksum itself, as peers do.
     PinnedBlocks pin_blocks(uint64_t space, const std::vector<std::string_view>& keys, double ttl_s, double now,
-                            uint64_t holder);
+                            uint64_t holder, bool verified_only = false);
     // Release a lease regardless of its holder. Only for lease ids from a trusted source.
     bool release_any(uint64_t lease, double now);
     // End all expired leases and return their number. A pin or a reserve that runs out of space does this too.
@@ -209,6 +211,35 @@ class Store {
     };
     Restored restore(std::string_view records, double now);
 
+    // ---- kept memory (adoption.cpp)
+
+    // Restore the blocks of the open namespaces from a slot table, which may be an empty file, and maintain it from now on.
+    // Call this on an empty store, after `publish` if an earlier run had a directory. Throws UnreadableTable and
+    // std::system_error, after which the store must not be used.
+    //
+    // A slot that was reserved, parked or leased when an earlier run ended is fenced: its block, if any, can be read and
+    // deleted, but the slot is not reused before `lift_fence`.
+    struct Adopted {
+        size_t blocks, dropped;
+        std::vector<uint32_t> fences;  // each is the earliest run that may still access some slots
+    };
+    Adopted adopt(int table_fd, uint32_t run, bool keep_directory, double now);
+    // Declare that all operations of the earlier runs from `since` on have ended.
+    void lift_fence(uint32_t since);
+    size_t fenced_slots() const;
+    // From now on, fence a slot when its lease ends or its write is cancelled. An exiting agent ends both on behalf of
+    // engines that are still running.
+    void prepare_exit();
+
+    // Adopted blocks stay out of the directory until the caller has hashed them, which needs no lease.
+    Blocks unverified(uint64_t space, const std::vector<std::string_view>& keys) const;
+    // Take the next unverified blocks, most recently used first. A batch may be empty; nullopt means that none follows.
+    std::optional<Blocks> next_unverified(uint64_t bytes_wanted);
+    // Mark a block as verified, or delete it. Does nothing if it has been removed or verified meanwhile.
+    void end_verification(Block& block, bool intact);
+    size_t unverified_blocks() const;
+    uint64_t corrupt_blocks() const;
+
     // ---- the ownership log
 
     Events take_events();
@@ -238,7 +269,7 @@ class Store {
     bool held(const Block& block) const {
         return block.pins.load(std::memory_order_relaxed) != 0 && !ignore_leases_;
     }
-    bool evictable(const Block& block) const { return !held(block) && !block.retained; }
+    bool evictable(const Block& block) const { return !held(block) && !block.retained && !block.fenced; }
     void end_lease(const Lease& lease);
     bool release_locked(const Lease* lease, double now);
     size_t expire_locked(double now);
@@ -249,8 +280,18 @@ class Store {
     void list(Block& block, const Digest& checksum, double used_at);
     void unlist(Block& block);
     void unlist_quietly(Block& block);
+    void add_to_directory(Block& block);
+    bool take_slot(SizeClass& size, const BlockRef& block);
     void free_slot(Block& block);
     void evict(Block& block);
+
+    // ---- kept memory
+    void update_record(const Block& block) {
+        if (table_ != nullptr) table_->update(block);
+    }
+    Block* adopt_record(uint32_t number, double now);
+    void fence(Block& block, uint32_t since);
+    void fence_if_exiting(Block& block);
 
     // ---- eviction (eviction.cpp)
     bool make_room(SizeClass& size, double now, Moves* moves);
@@ -268,6 +309,7 @@ class Store {
 
     std::string problem_of_blocks() const;
     std::string problem_of_sums() const;
+    std::string problem_of_table() const;
 
     mutable std::mutex mutex_;
     const Options options_;
@@ -282,6 +324,13 @@ class Store {
     std::unordered_map<uint64_t, std::vector<Block*>> parked_;
     Blocks chosen_cold_;  // made cold by `choose`, and not yet reported by `cool`
     std::unique_ptr<Directory> directory_;  // if null, engines must request every block from the agent
+    std::unique_ptr<SlotTable> table_;  // null unless the memory is kept
+    std::unordered_map<uint32_t, std::vector<Block*>> fenced_;  // by the earliest run that may access them
+    Blocks to_verify_;  // the next is last; may include blocks that have been verified or removed
+    size_t unverified_ = 0;
+    size_t parked_by_fence_ = 0;
+    uint64_t corrupt_ = 0;
+    bool exiting_ = false;
     Counters counters_{};
     uint64_t live_bytes_ = 0;
     uint64_t pinned_bytes_ = 0;

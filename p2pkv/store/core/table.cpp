@@ -28,6 +28,10 @@ void Table::insert(Block& block) {
     ++size_;
 }
 
+void Table::reserve(size_t blocks) {
+    while (buckets() < blocks) split_one();
+}
+
 void Table::erase(Block& block) {
     Block** link = &at(bucket(hash(block.key())));
     while (*link != &block) link = &(*link)->next;

@@ -19,6 +19,7 @@ class Table {
     Block* find(std::string_view key) const;  // null on a miss
     void insert(Block& block);                // the key must not be in the table
     void erase(Block& block);                 // the block must be in the table
+    void reserve(size_t blocks);              // growing is much cheaper while the table is empty
     size_t size() const { return size_; }
 
     // Visit every block, in any order. `visit` must not modify the table.
