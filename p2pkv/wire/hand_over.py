@@ -15,7 +15,10 @@ FEATURE: Final = "hand-over"
 
 
 class HandOver(msgspec.Struct, frozen=True, array_like=True):
-    """Request to pull blocks from the sender's arena or disk. With a timeout of 0, the receiver only reports them."""
+    """Request to pull blocks from the sender's arena or disk.
+
+    With a timeout of 0, the receiver only reports them, and marks those that it has as used.
+    """
 
     layout: Layout
     hashes: Hashes

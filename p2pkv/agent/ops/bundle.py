@@ -21,6 +21,7 @@ class Operations:
             service=plane.service,
             network=plane.network,
             hot=plane.hot,
+            prompts=plane.tiers.prompts,
             prefetcher=plane.prefetcher,
             warmup=plane.warmup,
             withdraw=plane.pool.withdraw,

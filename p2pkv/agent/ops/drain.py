@@ -1,9 +1,9 @@
 """Drains a node before shutdown. The node stops storing new KV blocks, and replicates to peers the hot blocks that
 exist nowhere else.
 
-The node keeps serving engines and peers until it is stopped. It offers blocks to peers, most recently used first, and
-those in the arena before those on disk. Its retention leases move at the same time. Finally, the agent counts the
-blocks in each storage tier that still exist only on this node.
+The node keeps serving engines and peers until it is stopped. It offers blocks (:mod:`.drain_order`) until its time
+is up or the peers are full. Its retention leases move at the same time. Finally, the agent counts the blocks in each
+storage tier that still exist only on this node.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,32 +22,23 @@ from typing import Final
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.ops.drain_copies import STEP_BLOCKS, OtherCopies
 from p2pkv.agent.ops.drain_offers import Offers
+from p2pkv.agent.ops.drain_order import DrainOrder, Listing, Pages
 from p2pkv.agent.ops.types import DrainRequest, DrainState
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer, next_page
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
-from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.errors import Busy
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.types import Layout
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.wire.engine import Warm
 
 log = logging.getLogger(__name__)
 
-TOP_SHARE: Final = 0.25
-"""Default amount of KV data that a draining node copies to peers, as a fraction of its arena size.
-
-Only the most recently used blocks are copied. Copying colder blocks would evict more valuable blocks from the peers'
-caches.
-"""
 LEASES_FIRST_SHARE: Final = 0.1
 """Fraction of a drain's time for which retention leases move alone. Hot blocks then follow, even if leases stall."""
 GRACE_S: Final = 0.1
-RESTARTS_MAX: Final = 8
-"""Maximum number of times that a drain restarts its scan of the most recently used KV blocks. The scan restarts when
-the block at its cursor has been evicted.
-"""
 PASSES_MAX: Final = 3
 """Maximum number of passes in which a draining node copies its KV blocks to peers.
 
@@ -58,11 +50,6 @@ COUNT_S: Final = 5.0
 for a few million blocks.
 """
 COMPLETE: Final = "peers have all hot blocks"
-
-_Pages = Callable[[int, bytes], Awaitable[list[bytes]]]
-"""Async callback that lists a namespace's KV blocks in the arena or on one disk, most recently used first. It takes the
-namespace and the last block hash of the previous batch, and returns the next batch of block hashes.
-"""
 
 
 @dataclass
@@ -78,7 +65,6 @@ class _DrainProgress:
     elsewhere: int = 0
     budget_bytes: int = 0
     """Number of bytes that may still be offered to peers in the current drain pass, out of the ``top_bytes`` limit."""
-    seen: set[tuple[int, bytes]] = field(default_factory=set)
     left_behind: Counter[str] = field(default_factory=Counter)
 
 
@@ -96,6 +82,7 @@ class Drain:
         service: CacheService,
         network: PeerNetwork,
         hot: HotKeysServer,
+        prompts: PromptOrder,
         prefetcher: Prefetcher,
         warmup: WarmUp,
         withdraw: Callable[[], Awaitable[None]],
@@ -107,6 +94,7 @@ class Drain:
         self._service = service
         self._network = network
         self._hot = hot
+        self._prompts = prompts
         self._prefetcher = prefetcher
         self._warmup = warmup
         self._run: _DrainProgress | None = None
@@ -131,8 +119,7 @@ class Drain:
         if request.undo:
             self._undo()
         elif self._run is None:
-            capacity = self._service.store.stats().capacity_bytes
-            top_bytes = int(TOP_SHARE * capacity) if request.top_bytes is None else request.top_bytes
+            top_bytes = sys.maxsize if request.top_bytes is None else request.top_bytes
             copies = OtherCopies(self._service, self._network)
             offers = Offers(self._service, self._network, self._prefetcher, copies)
             self._run = _DrainProgress(top_bytes, time.monotonic(), copies, offers)
@@ -248,52 +235,26 @@ class Drain:
         hand-over ended.
 
         Disk blocks are offered only after peers have fetched the arena's blocks. Disk reads are staged in the arena,
-        and could otherwise evict blocks that have not been fetched yet.
+        and could otherwise evict blocks that have not been fetched yet. The exception is the beginning of a prompt
+        whose end is in the arena.
         """
-        run.budget_bytes, run.elsewhere, run.offers.refused, run.offers.stalled = run.top_bytes, 0, 0, 0
-        run.seen.clear()
+        run.budget_bytes, run.elsewhere = run.top_bytes, 0
+        run.offers.begin_pass()
+        order = DrainOrder(self._service, self._prompts, lambda each: run.budget_bytes > 0 and run.offers.wants(each))
         disk = self._service.blocks.disk
-        disks: list[_Pages] = [partial(next_page, each) for each in disk.store.all if not each.paused] if disk else []
-        await run.offers.offer(await self._list_offers(run, [self._hot.page]), on_disk=False)
-        await run.offers.offer(await self._list_offers(run, disks), on_disk=True)
+        disks: list[Pages] = [partial(next_page, each) for each in disk.store.all if not each.paused] if disk else []
+        await run.offers.offer(_only_copies(run, order.blocks([self._hot.page])))
+        await run.offers.offer(_only_copies(run, order.blocks(disks)))
         if run.offers.refused:
             return "no peer accepts more blocks" if run.offers.asked else "no peer accepts blocks"
         return "peers stalled before fetching all accepted blocks" if run.offers.stalled else COMPLETE
 
-    async def _list_offers(self, run: _DrainProgress, stores: list[_Pages]) -> list[tuple[Layout, list[bytes]]]:
-        """Return batches of the most recently used KV blocks that exist only on this node, to be offered to peers
-        during a drain.
 
-        Blocks whose KV-cache layout is in use by a running engine come first. The whole list is built before any block
-        is offered, because serving a block to a peer changes the LRU order.
-        """
-        restarts = 0
-        offers: list[tuple[Layout, list[bytes]]] = []
-        active, later = deque[tuple[Layout, _Pages, bytes]](), deque[tuple[Layout, _Pages, bytes]]()
-        for layout in self._service.store.layouts():
-            queue = active if layout in self._service.blocks.layouts.in_use else later
-            queue.extend((layout, pages, b"") for pages in stores)
-        while (active or later) and run.budget_bytes > 0:
-            await asyncio.sleep(0)  # reading a page may not yield to the event loop
-            if not active:
-                active, later = later, active
-            layout, pages, after = active.popleft()
-            namespace = layout.namespace
-            try:
-                page = await pages(namespace, after)
-            except (Busy, InvalidArgument):
-                restarts += 1
-                if restarts <= RESTARTS_MAX:
-                    active.append((layout, pages, b""))
-                continue
-            if not page:
-                continue
-            new = [key for key in page if (namespace, key) not in run.seen]
-            run.seen.update((namespace, key) for key in new)
-            unique = await run.copies.verified_without_copy(namespace, new)
-            run.elsewhere += len(new) - len(unique)
-            unique = unique[: -(-run.budget_bytes // layout.block_bytes)]
-            run.budget_bytes -= len(unique) * layout.block_bytes
-            offers.append((layout, unique))
-            active.append((layout, pages, page[-1]))
-        return offers
+async def _only_copies(run: _DrainProgress, listing: Listing) -> Listing:
+    """Yield the listed blocks that exist only on this node, within the drain's size limit."""
+    async for layout, keys in listing:
+        unique = await run.copies.verified_without_copy(layout.namespace, keys)
+        run.elsewhere += len(keys) - len(unique)
+        unique = unique[: -(-run.budget_bytes // layout.block_bytes)]
+        run.budget_bytes -= len(unique) * layout.block_bytes
+        yield layout, unique

@@ -90,7 +90,11 @@ class OtherCopies:
         """Record that a peer has reported that it has blocks."""
         self.accepted_by(node)
         self._confirmed.update(dict.fromkeys(unpack_keys(index_keys(layout.namespace, keys)), node))
-        self._batches.setdefault(node, []).append((layout, keys))
+        batches = self._batches.setdefault(node, [])
+        if batches and batches[-1][0] == layout and len(batches[-1][1]) < STEP_BLOCKS:
+            batches[-1][1].extend(keys)
+        else:
+            batches.append((layout, list(keys)))
 
     async def reconfirm(self) -> None:
         """Ask peers whether they still have the blocks that they confirmed. The index decides for all other blocks."""
@@ -102,7 +106,8 @@ class OtherCopies:
     async def _reconfirm(self, node: int, batches: list[tuple[Layout, list[bytes]]]) -> None:
         card = self._network.card_of(node)
         with contextlib.suppress(P2PKVError):
-            for layout, keys in batches:
+            # The peer marks the blocks as used, so asking for the hottest last restores their eviction order.
+            for layout, keys in reversed(batches):
                 if card is not None and HAND_OVER not in card.features:  # an agent up to 1.1.0 cannot be asked
                     self.confirm(node, layout, keys)
                     continue

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from itertools import compress
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.drain_legacy import hand_over_by_replication
+from p2pkv.agent.ops.drain_order import Listing, stored
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, RemoteProtocolError
@@ -28,6 +29,8 @@ BATCH_BLOCKS: Final = 256
 """Small enough that the layouts of one model, which are useless without each other, advance together."""
 LEGACY_BATCHES: Final = 2
 """Batches per request to an agent up to 1.1.0, whose confirmation takes a round of gossip."""
+QUEUED_MAX: Final = PEERS_MAX * BATCH_BLOCKS * LEGACY_BATCHES
+"""Number of blocks that are listed ahead of the offers. A layout is dropped once no peer has taken that many."""
 STALL_S: Final = 10.0
 """Time in seconds that a peer has for a batch. If no block arrives, the peer is offered no more of that layout."""
 RESPONSE_S: Final = 2.0
@@ -42,7 +45,7 @@ class Offers:
     Attributes:
         accepted: the blocks that a peer has accepted or is pulling.
         came, came_bytes: the blocks that peers have confirmed.
-        refused: the number of blocks that no peer accepted.
+        refused: the number of listed blocks that no peer accepted.
         stalled: the number of blocks that a peer accepted, but that none fetched.
     """
 
@@ -60,6 +63,8 @@ class Offers:
         self._responsive: set[int] = set()  # the peers that have taken blocks since they last failed to respond
         self._unreachable: set[int] = set()
         self._last_problem: dict[Layout, str] = {}
+        self._given_up: Counter[Layout] = Counter()
+        self._unreadable: dict[Layout, list[bytes]] = defaultdict(list)
         self._ranks = 0
 
     @property
@@ -67,27 +72,45 @@ class Offers:
         """The number of accepted blocks."""
         return sum(map(len, self.accepted.values()))
 
-    async def offer(self, pages: Sequence[tuple[Layout, list[bytes]]], *, on_disk: bool) -> None:
+    def begin_pass(self) -> None:
+        """Forget which blocks no peer took, because they will be listed again."""
+        self.refused = self.stalled = 0
+        self._given_up.clear()
+
+    def wants(self, layout: Layout) -> bool:
+        """Return whether it is worth listing more blocks of a layout."""
+        return self._given_up[layout] < QUEUED_MAX
+
+    async def offer(self, listing: Listing) -> None:
         """Offer blocks in the given order, until a peer has confirmed each one or no peer takes it."""
         queues: dict[Layout, _Queue] = defaultdict(list)
-        for layout, keys in pages:
-            queues[layout] += enumerate(keys, self._ranks)
-            self._ranks += len(keys)
-            await asyncio.sleep(0)
         pulling: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
+                more = sum(map(len, queues.values())) >= QUEUED_MAX or await self._enqueue(queues, listing)
+                pulling = {node: task for node, task in pulling.items() if not task.done()}
                 while len(pulling) < PEERS_MAX and (choice := self._next(queues, set(pulling))):
                     node, layout = choice
                     queue = queues[layout]
                     count = min(BATCH_BLOCKS, max(1, BATCH_BYTES // layout.block_bytes))
                     count *= 1 if self._network.supports(node, FEATURE) else LEGACY_BATCHES
                     batch = [heapq.heappop(queue) for _ in range(min(count, len(queue)))]
-                    pulling[node] = group.create_task(self._offer_batch(node, layout, batch, queue, on_disk))
+                    pulling[node] = group.create_task(self._offer_batch(node, layout, batch, queue))
+                if more and sum(map(len, queues.values())) < QUEUED_MAX:
+                    continue
                 if not pulling:
                     return
                 await asyncio.wait(pulling.values(), return_when=asyncio.FIRST_COMPLETED)
-                pulling = {node: task for node, task in pulling.items() if not task.done()}
+
+    async def _enqueue(self, queues: dict[Layout, _Queue], listing: Listing) -> bool:
+        """Queue the next listed blocks, or after the last ones those to retry. Return False if there are none."""
+        found = await anext(listing, None)
+        if found is None and not self._unreadable:
+            return False
+        layout, keys = found or self._unreadable.popitem()
+        queues[layout] += enumerate(keys, self._ranks)  # the highest ranks, so the list stays a heap
+        self._ranks += len(keys)
+        return True
 
     def _next(self, queues: dict[Layout, _Queue], busy: set[int]) -> tuple[int, Layout] | None:
         """Return an idle peer for the most urgent layout that has one. Give up the layouts that no peer takes."""
@@ -115,18 +138,21 @@ class Offers:
         stalled = len(self.accepted[layout].intersection(key for _, key in queue))
         self.stalled += stalled
         self.refused += len(queue) - stalled
-        problem = self._last_problem.get(layout, "there is no reachable peer")
-        log.info("no peer took over %d blocks of %s; %s", len(queue), layout.model, problem)
+        if not self._given_up[layout]:
+            problem = self._last_problem.get(layout, "there is no reachable peer")
+            log.info("no peer took over the remaining blocks of %s; %s", layout.model, problem)
+        self._given_up[layout] += len(queue)
         queue.clear()
 
-    async def _offer_batch(self, node: int, layout: Layout, batch: _Queue, queue: _Queue, on_disk: bool) -> None:
+    async def _offer_batch(self, node: int, layout: Layout, batch: _Queue, queue: _Queue) -> None:
         """Offer a batch to a peer, and put the blocks that it does not confirm back in the queue."""
-        if not (batch := self._still_here(layout, batch)):
+        batch = list(compress(batch, stored(self._service, layout.namespace, [key for _, key in batch])))
+        if not batch:  # evicted since they were listed
             return
         keys, accepted = [key for _, key in batch], self.accepted[layout]
         new = set(keys) - accepted
         accepted |= new
-        responded = True
+        responded, on_disk = True, 0 in self._service.store.present(layout.namespace, keys)
         try:
             statuses = await self._send(node, HandOver(layout, keys, int(STALL_S * 1000), on_disk))
             problem = "no room in its arena or quota" if Status.NO_SPACE in statuses else "its pull failed"
@@ -136,10 +162,11 @@ class Offers:
         for (rank, key), status in zip(batch, statuses, strict=True):
             if status == Status.NO_SPACE and key in new:
                 accepted.discard(key)
-            if status != Status.OK:
+            if status == Status.MISS and Status.OK in statuses:
                 # A block that fails among others may be unreadable here. It goes last, so that it costs no peer.
-                unreadable = status == Status.MISS and Status.OK in statuses
-                heapq.heappush(queue, (rank + self._ranks * unreadable, key))
+                self._unreadable[layout].append(key)
+            elif status != Status.OK:
+                heapq.heappush(queue, (rank, key))
         if came := statuses.count(Status.OK):
             self.came += came
             self.came_bytes += came * layout.block_bytes
@@ -159,13 +186,6 @@ class Offers:
             self._unreachable.add(node)
             for chosen in self._chosen.values():
                 chosen.discard(node)
-
-    def _still_here(self, layout: Layout, batch: _Queue) -> _Queue:
-        """Leave out the blocks that were evicted since they were listed."""
-        keys, disk = [key for _, key in batch], self._service.blocks.disk
-        in_arena = self._service.store.present(layout.namespace, keys)
-        on_disk = in_arena if disk is None else disk.store.present(layout.namespace, keys)
-        return [each for each, *flags in zip(batch, in_arena, on_disk, strict=True) if any(flags)]
 
     async def _send(self, node: int, request: HandOver) -> bytes:
         """Return a peer's status for each block, once its pull has ended."""

@@ -25,7 +25,7 @@ class DrainRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     within_s: Annotated[float, Meta(gt=0, le=WITHIN_S_MAX, description="Timeout of the hand-over, in seconds.")] = 30
     top_bytes: Annotated[
         Annotated[int, Meta(ge=0, le=1 << 60)] | None,
-        Meta(description="Maximum bytes to hand over. Default: a quarter of the arena."),
+        Meta(description="Maximum bytes to hand over. Default: all that peers accept in time."),
     ] = None
 
 

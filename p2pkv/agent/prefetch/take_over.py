@@ -50,6 +50,8 @@ class TakeOver:
             arrived = await self._intake.pull(admitted, timeout_s, source)
             self._charge(node, layout, arrived - charged)
             refused.update(admitted.refused)
+        else:  # the final check, coldest batch first; otherwise the hottest blocks, which came first, would go first
+            self._store.touch(layout.namespace, request.hashes, began)
         failed = Status.TIMEOUT if 0 < timeout_s <= time.monotonic() - began else Status.MISS
         present = zip(request.hashes, self._store.present(layout.namespace, request.hashes), strict=True)
         statuses = bytes(Status.OK if here else Status.NO_SPACE if key in refused else failed for key, here in present)

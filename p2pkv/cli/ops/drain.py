@@ -27,7 +27,7 @@ def drain(
     top: Annotated[
         str,
         typer.Option(
-            metavar="SIZE", help="Hand over at most this much, such as 10GiB or 0; default: a quarter of the arena."
+            metavar="SIZE", help="Hand over at most this much, such as 10GiB or 0; default: all that peers accept."
         ),
     ] = "",
     config: ConfigOption = None,

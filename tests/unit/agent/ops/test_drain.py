@@ -6,18 +6,21 @@ import asyncio
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from p2pkv.agent.ops import drain_legacy, drain_offers
+from p2pkv.agent.ops import drain_legacy, drain_offers, drain_order
 from p2pkv.agent.ops.drain import Drain
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysServer
 from p2pkv.agent.state import NodeState
 from p2pkv.fetch.plan import IN_PAGES, Source
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Tier
@@ -68,11 +71,13 @@ class Leaving:
         self.warmup: Any = SimpleNamespace(warm=self.warmed.append)
         self.hot = HotKeysServer(self.store, self.network)
         no_leases: Any = SimpleNamespace(hand_over=lambda: asyncio.sleep(0), leases_left=lambda: 0)
+        self.prompts = PromptOrder()
         self.drain = Drain(
             state=self.state,
             service=self.service,
             network=self.network,
             hot=self.hot,
+            prompts=self.prompts,
             prefetcher=self.ahead,
             warmup=self.warmup,
             withdraw=lambda: asyncio.sleep(0),
@@ -197,3 +202,33 @@ async def test_blocks_that_a_peer_evicts_again_are_not_counted(monkeypatch: pyte
     await leaving.drain.hand_over(20.0)
     state = leaving.drain.progress()
     assert (state.asked, state.came, state.came_bytes) == (10, 6, 6 * PAGE) and "did not keep" in state.why
+
+
+async def test_default_drain_fills_the_peers() -> None:
+    leaving = Leaving(n2=3_000)
+    leaving.put(keys := keys_of("mine", 3_100))
+    await leaving.drain.hand_over(600.0)
+    assert leaving.has[2] == keys[:3_000] and leaving.drain.progress().refused == 100
+
+
+async def test_recent_prompts_go_first_and_from_their_beginning() -> None:
+    """The engine has saved only the new blocks of each turn, so the prompts' ends are the most recently used."""
+    leaving = Leaving(n2=400)
+    hot, cold = keys_of("hot", 300), keys_of("cold", 300)
+    for prompt in hot, cold:
+        for end in 200, 300:
+            leaving.prompts.record(Chain.of(LAYOUT.namespace, prompt[:end]))
+    leaving.put(hot[200:] + cold[200:] + cold[:200] + hot[:200])
+    await leaving.drain.hand_over(600.0)
+    assert leaving.has[2] == hot + cold[:100]
+
+
+async def test_listing_stays_close_to_what_peers_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The store stands for a disk that is too large to list."""
+    monkeypatch.setattr(drain_offers, "QUEUED_MAX", HOT_MAX)
+    monkeypatch.setattr(drain_order, "AHEAD_PAGES_MAX", 2)
+    leaving = Leaving(n2=10)
+    leaving.put(keys := keys_of("mine", 32 * HOT_MAX))
+    monkeypatch.setattr(leaving.hot, "page", page := AsyncMock(wraps=leaving.hot.page))
+    await leaving.drain.hand_over(600.0)
+    assert leaving.has[2] == keys[:10] and page.await_count < 10

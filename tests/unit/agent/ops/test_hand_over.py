@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from p2pkv.agent.ops import drain, drain_offers
+from p2pkv.agent.ops import drain, drain_copies, drain_offers
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.retention import service
+from p2pkv.config import Disk
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.wire.hand_over import HandedOver, HandOver
 from p2pkv.wire.retention import Grant, Granted
@@ -123,3 +125,25 @@ async def test_peer_that_died_after_it_was_chosen_is_not_called(start: Start, mo
     leaving, _ = await leaving_with(start, await start(tenants=["blue"]))
     monkeypatch.setattr(leaving.network, "supports", lambda *_: False)
     assert (await leaving.drain()).refused == 32
+
+
+async def test_peer_keeps_the_order_of_the_blocks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(drain_offers, "BATCH_BLOCKS", 8)
+    monkeypatch.setattr(drain_copies, "STEP_BLOCKS", 12)
+    leaving, keys = await leaving_with(start, peer := await start(tenants=["blue"]))
+    await leaving.drain()
+    assert peer.plane.store.hot(BLUE.namespace, 32) == keys
+
+
+async def test_beginning_on_disk_goes_before_the_end_in_memory(start: Start, tmp_path: Path) -> None:
+    peer = await start(tenants=["blue"], quotas=[f"blue={20 * BLOCK}"])
+    leaving = await start(disk=Disk(path=(str(tmp_path),), capacity="64MiB", write="through"))
+    keys, blocks = await leaving.put(32), leaving.plane.tiers.blocks
+    await until(lambda: all(blocks.disk.store.present(BLUE.namespace, keys)))
+    for key in keys[:16]:
+        leaving.plane.store.delete(BLUE.namespace, key)
+    blocks.publish()
+    await leaving.sees(peer)
+    await peer.sees(leaving, keys)
+    await leaving.drain()
+    assert peer.has(keys[:20]) == 20

@@ -1,0 +1,125 @@
+"""Lists a draining node's blocks in the order of hand-over: recently used prompts first, each from its beginning.
+
+The list is produced while peers pull, because a disk can hold more blocks than a drain has time or memory to list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from itertools import compress
+from typing import Final
+
+import msgspec
+
+from p2pkv.agent.cache.service import CacheService
+from p2pkv.errors import Busy, InvalidArgument
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import index_keys
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.types import Layout, Tier
+
+RESTARTS_MAX: Final = 8
+"""Maximum number of times that a scan restarts because the block at its cursor has been evicted."""
+AHEAD_PAGES_MAX: Final = 4_096
+"""Number of pages (a million blocks, or 35 MB) by which the scan may lead the hand-over. Reads change the LRU order, so
+the scan has to record it early.
+"""
+AHEAD_STEP_PAGES: Final = 32
+
+Pages = Callable[[int, bytes], Awaitable[list[bytes]]]
+"""Async callback that lists a namespace's KV blocks in the arena or on one disk, most recently used first. It takes the
+namespace and the last block hash of the previous page, and returns the next page of block hashes.
+"""
+Listing = AsyncIterator[tuple[Layout, list[bytes]]]
+
+
+def stored(service: CacheService, namespace: int, keys: Sequence[bytes]) -> bytes:
+    """Return a flag per block: whether it is in this node's arena or on its disk."""
+    in_arena, disk = service.store.present(namespace, keys), service.blocks.disk
+    return in_arena if disk is None else bytes(map(max, in_arena, disk.store.present(namespace, keys)))
+
+
+class DrainOrder:
+    """One pass over this node's blocks, which lists each block once. Runs on the event loop thread.
+
+    Args:
+        wanted: callback that returns whether more blocks of a layout should be listed.
+    """
+
+    def __init__(self, service: CacheService, prompts: PromptOrder, wanted: Callable[[Layout], bool]) -> None:
+        self._service = service
+        self._prompts = prompts
+        self._wanted = wanted
+        self._listed = PrefixIndex(max_nodes=1)
+
+    async def blocks(self, stores: Sequence[Pages]) -> Listing:
+        """Yield the blocks of some stores in batches. Layouts that a running engine uses come first."""
+        scan, ahead = self._scan(stores), deque[tuple[Layout, bytes]]()
+        while True:
+            for _ in range(min(AHEAD_STEP_PAGES, AHEAD_PAGES_MAX - len(ahead))):
+                if (found := await anext(scan, None)) is None:
+                    break
+                ahead.append((found[0], msgspec.msgpack.encode(found[1])))
+            if not ahead:
+                return
+            layout, packed = ahead.popleft()
+            if self._wanted(layout):
+                yield layout, self._with_beginnings(layout.namespace, msgspec.msgpack.decode(packed))
+            await asyncio.sleep(0)  # reading a page may not yield to the event loop
+
+    async def _scan(self, stores: Sequence[Pages]) -> Listing:
+        """Yield a page of each layout and store in turn, because one model's layouts are useless without each other."""
+        layouts, in_use = self._service.store.layouts(), set(self._service.blocks.layouts.in_use)
+        for group in [each for each in layouts if each in in_use], [each for each in layouts if each not in in_use]:
+            turns = deque((layout, _read_pages(pages, layout.namespace)) for layout in group for pages in stores)
+            while turns:
+                layout, reader = turns.popleft()
+                if self._wanted(layout) and (page := await anext(reader, None)):
+                    turns.append((layout, reader))
+                    yield layout, page
+
+    def _with_beginnings(self, namespace: int, page: list[bytes]) -> list[bytes]:
+        """Return a page's unlisted blocks, each after the unlisted blocks that precede it in its prompt.
+
+        An engine that has a prompt's beginning in HBM saves only its end, so the beginning may be cold or on disk.
+        """
+        blocks = Chain.of(namespace, self._unlisted(namespace, page))
+        paths, covered = list[Sequence[bytes]](), set[bytes]()
+        for block, key in zip(reversed(blocks.hashes), blocks.unpacked[::-1], strict=True):
+            if block in covered:
+                continue
+            paths.append([block])
+            for part in self._prompts.ranges_to(key) if key in self._prompts else ():
+                listed = self._listed.contains_any(part.keys).rfind(1)
+                paths.append(part.hashes[listed + 1 :])
+                covered.update(paths[-1])
+                if listed >= 0:
+                    break
+        ordered = list(dict.fromkeys(block for path in reversed(paths) for block in path))
+        self._listed.apply(0, index_keys(namespace, ordered), Tier.DRAM)
+        return list(compress(ordered, stored(self._service, namespace, ordered)))
+
+    def _unlisted(self, namespace: int, keys: list[bytes]) -> list[bytes]:
+        listed = self._listed.contains_any(index_keys(namespace, keys))
+        return [key for key, flag in zip(keys, listed, strict=True) if not flag]
+
+
+async def _read_pages(pages: Pages, namespace: int) -> AsyncIterator[list[bytes]]:
+    """Yield each page once the next one has been read, because a peer's pull would move the cursor's block."""
+    held, after, restarts = list[bytes](), b"", 0
+    while restarts <= RESTARTS_MAX:
+        try:
+            page = await pages(namespace, after)
+        except (Busy, InvalidArgument):
+            after, restarts = b"", restarts + 1
+            continue
+        if not page:
+            break
+        if held:
+            yield held
+        held, after = page, page[-1]
+    if held:
+        yield held
