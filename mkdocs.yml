@@ -67,6 +67,7 @@ nav:
       - Gossip: algorithm.md
       - Prefix index: prefix-index.md
       - Wire protocol: protocol.md
+      - Memory format: memory-format.md
       - Disk format: disk-format.md
       - Shared storage format: shared-format.md
       - Dependencies: dependencies.md
