@@ -34,6 +34,7 @@ from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.pools import Pools
 from p2pkv.agent.hbm.saves import PagesTransport
 from p2pkv.agent.hbm.tier import HbmTier
+from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.ops.bundle import Operations
 from p2pkv.agent.ops.log_buffer import RecentLog
@@ -42,18 +43,19 @@ from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.peers.corruption import FEATURE as SUSPECT
 from p2pkv.agent.peers.link_speed import BITS, why_no_rdma
 from p2pkv.agent.peers.transports import Transports, known_link_bytes_per_s
-from p2pkv.agent.pool.bundle import join_pool, takes_part
+from p2pkv.agent.pool.bundle import join_pool, report_peer, takes_part
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
 from p2pkv.agent.state import NodeState
-from p2pkv.agent.tiers.bundle import open_tiers
+from p2pkv.agent.tiers.bundle import create_store, open_tiers
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
 from p2pkv.config import Config, parse_size
+from p2pkv.errors import ConfigError
 from p2pkv.gossip.addresses import format_address, own_name
 from p2pkv.gossip.catch_up import wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
@@ -110,6 +112,7 @@ class Agent:
         self.state = NodeState()
         self.http_port = 0
         self._identity = identity
+        self._adoption: Adoption | None = None
         self._started_at = time.monotonic()
         self._exits = AsyncExitStack()  # stops the components, in reverse order of registration
         self._prefixes = HotPrefixes()
@@ -144,6 +147,9 @@ class Agent:
         self._tokenizers = Tokenizers(self.config.http.tokenizers if self.config.http.enabled else ())
         identity = self._identity or Identity.load(self.config.state_dir)
         self._exits.callback(identity.close)
+        if self.config.store.keeper:
+            self._adoption = Adoption(self.config, identity)
+            self._exits.callback(self._adoption.close)
         self._roster = Roster(identity.directory, restarted=identity.epoch > 1)
         self._exits.push_async_callback(self._roster.stop)
         self.plane = await self._build_data_plane(identity)
@@ -154,18 +160,21 @@ class Agent:
         config, exits, node = self.config, self._exits, int(identity.node)
         index = PrefixIndex(budget_bytes=parse_size(config.peer.index_budget, key="peer.index_budget"))
         ownership = OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
+        tenants = Tenants(config.engine.tenants)
+        if (adoption := self._adoption) is not None:
+            await adoption.open(partial(create_store, config))
         network = PeerNetwork(
             settings=config.peer,
             cell=config.peer.cell,
-            card=_initial_metadata(config, identity),
+            card=_initial_metadata(config, identity, adoption),
             log=ownership,
             index=index,
-            renew=identity.renew,
+            renew=adoption.epochs.renew if adoption else identity.renew,
         )
-        tenants = Tenants(config.engine.tenants)
         tiers = await open_tiers(
             config,
             exits,
+            adoption=adoption,
             state_dir=identity.directory,
             tenants=tenants.names,
             index=index,
@@ -201,6 +210,7 @@ class Agent:
             io=tiers.io,
             lease_ttl_s=config.store.lease_ttl_ms / 1000,
             loans=pool.borrower,
+            verifier=tiers.verifier,
         )
         hbm = HbmTier(service, network, transfers, pages)
         exits.callback(hbm.stop)
@@ -280,9 +290,13 @@ class Agent:
                 importlib.import_module("p2pkv.agent.http.app")
             await self._build()
             await self._start_serving()
-        except BaseException:
-            await self._exits.aclose()
+        except BaseException as error:
+            if self._adoption is not None and isinstance(error, ConfigError | asyncio.CancelledError):
+                self._adoption.end_startup()
+            await self._stop_components()
             raise
+        if self._adoption is not None:
+            self._adoption.end_startup()
         # These objects are permanent. Without the freeze, a full collection takes 90 ms at a million blocks.
         gc.collect()
         gc.freeze()
@@ -301,8 +315,9 @@ class Agent:
     async def _start_serving(self) -> None:
         plane, exits = self.plane, self._exits
         network, transfers = plane.network, plane.transfers
-        if plane.tiers.blocks.disk is not None:
-            plane.tiers.blocks.recover_disk()
+        plane.retention.restore(plane.identity.directory)
+        exits.push_async_callback(plane.retention.save, plane.identity.directory)
+        plane.tiers.recover(exits)
 
         exits.push_async_callback(self.diagnostics.cluster_stats.stop)
         exits.push_async_callback(transfers.fetcher.stop)
@@ -319,8 +334,7 @@ class Agent:
         exits.push_async_callback(network.stop)
 
         exits.push_async_callback(plane.pool.stop)
-        plane.retention.restore(plane.identity.directory)
-        exits.push_async_callback(plane.retention.stop, plane.identity.directory)
+        exits.push_async_callback(plane.retention.stop)
         exits.push_async_callback(plane.prefetcher.stop)
         exits.push_async_callback(plane.warmup.stop)
         await plane.engines.start()
@@ -334,7 +348,8 @@ class Agent:
 
         ticks = (
             plane.tiers.blocks.tick,
-            plane.pool.borrower.expire,
+            *([self._adoption.tick] if self._adoption else []),
+            plane.pool.tick,
             plane.retention.tick,
             transfers.corruption.tick,
             transfers.estimates_file.tick,
@@ -346,7 +361,7 @@ class Agent:
             self._update_roster,
         )
         watches = self.diagnostics.layouts.watch(), self.diagnostics.pool.watch()
-        for work in (_run_ticks(ticks), self._become_ready(), *watches):
+        for work in (_run_ticks(ticks), self._become_ready(), plane.engines.context.deletes.resend(), *watches):
             exits.callback(asyncio.get_running_loop().create_task(work).cancel)
 
     async def _start_http(self) -> None:
@@ -380,12 +395,15 @@ class Agent:
     async def stop(self) -> None:
         """Shut down the agent.
 
-        The agent first spends up to ``peer.hand_over_s`` seconds copying its hot KV blocks to peers. It then waits up
-        to :data:`DRAIN_S` seconds for in-flight requests. Finally it stops the components, each of which has its own
-        timeout.
+        Unless its memory is kept, the agent first spends up to ``peer.hand_over_s`` seconds copying KV blocks to peers.
+        It then waits up to :data:`DRAIN_S` seconds for in-flight requests. Finally it stops the components, each of
+        which has its own timeout.
         """
         if hand_over_s := self.config.peer.hand_over_s:
-            await self.ops.drain.hand_over(hand_over_s)
+            if self._adoption is not None and self._adoption.memory.kept:
+                log.info("handing no blocks to peers, because the keeper keeps them for the next agent")
+            else:
+                await self.ops.drain.hand_over(hand_over_s)
         self.state.begin_shutdown()
         log.info("the agent is shutting down: finishing the reads in flight")
         self._update_roster()
@@ -394,8 +412,13 @@ class Agent:
         while time.monotonic() < deadline and (self.plane.engines.in_flight or self._active_leases()):
             await asyncio.sleep(0.02)
         await self.plane.transfers.estimates_file.stop(SAVE_S)
-        await self._exits.aclose()
+        await self._stop_components()
         log.info("the agent has stopped")
+
+    async def _stop_components(self) -> None:
+        if self._adoption is not None and hasattr(self, "plane"):
+            self._adoption.table.prepare_exit()
+        await self._exits.aclose()
 
     def _active_leases(self) -> int:
         self.plane.store.expire(time.monotonic())
@@ -422,8 +445,9 @@ class Agent:
         self.plane.transfers.on_peer_change(peer)
         if self._roster.is_empty:  # a crash before the next tick must not make this node seem alone
             self._update_roster()
-        if not peer.alive and self.plane.network.in_pool(peer):
-            self.plane.pool.on_peer_gone(int(peer.node))
+        report_peer(self.plane.pool, self.plane.network, peer)
+        if peer.alive:
+            self.plane.engines.context.deletes.on_peer_alive(int(peer.node))
 
     def _update_roster(self) -> None:
         self._roster.update(self.plane.network.peers(), time.time())
@@ -453,7 +477,7 @@ async def _run_ticks(ticks: Sequence[Callable[[], None]]) -> None:
                 log.exception("the periodic task %s failed", tick.__qualname__)
 
 
-def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
+def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | None) -> NodeMetadata:
     """Return this node's initial gossip metadata. The network address and the KV-cache layouts are not known yet, and
     are left empty.
     """
@@ -480,6 +504,7 @@ def _initial_metadata(config: Config, identity: Identity) -> NodeMetadata:
         ]
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
+        + (adoption.features if adoption else [])
         + [POOL] * takes_part(config),
         name=own_name(config.peer.name),
         rack=config.peer.rack,

@@ -12,6 +12,8 @@ from p2pkv.wire.limits import KEYS_MAX
 
 GENERATION_BLOCKS: Final = 1 << 17
 """Number of blocks in each of the two generations of a :class:`PromptOrder`, at about 170 bytes each."""
+RANGE_BLOCKS: Final = 2
+"""A range itself takes as much memory as this many blocks."""
 PROMPTS_MAX: Final = 4_096
 RANGES_MAX: Final = 64
 """Number of ranges of one prompt beyond which they are merged, so that finding the prompt's start stays cheap."""
@@ -94,7 +96,7 @@ class PromptOrder:
 
     def _add(self, blocks: Chain) -> None:
         self._recent.update(dict.fromkeys(blocks.unpacked, blocks))
-        self._added += len(blocks) + 2 * bool(blocks)  # a range itself takes as much memory as two blocks
+        self._added += len(blocks) + RANGE_BLOCKS * bool(blocks)
         if self._added >= self._generation_blocks:
             self._recent, self._older, self._added = {}, self._recent, 0
 

@@ -25,7 +25,7 @@ BLOCKS, SIZE = 4, 65_536
 def reader() -> Iterator[AgentProcess]:
     """An agent that has pulled blocks from a peer for an engine that reported its prefill rate."""
     with Cluster() as cluster:
-        first, second = cluster.start(2)
+        first, second = cluster.start(2, keeper=True)
         cluster.connected()
         keys = new_keys(BLOCKS)
         assert all(second.open().put(keys, blocks_of(keys, SIZE), deadline_ms=30_000))

@@ -1,17 +1,21 @@
 """Deletes KV blocks from all storage tiers of this node and of its peers.
 
 The delete request is sent to every peer, because the block index may not yet list a copy that a peer has just fetched.
-A peer that does not respond keeps its copy. Copies in engines' GPU pages are not deleted.
+If a peer with kept memory misses the request, it gets it again when it returns. Any other peer that does not respond
+keeps its copy. Copies in engines' GPU pages are not deleted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
+from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
+from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
@@ -21,6 +25,8 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.hashing import index_keys
 from p2pkv.wire.fields import Delete, Deleted
 
+log = logging.getLogger(__name__)
+
 FEATURE: Final = "delete"
 """The feature flag that a node advertises if it supports DELETE."""
 REQUEST_TIMEOUT_S: Final = 1.0
@@ -29,6 +35,9 @@ WRITE_WAIT_S: Final = 10.0
 after the deletion would restore the block.
 """
 POLL_S: Final = 0.01
+MISSED_KEYS_MAX: Final = 1 << 17
+"""Maximum number of deleted blocks that are remembered for all absent peers together."""
+RESEND_S: Final = 1.0
 
 
 async def delete_local(
@@ -61,18 +70,24 @@ class Deletes:
         self._blocks = blocks
         self._holders = holders
         self._network = network
+        self._missed: dict[int, deque[Delete]] = {}  # by node, the one absent longest first
+        self._missed_keys = 0
+        self._returned = asyncio.Event()
         network.on(Delete, self._on_delete)
 
     async def delete_everywhere(self, message: Delete) -> Deleted:
         """Delete KV blocks from all nodes of the cell on behalf of an engine.
 
-        The request is not forwarded to peers if no node is known to hold any of the blocks, and every node
-        announces all its blocks.
+        The request is not forwarded to peers if no node is known to hold any of the blocks, and the index has
+        all blocks of every node.
         """
         index = self._holders.index
         known = index.sampled_nodes or any(index.holders(index_keys(message.namespace, message.keys), limit=1))
         deleted = await delete_local(self._blocks, message.namespace, message.keys)
-        if known or deleted:
+        for peer in self._network.peers():
+            if not peer.alive:
+                self._remember(peer.node, message)
+        if known or deleted or not self._network.synced:
             nodes = [peer.node for peer in self._network.live_with(FEATURE)]
             deleted.update(*await asyncio.gather(*(self._delete_at_peer(node, message) for node in nodes)))
             await delete_local(self._blocks, message.namespace, message.keys)  # they may have been fetched again
@@ -81,7 +96,43 @@ class Deletes:
     async def _delete_at_peer(self, node: int, message: Delete) -> list[bytes]:
         with contextlib.suppress(P2PKVError):
             return (await self._network.call(node, message, Deleted, REQUEST_TIMEOUT_S)).keys
+        self._remember(node, message)
         return []
+
+    def _remember(self, node: int, message: Delete) -> None:
+        if not message.keys or (card := self._network.card_of(node)) is None or KEEPER not in card.features:
+            return
+        self._missed.setdefault(node, deque()).append(message)
+        self._missed_keys += len(message.keys)
+        while self._missed_keys > MISSED_KEYS_MAX:
+            oldest = next(iter(self._missed))
+            count = sum(len(each.keys) for each in self._missed.pop(oldest))
+            self._missed_keys -= count
+            text = "node %s has missed the deletion of %d blocks, and may return with them; use p2pkv evict there"
+            log.warning(text, self._network.label(oldest), count)
+
+    def on_peer_alive(self, node: int) -> None:
+        """Send a peer the deletions that it has missed, without delay."""
+        if node in self._missed:
+            self._returned.set()
+
+    async def resend(self) -> None:
+        """Send missed deletions to the peers that have returned, until cancelled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RESEND_S):
+                    await self._returned.wait()
+            self._returned.clear()
+            await asyncio.gather(*map(self._resend_to, list(self._missed)))
+
+    async def _resend_to(self, node: int) -> None:
+        with contextlib.suppress(P2PKVError):
+            while (missed := self._missed.get(node)) and (peer := self._network.peer(node)) and peer.alive:
+                await self._network.call(node, missed[0], Deleted, REQUEST_TIMEOUT_S)
+                if self._missed.get(node) is missed:
+                    self._missed_keys -= len(missed.popleft().keys)
+                    if not missed:
+                        del self._missed[node]
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:
         return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))

@@ -13,6 +13,7 @@ import msgspec
 
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.history import STEP_S, STEPS_MAX, History
+from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.diagnostics.tiers import tier_faults, tier_findings
 from p2pkv.agent.hbm.save_queue import CAUSES
 from p2pkv.agent.tiers.layouts import Layouts
@@ -68,6 +69,7 @@ def own_findings(plane: DataPlane, history: History) -> list[Finding]:
             *_blocks(plane, history),
             *_retention(plane, last_hour),
             *tiers,
+            *kept_findings(plane.tiers.adoption, time.monotonic() - plane.started_at),
         ]
     )
 
@@ -294,6 +296,8 @@ def faults(plane: DataPlane) -> Counter[str]:
     found["not found"] = plane.service.stats.totals().lookups_missing
     found["rejected"] = plane.service.fetcher.stats.blocks_rejected
     found["corrupt"] = plane.transfers.corruption.confirmed_corrupt
+    if plane.tiers.verifier is not None:
+        found["corrupt"] += plane.tiers.verifier.corrupt
     found["evicted"], found["no space"] = stats.evictions_total, stats.no_space_total
     found["refused caches"], found["refused connections"] = (
         plane.engines.context.open_errors.count,

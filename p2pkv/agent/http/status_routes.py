@@ -19,7 +19,7 @@ from p2pkv.agent.diagnostics.cell import cell_findings
 from p2pkv.agent.diagnostics.history import block_outcomes
 from p2pkv.agent.diagnostics.node import by_level
 from p2pkv.agent.http.openapi import route_schema
-from p2pkv.agent.ops.types import DoctorResponse, ExaminedRow, StatusResponse, TierUse
+from p2pkv.agent.ops.types import DoctorResponse, ExaminedRow, KeptStatus, StatusResponse, TierUse
 from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.views import PeerState
 from p2pkv.monitor.examiner import PeerExamination
@@ -72,6 +72,20 @@ def status_of(plane: DataPlane, findings: list[Finding], pool: PoolSummary) -> S
         findings=findings,
         shared_storage=plane.tiers.blocks.shared is not None,
         pool=pool,
+        memory=_kept(plane),
+    )
+
+
+def _kept(plane: DataPlane) -> KeptStatus | None:
+    adoption, verifier = plane.tiers.adoption, plane.tiers.verifier
+    if adoption is None or verifier is None:
+        return None
+    return KeptStatus(
+        kept=adoption.memory.kept,
+        adopted_blocks=adoption.table.adopted_blocks,
+        cold_start=adoption.cold.reason if adoption.cold else "",
+        unverified_blocks=verifier.pending,
+        fenced_slots=adoption.table.fenced_slots,
     )
 
 

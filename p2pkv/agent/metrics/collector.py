@@ -15,6 +15,7 @@ from p2pkv import _native
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.diagnostics.node import LayoutFindings
+from p2pkv.agent.kept.runs import Cause
 from p2pkv.agent.kv_events.service import KvEvents
 from p2pkv.agent.metrics import blocks
 from p2pkv.agent.peers.transports import Transports
@@ -42,6 +43,7 @@ class AgentCollector(Collector):
         yield from _node(plane, self._diagnostics.layouts)
         yield from blocks.cache(plane.service)
         yield from blocks.arena(plane.store)
+        yield from _kept(plane)
         yield from blocks.tenants(plane.store, plane.tiers.blocks.disk)
         yield from blocks.hbm(plane.hbm)
         yield from blocks.disk(plane.tiers.blocks.disk)
@@ -91,6 +93,27 @@ def _node(plane: DataPlane, layouts: LayoutFindings) -> Iterator[Metric]:
     text = "Pairs of layouts of one model in the cell that cannot share blocks."
     yield gauge("p2pkv_layout_mismatches", text, len(layouts.mismatches))
     yield counter("p2pkv_engine_protocol_errors", "Malformed frames from engines.", engines.protocol_errors)
+
+
+def _kept(plane: DataPlane) -> Iterator[Metric]:
+    adoption, verifier = plane.tiers.adoption, plane.tiers.verifier
+    if adoption is None or verifier is None:
+        return
+    text = "1 while the keeper has the memory. This and the next five metrics need `store.keeper`."
+    yield gauge("p2pkv_memory_kept", text, int(adoption.memory.kept))
+    causes = {cause.value: int(adoption.cold is not None and adoption.cold.cause is cause) for cause in Cause}
+    yield gauge("p2pkv_memory_cold_start", "1 if this agent started with empty memory, by cause.", causes, by="cause")
+    yield gauge(
+        "p2pkv_memory_adopted_blocks", "Blocks that this agent adopted at its start.", adoption.table.adopted_blocks
+    )
+    yield gauge(
+        "p2pkv_memory_unverified_blocks", "Adopted blocks whose checksum is not yet verified.", verifier.pending
+    )
+    yield counter(
+        "p2pkv_memory_corrupt_blocks", "Adopted blocks that were dropped for a wrong checksum.", verifier.corrupt
+    )
+    text = "Slots in quarantine, because a process from before the restart may still access them."
+    yield gauge("p2pkv_memory_fenced_slots", text, adoption.table.fenced_slots)
 
 
 def _cell(network: PeerNetwork, index: PrefixIndex) -> Iterator[Metric]:

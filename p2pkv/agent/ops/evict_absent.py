@@ -9,6 +9,7 @@ import time
 from typing import Final
 
 from p2pkv.agent.data_plane import DataPlane
+from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.shared import FEATURE as SHARED
 from p2pkv.gossip.joining import JoinFailure
@@ -49,6 +50,8 @@ def _why_missing(agent: KnownAgent, flushed_before: float) -> str:
         return f"it has been unreachable for {absent_s:.0f} s"
     if DISK in agent.features:
         return f"it stopped {absent_s:.0f} s ago, and its disk keeps its blocks"
+    if KEEPER in agent.features:
+        return f"it stopped {absent_s:.0f} s ago, and its keeper keeps its blocks"
     if SHARED in agent.features and agent.absent_since > flushed_before:
         return "it was shutting down, and may have written its blocks to shared storage"
     return ""

@@ -206,6 +206,16 @@ class TierUse(msgspec.Struct):
     blocks: int
 
 
+class KeptStatus(msgspec.Struct, kw_only=True):
+    """What the last restart did with the memory tier, and whether the next one keeps it."""
+
+    kept: Annotated[bool, Meta(description="True while a keeper has the memory.")]
+    adopted_blocks: int
+    cold_start: Annotated[str, Meta(description="Why the agent started with empty memory; empty if it adopted it.")]
+    unverified_blocks: int
+    fenced_slots: int
+
+
 class StatusResponse(msgspec.Struct, kw_only=True):
     """Response of ``GET /v1/status``: this node's state and problems."""
 
@@ -228,6 +238,7 @@ class StatusResponse(msgspec.Struct, kw_only=True):
     lookup_tokens: Annotated[int, Meta(description="Prompt tokens that vLLM engines looked up.")] = 0
     hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
     pool: PoolSummary | None = None
+    memory: Annotated[KeptStatus | None, Meta(description="Null without store.keeper.")] = None
 
 
 class ExaminedRow(msgspec.Struct, kw_only=True):

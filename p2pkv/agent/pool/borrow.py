@@ -150,10 +150,14 @@ class Borrower:
 
     def on_home_lost(self, node: int) -> None:
         """Stop relying on a node. The store does not record who owns a borrowed block, so all of them are kept."""
+        self.close_loans(node)
+        self._store.core.keep_borrowed()
+
+    def close_loans(self, node: int) -> None:
+        """Stop handing new blocks to a node."""
         for loan in [loan for loan in self._open if loan.home == node]:
             loan.to_return.clear()
             self._close(loan)
-        self._store.core.keep_borrowed()
 
     def _close(self, loan: _Loan) -> None:
         if loan in self._open:

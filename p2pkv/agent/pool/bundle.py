@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from p2pkv.agent.kept.adoption import ADOPTED_FEATURE as ADOPTED
+from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.pool.member import Handler, PoolMember
 from p2pkv.agent.pool.peers import NetworkPeers
@@ -13,6 +15,7 @@ from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
+from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.eviction.policy import ALIASES
 
@@ -40,7 +43,22 @@ def join_pool(
     if takes_part(config):
         for request, handler in member.handlers.items():
             network.on(request, partial(_handle, handler))
+    else:
+        tiers.store.core.keep_borrowed()  # adopted from a run that took part
     return member
+
+
+def report_peer(member: PoolMember, network: PeerNetwork, peer: PeerView) -> None:
+    """Tell the pool member about a change of a peer."""
+    node, features = int(peer.node), peer.card.features
+    if not network.in_pool(peer):
+        return
+    if peer.alive:
+        member.on_peer_alive(node, adopted=ADOPTED in features, self_adopted=ADOPTED in network.card.features)
+    elif peer.state is PeerState.LEFT and KEEPER in features:
+        member.on_peer_restarting(node)
+    else:
+        member.on_peer_gone(node)
 
 
 def _handle(handler: Handler, link: PeerLink, request: Any) -> Any:

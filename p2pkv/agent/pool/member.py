@@ -23,6 +23,8 @@ from p2pkv.wire.pool import AskPrice, Collect, Keep, Offer, Withdraw, Withdrawn
 
 TASKS_MAX: Final = 1_024
 """Number of requests in flight at which new prompts stay on this node. Open loans and forwarding have own limits."""
+RESTART_S: Final = 120.0
+"""Time in seconds for which a peer that has stopped with kept memory still counts as the home of its blocks."""
 
 Handler = Callable[[int, Any], msgspec.Struct | Awaitable[msgspec.Struct]]
 
@@ -58,6 +60,7 @@ class PoolMember:
         self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn)
         self._forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
         self._peers = peers
+        self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         self._home = home = Home(store, eviction, peers, intake, reuse, self._forwarder.on_use)
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Keep: home.on_keep,
@@ -89,8 +92,28 @@ class PoolMember:
 
     def on_peer_gone(self, node: int) -> None:
         """Handle a peer that has left or become unreachable."""
+        self._restarting.pop(node, None)
         self._home.borrowers.discard(node)
         self.borrower.on_home_lost(node)
+
+    def on_peer_restarting(self, node: int) -> None:
+        """Handle a peer that has left with kept memory. Keeping the copies of its blocks would evict last copies."""
+        self._restarting.setdefault(node, self._eviction.clock() + RESTART_S)
+        self._home.borrowers.discard(node)
+        self.borrower.close_loans(node)
+
+    def on_peer_alive(self, node: int, *, adopted: bool, self_adopted: bool) -> None:
+        """Handle news of a live peer, given which of the two nodes have adopted the blocks of an earlier run."""
+        if self._restarting.pop(node, None) is not None and not adopted:
+            self.borrower.on_home_lost(node)
+        if adopted or self_adopted:  # it may have borrowed blocks before the restart
+            self._home.borrowers.add(node)
+
+    def tick(self) -> None:
+        """Close old loans, and give up on peers that have not returned. Called about once a second."""
+        self.borrower.expire()
+        for node in [node for node, until in self._restarting.items() if until <= self._eviction.clock()]:
+            self.on_peer_gone(node)
 
     async def withdraw(self) -> None:
         """Tell the peers that have borrowed blocks from this draining node to keep their copies."""

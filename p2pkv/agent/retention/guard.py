@@ -15,6 +15,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import compress, filterfalse, islice
+from operator import not_
 from typing import Final
 
 from p2pkv.agent.tiers.bundle import Tiers
@@ -149,12 +150,18 @@ class Guard:
         self._start_fetch(namespace)
         self._start_settling()
 
+    def exempt(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Protect an earlier run's blocks at once, whatever the limits. :meth:`add` or :meth:`remove` must follow."""
+        if self._disk is not None:
+            hashes = list(compress(hashes, map(not_, self._disk.store.retain(namespace, hashes, True))))
+        self._store.core.retain(namespace, hashes, True)
+
     def remove(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Make blocks evictable again."""
+        self._store.core.retain(namespace, hashes, False)
+        if self._disk is not None:
+            self._disk.store.retain(namespace, hashes, False)
         if (blocks := self._spaces.get(namespace)) is not None:
-            self._store.core.retain(namespace, hashes, False)
-            if self._disk is not None:
-                self._disk.store.retain(namespace, hashes, False)
             self._forget(namespace, blocks, hashes)
 
     def protected(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
@@ -224,6 +231,7 @@ class Guard:
         room = self._memory_room(blocks.layout) if new else 0
         self._move(namespace, blocks, new[:room], Place.MEMORY)
         self._move(namespace, blocks, new[room:], Place.UNPROTECTED)
+        self._store.core.retain(namespace, new[room:], False)
         self._store.core.retain(namespace, [block for block in in_arena if places[block] is Place.MEMORY], True)
         if self._disk is not None and in_arena:
             self._disk.demotion.write_now(namespace, in_arena)

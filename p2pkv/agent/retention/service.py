@@ -23,9 +23,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
-from p2pkv.agent.retention import saved
-from p2pkv.agent.retention.guard import Guard
+from p2pkv.agent.retention import kept, saved
+from p2pkv.agent.retention.guard import STEP_BLOCKS, Guard
 from p2pkv.agent.retention.table import Entry, LeaseTable
 from p2pkv.agent.retention.transit import TransitPins
 from p2pkv.agent.state import NodeState
@@ -34,6 +35,7 @@ from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.config import Config
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.tasks import Tasks
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Layout, Tier
@@ -85,7 +87,9 @@ class Retention:
         self, config: Config, *, state: NodeState, network: PeerNetwork, tiers: Tiers, transfers: Transfers
     ) -> None:
         self.guard = Guard(config, tiers, transfers.intake)
-        self.table = LeaseTable(self.guard.remove)
+        self.table = LeaseTable(self.guard.remove, self._on_changed)
+        self._kept = kept.KeptLeases(tiers.adoption.journal(kept.FILE, list[kept.Change])) if tiers.adoption else None
+        self._resuming = Tasks()
         self.refused = 0
         self.last_refusal = ""
         self._ttl_max_ms = round(config.retention.ttl_max_s * 1000)
@@ -313,6 +317,7 @@ class Retention:
 
         This node keeps its leases too, in case the drain is undone.
         """
+        await self._resuming.wait(STALL_S)
         turns = asyncio.Semaphore(HAND_OVERS_MAX)
         async with asyncio.TaskGroup() as group:
             for entry in list(self.table):
@@ -345,10 +350,12 @@ class Retention:
                 except P2PKVError:  # the drain reports the lease as left behind
                     return
         self._handed_over.add(entry)
+        self._on_changed(entry)
 
     def undo_hand_over(self) -> None:
         """Take responsibility for all leases again, after a drain was undone."""
         self._handed_over.clear()
+        self._keep_own()
 
     def leases_left(self) -> int:
         """Return the number of leases that the drain has not handed over completely."""
@@ -364,27 +371,72 @@ class Retention:
         )
 
     def restore(self, directory: Path | None) -> None:
-        """Resume the leases that an earlier run saved. Call this after the disk tier has been recovered."""
-        dropped = 0
-        for entry in saved.take(directory) if directory is not None else ():
+        """Resume an earlier run's leases. Their blocks are protected at once, and the limits apply in the background.
+
+        Call this before any block can be evicted, and recover the disk tier before the event loop runs again.
+        """
+        entries = saved.take(directory) if directory is not None else []
+        adopted = self._tiers.adoption is not None and self._tiers.adoption.cold is None
+        if adopted and self._kept is not None:
+            entries = self._kept.read(self._ttl_max_ms / 1000) or entries
+        for entry in entries:
+            self.guard.exempt(entry.namespace, entry.hashes)
+            self.table.add(entry)
+        self._keep_own()
+        self._resuming.start(self._resume(entries, fetch=not adopted), "p2pkv-resume-leases")
+
+    async def _resume(self, entries: Sequence[Entry], *, fetch: bool) -> None:
+        """Pass restored entries to the guard. A block that adopted memory lacks was deleted, so it is not fetched."""
+        dropped = done = 0
+        for entry in (entry for entry in entries if entry.hashes):
+            hashes = entry.hashes if fetch else self._stored(entry.namespace, entry.hashes)
+            done += len(entry.hashes)
             try:
-                self._check_room(entry)
-                self._add(entry)
+                if self._tiers.store.layout(entry.namespace) is None:
+                    self._intake.accept(entry.layout)
+                self.guard.check_room(entry.layout, entry.namespace, hashes)
             except P2PKVError as error:
                 dropped, self.last_refusal = dropped + 1, error.problem
+                self.table.discard(entry)
+            else:
+                if hashes:
+                    self.guard.add(entry.layout, entry.namespace, hashes)
+            if done >= STEP_BLOCKS:
+                done = 0
+                await asyncio.sleep(0)
         if dropped:
             self.refused += dropped
             log.warning("%d retention leases could not be resumed after the restart: %s", dropped, self.last_refusal)
 
-    async def stop(self, directory: Path | None) -> None:
-        """Stop fetching. If the blocks are on disk, save the leases for the next run."""
+    def _stored(self, namespace: int, hashes: Sequence[bytes]) -> list[bytes]:
+        in_arena, disk = self._tiers.store.present(namespace, hashes), self._tiers.blocks.disk
+        return list(compress(hashes, map(max, in_arena, disk.store.present(namespace, hashes)) if disk else in_arena))
+
+    def _own(self) -> list[Entry]:
+        """Return the entries to resume after a restart. One that a peer has taken over may be released meanwhile."""
+        return [each for each in self.table if each not in self._handed_over]
+
+    def _keep_own(self) -> None:
+        if self._kept is not None:
+            self._kept.follow(self._own)
+
+    def _on_changed(self, entry: Entry) -> None:
+        if self._kept is not None:
+            self._kept.record(entry, ended=not entry.hashes or entry in self._handed_over)
+
+    async def stop(self) -> None:
+        """Stop the background work."""
+        await self._resuming.stop()
         await self.guard.stop()
         self._transit.clear()
-        # A lease that a peer has taken over may be released there before this agent returns.
-        own = [each for each in self.table if each not in self._handed_over]
-        if directory is not None and self.guard.uses_disk and own:
+
+    async def save(self, directory: Path | None) -> None:
+        """Stop, and if the blocks are on disk, save the leases for a run that adopts no memory."""
+        await self.stop()
+        if directory is not None and self.guard.uses_disk and (own := self._own()):
             await saved.write(directory, own)
 
 
 def _may_return_with_leases(peer: PeerView) -> bool:
-    return peer.state is PeerState.UNREACHABLE or (peer.state is PeerState.LEFT and DISK in peer.card.features)
+    keeps_blocks = DISK in peer.card.features or KEEPER in peer.card.features
+    return peer.state is PeerState.UNREACHABLE or (peer.state is PeerState.LEFT and keeps_blocks)

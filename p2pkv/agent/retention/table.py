@@ -33,9 +33,15 @@ class LeaseTable:
 
     Args:
         on_unreferenced: callback invoked with a namespace and the blocks that no entry names any more.
+        on_changed: callback invoked with an entry that was added or has lost blocks. One without blocks has ended.
     """
 
-    def __init__(self, on_unreferenced: Callable[[int, list[bytes]], None]) -> None:
+    def __init__(
+        self,
+        on_unreferenced: Callable[[int, list[bytes]], None],
+        on_changed: Callable[[Entry], None] = lambda entry: None,
+    ) -> None:
+        self._on_changed = on_changed
         self._on_unreferenced = on_unreferenced
         self._leases: dict[tuple[str, str], dict[Entry, None]] = {}
         self._owners: dict[tuple[str, str, int], dict[bytes, Entry]] = {}  # a block is in one entry of a lease
@@ -79,10 +85,11 @@ class LeaseTable:
         if not entry.hashes:
             return
         self._counts.setdefault(entry.namespace, Counter()).update(entry.hashes)
-        for old, shared in overlaps.items():
-            if _outlasts(entry, old):
-                entry.stamp = max(entry.stamp, old.stamp)  # or the REVOKE of a concurrent renewal could end both
-                self._remove(old, shared)
+        replaced = [old for old in overlaps if _outlasts(entry, old)]
+        entry.stamp = max(each.stamp for each in (entry, *replaced))  # or a concurrent renewal's REVOKE could end both
+        self._on_changed(entry)  # first, so that a crash during a renewal does not end the lease
+        for old in replaced:
+            self._remove(old, overlaps[old])
         self._owners.setdefault((*name, entry.namespace), {}).update(dict.fromkeys(entry.hashes, entry))
         self._leases.setdefault(name, {})[entry] = None
         self._entries[tenant] += 1
@@ -109,6 +116,10 @@ class LeaseTable:
         """Remove the blocks of a namespace from all leases."""
         for entry in [entry for entry in self if entry.namespace == namespace] if namespace in self._counts else ():
             self._shrink(entry, entry.hashes, [])
+
+    def discard(self, entry: Entry) -> None:
+        """Remove an entry that has blocks."""
+        self._shrink(entry, entry.hashes, [])
 
     def expire(self, now: float) -> None:
         """Remove the entries whose time is up."""
@@ -139,6 +150,7 @@ class LeaseTable:
                 unreferenced.append(block)
         self._references[tenant] -= len(removed)
         entry.hashes = left
+        self._on_changed(entry)
         if not left:
             del self._leases[name][entry]
             self._entries[tenant] -= 1

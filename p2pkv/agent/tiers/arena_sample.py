@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import defaultdict
 from itertools import compress
 from typing import Final
@@ -12,6 +13,7 @@ from p2pkv.store.dram import DramStore, StoreChanges
 
 SAMPLE_MAX: Final = 1_024
 """Maximum number of sampled blocks. Thinning keeps about half, so a fraction has a standard error of about 2 points."""
+PRESELECT_FROM: Final = 16 * SAMPLE_MAX
 
 
 class ArenaSample:
@@ -34,6 +36,8 @@ class ArenaSample:
             if not self._block_bytes and self._store.stats().blocks_live <= len(changes.dram):
                 self._bytes_per_key = 0  # the arena was emptied, so a finer sample misses no older block
         namespaces = set(changes.namespaces)
+        if len(changes.dram) > PRESELECT_FROM and (sizes := set(map(self._store.block_bytes, namespaces)) - {0}):
+            changes = self._preselect(changes, sizes)
         for namespace in namespaces:
             added = changes.dram.tobytes()
             if len(namespaces) > 1:
@@ -41,10 +45,23 @@ class ArenaSample:
             if size := self._store.block_bytes(namespace):
                 self._add(added, size)
         while len(self._block_bytes) > SAMPLE_MAX:
-            by_size, self._block_bytes = self._by_size(), {}
-            self._bytes_per_key = 2 * max(self._bytes_per_key, min(by_size))
-            for size, keys in by_size.items():
-                self._add(keys, size)
+            self._thin(min(self._block_bytes.values()))
+
+    def _thin(self, size_min: int) -> None:
+        by_size, self._block_bytes = self._by_size(), {}
+        self._bytes_per_key = 2 * max(self._bytes_per_key, size_min)
+        for size, keys in by_size.items():
+            self._add(keys, size)
+
+    def _preselect(self, changes: StoreChanges, sizes: set[int]) -> StoreChanges:
+        """Return the changes without most of the added blocks that thinning would remove."""
+        while len(changes.dram) > 2 * SAMPLE_MAX * self._stride(min(sizes)):
+            self._thin(min(sizes))
+        selected = set(unpack_keys(split_sample(changes.dram.tobytes(), self._stride(max(sizes)))[0]))
+        flags = bytes(map(selected.__contains__, changes.dram))
+        return StoreChanges(
+            changes.gone, array("Q", compress(changes.dram, flags)), array("Q", compress(changes.namespaces, flags))
+        )
 
     def weights(self, stride_min: float = 1.0) -> dict[int, float]:
         """Return the sampled index keys that ``stride_min`` also selects, with the bytes that each one stands for."""

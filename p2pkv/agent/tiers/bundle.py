@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pkv.agent.kept.adoption import Adoption
+from p2pkv.agent.kept.prompts import FILES, KeptPromptOrder, Range
 from p2pkv.agent.tiers.demotion import RecentlyEvicted
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.eviction import NONE, Eviction
@@ -25,8 +28,10 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.base import Block, LeaseLimits, Reservation
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.reuse import History
 from p2pkv.store.memory import available_memory
-from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.store.verifier import Verifier
+from p2pkv.transport.io_workers import IoWorkers, default_thread_count
 from p2pkv.wire.limits import HOLD_S
 
 
@@ -46,12 +51,27 @@ class Tiers:
     prompts: PromptOrder
     peer_disks: PeerDisks
     directory: DirectoryFiles | None
+    adoption: Adoption | None
+    verifier: Verifier | None
+
+    def recover(self, exits: AsyncExitStack) -> None:
+        """Announce the blocks that an earlier run left in memory and on disk, and start the work on adopted ones."""
+        if self.adoption is not None:
+            exits.callback(asyncio.create_task(self.blocks.catch_up()).cancel)
+            self.blocks.publish()
+            self.eviction.resume()
+        if self.blocks.disk is not None:
+            self.blocks.recover_disk()
+        if self.verifier is not None:
+            self.verifier.start()
+            exits.push_async_callback(self.verifier.stop)
 
 
 async def open_tiers(
     config: Config,
     exits: AsyncExitStack,
     *,
+    adoption: Adoption | None,
     state_dir: Path | None,
     tenants: Collection[str],
     index: PrefixIndex,
@@ -65,6 +85,7 @@ async def open_tiers(
 
     Args:
         exits: the exit stack on which the tiers' cleanup is registered.
+        adoption: the open kept memory, or None to allocate an arena.
         tenants: the tenants that ``engine.tenants`` names, if any.
         on_layouts_changed: callback invoked when the set of KV-cache layouts in the block store changes. It is not
             invoked before this function returns.
@@ -83,12 +104,24 @@ async def open_tiers(
     def clear_quarantine(token: tuple[str, int]) -> None:
         store.clear_quarantine(token)
 
-    arena, store = _create_memory(config)
-    eviction = Eviction(store, config.store.eviction, on_chosen=publish)
-    directory = None
-    if config.engine.directory:
-        directory = DirectoryFiles(store, arena.capacity_bytes)
-        exits.callback(directory.close)
+    directory, verifier, history = None, None, None
+    if adoption is None:
+        capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
+        arena = Arena.create(capacity, huge=config.store.huge_pages)
+        store, prompts = create_store(config, arena), PromptOrder()
+        if config.engine.directory:
+            directory = DirectoryFiles(store, arena.capacity_bytes)
+            exits.callback(directory.close)
+    else:
+        arena, store, directory = adoption.memory.arena, adoption.store, adoption.table.directory
+        prompts = KeptPromptOrder([adoption.journal(name, list[Range]) for name in FILES])
+        history = adoption.journal("eviction", list[History])
+        verifier = Verifier(
+            store, arena, on_dropped=publish, threads=config.store.copy_threads or default_thread_count()
+        )
+    if config.store.lock_memory:
+        arena.lock()
+    eviction = Eviction(store, config.store.eviction, on_chosen=publish, journal=history)
     populator = Prefaulter(arena, config.store.prefault)
     populator.start()
     exits.push_async_callback(populator.stop)
@@ -98,7 +131,6 @@ async def open_tiers(
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")
 
     recently_evicted, disk, shared = RecentlyEvicted(), None, None
-    prompts = PromptOrder()
     peer_disks = PeerDisks(index, network)
     if config.disk.path:
         disk = await DiskTier.open(
@@ -145,6 +177,8 @@ async def open_tiers(
         on_stored=on_blocks_stored,
         on_published=on_blocks_changed,
     )
+    if adoption is not None:
+        blocks.layouts.resume(adoption.layouts, adoption.layout_journal)
     holders = KnownHolders(index, store, network.slot_node, blocks.below)
     return Tiers(
         arena=arena,
@@ -159,21 +193,19 @@ async def open_tiers(
         prompts=prompts,
         peer_disks=peer_disks,
         directory=directory,
+        adoption=adoption,
+        verifier=verifier,
     )
 
 
-def _create_memory(config: Config) -> tuple[Arena, DramStore]:
-    """Allocate the shared-memory arena, and create the block store that manages the KV blocks in the arena."""
-    capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
-    arena = Arena.create(capacity, huge=config.store.huge_pages)
-    if config.store.lock_memory:
-        arena.lock()
+def create_store(config: Config, arena: Arena) -> DramStore:
+    """Create the block store that manages the KV blocks in an arena."""
     extent = None if config.store.extent == "auto" else parse_size(config.store.extent, key="store.extent")
 
     def copy(block: Block, slot: Reservation) -> None:
         arena.view(slot.offset, block.length)[:] = arena.view(block.offset, block.length)
 
-    return arena, DramStore(
+    return DramStore(
         arena.capacity_bytes,
         extent_bytes=extent,
         copy=copy,

@@ -93,12 +93,12 @@ class RecentlyEvicted:
         return self._keys.contains_any(keys)
 
 
-def cold_blocks(store: DramStore) -> dict[int, list[Block]]:
+def cold_blocks(store: DramStore, share: float = COLD_SHARE) -> dict[int, list[Block]]:
     """Return the KV blocks that have become demotion candidates since the last call, by namespace. A block becomes a
     candidate when it reaches the cold end of the arena's eviction order.
     """
     blocks: dict[int, list[Block]] = {}
-    for block in store.core.cool(COLD_SHARE):
+    for block in store.core.cool(share):
         blocks.setdefault(block.namespace, []).append(block)
     return blocks
 
@@ -396,7 +396,9 @@ class Demotion:
             Whether the block was written, or None if the tier rejects the block's layout.
         """
         layout = self._store.layout(block.namespace)
-        if layout is None:
+        if not block.verified:  # adopted from an earlier run
+            self._store.core.verify_block(self._arena.base_address, block)
+        if layout is None or not block.verified:
             return False
         if not self._tier.register(layout):
             return False if self._tier.write_failing else None

@@ -13,13 +13,14 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from p2pkv.agent.kept.journal import Journal
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy, policy_class
 from p2pkv.store.eviction.pooled import PooledAdvisor
-from p2pkv.store.eviction.reuse import ReuseAware
+from p2pkv.store.eviction.reuse import History, ReuseAware
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,8 @@ STEP_BLOCKS: Final = 512
 """Number of KV blocks passed to the eviction policy per event loop iteration, rounded up to a whole prompt. One batch
 takes about 2 ms.
 """
+RESTORE_STEP_BLOCKS: Final = 8_192
+"""Number of adopted blocks that the policy takes over per event loop iteration, in about 2 ms."""
 WAITING_BLOCKS_MAX: Final = 1 << 17
 """Maximum total number of KV blocks in the prefix lookups queued for the eviction policy. Additional lookups are
 dropped.
@@ -42,6 +45,7 @@ class Eviction:
         name: the name of the eviction policy.
         on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
         clock: function that returns monotonic time in seconds.
+        journal: where the ``reuse`` policy keeps its history for the next run.
 
     Raises:
         ConfigError: no eviction policy has the given name.
@@ -54,7 +58,10 @@ class Eviction:
         *,
         on_chosen: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
+        journal: Journal[History] | None = None,
     ) -> None:
+        self._journal = journal
+        self._restoring: PooledAdvisor | None = None
         self.clock = clock
         self._store = store
         self._policy: type[Policy] | None = None
@@ -80,13 +87,32 @@ class Eviction:
         """Whether a step is pending."""
         return self._next_step is not None
 
+    def resume(self) -> None:
+        """Give the policy its history of the adopted blocks. Lookups are queued until it tracks all of them.
+
+        Blocks without a history, as under other policies, are evicted in their LRU order until they are used again.
+        """
+        if self._journal is None:
+            return
+        history, namespaces = self._journal.read_or_reset(), [each.namespace for each in self._store.layouts()]
+        if history and (advisor := self.pooled(max(namespaces, key=self._store.count, default=0))) is not None:
+            try:
+                advisor.restore(history, self.clock())
+            except (ValueError, InvalidArgument) as error:
+                self._advisor = None
+                self._journal.on_problem(f"the kept eviction history is unreadable: {error}")
+            else:
+                self._restoring = advisor
+                self.schedule_step()
+        self._journal.follow(lambda: [self._advisor.snapshot()] if isinstance(self._advisor, PooledAdvisor) else [])
+
     def pooled(self, namespace: int) -> PooledAdvisor | None:
         """Return the advisor for moves between nodes, or None if the policy has none or the namespace is unknown.
 
         Call :meth:`schedule_step` after making it track blocks.
         """
         advisor = self._advisor_for(namespace)
-        return advisor if isinstance(advisor, PooledAdvisor) else None
+        return advisor if isinstance(advisor, PooledAdvisor) and self._restoring is None else None
 
     def on_lookup(self, chain: Chain) -> None:
         """Queue an engine's prefix lookup for the eviction policy."""
@@ -116,6 +142,10 @@ class Eviction:
 
     def _step(self) -> None:
         self._next_step, more = None, False
+        if self._restoring is not None and self._restoring.track_restored(RESTORE_STEP_BLOCKS):
+            self.schedule_step()
+            return
+        self._restoring = None
         arrived, self._arrived = self._arrived, []
         try:
             self._feed_lookups()
@@ -150,7 +180,7 @@ class Eviction:
             return None
         if self._advisor is None:
             self._advisor = (
-                PooledAdvisor(self._store, namespace)
+                PooledAdvisor(self._store, namespace, self._journal.append if self._journal else None)
                 if self.can_pool
                 else EvictionAdvisor(self._store, namespace, self._policy)
             )

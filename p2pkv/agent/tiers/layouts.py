@@ -13,9 +13,11 @@ displace other layouts, and a version is dropped once this node's engines have r
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
+from p2pkv.agent.kept.adoption import LayoutChange
+from p2pkv.agent.kept.journal import Journal
 from p2pkv.errors import InvalidArgument, LayoutMismatch
 from p2pkv.index.adapter_keys import PUBLISHED_MAX, adapter_of, is_adapter_version
 from p2pkv.store.dram import NAMESPACES_MAX, DramStore
@@ -61,6 +63,21 @@ class Layouts:
         self._open: Counter[Layout] = Counter()  # the layouts that live engines use
         self._identities: dict[tuple[object, ...], Layout] = {}  # the open layout of each cache
         self._registered: dict[int, Layout] = {}  # the store's layouts by namespace, most recently used last
+        self._journal: Journal[LayoutChange] | None = None
+
+    def resume(self, adopted: Sequence[LayoutChange], journal: Journal[LayoutChange]) -> None:
+        """Take over the adopted layouts, which the block store already has, and record all changes from now on."""
+        self._registered = {each.namespace: each.layout for each in adopted if each.layout is not None}
+        self._opened = {each.namespace: self._registered[each.namespace].tenant for each in adopted if each.opened}
+        self._journal = journal
+        journal.follow(lambda: list(map(self._state_of, self._registered)))
+
+    def _state_of(self, namespace: int) -> LayoutChange:
+        return LayoutChange(namespace, self._registered.get(namespace), namespace in self._opened)
+
+    def _record(self, namespace: int) -> None:
+        if self._journal is not None:
+            self._journal.append(self._state_of(namespace))
 
     @property
     def advertised(self) -> list[Layout]:
@@ -165,13 +182,16 @@ class Layouts:
                 unused = (each for each, other in self._registered.items() if other not in self._open)
                 self._drop(next(unused, next(iter(self._registered))))
             self._registered[self._store.register(layout)] = layout
+            self._record(namespace)
             self._on_change()
-        if for_engine:
+        if for_engine and namespace not in self._opened:
             self._opened[namespace] = layout.tenant
+            self._record(namespace)
         return namespace
 
     def _drop(self, namespace: int) -> None:
         del self._registered[namespace]
         self._opened.pop(namespace, None)
+        self._record(namespace)
         if self._store.drop_namespace(namespace):
             self._on_dropped()

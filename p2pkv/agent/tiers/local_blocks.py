@@ -7,17 +7,18 @@ this node holds.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import time
 from array import array
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv._native import PageTable
 from p2pkv.agent.tiers.arena_sample import ArenaSample
-from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted, cold_blocks
+from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion, RecentlyEvicted, cold_blocks
 from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
@@ -46,6 +47,10 @@ changed. The second argument lists the newly added blocks as pairs of parallel l
 
 SELF_SLOT: Final = 0
 """The slot number that identifies the local node in the block index."""
+
+CATCH_UP_BLOCKS: Final = 1_024
+"""Number of adopted blocks that one step evicts for a lowered quota, or offers to the lower tiers."""
+CATCH_UP_PAUSE_S: Final = 0.02
 
 _NOT: Final = bytes([1]) + bytes(255)
 
@@ -123,6 +128,8 @@ class LocalBlocks:
         """
         self._index = index
         self._ownership = ownership
+        self._cold_share = COLD_SHARE
+        self._excess_max: int | None = None
 
     # --- for peers
 
@@ -203,6 +210,21 @@ class LocalBlocks:
                 self.layouts.adopt(layout)
         self.publish()
 
+    def catch_up(self) -> Coroutine[None, None, None]:
+        """Keep :meth:`publish` from applying quotas and demotion to a whole adopted arena at once. Return the work
+        that does so in steps, which the caller must run.
+        """
+        self._cold_share, self._excess_max = 0.0, CATCH_UP_BLOCKS
+        return self._catch_up()
+
+    async def _catch_up(self) -> None:
+        while self._cold_share < COLD_SHARE or (self._quotas and self._quotas.excess(self.store, 1)):
+            step = CATCH_UP_BLOCKS / max(1, self.store.stats().blocks_live)
+            self._cold_share = min(COLD_SHARE, self._cold_share + step)
+            self.publish()
+            await asyncio.sleep(CATCH_UP_PAUSE_S)
+        self._excess_max = None
+
     def publish(self) -> None:
         """Publish the KV blocks that were added to or removed from any storage tier, to peers and to the local block
         index.
@@ -211,7 +233,7 @@ class LocalBlocks:
         close to eviction to the lower tiers for writing.
         """
         if self._quotas:
-            for namespace, keys in self._quotas.excess(self.store).items():
+            for namespace, keys in self._quotas.excess(self.store, self._excess_max).items():
                 for key in keys:
                     self.store.delete(namespace, key)
         changes = self.store.take_changes()
@@ -238,7 +260,7 @@ class LocalBlocks:
             self._on_published(self._published, named)
             self._published = []
         if below:
-            blocks = cold_blocks(self.store)
+            blocks = cold_blocks(self.store, self._cold_share)
             for each in below:
                 each.demotion.offer(blocks)
 

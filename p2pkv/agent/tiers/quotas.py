@@ -72,9 +72,10 @@ class Quotas:
         """Return a tenant's quota in bytes, or None if it has none."""
         return self._limits.get(tenant)
 
-    def excess(self, store: QuotaStore) -> dict[int, list[bytes]]:
+    def excess(self, store: QuotaStore, most: int | None = None) -> dict[int, list[bytes]]:
         """Return the hashes of the blocks to evict to bring all tenants within their quotas, grouped by namespace. The
-        scan is skipped if no block was stored since a scan that found nothing to evict.
+        scan is skipped if no block was stored since a scan that found nothing to evict. ``most`` limits the blocks of
+        each tenant.
         """
         if not self._limits or (commits := store.stats().commits_total) == self._checked_commits:
             return {}
@@ -90,6 +91,8 @@ class Quotas:
                 if excess <= 0:
                     break
                 slot_bytes = slot_bytes_in(store, layout)
+                if most is not None:
+                    excess = min(excess, most * slot_bytes)
                 keys = _coldest(store, layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
                 victims[layout.namespace] = keys
                 excess -= len(keys) * slot_bytes

@@ -64,12 +64,23 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
         rows.append((tier["tier"], f"[{full:.<{BAR}}] {detail}, {size(tier['pinned_bytes'])} pinned"))
     if report.get("shared_storage") and all(tier["tier"] != "shared" for tier in report["tiers"]):
         rows.append(("shared", "configured; the node with the lowest ID reports its size"))
+    if memory := report.get("memory"):
+        rows.append(("memory", _kept_text(memory)))
     rows += _hit_rows(report)
     rows += [("" if i else "pool", line) for i, line in enumerate(pool_lines(report.get("pool")))]
     engines = report["engines"]
     rows.append(("engines", f"{len(engines)}" + (f": {', '.join(engines[:8])}" if engines else "")))
     rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))
     return [f"{name:<{MARGIN}}{plain(text)}" for name, text in rows]
+
+
+def _kept_text(memory: dict[str, Any]) -> str:
+    parts = [
+        "kept across restarts" if memory["kept"] else "not kept",
+        f"cold start: {memory['cold_start']}" if memory["cold_start"] else f"adopted {memory['adopted_blocks']} blocks",
+    ]
+    pending = {"unverified_blocks": "not yet verified", "fenced_slots": "slots in quarantine"}
+    return "; ".join(parts + [f"{memory[name]} {text}" for name, text in pending.items() if memory[name]])
 
 
 def drain_progress(drain: dict[str, Any]) -> str:
@@ -87,7 +98,7 @@ def left_behind(drain: dict[str, Any]) -> list[str]:
     if lines:
         lines.append("To hand over more: p2pkv drain --undo, then drain with a larger --top or --within.")
     if leases := drain.get("leases_left"):
-        lines.append(f"No peer took over {leases} retention leases. They end unless this agent restarts with its disk.")
+        lines.append(f"No peer took over {leases} retention leases. They end unless this agent restarts with its data.")
     return lines
 
 

@@ -6,15 +6,18 @@ per second, and a node's *price* is the value of the blocks that it would evict 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
+from itertools import compress, islice
 from typing import NamedTuple, cast
 
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Key
-from p2pkv.store.eviction.reuse import ReuseAware
+from p2pkv.store.eviction.reuse import History, ReuseAware, Snapshot, Use
 from p2pkv.wire.pool import Usage
 
 
@@ -32,10 +35,33 @@ class Victim(NamedTuple):
 class PooledAdvisor(EvictionAdvisor):
     """An advisor for the ``reuse`` policy that can also value prompts, take them over and give them up."""
 
-    def __init__(self, store: DramStore, namespace: int) -> None:
-        super().__init__(store, namespace, ReuseAware)
+    def __init__(self, store: DramStore, namespace: int, on_use: Callable[[Use], None] | None = None) -> None:
+        super().__init__(store, namespace, partial(ReuseAware, on_use=on_use))
         self._reuse = cast(ReuseAware, self._policy)
         self._leaves = self._reuse.leaves
+        self._restored: Iterator[tuple[Key, bytes]] = iter(())
+
+    def snapshot(self) -> Snapshot:
+        """Return what the policy knows about the cached blocks."""
+        return self._reuse.snapshot(self._now)
+
+    def restore(self, history: Sequence[History], now: float) -> None:
+        """Give a new advisor the history of the stored blocks. Finish with :meth:`track_restored` before any use."""
+        self._reuse.restore(history, self._advance(now))
+        self._sizes = {slot_bytes_for(each.block_bytes): (each.namespace, now) for each in self._dram.layouts()}
+        keys, places = b"", list[bytes]()
+        for namespace, _ in self._sizes.values():
+            owned = self._store.next(namespace, self.room(namespace).live)
+            keys += owned[0]
+            places += owned[1]
+        self._restored = compress(zip(unpack_keys(keys), places, strict=True), self._leaves.reconcile(keys, now))
+
+    def track_restored(self, count: int) -> bool:
+        """Track up to ``count`` more of the restored blocks, and return whether any may be left."""
+        self._kept.update(batch := dict(islice(self._restored, count)))
+        if not batch:
+            self._restored = iter(())
+        return bool(batch)
 
     @property
     def lead(self) -> float:
@@ -97,7 +123,7 @@ class PooledAdvisor(EvictionAdvisor):
 
     def adopt(self, namespace: int, chain: Sequence[bytes], usage: Sequence[Usage], now: float) -> None:
         """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""
-        self._leaves.adopt(self._track(Chain.of(namespace, chain), now), usage, self._now)
+        self._reuse.adopt(self._track(Chain.of(namespace, chain), now), usage, self._now)
 
     def release(self, namespace: int, chain: Sequence[bytes], first: int, now: float) -> None:
         """Give up the blocks of a prompt from position ``first``, because another node now owns them."""

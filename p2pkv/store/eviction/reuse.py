@@ -9,11 +9,15 @@ have had more hits recently, it evicts in LRU order. The implementation is in ``
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
+
 from p2pkv._native import LeafPolicy, ShadowCaches
+from p2pkv.index.hashing import pack_keys, unpack_keys
 from p2pkv.store.eviction.policy import Key, Policy
+from p2pkv.wire.pool import Usage
 
 KNOWN: Final = 16
 """Size of the eviction policy's key history, as a multiple of the cache's capacity in blocks.
@@ -24,15 +28,38 @@ KNOWN_MIN: Final = 1 << 16
 LONG_AGO_S: Final = 1e9
 
 
+class Snapshot(msgspec.Struct, array_like=True, tag=0):
+    """The history of the cached blocks at one time, and the reuse counts."""
+
+    at: float
+    runs: bytes
+    observations: bytes
+
+
+class Use(msgspec.Struct, array_like=True, tag=1):
+    """A request for a prompt's packed keys, or, with ``usage``, the history that they were given."""
+
+    at: float
+    keys: bytes
+    usage: list[Usage] | None = None
+
+
+History = Snapshot | Use
+
+
 class ReuseAware(Policy):
     """The default eviction policy, ``reuse`` (also named ``ours``): evicts the leaf block least likely to be reused.
+
+    Args:
+        on_use: callback invoked with each change that :meth:`restore` needs beyond the last :meth:`snapshot`.
 
     Attributes:
         leaves: the native policy, which also values prompts for moves between nodes.
         shadows: the simulated caches that compare the learned order with LRU.
     """
 
-    def __init__(self, capacity: int) -> None:
+    def __init__(self, capacity: int, on_use: Callable[[Use], None] | None = None) -> None:
+        self._on_use = on_use
         known_max = max(KNOWN_MIN, KNOWN * capacity)
         self.leaves = LeafPolicy(known_max)
         self.shadows = ShadowCaches(capacity, known_max)
@@ -48,13 +75,36 @@ class ReuseAware(Policy):
         self.leaves.use(chain, now)
         self.shadows.use(chain, now)
         self.choose_order(self._peers_lead)
+        if self._on_use is not None:
+            self._on_use(Use(now, pack_keys(chain)))
 
     def extend(self, chain: Sequence[Key], first: int, now: float) -> None:
         """Append blocks to a prompt without counting a use of its earlier blocks."""
         added = len(chain) - first
         # Of two histories, a block keeps the more recent. Generation 0 gives appended blocks a class of their own.
         head, tail = (first, 1, first, 0, 0.0, LONG_AGO_S, False), (added, 1, added, 0, 0.0, 0.0, False)
-        self.leaves.adopt(chain, [head, tail] if first else [tail], now)
+        self.adopt(chain, [head, tail] if first else [tail], now)
+
+    def adopt(self, chain: Sequence[Key], usage: Sequence[Usage], now: float) -> None:
+        """Cache a prompt with a given history, which must cover it exactly."""
+        self.leaves.adopt(chain, usage, now)
+        if self._on_use is not None:
+            self._on_use(Use(now, pack_keys(chain), list(usage)))
+
+    def snapshot(self, now: float) -> Snapshot:
+        """Return what the policy knows, without the evicted blocks and the comparison with LRU."""
+        return Snapshot(now, self.leaves.snapshot(), self.leaves.observations())
+
+    def restore(self, history: Sequence[History], now: float) -> None:
+        """Replay a history into a new policy. The history omits evictions, so call ``leaves.reconcile`` next."""
+        for each in history:
+            at = min(each.at, now)
+            if isinstance(each, Snapshot):
+                self.leaves.restore(each.runs, each.observations, at)
+            elif each.usage is None:
+                self.leaves.use(unpack_keys(each.keys).tolist(), at)
+            else:
+                self.leaves.adopt(unpack_keys(each.keys).tolist(), each.usage, at)
 
     def evict(self, count: int, now: float) -> list[Key]:
         """Remove and return the ``count`` leaf blocks with the lowest expected hit rate."""

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from p2pkv.agent import daemon  # noqa: TID251
@@ -75,19 +76,20 @@ async def start(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mo
         monkeypatch.setattr(f"p2pkv.agent.{timeout}", PATIENCE_S)
     monkeypatch.setattr(PeerNetwork, "call", lambda *arguments, **_: call(*arguments[:4], PATIENCE_S))
 
-    async def started(*, tenants: Sequence[str] = (), quotas: Sequence[str] = (), **sections: Any) -> Node:
+    async def started(
+        *, tenants: Sequence[str] = (), quotas: Sequence[str] = (), keeper: str = "", **sections: Any
+    ) -> Node:
         seeds = tuple(f"127.0.0.1:{each.network.port}" for each in nodes if not each.state.stopping)
         users = tuple(f"{os.getuid()}={tenant}" for tenant in tenants)
         config = Config(
             state_dir=":memory:",
-            store=Store(capacity=f"{ARENA_BLOCKS * BLOCK}", extent="64KiB", quotas=tuple(quotas)),
+            store=Store(capacity=f"{ARENA_BLOCKS * BLOCK}", extent="64KiB", quotas=tuple(quotas), keeper=keeper),
             engine=Engine(socket=str(tmp_path_factory.mktemp("n") / "s"), tenants=users),
             peer=Peer(port=0, seeds=seeds, flush_ms=5, hold_ms=0, heartbeat_ms=50, silence_ms=PATIENCE_S * 1000),
             http=Http(enabled=False),
             transport=Transport(kind="tcp", stall_ms=PATIENCE_S * 1000),
-            **sections,
         )
-        await (node := Node(config)).start()
+        await (node := Node(msgspec.structs.replace(config, **sections))).start()
         nodes.append(node)
         return node
 

@@ -184,6 +184,22 @@ async def test_borrowed_copies_are_kept_when_their_home_goes(how: str) -> None:
     assert owned(reader, prompt(1, 6)) == 6
 
 
+@pytest.mark.parametrize(("how", "kept"), [("adopts", 0), ("starts cold", 6), ("stays away", 6)])
+async def test_copies_stay_borrowed_while_their_home_restarts(how: str, kept: int) -> None:
+    cell = await full_cell(2)
+    _, reader = cell.nodes
+    for at in (0, 1):
+        await cell.serve(Request(2.0, prompt(1, 6)), at)
+    reader.pool.on_peer_restarting(0)
+    reader.pool.tick()
+    assert owned(reader, prompt(1, 6)) == 0
+    if how != "stays away":
+        reader.pool.on_peer_alive(0, adopted=how == "adopts", self_adopted=False)
+    reader.eviction.clock = lambda: 1e6
+    reader.pool.tick()
+    assert owned(reader, prompt(1, 6)) == kept
+
+
 async def test_draining_node_takes_nothing() -> None:
     cell = Cell(2, BLOCKS)
     sender, draining = cell.nodes

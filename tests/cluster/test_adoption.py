@@ -1,0 +1,153 @@
+"""The memory tier of agent processes survives SIGTERM and SIGKILL, with its eviction order and retention leases."""
+
+import resource
+import signal
+
+import pytest
+import typer
+
+from p2pkv.agent.kept.runs import CRASHES_MAX
+from p2pkv.cli.ops.status import status
+from tests.cluster.agents import alive_peers, eventually, make_layout, visible
+from tests.cluster.blocks import blocks_of, new_keys
+from tests.cluster.test_admin import OPERATOR, ask, settings  # noqa: F401
+from tests.cluster.test_evict_cell import wait_until_ready
+from tests.cluster.test_kv_events import endpoints, here, numbers
+
+pytestmark = [pytest.mark.cluster]
+
+SIZE = 16_384
+LAYOUT = make_layout(SIZE, hash_algo="sha256")
+CAPACITY, BLOCKS = "8MiB", 512
+WAIT = {"deadline_ms": 30_000}
+
+
+def restart(agent, how=signal.SIGKILL):
+    agent.signal(how)
+    agent.wait()
+    agent.end()
+    agent.launch()
+    return agent.ready().open(LAYOUT)
+
+
+def store(cache, count):
+    """Look up and store a new prompt, as an engine does."""
+    cache.match(keys := new_keys(count), **WAIT)
+    assert all(cache.put(keys, blocks_of(keys, SIZE), **WAIT))
+    return keys
+
+
+def assert_served(cache, keys):
+    buffers = [bytearray(SIZE) for _ in keys]
+    assert all(cache.get_into(keys, buffers, **WAIT)) and buffers == blocks_of(keys, SIZE)
+
+
+def status_text(agent, capsys):
+    with pytest.raises(typer.Exit):
+        status(f"127.0.0.1:{agent.http_port}")
+    return capsys.readouterr().out
+
+
+def test_blocks_and_leases_survive(cluster, capsys):
+    events = dict(zip(("events.publish", "events.replay"), endpoints(cluster), strict=True))
+    [agent] = cluster.start(keeper=True, capacity=CAPACITY, settings=events)
+    assert agent.metric('p2pkv_memory_cold_start{cause="new"}') == 1
+    assert "kept across restarts; cold start: " in status_text(agent, capsys)
+    cache = agent.open(LAYOUT)
+    retained, released, deleted = (store(cache, 10) for _ in range(3))
+    cache.retain(retained[:5], lease_id="retained")
+    cache.retain(released, lease_id="released")
+    cache = restart(agent, signal.SIGTERM)
+    cache.retain(retained[3:], lease_id="retained")
+    cache.release("released")
+    assert all(cache.delete(deleted))
+    cache = restart(agent)
+    assert_served(cache, retained + released)
+    assert "kept across restarts; adopted 20 blocks" in status_text(agent, capsys)
+    eventually(lambda: agent.metric("p2pkv_events_blocks") == 20)
+    for _ in range(40):
+        store(cache, 32)
+    assert here(agent) & numbers(retained + released + deleted) == numbers(retained)
+    agent.keeper.kill()
+    eventually(lambda: agent.metric("p2pkv_memory_kept") == 0)
+    assert "p2pkv-memory-not-kept" in status_text(agent, capsys)
+
+
+def test_eviction_order_survives(cluster):
+    [agent] = cluster.start(keeper=True, capacity=CAPACITY)
+    cache = agent.open(LAYOUT)
+    prompts = [store(cache, 23) for _ in range(12)]
+    cache.match(prompts[0], **WAIT)
+    for keys in prompts:  # in the store's own order, the heads are now older than the tails
+        assert_served(cache, keys[10:])
+    agent.metric("p2pkv_ready")  # the policy has seen the last lookup
+    restart(agent)
+    cache, gone = restart(agent), {}
+    for _ in range(2 * BLOCKS // 23):
+        store(cache, 23)
+        present = here(agent)
+        for number, keys in enumerate(prompts):
+            depth = len(present & numbers(keys))
+            assert numbers(keys[:depth]) <= present, "a prompt loses its end first"
+            if not depth:
+                gone.setdefault(number)
+    assert list(gone) == [*range(1, 12), 0]
+
+
+def test_repeated_fatal_signals_cause_a_cold_start(cluster):
+    [agent] = cluster.start(keeper=True, capacity=CAPACITY)
+    keys = store(agent.open(LAYOUT), 4)
+    for _ in range(CRASHES_MAX):
+        assert here(agent) == numbers(keys)
+        resource.prlimit(agent.pid, resource.RLIMIT_CORE, (0, 0))
+        restart(agent, signal.SIGABRT)
+    assert not here(agent) and agent.metric('p2pkv_memory_cold_start{cause="crashes"}') == 1
+    assert "the previous agent crashed: Fatal Python error" in agent.log_path.read_text()
+
+
+def test_full_pool_survives_a_rolling_restart_and_deleted_blocks_do_not(cluster, settings, tmp_path):  # noqa: F811
+    def launch(name, *seeds):
+        own = {"state_dir": tmp_path / name, "peer.hand_over_s": 30}
+        return cluster.launch(keeper=True, capacity=CAPACITY, seeds=seeds, settings=settings | own).ready()
+
+    def resume(agent, other):
+        agent.arguments += ["--seed", other.address]
+        agent.launch()
+        agent.ready()
+        cluster.connected()
+
+    def stop(agent, other):
+        assert agent.terminate() == 0
+        agent.end()
+        eventually(lambda: not alive_peers(other))
+
+    first = launch("first")
+    second = launch("second", first.address)
+    cluster.connected()
+    caches = [first.open(LAYOUT), second.open(LAYOUT)]
+    prompts = [store(cache, 32) for _ in range(20) for cache in caches]
+    visible(caches[0], prompts[-1])
+    assert_served(caches[0], prompts[-1])
+    eventually(lambda: first.metric("p2pkv_pool_borrowed_bytes") >= 32 * SIZE)
+    assert first.pulls() + second.pulls()
+    before = here(first) | here(second)
+    assert len(before) > 1.6 * BLOCKS
+    for agent, other in (second, first), (first, second):
+        stop(agent, other)
+        resume(agent, other)
+    assert before <= here(first) | here(second) and "handing no blocks to peers" in first.log()
+    assert first.metric("p2pkv_pool_borrowed_bytes") >= 32 * SIZE
+    visible(cache := first.open(LAYOUT), prompts[-3])
+    assert_served(cache, prompts[-3])
+
+    wait_until_ready(first)
+    stop(second, first)
+    cache.delete(prompts[-5], **WAIT)
+    assert cache.release("any").unreachable == 1
+    assert "its keeper keeps its blocks" in str(ask(first, "/v1/evict", OPERATOR, everything=True, cell=True))
+    resume(second, first)
+    eventually(lambda: not here(second) & numbers(prompts[-5]))
+    assert here(second)
+    assert ask(first, "/v1/evict", OPERATOR, everything=True, cell=True)[1]["confirmed"] == 2
+    restart(second)
+    assert not here(second)

@@ -1,0 +1,159 @@
+"""Real agents on the test's event loop adopt a real keeper's memory, or start cold."""
+
+import os
+import socket
+from functools import partial
+
+import pytest
+
+from p2pkv.agent.diagnostics.kept import kept_findings
+from p2pkv.agent.kept.runs import CRASHES_MAX, Cause
+from p2pkv.agent.tiers import local_blocks
+from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.config import Disk, Peer, Retention
+from p2pkv.errors import ConfigError
+from p2pkv.index.chain import Chain
+from tests.cluster.keepers import keeper_thread
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, RED, until
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def kept(start, tmp_path):
+    with keeper_thread() as path:
+        yield partial(start, keeper=path, state_dir=str(tmp_path / "state"))
+
+
+def cause(node):
+    return (cold := node.plane.tiers.adoption.cold) and cold.cause
+
+
+def findings(node):
+    return [each.name for each in kept_findings(node.plane.tiers.adoption, 0)]
+
+
+async def stopped_with_blocks(node):
+    keys = await node.put(8)
+    await node.stop()
+    return keys
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ({"tenants": ["blue"]}, {"tenants": ["blue", "red"]}, None),
+        ({"tenants": ["blue", "red"]}, {"tenants": ["red"]}, Cause.SETTINGS),
+        ({}, {"tenants": ["blue"]}, Cause.SETTINGS),
+        ({}, {"peer": Peer(port=0, cell="other")}, Cause.SETTINGS),
+    ],
+)
+async def test_changed_settings(kept, caplog, before, after, expected):
+    keys = await stopped_with_blocks(await kept(**before))
+    caplog.clear()
+    node = await kept(**after)
+    assert (cause(node), node.has(keys)) == (expected, 0 if expected else 8)
+    assert caplog.text.count("cold start") == findings(node).count("cold-start") == bool(expected)
+
+
+async def test_agent_without_the_keeper_makes_the_memory_stale(kept):
+    keys = await stopped_with_blocks(await kept())
+    await (await kept(keeper="")).stop()
+    node = await kept()
+    assert (cause(node), node.has(keys)) == (Cause.STALE, 0)
+    node.plane.tiers.adoption.epochs.renew(50)
+    keys = await stopped_with_blocks(node)
+    assert (await kept()).has(keys) == 8
+
+
+async def test_only_crashes_count_towards_a_cold_start(kept, monkeypatch):
+    keys = await stopped_with_blocks(await kept())
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        for _ in range(CRASHES_MAX):
+            with pytest.raises(ConfigError):
+                await kept(peer=Peer(port=taken.getsockname()[1]))
+    for crashes, expected in (CRASHES_MAX - 1, (None, 8)), (CRASHES_MAX, (Cause.CRASHES, 0)):
+        with monkeypatch.context() as patch:
+            patch.setattr(Tiers, "recover", lambda *_: 1 / 0)
+            for _ in range(crashes):
+                with pytest.raises(ZeroDivisionError):
+                    await kept()
+        node = await kept()
+        assert (cause(node), node.has(keys)) == expected
+        await node.stop()
+
+
+@pytest.mark.parametrize("name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0"])
+async def test_file_with_an_unknown_format(kept, name):
+    node = await kept()
+    with open(os.dup(node.plane.tiers.adoption.memory.file(name)), "rb") as file:
+        keys = await stopped_with_blocks(node)
+        os.pwrite(file.fileno(), b"\x63", 8)
+    node = await kept()
+    cold, warm = (Cause.UNREADABLE, 0, ["cold-start"]), (None, 8, ["memory-not-kept"])
+    assert (cause(node), node.has(keys), findings(node)) == (cold if name in ("run", "layouts", "slots") else warm)
+    keys = await stopped_with_blocks(node)
+    node = await kept()
+    assert (node.has(keys), findings(node)) == (8, [])
+
+
+async def test_layouts_tenants_and_prompt_order_are_resumed(kept):
+    node, replaced = await kept(), BLUE.replace(block_tokens=32)
+    await node.put(8, replaced)
+    node.plane.tiers.blocks.layouts.adopt(RED)
+    keys = await stopped_with_blocks(node)
+    node = await kept()
+    tiers = node.plane.tiers
+    assert set(node.network.card.layouts) == {BLUE, RED} and tiers.store.stats().blocks_live == 8
+    assert tiers.blocks.layouts.serves("blue") and not tiers.blocks.layouts.serves("red")
+    assert tiers.prompts.complete(Chain.of(BLUE.namespace, keys[-1:])).hashes == keys
+
+
+async def test_lowered_quota_evicts_the_oldest_blocks_that_are_not_retained(kept, monkeypatch):
+    monkeypatch.setattr(local_blocks, "CATCH_UP_BLOCKS", 8)
+    node = await kept()
+    other, retained = await node.put(20, RED), await node.put(10)
+    await node.plane.retention.retain(BLUE, retained, "lease", HOUR_MS)
+    old, new = await node.put(40), await node.put(20)
+    await node.stop()
+    node = await kept(quotas=[f"blue={35 * BLOCK}"])
+    await until(lambda: node.plane.store.count(BLUE.namespace) == 35)
+    assert [node.has(other, RED), node.has(retained), node.has(old[:5]), node.has(new)] == [20, 10, 5, 20]
+
+
+async def test_lease_beyond_a_lowered_limit_ends(kept):
+    node = await kept()
+    fits, exceeds = await node.put(4), await node.put(40)
+    for name, keys in ("fits", fits), ("exceeds", exceeds):
+        await node.plane.retention.retain(BLUE, keys, name, HOUR_MS)
+    await node.stop()
+    node = await kept(retention=Retention(share="2%"))
+    await until(lambda: node.plane.retention.refused)
+    for _ in range(5):
+        await node.put(ARENA_BLOCKS // 4)
+    assert (node.has(fits), node.has(exceeds), len(node.plane.retention.table)) == (4, 0, 1)
+
+
+async def test_adopted_blocks_are_demoted_and_retained_on_a_new_disk(kept, tmp_path):
+    node = await kept()
+    cold, retained, _ = await node.put(10), await node.put(10), await node.put(40)
+    await node.plane.retention.retain(BLUE, retained, "lease", HOUR_MS)
+    await node.stop()
+    disk = Disk(path=(str(tmp_path / "disk"),), capacity="64MiB", write="all", stop_s=0)
+    node = await kept(disk=disk)
+    await until(lambda: all(node.plane.tiers.blocks.disk.store.present(BLUE.namespace, cold + retained)))
+    await node.stop()
+    node = await kept(disk=disk, tenants=["blue"])
+    assert cause(node) is Cause.SETTINGS
+    await until(lambda: all(node.plane.retention.guard.protected(BLUE.namespace, retained)))
+
+
+async def test_deleted_block_of_a_lease_is_not_fetched_again(kept):
+    node = await kept()
+    keys = await node.put(4)
+    await node.plane.retention.retain(BLUE, keys, "lease", HOUR_MS)
+    node.plane.store.delete(BLUE.namespace, keys[-1])
+    await node.stop()
+    guard = (await kept()).plane.retention.guard
+    await until(guard.used_bytes)
+    assert guard.used_bytes() == 3 * BLOCK
