@@ -28,6 +28,7 @@ nav:
       - Cache compatibility: sharing.md
   - Deployment:
       - systemd: install.md
+      - Restarts and upgrades: restarts.md
       - The keeper: keeper.md
       - Kubernetes: kubernetes.md
       - Engines on Kubernetes: kubernetes-engines.md

@@ -144,7 +144,7 @@ def is_short(memory: AvailableMemory, arena_bytes: int) -> bool:
 
 
 def _cell(plane: DataPlane) -> Iterator[Finding]:
-    seeds = [seed for seed in plane.network.unmet_seeds() if seed.why is not None]
+    seeds = plane.network.join_problems()
     for seed in seeds[:NAMED_MAX]:
         assert seed.why is not None
         text = f"cannot join the cell through seed {seed.address}: {seed.why.value[0]}"

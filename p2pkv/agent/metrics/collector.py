@@ -99,7 +99,7 @@ def _kept(plane: DataPlane) -> Iterator[Metric]:
     adoption, verifier = plane.tiers.adoption, plane.tiers.verifier
     if adoption is None or verifier is None:
         return
-    text = "1 while the keeper has the memory. This and the next five metrics need `store.keeper`."
+    text = "1 while the keeper has the memory. Absent without `store.keeper`."
     yield gauge("p2pkv_memory_kept", text, int(adoption.memory.kept))
     causes = {cause.value: int(adoption.cold is not None and adoption.cold.cause is cause) for cause in Cause}
     yield gauge("p2pkv_memory_cold_start", "1 if this agent started with empty memory, by cause.", causes, by="cause")

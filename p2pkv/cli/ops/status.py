@@ -96,7 +96,7 @@ def left_behind(drain: dict[str, Any]) -> list[str]:
     counts = drain.get("left_behind", {})  # agents of 1.0.0 do not count them
     lines = [f"{counts[tier]} blocks {fate}" for tier, fate in LEFT_BEHIND.items() if counts.get(tier)]
     if lines:
-        lines.append("To hand over more: p2pkv drain --undo, then drain with a larger --top or --within.")
+        lines.append("To hand over more: p2pkv drain --undo, then drain with a larger --within or emptier peers.")
     if leases := drain.get("leases_left"):
         lines.append(f"No peer took over {leases} retention leases. They end unless this agent restarts with its data.")
     return lines

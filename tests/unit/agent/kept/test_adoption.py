@@ -86,7 +86,7 @@ async def test_only_crashes_count_towards_a_cold_start(kept, monkeypatch):
 @pytest.mark.parametrize("name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0"])
 async def test_file_with_an_unknown_format(kept, name):
     node = await kept()
-    with open(os.dup(node.plane.tiers.adoption.memory.file(name)), "rb") as file:
+    with os.fdopen(os.dup(node.plane.tiers.adoption.memory.file(name)), "rb") as file:
         keys = await stopped_with_blocks(node)
         os.pwrite(file.fileno(), b"\x63", 8)
     node = await kept()

@@ -50,7 +50,8 @@ def test_death_during_any_write_leaves_the_old_or_the_new_records(new_file, monk
 
     monkeypatch.setattr(os, "pwrite", observed)
     for number in range(300):
-        assert (before := (writer := journal(fd)).read()) == records
+        writer, before = journal(fd), records
+        assert writer.read() == records
         if rng.random() < 0.5:
             writer.append(number)
             records = [*records, number]
