@@ -1,5 +1,6 @@
 """The memory tier of agent processes survives SIGTERM and SIGKILL, with its eviction order and retention leases."""
 
+import json
 import resource
 import signal
 
@@ -125,10 +126,20 @@ def test_full_pool_survives_a_rolling_restart_and_deleted_blocks_do_not(cluster,
     second = launch("second", first.address)
     cluster.connected()
     caches = [first.open(LAYOUT), second.open(LAYOUT)]
-    prompts = [store(cache, 32) for _ in range(20) for cache in caches]
-    visible(caches[0], prompts[-1])
-    assert_served(caches[0], prompts[-1])
-    eventually(lambda: first.metric("p2pkv_pool_borrowed_bytes") >= 32 * SIZE)
+    for cache in caches * 20:
+        store(cache, 32)
+
+    def borrow():
+        """A lookup that comes before the gossip would make the reader keep the prompt."""
+        keys = store(caches[1], 8)
+        query = json.dumps({"model": LAYOUT.model, "seq_hashes": [key.hex() for key in keys]}).encode()
+        eventually(lambda: second.node.encode() in first.http("/query_by_hash", body=query)[1])
+        caches[0].match(keys, **WAIT)
+        caches[0].get_into(keys, [bytearray(SIZE) for _ in keys], **WAIT)
+        return first.metric("p2pkv_pool_borrowed_bytes")
+
+    remote, deleted = store(caches[1], 8), store(caches[1], 8)
+    eventually(borrow, 60)
     assert first.pulls() + second.pulls()
     before = here(first) | here(second)
     assert len(before) > 1.6 * BLOCKS
@@ -136,17 +147,17 @@ def test_full_pool_survives_a_rolling_restart_and_deleted_blocks_do_not(cluster,
         stop(agent, other)
         resume(agent, other)
     assert before <= here(first) | here(second) and "handing no blocks to peers" in first.log()
-    assert first.metric("p2pkv_pool_borrowed_bytes") >= 32 * SIZE
-    visible(cache := first.open(LAYOUT), prompts[-3])
-    assert_served(cache, prompts[-3])
+    assert first.metric("p2pkv_pool_borrowed_bytes") and numbers(deleted) <= here(second)
+    visible(cache := first.open(LAYOUT), remote)
+    assert_served(cache, remote)
 
     wait_until_ready(first)
     stop(second, first)
-    cache.delete(prompts[-5], **WAIT)
+    cache.delete(deleted, **WAIT)
     assert cache.release("any").unreachable == 1
     assert "its keeper keeps its blocks" in str(ask(first, "/v1/evict", OPERATOR, everything=True, cell=True))
     resume(second, first)
-    eventually(lambda: not here(second) & numbers(prompts[-5]))
+    eventually(lambda: not here(second) & numbers(deleted))
     assert here(second)
     assert ask(first, "/v1/evict", OPERATOR, everything=True, cell=True)[1]["confirmed"] == 2
     restart(second)

@@ -81,10 +81,8 @@ class Adoption:
         self.store, began = create_store(memory.arena), time.monotonic()
         self.cold = self._adopt() if memory.adopted else ColdStart(Cause.NEW, memory.cold_reason)
         if self.cold is None:
-            text = "adopted %d blocks of %d caches from the kept memory in %.2f s; %d slots are in quarantine"
-            log.info(
-                text, self.table.adopted_blocks, len(self.layouts), time.monotonic() - began, self.table.fenced_slots
-            )
+            text = "adopted %d blocks from the kept memory in %.2f s; %d slots are in quarantine"
+            log.info(text, self.table.adopted_blocks, time.monotonic() - began, self.table.fenced_slots)
             return
         if memory.adopted:
             self._files.close()

@@ -67,7 +67,7 @@ class Journal(Generic[Record]):
             if magic != MAGIC or not HEADER.size <= start <= end <= BYTES_MAX or count > end - start:
                 raise ValueError("its header is damaged")
             checksum = xxhash.xxh3_64(content := os.pread(self._fd, end - start, start))
-            if checksum.intdigest() != expected:
+            if len(content) < end - start or checksum.intdigest() != expected:
                 raise ValueError("its checksum is wrong")
             records = msgspec.msgpack.decode(b"\xdd" + count.to_bytes(4, "big") + content, type=self._kind)
         except (ValueError, struct.error, msgspec.MsgspecError) as error:

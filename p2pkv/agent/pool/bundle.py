@@ -54,8 +54,12 @@ def report_peer(member: PoolMember, network: PeerNetwork, peer: PeerView) -> Non
     if not network.in_pool(peer):
         return
     if peer.alive:
-        member.on_peer_alive(node, adopted=ADOPTED in features, self_adopted=ADOPTED in network.card.features)
-    elif peer.state is PeerState.LEFT and KEEPER in features:
+        member.on_peer_alive(
+            node, peer.epoch, adopted=ADOPTED in features, self_adopted=ADOPTED in network.card.features
+        )
+    elif node not in member.epochs:
+        return  # it is joining, or already counts as gone
+    elif KEEPER in features and (peer.state is PeerState.LEFT or peer.epoch != member.epochs[node]):
         member.on_peer_restarting(node)
     else:
         member.on_peer_gone(node)

@@ -39,6 +39,7 @@ class PoolMember:
 
     Attributes:
         handlers: the handler of each request type. It takes the sending node and the request.
+        epochs: the epoch in which each live or restarting peer was last alive.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class PoolMember:
         self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn)
         self._forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
         self._peers = peers
+        self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         self._home = home = Home(store, eviction, peers, intake, reuse, self._forwarder.on_use)
         self.handlers: dict[type[msgspec.Struct], Handler] = {
@@ -92,6 +94,7 @@ class PoolMember:
 
     def on_peer_gone(self, node: int) -> None:
         """Handle a peer that has left or become unreachable."""
+        self.epochs.pop(node, None)
         self._restarting.pop(node, None)
         self._home.borrowers.discard(node)
         self.borrower.on_home_lost(node)
@@ -102,10 +105,12 @@ class PoolMember:
         self._home.borrowers.discard(node)
         self.borrower.close_loans(node)
 
-    def on_peer_alive(self, node: int, *, adopted: bool, self_adopted: bool) -> None:
+    def on_peer_alive(self, node: int, epoch: int, *, adopted: bool, self_adopted: bool) -> None:
         """Handle news of a live peer, given which of the two nodes have adopted the blocks of an earlier run."""
-        if self._restarting.pop(node, None) is not None and not adopted:
+        self._restarting.pop(node, None)
+        if self.epochs.get(node, epoch) != epoch and not adopted:
             self.borrower.on_home_lost(node)
+        self.epochs[node] = epoch
         if adopted or self_adopted:  # it may have borrowed blocks before the restart
             self._home.borrowers.add(node)
 

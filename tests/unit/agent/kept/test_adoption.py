@@ -10,7 +10,7 @@ from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.kept.runs import CRASHES_MAX, Cause
 from p2pkv.agent.tiers import local_blocks
 from p2pkv.agent.tiers.bundle import Tiers
-from p2pkv.config import Disk, Peer, Retention
+from p2pkv.config.settings import Disk, Peer, Retention
 from p2pkv.errors import ConfigError
 from p2pkv.index.chain import Chain
 from tests.cluster.keepers import keeper_thread

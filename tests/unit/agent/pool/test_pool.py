@@ -190,11 +190,12 @@ async def test_copies_stay_borrowed_while_their_home_restarts(how: str, kept: in
     _, reader = cell.nodes
     for at in (0, 1):
         await cell.serve(Request(2.0, prompt(1, 6)), at)
+    reader.pool.on_peer_alive(0, 1, adopted=False, self_adopted=False)
     reader.pool.on_peer_restarting(0)
     reader.pool.tick()
     assert owned(reader, prompt(1, 6)) == 0
     if how != "stays away":
-        reader.pool.on_peer_alive(0, adopted=how == "adopts", self_adopted=False)
+        reader.pool.on_peer_alive(0, 2, adopted=how == "adopts", self_adopted=False)
     reader.eviction.clock = lambda: 1e6
     reader.pool.tick()
     assert owned(reader, prompt(1, 6)) == kept
