@@ -24,10 +24,10 @@ config:
     # "0660" admits pods with the group engines.group. "0666" admits every pod that mounts the socket's directory.
     socket_mode: "0660"
   store:
-    # Memory for KV blocks on each node. The pod's memory request is this value, plus 1/256 of it for page tables,
-    # plus memoryOverhead. Its limit adds config.peer.index_budget (default: 4GiB).
+    # Memory for KV blocks on each node. Keeper and agent together request this value, plus 1/256 of it for page tables,
+    # plus memoryOverhead. The agent's limit adds config.peer.index_budget (default: 4GiB). A change empties the memory tier.
     capacity: 32GiB
-    # Allocate the arena at startup. The pod reserves the memory anyway, and writes to resident pages are several times faster.
+    # Allocate the arena at startup, because writes to resident pages are several times faster. A keeper always does.
     prefault: 100%
   peer:
     # Use "::" on IPv6 clusters.
@@ -44,7 +44,7 @@ engines:
   directory: /run/p2pkv
   group: 7841
 
-# Host directory that stores the node's identity, so that it survives agent restarts.
+# Host directory that holds the node's identity and the keeper's socket. Do not mount it in engine pods.
 stateDirectory: /var/lib/p2pkv
 
 # Volume for the disk tier, if config.disk.path is set (docs/tiers.md). If empty, those paths are mounted from the host,
@@ -56,7 +56,7 @@ diskVolume: {}
 # For a bucket or Redis, put credentials in extraEnv and allow the traffic in networkPolicy.egress instead.
 sharedVolume: {}
 
-# UID and GID of the agent.
+# UID and GID of the agent and the keeper. A change empties the memory tier.
 user: 7841
 # SELinux options of the agent pods. If SELinux is enforcing, as on OpenShift, agents need {type: spc_t} to write to
 # the node's directories.
@@ -65,13 +65,28 @@ seLinuxOptions: {}
 # to p2pkv and have p2pkv in its path, such as /data/p2pkv. If false, create them on every node yourself, owned by `user`.
 prepareDirectories: true
 
-# Memory that the agent needs in addition to the blocks and the index budget: block metadata, connections and the Python runtime.
+# Memory that agent and keeper need in addition to the blocks and the index budget: block metadata, connections and the Python runtime.
 memoryOverhead: 2GiB
-# Resources of the agent container. The chart adds memory and huge pages to both requests and limits.
+# Resources of the agent container. The chart adds memory to both requests and limits.
 resources:
   requests:
     cpu: "2"
   limits: {}
+
+# A second DaemonSet that owns the arena, so that the cache survives restarts, upgrades and crashes of the agent.
+keeper:
+  # true, false or auto. auto: true, unless image.tag or image.digest pins a release up to 1.1.0.
+  enabled: auto
+  # A complete image reference. If empty, keepers start with the agents' image, and upgrades do not change it.
+  # Set this if you render manifests without cluster access (Argo CD, helm template), or each new image replaces the keepers.
+  image: ""
+  # The chart adds memory and huge pages. A keeper uses CPU only to allocate the arena.
+  resources:
+    requests:
+      cpu: "0"
+    limits: {}
+  podAnnotations: {}
+  podLabels: {}
 
 # Allow the agent to lock memory, as RDMA and config.store.lock_memory require. Kubernetes cannot raise that limit for non-root
 # users, so the agent then runs as root with CAP_IPC_LOCK as its only capability. Leave this false if the container
@@ -94,7 +109,7 @@ keys:
   # An existing Secret with the cell's key file under "keys" (docs/keys.md). If empty, the chart generates one on first install.
   # Set this if you render manifests without cluster access (Argo CD, helm template), or each run generates a new key.
   secret: ""
-# Tokens that authorize `p2pkv drain`, `p2pkv evict` and the preStop hook (docs/security.md). Generated like the key, unless
+# Tokens that authorize `p2pkv drain` and `p2pkv evict` (docs/security.md). Generated like the key, unless
 # `secret` names an existing Secret with the token file under "tokens".
 tokens:
   secret: ""
@@ -117,14 +132,18 @@ nodeSelector: {}
 tolerations:
   - {key: nvidia.com/gpu, operator: Exists}
   - {key: amd.com/gpu, operator: Exists}
+# An existing PriorityClass for agents and keepers. If empty, the chart creates one that outranks other workloads. Otherwise a
+# pending pod could take an agent's memory during a rollout, and leave the node without an agent.
 priorityClassName: ""
+# Set this to false if you may not create cluster-scoped objects, or if p2pkv must never preempt a pod.
+createPriorityClass: true
 
-# How many agents are updated at the same time. A restarted agent loses the blocks in its memory.
+# How many agents are updated at the same time.
 maxUnavailable: 1
-# How long an agent may hand over blocks that only it holds before its pod stops. 0 disables the handover.
+# How long a stopping agent may hand blocks to peers, if no keeper has its memory. 0 disables the handover.
 drainSeconds: 30
-# How long an agent may take to start before the kubelet restarts it. 0: 6 s per GiB of config.store.capacity, and at least
-# 1800 s. That covers locking the arena and registering it with eight RDMA ports.
+# How long an agent may take to start before the kubelet restarts it. 0: 7 s per GiB of config.store.capacity, and at least
+# 1800 s. That covers allocating and locking the arena and registering it with eight RDMA ports.
 startupSeconds: 0
 
 serviceAccount:

@@ -62,10 +62,12 @@ def flags(files: list[str], values: Object | None = None) -> list[str]:
 
 
 def render(
-    values: Object | None = None, *, files: list[str] = PRESETS["defaults"], chart: Path = CHART
+    values: Object | None = None, *, files: list[str] = PRESETS["defaults"], chart: Path = CHART, tests: bool = False
 ) -> list[Object]:
-    """Render the release ``p2pkv`` in the namespace ``llm``, and return its objects."""
-    done = helm("template", "p2pkv", str(chart), "--namespace", "llm", *flags(files, values))
+    """Render the release ``p2pkv`` in the namespace ``llm``, and return its objects. ``tests`` adds test hooks."""
+    done = helm(
+        "template", "p2pkv", str(chart), "--namespace", "llm", f"--skip-tests={not tests}", *flags(files, values)
+    )
     assert done.returncode == 0, done.stderr
     return [found for found in yaml.safe_load_all(done.stdout) if found]
 
@@ -78,6 +80,7 @@ def render_error(values: Object) -> str:
 
 
 def one(objects: list[Object], kind: str, name: str = "") -> Object:
-    """Return the only object of the given kind and, optionally, name."""
-    (found,) = [each for each in objects if each["kind"] == kind and name in ("", each["metadata"]["name"])]
+    """Return the only object of the given kind and, optionally, name. The keeper's objects must be named."""
+    named = [(each["metadata"]["name"], each) for each in objects if each["kind"] == kind]
+    (found,) = [each for own, each in named if (own == name if name else not own.endswith("-keeper"))]
     return found

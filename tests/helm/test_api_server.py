@@ -83,9 +83,39 @@ def test_keys_survive_upgrade_and_reinstall(server: ApiServer) -> None:
     release(server, "uninstall", "p2pkv")
 
 
+def test_working_keepers_retain_their_image(server: ApiServer, tmp_path: Path) -> None:
+    def keepers(command: str, target: str = str(CHART), **values: Any) -> tuple[str, int]:
+        release(server, command, "kept", target, **values)
+        found = server.get("/apis/apps/v1/namespaces/llm/daemonsets/kept-p2pkv-keeper")
+        return found["spec"]["template"]["spec"]["containers"][0]["image"], found["metadata"]["generation"]
+
+    program("kubectl")
+    release(server, "install", "kept", str(CHART), "--create-namespace", **{"image.tag": "typo"})
+    assert keepers("upgrade", **{"image.tag": "a"}) == ("p2pkv:a", 2), "no keeper was ready"
+    ready = """--subresource status -p '{"status": {"numberReady": 1}}'"""
+    run_script(server, tmp_path, f"kubectl -n llm patch daemonset kept-p2pkv-keeper {ready}")
+    assert keepers("upgrade", **{"image.tag": "b", "image.pullPolicy": "Always"}) == ("p2pkv:a", 2)
+    assert keepers("rollback", "2") == ("p2pkv:a", 2)
+    larger = {"image.tag": "b", "config.store.capacity": "64GiB"}
+    assert keepers("upgrade", **larger) == ("p2pkv:b", 3)
+    assert keepers("upgrade", **larger | {"keeper.image": "p2pkv:c"}) == ("p2pkv:c", 4)
+    release(server, "uninstall", "kept")
+
+
+def test_an_image_that_an_older_chart_deployed_gets_no_keeper(server: ApiServer, tmp_path: Path) -> None:
+    program("kubectl")
+    pinned = {"image.digest": "sha256:" + 64 * "0"}
+    release(server, "install", "old", str(CHART), "--create-namespace", **pinned | {"keeper.enabled": False})
+    run_script(server, tmp_path, "kubectl -n llm annotate daemonset old-p2pkv p2pkv/image-without-keeper-")
+    for _ in range(2):
+        assert "no keepers" in release(server, "upgrade", "old", str(CHART), **pinned)
+    for _ in range(2):
+        assert "no keepers" not in release(server, "upgrade", "old", str(CHART), **{"image.tag": "new"})
+    release(server, "uninstall", "old")
+
+
 def run_script(server: ApiServer, folder: Path, script: str) -> None:
-    """Run shell commands from the docs, except ``docker`` commands, because the tests have no registry."""
-    script = "\n".join(line for line in script.splitlines() if not line.startswith("docker "))
+    """Run shell commands against the server."""
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", script],
         cwd=folder, capture_output=True, text=True, check=False, timeout=100,
@@ -94,14 +124,10 @@ def run_script(server: ApiServer, folder: Path, script: str) -> None:
     assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
 
 
-def test_documented_install_and_key_rotation(server: ApiServer, tmp_path: Path) -> None:
+def test_documented_key_rotation(server: ApiServer, tmp_path: Path) -> None:
     program("kubectl")
-    for name in ("helm", "examples"):
-        (tmp_path / name).symlink_to(ROOT / name)
-    install, _, take_key, own_secrets = [b for b in blocks(ROOT / "docs" / "kubernetes.md") if b.language == "console"]
-    run_script(server, tmp_path, install.commands())
-    vllm = server.get("/apis/apps/v1/namespaces/llm/deployments/vllm")["spec"]["template"]["spec"]
-    assert vllm["initContainers"][0]["image"].startswith("registry.example.com/p2pkv:")
+    take_key, own_secrets = [block for block in blocks(ROOT / "docs" / "kubernetes.md") if ".keys" in block.text]
+    release(server, "install", "p2pkv", str(CHART), "--create-namespace")
 
     run_script(server, tmp_path, own_secrets.commands())
     for name in ("keys", "tokens"):

@@ -69,7 +69,7 @@ def test_helm_lint_passes(preset: str) -> None:
 
 def test_presets_match_kubernetes_schemas() -> None:
     program("kubernetes-validate")
-    releases = {name: render(files=files) for name, files in PRESETS.items()} | {"everything": render(EVERYTHING)}
+    releases = {name: render(files=files) for name, files in PRESETS.items()} | {"all": render(EVERYTHING, tests=True)}
     releases["production-router"] = render(PRODUCTION_ROUTER)
     for example in (ROOT / "examples" / "kubernetes").glob("*.yaml"):
         releases[f"example-{example.stem}"] = list(yaml.safe_load_all(example.read_text()))
@@ -131,7 +131,7 @@ def test_large_numbers_render_exactly(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("capacity", ["1GiB", "1.5GiB", "64G", "3TiB", "700MB", 1 << 30])
 def test_memory_limit_follows_capacity(capacity: str | int) -> None:
-    resources = container(render({"config.store.capacity": capacity}))["resources"]
+    resources = container(render({"config.store.capacity": capacity, "keeper.enabled": False}))["resources"]
     page_tables = parse_size(capacity) // 256
     assert int(resources["requests"]["memory"]) == parse_size(capacity) + page_tables + parse_size("2GiB")
     assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(Peer().index_budget)
@@ -139,12 +139,12 @@ def test_memory_limit_follows_capacity(capacity: str | int) -> None:
 
 @pytest.mark.parametrize("budget", ["64MiB", "10GB", 1 << 34])
 def test_memory_limit_follows_index_budget(budget: str | int) -> None:
-    resources = container(render({"config.peer.index_budget": budget}))["resources"]
+    resources = container(render({"config.peer.index_budget": budget, "keeper.enabled": False}))["resources"]
     assert int(resources["limits"]["memory"]) == int(resources["requests"]["memory"]) + parse_size(budget)
 
 
 def test_huge_pages_are_requested() -> None:
-    values = {"config.store.capacity": "3G", "config.store.huge_pages": "huge"}
+    values = {"config.store.capacity": "3G", "config.store.huge_pages": "huge", "keeper.enabled": False}
     limits = container(render(values))["resources"]["limits"]
     assert limits == {"hugepages-2Mi": str(3 << 30), "memory": str(6 << 30)}
 
@@ -318,12 +318,7 @@ def test_values_and_schema_name_the_same_fields() -> None:
     schema = json.loads((CHART / "values.schema.json").read_text())
 
     def differ(value: Any, node: dict[str, Any], path: str) -> list[str]:
-        if "properties" not in node or path in (
-            ".config",
-            ".tls.issuer",
-            ".resources.requests",
-            ".resources.limits",
-        ):
+        if "properties" not in node or path.endswith((".config", ".tls.issuer", ".requests", ".limits")):
             return []
         found = [f"{path}.{name}" for name in value.keys() ^ node["properties"].keys()]
         return found + [

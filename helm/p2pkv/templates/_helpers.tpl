@@ -25,6 +25,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ include "p2pkv.labels" . | replace "component: agent" "component: router" }}
 {{- end }}
 
+{{- define "p2pkv.keeperSelector" -}}
+{{ include "p2pkv.selector" . | replace "component: agent" "component: keeper" }}
+{{- end }}
+
+{{- define "p2pkv.keeperLabels" -}}
+{{ include "p2pkv.labels" . | replace "component: agent" "component: keeper" }}
+{{- end }}
+
 {{- define "p2pkv.image" -}}
 {{- if .Values.image.digest -}}
 {{ .Values.image.repository }}@{{ .Values.image.digest }}
@@ -76,27 +84,63 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- end }}
 
-{{- /* Add the agent's memory and RDMA devices to the given resources. The arena is charged to the agent's container. With
-4 KiB pages, page tables take 1/512 of its size in each process that maps it: the agent and the NIXL process. The
-index grows only with the cell, so its budget is added to the limit but not to the request. */}}
-{{- define "p2pkv.resources" -}}
-{{- $store := .root.Values.config.store -}}
-{{- $arena := include "p2pkv.bytes" $store.capacity | int64 -}}
-{{- $other := include "p2pkv.bytes" .root.Values.memoryOverhead | int64 -}}
-{{- if .limit -}}
-{{- $other = add $other (include "p2pkv.bytes" (default "4GiB" .root.Values.config.peer.index_budget) | int64) -}}
+{{- /* The pod fields that agents share with the keepers and test pods on their nodes. */}}
+{{- define "p2pkv.nodePod" -}}
+{{- $user := include "p2pkv.user" . | int64 -}}
+serviceAccountName: {{ include "p2pkv.fullname" . }}
+automountServiceAccountToken: false
+# The environment variables of a Service named p2pkv would look like agent settings.
+enableServiceLinks: false
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+securityContext:
+  runAsUser: {{ $user }}
+  runAsGroup: {{ .Values.user }}
+  runAsNonRoot: {{ ne $user 0 }}
+  fsGroup: {{ .Values.user }} # grants read access to the Secrets
+  supplementalGroups: [{{ .Values.engines.group }}]
+  seccompProfile: {type: RuntimeDefault}
+  {{- with .Values.seLinuxOptions }}
+  seLinuxOptions:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}
+
+{{- /* The agents' affinity, or empty. */}}
+{{- define "p2pkv.affinity" -}}
+{{- if .Values.affinity -}}
+{{ toYaml .Values.affinity }}
+{{- else if .Values.gpuNodesOnly -}}
+nodeAffinity:
+  requiredDuringSchedulingIgnoredDuringExecution:
+    nodeSelectorTerms: # a node must match at least one
+      - matchExpressions: [{key: nvidia.com/gpu.present, operator: In, values: ["true"]}]
+      - matchExpressions: [{key: feature.node.kubernetes.io/amd-gpu, operator: In, values: ["true"]}]
+      - matchExpressions: [{key: cloud.google.com/gke-accelerator, operator: Exists}]
+      - matchExpressions: [{key: kubernetes.azure.com/accelerator, operator: Exists}]
+      - matchExpressions: [{key: k8s.amazonaws.com/accelerator, operator: Exists}]
+      - matchExpressions: [{key: karpenter.k8s.aws/instance-gpu-count, operator: Exists}]
 {{- end -}}
-{{- $resources := deepCopy (default dict .own) -}}
-{{- if eq (default "auto" $store.huge_pages) "huge" -}}
-{{- $_ := set $resources "hugepages-2Mi" (mul 2097152 (div (add $arena 2097151) 2097152) | toString) -}}
-{{- $_ := set $resources "memory" ($other | toString) -}}
-{{- else -}}
-{{- $_ := set $resources "memory" (add $arena (div $arena 256) $other | toString) -}}
+{{- end }}
+
+{{- /* The PriorityClass of agents and keepers, or empty. The chart's own is cluster-scoped, so its name includes the namespace. */}}
+{{- define "p2pkv.priorityClass" -}}
+{{- if .Values.priorityClassName -}}
+{{ .Values.priorityClassName }}
+{{- else if ne (toString .Values.createPriorityClass) "false" -}}
+{{ include "p2pkv.fullname" . }}.{{ .Release.Namespace }}
 {{- end -}}
-{{- with .root.Values.rdma.resource -}}
-{{- $_ := set $resources . ($.root.Values.rdma.count | toString) -}}
-{{- end -}}
-{{- toYaml $resources -}}
+{{- end }}
+
+{{- /* How long a stopping agent hands blocks to peers, unless its keeper has the memory. */}}
+{{- define "p2pkv.handOverSeconds" -}}
+{{ max .Values.drainSeconds (default 0 .Values.config.peer.hand_over_s | ceil) }}
 {{- end }}
 
 {{- /* The agent's settings file. */}}
@@ -107,6 +151,7 @@ index grows only with the cell, so its budget is added to the limit but not to t
 {{- $_ := unset $engine "socket_group" -}}
 {{- end -}}
 {{- $peer := dict "dns" (printf "%s:%d" (include "p2pkv.peers" .) (int64 $config.peer.port)) "keys" "/etc/p2pkv/keys/keys" -}}
+{{- $_ := set $peer "hand_over_s" (include "p2pkv.handOverSeconds" . | int64) -}}
 {{- $http := dict "tokens" "/etc/p2pkv/tokens/tokens" -}}
 {{- $tls := dict "tls_certificate" "/etc/p2pkv/tls/tls.crt" "tls_key" "/etc/p2pkv/tls/tls.key" "tls_authority" "/etc/p2pkv/tls/ca.crt" -}}
 {{- if include "p2pkv.tls" . -}}

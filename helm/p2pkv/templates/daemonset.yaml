@@ -1,4 +1,5 @@
 {{- $user := include "p2pkv.user" . | int64 }}
+{{- $keeper := include "p2pkv.hasKeeper" . }}
 {{- $disks := dig "disk" "path" "" .Values.config | join "," | nospace | replace "file://" "" | splitList "," | compact | uniq }}
 {{- if and .Values.diskVolume (gt (len $disks) 1) }}
 {{- fail "diskVolume provides one volume, but config.disk.path lists several directories" }}
@@ -7,10 +8,10 @@
 {{- $writing := add
       ($disks | empty | ternary 0 (dig "disk" "stop_s" 5 .Values.config | float64 | ceil | int64))
       ($shared | empty | ternary 0 (dig "shared" "stop_s" 5 .Values.config | float64 | ceil | int64)) }}
-{{- /* The agent allows 1 s per 2 GB to lock the arena, and again for each RDMA port. 6 s per GiB covers eight ports. An agent
-that fails exits by itself. */}}
+{{- /* The agent allows 1 s per 2 GB to lock the arena, and again for each RDMA port. 7 s per GiB covers eight ports and the keeper's
+allocation. An agent that fails exits by itself. */}}
 {{- $arenaGiB := div (include "p2pkv.bytes" .Values.config.store.capacity | int64) 1073741824 }}
-{{- $startupSeconds := default (max 1800 (mul 6 $arenaGiB)) .Values.startupSeconds | int64 }}
+{{- $startupSeconds := default (max 1800 (mul 7 $arenaGiB)) .Values.startupSeconds | int64 }}
 {{- $sharedPath := hasPrefix "/" $shared | ternary $shared "" }}
 {{- if and $sharedPath (not .Values.sharedVolume) }}
 {{- fail (printf "config.shared.url: set sharedVolume to the volume to mount at %s" $shared) }}
@@ -32,6 +33,8 @@ metadata:
   name: {{ include "p2pkv.fullname" . }}
   labels:
     {{- include "p2pkv.labels" . | nindent 4 }}
+  annotations: # read by the next upgrade
+    p2pkv/image-without-keeper: {{ and (not $keeper) (include "p2pkv.imageLacksKeeper" .) | empty | ternary "none" (include "p2pkv.image" .) | quote }}
 spec:
   selector:
     matchLabels:
@@ -44,6 +47,9 @@ spec:
     metadata:
       labels:
         {{- include "p2pkv.selector" . | nindent 8 }}
+        {{- if $keeper }}
+        p2pkv/uses-keeper: "true"
+        {{- end }}
         {{- with .Values.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -54,57 +60,24 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      serviceAccountName: {{ include "p2pkv.fullname" . }}
-      automountServiceAccountToken: false
-      # The environment variables of a Service named p2pkv would look like agent settings.
-      enableServiceLinks: false
+      {{- include "p2pkv.nodePod" . | nindent 6 }}
       {{- if .Values.hostNetwork }}
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
+      {{- with include "p2pkv.priorityClass" . }}
       priorityClassName: {{ . }}
       {{- end }}
-      # Includes time to finish in-flight reads and to flush the storage tiers.
-      terminationGracePeriodSeconds: {{ add .Values.drainSeconds 30 $writing }}
+      # Includes time for the preStop hook, to finish in-flight reads and to flush the storage tiers.
+      terminationGracePeriodSeconds: {{ add ($keeper | empty | ternary 0 15) (include "p2pkv.handOverSeconds" .) 30 $writing }}
       {{- with .Values.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if .Values.affinity }}
+      {{- with include "p2pkv.affinity" . }}
       affinity:
-        {{- toYaml .Values.affinity | nindent 8 }}
-      {{- else if .Values.gpuNodesOnly }}
-      affinity:
-        nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms: # a node must match at least one
-              - matchExpressions: [{key: nvidia.com/gpu.present, operator: In, values: ["true"]}]
-              - matchExpressions: [{key: feature.node.kubernetes.io/amd-gpu, operator: In, values: ["true"]}]
-              - matchExpressions: [{key: cloud.google.com/gke-accelerator, operator: Exists}]
-              - matchExpressions: [{key: kubernetes.azure.com/accelerator, operator: Exists}]
-              - matchExpressions: [{key: k8s.amazonaws.com/accelerator, operator: Exists}]
-              - matchExpressions: [{key: karpenter.k8s.aws/instance-gpu-count, operator: Exists}]
+        {{- . | nindent 8 }}
       {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      securityContext:
-        runAsUser: {{ $user }}
-        runAsGroup: {{ .Values.user }}
-        runAsNonRoot: {{ ne $user 0 }}
-        fsGroup: {{ .Values.user }} # grants read access to the Secrets
-        supplementalGroups: [{{ .Values.engines.group }}]
-        seccompProfile: {type: RuntimeDefault}
-        {{- with .Values.seLinuxOptions }}
-        seLinuxOptions:
-          {{- toYaml . | nindent 10 }}
-        {{- end }}
       {{- if .Values.prepareDirectories }}
       initContainers:
         - name: directories
@@ -144,6 +117,10 @@ spec:
           command: [p2pkv, agent]
           env: # also applies to p2pkv commands run in this container
             - {name: P2PKV_CONFIG, value: /etc/p2pkv/config/p2pkv.yaml}
+            {{- if $keeper }}
+            # Not in the ConfigMap, which older agents and routers also read during an upgrade.
+            - {name: P2PKV_STORE_KEEPER, value: {{ include "p2pkv.keeperSocket" . | quote }}}
+            {{- end }}
             {{- if not .Values.config.peer.advertise }}
             - name: P2PKV_PEER_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -158,16 +135,20 @@ spec:
           ports:
             - {name: http, containerPort: {{ .Values.config.http.port }}}
             - {name: peer, containerPort: {{ .Values.config.peer.port }}} # also UDP; a port listed twice is lost during upgrades
-          {{- if .Values.drainSeconds }}
+          {{- if $keeper }}
           lifecycle:
-            preStop:
-              exec: {command: [p2pkv, drain, --within, {{ .Values.drainSeconds | quote }}]}
+            preStop: # If the same upgrade replaces the keeper, keep running until the new one has received the memory.
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - sleep 2; timeout 11 sh -c 'until p2pkv keeper --status --socket "$P2PKV_STORE_KEEPER"; do sleep 1; done; sleep 2' || true
           {{- end }}
           startupProbe:
             {{- include "p2pkv.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
             periodSeconds: 2
             failureThreshold: {{ div (add $startupSeconds 1) 2 }}
-          # Deliberately tolerant, because a restart discards the agent's cache.
+          # Deliberately tolerant, because engines get no hits during a restart.
           livenessProbe:
             {{- include "p2pkv.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
             periodSeconds: 10
@@ -186,10 +167,7 @@ spec:
               add: [IPC_LOCK]
               {{- end }}
           resources:
-            requests:
-              {{- include "p2pkv.resources" (dict "root" . "own" .Values.resources.requests) | nindent 14 }}
-            limits:
-              {{- include "p2pkv.resources" (dict "root" . "limit" true "own" .Values.resources.limits) | nindent 14 }}
+            {{- (include "p2pkv.resources" . | fromYaml).agent | toYaml | nindent 12 }}
             {{- if .Values.rdma.claimTemplate }}
             claims: [{name: rdma}]
             {{- end }}

@@ -1,0 +1,46 @@
+{{- /* The resources of the agent and keeper containers, under those keys.
+
+A node's total request is the same with and without a keeper, so that an upgrade fits on a full node. With 4 KiB pages, page
+tables take 1/512 of the arena in each process that maps it (the agent and the NIXL process), and the kernel's page index takes
+1/448 in the container that allocates it. The prefix index grows only with the cell, so its budget is only in the limit. */}}
+{{- define "p2pkv.resources" -}}
+{{- $store := .Values.config.store -}}
+{{- $capacity := include "p2pkv.bytes" $store.capacity | int64 -}}
+{{- $huge := eq (default "auto" $store.huge_pages) "huge" -}}
+{{- $arena := $huge | ternary 0 $capacity -}}
+{{- $process := 67108864 -}}
+{{- $request := add $arena (div $arena 256) (include "p2pkv.bytes" .Values.memoryOverhead) -}}
+{{- $limit := add $request (include "p2pkv.bytes" (default "4GiB" .Values.config.peer.index_budget)) -}}
+{{- $memory := dict "agent" (dict "requests" $request "limits" $limit) -}}
+{{- $charged := "agent" -}}
+{{- if include "p2pkv.hasKeeper" . -}}
+{{- $charged = "keeper" -}}
+{{- $moved := add $arena (div $arena 400) $process -}}
+{{- $_ := set $memory "keeper" (dict "requests" $moved "limits" (add $arena (div $arena 200) (div (mul 3 $process) 2))) -}}
+{{- $_ := set $memory "agent" (dict "requests" (max $process (sub $request $moved)) "limits" (max $process (sub $limit $arena))) -}}
+{{- end -}}
+{{- $keeper := dig "resources" (dict "requests" (dict "cpu" "0")) (default dict .Values.keeper) -}}
+{{- $all := dict "agent" (default dict .Values.resources) "keeper" $keeper | deepCopy -}}
+{{- range $container, $amounts := $memory -}}
+{{- range $kind, $bytes := $amounts -}}
+{{- $resources := set (default dict (index $all $container $kind)) "memory" (toString $bytes) -}}
+{{- if and $huge (eq $container $charged) -}}
+{{- $_ := set $resources "hugepages-2Mi" (mul 2097152 (div (add $capacity 2097151) 2097152) | toString) -}}
+{{- else if $huge -}}
+{{- $_ := unset $resources "hugepages-2Mi" -}}
+{{- end -}}
+{{- if and $.Values.rdma.resource (eq $container "agent") -}}
+{{- $_ := set $resources $.Values.rdma.resource (toString $.Values.rdma.count) -}}
+{{- end -}}
+{{- $_ := set (get $all $container) $kind $resources -}}
+{{- end -}}
+{{- end -}}
+{{- /* With huge_pages: auto, the arena uses the huge pages that `resources` requests, so they move with it. */ -}}
+{{- if and (eq $charged "keeper") (eq (default "auto" $store.huge_pages) "auto") -}}
+{{- range $kind, $resources := $all.agent -}}
+{{- $_ := merge (get $all.keeper $kind) (pick $resources "hugepages-2Mi") -}}
+{{- $_ := unset $resources "hugepages-2Mi" -}}
+{{- end -}}
+{{- end -}}
+{{- toYaml $all -}}
+{{- end }}
