@@ -120,3 +120,24 @@ tests:
           - { labels: '{alertname="P2pkvLayoutsDiffer"}', value: 1 }
           - { labels: '{alertname="P2pkvEngineRefused"}', value: 1 }
           - { labels: '{alertname="P2pkvSharingDisabled"}', value: 1 }
+
+  - name: kept memory
+    interval: 1m
+    input_series:
+      - { series: 'p2pkv_memory_kept{instance="a"}', values: "0x45 1x45" }
+      - { series: 'p2pkv_memory_kept{instance="keeper replaced"}', values: "1x38 0x2 1x50" }
+      - { series: 'p2pkv_memory_cold_start{instance="a", cause="crashes"}', values: "1x90" }
+      - { series: 'p2pkv_memory_cold_start{instance="rebooted", cause="new"}', values: "1x90" }
+      - { series: 'p2pkv_memory_fenced_slots{instance="a"}', values: "8x45 0x45" }
+      - { series: 'p2pkv_memory_fenced_slots{instance="just restarted"}', values: "0x38 8x2 0x50" }
+      - { series: 'p2pkv_memory_corrupt_blocks_total{instance="a"}', values: "_x35 2x55" }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="P2pkvMemoryNotKept", instance="a"}', value: 1 }
+          - { labels: '{alertname="P2pkvColdStart", instance="a"}', value: 1 }
+          - { labels: '{alertname="P2pkvMemoryFenced", instance="a"}', value: 1 }
+          - { labels: '{alertname="P2pkvBlocksRejected", instance="a"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 70m

@@ -39,11 +39,39 @@ groups:
           summary: "{{ $labels.instance }} has only {{ $value | humanizePercentage }} of its memory outside the arena available."
           description: The agent or an engine may be OOM-killed. Lower store.capacity, or raise the memory limit.
           runbook_url: docs/runbook.md#p2pkv-memory-short
+      - alert: P2pkvMemoryNotKept
+        expr: p2pkv_memory_kept == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The p2pkv agent {{ $labels.instance }} has lost its keeper."
+          description: The agent still serves, but a restart would empty its memory tier.
+          runbook_url: docs/runbook.md#p2pkv-memory-not-kept
+      - alert: P2pkvColdStart
+        # The gauge stays set until the agent's next start, so the alert covers only the first hour. Other causes are planned.
+        expr: p2pkv_memory_cold_start{cause=~"unreadable|crashes"} == 1 unless p2pkv_memory_cold_start offset 1h == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has discarded its kept memory: {{ $labels.cause }}."
+          description: The node's memory tier started empty. The agent's log names the reason.
+          runbook_url: docs/runbook.md#p2pkv-cold-start
+      - alert: P2pkvMemoryFenced
+        expr: p2pkv_memory_fenced_slots > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reuse {{ $value | humanize }} slots since its restart."
+          description: An engine that used them before the restart is stopped, or still holds their blocks.
+          runbook_url: docs/runbook.md#p2pkv-memory-fenced
 
   - name: p2pkv.blocks
     rules:
       - alert: P2pkvBlocksRejected
-        expr: sum without (reason) (increase(p2pkv_discarded_blocks_total{reason=~"checksum|bad_in_memory"}[15m])) > 0
+        # Adopted blocks may be verified before the first scrape, so that their counter is never seen to rise.
+        expr: |
+          sum without (reason) (increase(p2pkv_discarded_blocks_total{reason=~"checksum|bad_in_memory"}[15m])) > 0
+            or increase(p2pkv_memory_corrupt_blocks_total[15m]) > 0
+            or (p2pkv_memory_corrupt_blocks_total > 0 unless p2pkv_memory_corrupt_blocks_total offset 15m)
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has discarded {{ $value | humanize }} corrupt blocks in 15 minutes."
