@@ -34,6 +34,8 @@ has timed out.
 """
 BACKOFF_S: Final = (0.05, 2.0)
 """Initial and maximum delay between attempts to reconnect to the agent."""
+ABSENT_BACKOFF_S: Final = 0.25
+"""Maximum delay while nothing listens on the socket. Such an attempt is cheap, and a restarted agent has hits ready."""
 
 WATCH_MS: Final = 1_000
 """Interval in milliseconds at which the disconnect-monitoring thread checks for a disconnect that it has missed.
@@ -59,6 +61,12 @@ def retry_delays_s() -> Iterator[float]:
     while True:
         yield delay_s
         delay_s = min(2 * delay_s, delay_max_s)
+
+
+def next_delay_s(delays_s: Iterator[float], error: Exception) -> float:
+    """Return the next of :func:`retry_delays_s`, shortened if ``error`` shows that no agent is running."""
+    absent = isinstance(error.__cause__, FileNotFoundError | ConnectionRefusedError)
+    return min(next(delays_s), ABSENT_BACKOFF_S if absent else math.inf)
 
 
 class Announceable(Protocol):
@@ -356,11 +364,11 @@ class Link:
                     region.announce(connection, deadline)
                 except InvalidArgument:
                     pass  # the engine truncated the file; the agent rejects only the jobs for this region
-        except P2PKVError:
+        except P2PKVError as error:
             if connection is not None:
                 connection.close("registering the open layouts and regions failed")
             self._timing_out_since = (self._timing_out_since or now) if time.monotonic() >= deadline else None
-            self._retry_at = time.monotonic() + next(self._delays_s)
+            self._retry_at = time.monotonic() + next_delay_s(self._delays_s, error)
             raise
         self._delays_s, self._timing_out_since = retry_delays_s(), None
         connection.watch(self._hang_timeout_s)

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from p2pkv.client.link import retry_delays_s
+from p2pkv.client.link import next_delay_s, retry_delays_s
 from p2pkv.errors import InvalidArgument, P2PKVError
 
 log = logging.getLogger("vllm.p2pkv")  # vLLM formats only its own loggers; elsewhere this reaches the root logger
@@ -87,10 +87,12 @@ class ReconnectThread:
                 return
             try:
                 self._serve()
+                delay_s = next(self._delays_s)
             except Exception as error:  # device errors have no common base class
+                delay_s = next_delay_s(self._delays_s, error)
                 self._on_failure(error)
             self._attempted.set()
-            self.changed.wait(next(self._delays_s))
+            self.changed.wait(delay_s)
 
     def _on_failure(self, error: Exception) -> None:
         if (cause := str(error)) not in self._logged and not self.closed.is_set():

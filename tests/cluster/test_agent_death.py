@@ -318,6 +318,17 @@ def test_arena_is_unmapped_even_if_the_hangup_is_missed(
     assert arenas() <= others
 
 
+def test_backoff_stays_short_only_while_no_agent_listens(silent: socket.socket) -> None:
+    def delay_s(path: str) -> float:
+        with pytest.raises(AgentUnavailable) as failure:
+            link.Connection(path, name="test", deadline=0.0)
+        return link.next_delay_s(iter([2.0]), failure.value)
+
+    assert delay_s(path := silent.getsockname()) == 2.0
+    silent.close()
+    assert delay_s(path) == delay_s(f"{path}.missing") == link.ABSENT_BACKOFF_S
+
+
 def test_calls_with_short_deadlines_eventually_reconnect(cluster: Cluster) -> None:
     """Reconnecting reopens every cache, which takes longer than the deadline of any single call."""
     [agent] = cluster.start(1, http_on=False)
