@@ -34,7 +34,7 @@ from p2pkv.connectors.cuda_runtime import READ_ONLY, HostRegistration, enter_dev
 from p2pkv.connectors.identity import digest, model_fields_from_engine
 from p2pkv.connectors.options import StoreOptions, from_environment
 from p2pkv.connectors.pages.attached import request_deadline
-from p2pkv.connectors.registered_arena import ArenaRegistrar, RegisteredArena
+from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.store import Segments, Store, count_leading, gather, key_of, scatter
 from p2pkv.errors import AgentUnavailable, ConfigError, InvalidArgument, LayoutMismatch
 from p2pkv.types import Layout, Status

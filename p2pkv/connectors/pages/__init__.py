@@ -3,6 +3,7 @@
 * ``pool`` runs in the engine's scheduler and reports to the agent which KV block each GPU page holds.
 * ``worker`` runs in each engine worker and transfers that worker's shard of each page.
 * ``device`` copies between pages and the agent's arena.
+* ``registered_arena`` keeps the arena registered for DMA across agent restarts.
 * ``direct`` reads pages from peer engines over NIXL.
 * ``runs`` computes the byte ranges to copy.
 * ``attached`` connects a pool or a worker to the agent.

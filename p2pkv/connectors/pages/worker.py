@@ -25,9 +25,9 @@ from p2pkv.client.gets import get_through_agent
 from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
 from p2pkv.connectors.pages.device import Device, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
+from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.connectors.pages.runs import in_arena, runs_of
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
-from p2pkv.connectors.registered_arena import ArenaRegistrar, RegisteredArena
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
 from p2pkv.transport.nixl import environment
 from p2pkv.transport.rails import usable_ports
