@@ -164,6 +164,7 @@ async def test_second_agent_cannot_take_or_discard_the_memory(keeper: str, monke
             patch.setattr(startup, "WAIT_S", 0)
             await start(keeper, "4MiB")
         os.unlink(f"{keeper}.agent")
+        monkeypatch.setattr(room, "UNMAP_S", 0)
         with pytest.raises(KeeperUnavailable, match="another agent owns"):
             await start(keeper, "4MiB")
         assert fence.is_kept(memory.arena.fd)
