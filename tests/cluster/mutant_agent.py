@@ -4,6 +4,9 @@ Usage: ``python mutant_agent.py no-hold,no-check --socket ...``
 
 ``no-hold`` lets leased blocks be evicted. ``no-check`` accepts blocks that fail their checksum.
 
+With kept memory, ``no-fence`` reuses slots that an earlier run may still access, and ``stale-directory`` leaves that
+run's block directory valid. ``hasty`` removes the delays that could hide either fault.
+
 The other mutations make an owner misreport NIXL leases. ``boast`` claims that every lease lasts an hour and was still
 valid on release. ``wrong-places`` reports each block at another block's offset. ``no-places`` reports offsets beyond
 the arena.
@@ -20,8 +23,10 @@ from typing import Any
 import xxhash
 from msgspec.structs import replace
 
-from p2pkv import _native
+from p2pkv import _native, fence
+from p2pkv.agent import daemon
 from p2pkv.cli import main
+from p2pkv.store import slot_table
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import IoWorkers
@@ -102,9 +107,31 @@ def moved(pinned: Pinned, by: int) -> Pinned:
     return replace(pinned, extents=elsewhere)
 
 
+def hasty() -> None:
+    daemon.TICK_S, daemon.DRAIN_S, slot_table.SETTLE_S = 0.05, 0.0, 0.0
+
+
+def stale_directory() -> None:
+    """Give each run new directory files, instead of the kept ones."""
+    files = slot_table.DirectoryFiles
+    slot_table.DirectoryFiles = lambda store, size, kept: files(store, size)
+
+
+def run_forked(names: Sequence[str], *arguments: Any) -> None:
+    """Apply mutations in a process of :mod:`tests.cluster.forked`, and run its command."""
+    from tests.cluster import forked
+
+    for name in names:
+        MUTATIONS[name]()
+    forked._run(*arguments)
+
+
 MUTATIONS: dict[str, Callable[[], None]] = {
     "no-hold": no_hold,
     "no-check": no_check,
+    "no-fence": lambda: setattr(fence, "is_active", lambda *_: False),
+    "stale-directory": stale_directory,
+    "hasty": hasty,
     "boast": lambda: misreport_leases(lambda pinned: replace(pinned, ttl_ms=3_600_000)),
     "wrong-places": lambda: misreport_leases(lambda pinned: moved(pinned, 0)),
     "no-places": lambda: misreport_leases(lambda pinned: moved(pinned, 1 << 40)),

@@ -1,0 +1,20 @@
+"""Released clients and workers know nothing of kept memory, and are fenced all the same."""
+
+import signal
+
+import pytest
+
+from tests.pages import fenced_engine
+from tests.pages.restarts import ACCESSES, Node, interrupt
+from tests.upgrade.conftest import since_1_1
+from tests.upgrade.releases import script_in
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+
+
+@since_1_1
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_accesses_that_outlast_the_agent_are_safe(cluster, released, number):
+    with Node(cluster, engine=script_in(released, fenced_engine.__file__)) as node:
+        for access in ACCESSES:
+            assert not interrupt(node, access, number), access
