@@ -12,6 +12,7 @@ the user can fix. :func:`main` prints such an error to standard error and exits 
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
@@ -20,6 +21,8 @@ from p2pkv.errors import InvalidArgument, P2PKVError
 
 EXIT_ERROR: Final = 2
 EXIT_INTERRUPTED: Final = 130
+SHARED_MEMORY: Final = "/dev/shm"
+"""The temporary directory of a container with a read-only root file system."""
 LINE_CHARS_MAX: Final = 600
 TEXT_CHARS_MAX: Final = 4_000
 """Limits on each part of an error, which may quote input of any size or the log of a child process."""
@@ -28,6 +31,8 @@ TEXT_CHARS_MAX: Final = 4_000
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     """Run the CLI and exit. ``argv`` excludes the program name and defaults to the process's arguments."""
     arguments = list(sys.argv[1:] if argv is None else argv)
+    if not os.environ.get("TMPDIR") and not os.access("/tmp", os.W_OK) and os.access(SHARED_MEMORY, os.W_OK):
+        os.environ["TMPDIR"] = SHARED_MEMORY
     from p2pkv.cli.app import command
 
     try:

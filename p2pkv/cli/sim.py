@@ -12,6 +12,7 @@ from p2pkv.bench.sim import cell as bench
 from p2pkv.bench.sim.cell_plot import svg
 from p2pkv.cli.bench import finish
 from p2pkv.cli.durations import duration_option
+from p2pkv.cli.output import check_writable
 from p2pkv.config import files
 from p2pkv.config.durations import parse_duration
 from p2pkv.errors import InvalidArgument
@@ -49,6 +50,7 @@ def sim(
     """Simulate the gossip protocol in a cluster: update propagation, node failures, partitions, restarts and random
     faults.
     """
+    check_writable(plot, "--plot")
     if chaos:
         finish(bench.run_chaos(chaos, first=seed), json=json, check=check)
     if replay is not None:

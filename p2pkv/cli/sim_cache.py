@@ -15,6 +15,7 @@ from p2pkv.bench.sim import cache as bench
 from p2pkv.bench.sim import pool
 from p2pkv.bench.sim.cache_plot import svg
 from p2pkv.cli.bench import Check, Json, finish
+from p2pkv.cli.output import check_writable
 from p2pkv.errors import InvalidArgument
 from p2pkv.store.eviction.policy import POLICIES, Policy, policy_class
 
@@ -46,8 +47,7 @@ def sim_cache(
     policies, node_counts = parse_policies(policy), parse_node_counts(nodes)
     if node_counts and policy not in ("all", "reuse", "ours"):
         raise InvalidArgument("--nodes simulates only the default eviction policy", hint="Leave out --policy.")
-    if plot is not None and not plot.parent.is_dir():
-        raise InvalidArgument("the directory for --plot does not exist", path=plot.parent)
+    check_writable(plot, "--plot")
     progress = Progress()
     requests = traces.read(trace)
     distinct = bench.distinct_blocks(requests)

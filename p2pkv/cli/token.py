@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import errno
 import os
 import secrets
 from pathlib import Path
@@ -50,6 +51,8 @@ def token(
             out.write(_appended(before, f"{role} {name} {secrets.token_urlsafe(TOKEN_BYTES)}\n"))
     except OSError as error:
         hint = "Run this as the file's owner."
+        if error.errno == errno.EROFS:
+            hint = "If the token file is a mounted Secret, change it with kubectl."
         raise ConfigError(
             "the API token file cannot be written", path=file, reason=error.strerror, hint=hint
         ) from error

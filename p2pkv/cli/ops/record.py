@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import hashlib
 import json
-import os
 import secrets
 import signal
 import sys
@@ -21,13 +20,16 @@ import typer
 from p2pkv.agent.http.auth import RECORD
 from p2pkv.cli.durations import duration_option
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint
-from p2pkv.errors import ConfigError
+from p2pkv.cli.output import create, messages
 
 POLL_INTERVAL_S: Final = 1.0
 
 
 def record(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Output file; gzipped if the name ends in .gz.")],
+    file: Annotated[
+        Path,
+        typer.Argument(metavar="FILE", help="Output file, or - for standard output; gzipped if the name ends in .gz."),
+    ],
     for_s: Annotated[
         float | None, duration_option("--for", 1, 30 * 86_400, "Duration; default: until Ctrl-C.", optional=True)
     ] = None,
@@ -61,7 +63,7 @@ def record(
                 answer = endpoint.post("/v1/record", {"recording": answer["recording"], "stop": stop}, RECORD)
         finally:
             left_out = f"; {answer['left_out']} more were dropped" * bool(answer["left_out"])
-            print(f"{file}: {written} requests{left_out}.")
+            print(f"{file}: {written} requests{left_out}.", file=messages(file))
 
 
 def line(request: dict[str, Any], salt: bytes) -> bytes:
@@ -79,11 +81,7 @@ def _create(path: Path) -> Iterator[IO[bytes] | gzip.GzipFile]:
     Raises:
         ConfigError: the file already exists or cannot be created.
     """
-    try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    except OSError as error:
-        raise ConfigError("the trace file cannot be written", path=path, reason=error.strerror) from error
-    with os.fdopen(descriptor, "wb") as plain:
+    with create(path, "trace file") as plain:
         if path.suffix != ".gz":
             yield plain
             return

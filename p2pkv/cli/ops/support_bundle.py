@@ -11,6 +11,7 @@ import io
 import json
 import os
 import re
+import sys
 import tarfile
 import time
 from collections.abc import Callable, Iterable
@@ -25,9 +26,10 @@ from p2pkv.agent.diagnostics.tiers import without_block_names
 from p2pkv.agent.http.auth import SUPPORT
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, plain
 from p2pkv.cli.ops.doctor import examine
+from p2pkv.cli.output import STDOUT, create, default_path, messages
 from p2pkv.config import Config
 from p2pkv.config.files import encoding_of
-from p2pkv.errors import ConfigError, P2PKVError
+from p2pkv.errors import InvalidArgument, P2PKVError
 
 REDACTED: Final = "[removed]"
 SECRET_NAME: Final = re.compile(r"SECRET|TOKEN|PASSWORD|PASSWD|CREDENTIAL|API_?KEY|ACCESS_?KEY|PRIVATE", re.IGNORECASE)
@@ -45,7 +47,13 @@ FILE_BYTES_MAX: Final = 1 << 20
 def support_bundle(
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", metavar="PATH", help="Archive path; default: p2pkv-NODE-TIME.tar.gz."),
+        typer.Option(
+            "--output",
+            "-o",
+            metavar="PATH",
+            help="Archive path, or - for standard output; default: p2pkv-NODE-TIME.tar.gz in the working directory, "
+            "or in the temporary directory if the former is read-only.",
+        ),
     ] = None,
     agent: AgentOption = "",
     config: ConfigOption = None,
@@ -56,6 +64,9 @@ def support_bundle(
     Secrets, prompts and block hashes are excluded. The archive lists any part that could not be collected. Collecting
     the log and the agent's settings requires an API token.
     """
+    if output == STDOUT and sys.stdout.isatty():
+        hint = "Redirect standard output to a file, and run kubectl exec without -t."
+        raise InvalidArgument("the support bundle cannot be written to a terminal", hint=hint)
     endpoint = Endpoint(agent, config)
     parts: dict[str, Callable[[], Any]] = {
         "status.json": lambda: endpoint.get("/v1/status"),
@@ -80,11 +91,14 @@ def support_bundle(
     node = "node"
     if "status.json" in files:
         node = str(json.loads(files["status.json"]).get("node", ""))[:16]
-    path = output or Path(f"p2pkv-{re.sub(r'[^0-9a-f]', '', node) or 'node'}-{time.strftime('%Y%m%dT%H%M%S')}.tar.gz")
-    _write(path, {name: redact(text, secret) for name, text in files.items()})
-    print(f"{path}: {len(files)} files, no secrets. Review the archive before you share it.")
-    for each in missing:
-        print(f"left out: {plain(each)}")
+    stem = f"p2pkv-{re.sub(r'[^0-9a-f]', '', node) or 'node'}-{time.strftime('%Y%m%dT%H%M%S')}"
+    path = output or default_path(f"{stem}.tar.gz")
+    folder = stem if path == STDOUT else path.name.partition(".")[0]
+    _write(path, folder, {name: redact(text, secret) for name, text in files.items()})
+    lines = [f"{path}: {len(files)} files, no secrets. Review the archive before you share it."]
+    if output is None and path.is_absolute():
+        lines.append("The working directory is not writable. To get a bundle out of a container, use: -o - > FILE")
+    print(*lines, *(f"left out: {plain(each)}" for each in missing), sep="\n", file=messages(path))
 
 
 def _add(files: dict[str, str], missing: list[str], name: str, read: Callable[[], Any]) -> None:
@@ -128,21 +142,13 @@ def redact(text: str, secret: Iterable[str]) -> str:
     return without_block_names(text)
 
 
-def _write(path: Path, files: dict[str, str]) -> None:
+def _write(path: Path, folder: str, files: dict[str, str]) -> None:
     """Write the files to a new gzipped tar archive, readable only by its owner.
 
     Raises:
         ConfigError: the archive already exists or cannot be created.
     """
-    try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    except OSError as error:
-        hint = "Choose another path with --output."
-        raise ConfigError(
-            "the support bundle cannot be written", path=path, reason=error.strerror, hint=hint
-        ) from error
-    folder = path.name.partition(".")[0]
-    with os.fdopen(descriptor, "wb") as out, tarfile.open(fileobj=out, mode="w:gz") as archive:
+    with create(path, "support bundle") as out, tarfile.open(fileobj=out, mode="w:gz") as archive:
         for name, text in sorted(files.items()):
             data = text.encode(errors="replace")
             entry = tarfile.TarInfo(f"{folder}/{name}")
