@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.ops.drain_copies import STEP_BLOCKS, OtherCopies
+from p2pkv.agent.ops.drain_copies import RECONFIRM_S, STEP_BLOCKS, OtherCopies
 from p2pkv.agent.ops.drain_offers import Offers
 from p2pkv.agent.ops.drain_order import DrainOrder, Listing, Pages
 from p2pkv.agent.ops.types import DrainRequest, DrainState
@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 
 LEASES_FIRST_SHARE: Final = 0.1
 """Fraction of a drain's time for which retention leases move alone. Hot blocks then follow, even if leases stall."""
+CLOSING_SHARE: Final = 0.05
+"""Fraction of a shutdown's hand-over time that is left for the final check, which restores the eviction order."""
 GRACE_S: Final = 0.1
 PASSES_MAX: Final = 3
 """Maximum number of passes in which a draining node copies its KV blocks to peers.
@@ -132,9 +134,11 @@ class Drain:
         """Start draining this node unless a drain has already started, and wait up to ``within_s`` seconds for the
         drain to finish.
         """
-        self.apply(DrainRequest(within_s=within_s))
+        self.apply(DrainRequest(within_s=within_s - min(RECONFIRM_S, CLOSING_SHARE * within_s)))
         assert self._task is not None
         await asyncio.wait([self._task], timeout=within_s + GRACE_S)  # the task has its own timeout
+        if not self._task.done():
+            log.info("the drain has used all of peer.hand_over_s: peers took %d blocks", self.progress().came)
 
     def progress(self) -> DrainState:
         """Return the drain's current progress."""

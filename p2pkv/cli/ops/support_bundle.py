@@ -88,7 +88,7 @@ def support_bundle(
         missing.append(f"settings.json and log.txt: {error} Get the log with journalctl -u p2pkv or kubectl logs")
     files["README.txt"] = _readme(files, missing)
     secret = secrets(endpoint.settings)
-    node = "node"
+    node = ""
     if "status.json" in files:
         node = str(json.loads(files["status.json"]).get("node", ""))[:16]
     stem = f"p2pkv-{re.sub(r'[^0-9a-f]', '', node) or 'node'}-{time.strftime('%Y%m%dT%H%M%S')}"

@@ -232,3 +232,14 @@ async def test_listing_stays_close_to_what_peers_take(monkeypatch: pytest.Monkey
     monkeypatch.setattr(leaving.hot, "page", page := AsyncMock(wraps=leaving.hot.page))
     await leaving.drain.hand_over(600.0)
     assert leaving.has[2] == keys[:10] and page.await_count < 10
+
+
+async def test_shutdown_logs_a_drain_that_it_cuts_short(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(OtherCopies, "reconfirm", lambda _: asyncio.Event().wait())
+    leaving = Leaving(n2=0)
+    with caplog.at_level("INFO"):
+        await leaving.drain.hand_over(0.01)
+    await leaving.drain.stop()
+    assert "peers took 0 blocks" in caplog.text
