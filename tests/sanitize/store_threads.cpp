@@ -3,8 +3,11 @@
 // Each thread randomly reserves, writes, commits, aborts, parks, pins, reads, releases and deletes. A "write" stores the
 // block's generation in a shadow word per page, which reveals two writers in one slot or a write under a lease. At the
 // end, the test checks the store's consistency, and that replaying the events yields the stored blocks.
+// The first store has no slot table. Each later one adopts its predecessor's, and verifies its blocks concurrently.
 //
 // Arguments: seed, rounds per thread, and "hold" or "ignore" (leases). Exits with 0, or prints the failure.
+#include <sys/mman.h>
+
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
@@ -18,6 +21,7 @@ namespace {
 using namespace p2pkv::store;
 
 constexpr unsigned kThreads = 4;
+constexpr uint32_t kRuns = 20;
 constexpr uint64_t kPagesOfArena = 60;
 constexpr uint64_t kPagesOfExtent = 6;
 constexpr uint64_t kWriting = uint64_t{1} << 63;
@@ -63,7 +67,7 @@ struct Report {
 struct Shared {
     Store& store;
     const std::vector<uint64_t>& spaces;
-    Pages pages;
+    Pages& pages;
     std::atomic<uint64_t> clock{0};
 };
 
@@ -169,22 +173,21 @@ std::string replay(const Events& events, const Store& store) {
     return keys.size() == here.size() ? std::string() : "a removed block has no event";
 }
 
-}  // namespace
-
-int main(int argc, char** argv) {
-    if (argc != 4) return 2;
-    const uint64_t seed = std::strtoull(argv[1], nullptr, 10), rounds = std::strtoull(argv[2], nullptr, 10);
+// Stress one store, and add the results to `all`.
+void stress(uint32_t run, int table_fd, Pages& arena, uint64_t seed, uint64_t rounds, bool ignore_leases, Report& all) {
     Options options;
     options.capacity_bytes = kPagesOfArena * kPageBytes;
     options.extent_bytes = kPagesOfExtent * kPageBytes;
     options.leases.leases_per_holder_max = 8;
     options.pinned_bytes_max = options.capacity_bytes * 3 / 4;
     Store store(options);
-    store.ignore_leases_for_tests(std::string(argv[3]) == "ignore");
+    store.ignore_leases_for_tests(ignore_leases);
     const std::vector<uint64_t> spaces{1, 2, 5};
     for (const uint64_t pages : spaces) store.open(pages, pages * kPageBytes, pages * kPageBytes);
 
-    Shared shared{store, spaces, Pages(options.capacity_bytes)};
+    const auto fences = run == 0 ? std::vector<uint32_t>() : store.adopt(table_fd, run, false, 0).fences;
+
+    Shared shared{store, spaces, arena};
     std::vector<std::unique_ptr<Worker>> workers;
     std::vector<std::thread> running;
     std::atomic<unsigned> left{kThreads};
@@ -201,6 +204,10 @@ int main(int argc, char** argv) {
         events.keys.insert(events.keys.end(), more.keys.begin(), more.keys.end());
         events.tiers.insert(events.tiers.end(), more.tiers.begin(), more.tiers.end());
     };
+    while (const auto blocks = store.next_unverified(kPageBytes))
+        for (const BlockRef& block : *blocks)
+            store.end_verification(*block, arena.written_by({true, block->offset, block->length, block->generation}));
+    for (const uint32_t since : fences) store.lift_fence(since);
     while (left != 0) {
         listen();
         std::this_thread::yield();
@@ -208,7 +215,6 @@ int main(int argc, char** argv) {
     for (std::thread& thread : running) thread.join();
     listen();
 
-    Report all;
     for (const auto& worker : workers) {
         all.puts += worker->report.puts;
         all.leases += worker->report.leases;
@@ -217,6 +223,26 @@ int main(int argc, char** argv) {
     }
     if (all.problem.empty()) all.problem = store.problem();
     if (all.problem.empty()) all.problem = replay(events, store);
+    if (all.problem.empty() && store.corrupt_blocks() != 0) all.problem = "an adopted block's slot changed";
+
+    // Leave leases and reservations for the next store to fence.
+    for (const uint64_t space : spaces) {
+        BlockRef block;
+        store.reserve(space, "unfinished", 0, &block);
+        for (const std::string& key : store.keys(space, 1)) store.pin(space, {key}, 1, 0, 0);
+    }
+}
+
+}  // namespace
+
+int main(int argc, char** argv) {
+    if (argc != 4) return 2;
+    const uint64_t seed = std::strtoull(argv[1], nullptr, 10), rounds = std::strtoull(argv[2], nullptr, 10);
+    const int table_fd = memfd_create("slots", 0);
+    Pages arena(kPagesOfArena * kPageBytes);
+    Report all;
+    for (uint32_t run = 0; run < kRuns && all.problem.empty(); ++run)
+        stress(run, table_fd, arena, seed * kRuns + run, run == 0 ? rounds : rounds / kRuns, std::string(argv[3]) == "ignore", all);
     if (all.problem.empty() && std::min({all.puts, all.leases, all.refused}) < rounds / 4) all.problem = "too little was done";
     std::fprintf(stderr, "%s", all.problem.c_str());
     return all.problem.empty() ? 0 : 1;
