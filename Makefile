@@ -32,7 +32,7 @@ SIM_SEEDS ?= 1000
 SIM_ARGS ?=
 SOAK_ARGS ?= --minutes 60
 LOCK_ARGS ?= --upgrade
-BENCHES ?= fetch store saves failover stress idle index gossip faults ttft
+BENCHES ?= fetch store saves restart failover stress idle index gossip faults ttft
 BENCH_ARGS ?=
 
 BIN := $(VENV)/bin

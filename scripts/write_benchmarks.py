@@ -115,6 +115,23 @@ def saves_table(report: Report) -> str:
     return table(head, ([row[name] for name in columns] for row in report["rows"]))
 
 
+def restart_table(report: Report) -> str:
+    """Return the time to the first hit after each kind of restart."""
+    head = ["Stopped by", "Blocks", "Blocks kept", "Exit, s", "Start to first hit, s", "Agent's CPU until then, s"]
+    rows = (
+        [
+            row["signal"],
+            f"{row['blocks']:,}",
+            f"{row['kept_blocks']:,}",
+            row["stop_s"],
+            row["first_hit_s"],
+            row["cpu_s"],
+        ]
+        for row in report["rows"]
+    )
+    return table(head, rows)
+
+
 def baselines_table(report: Report) -> str:
     """Return other systems' read times beside p2pkv's. Losses are bold."""
     own = {(row["case"], row["transport"]): row for row in report["rows"] if row["over"]}
@@ -211,6 +228,7 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "faults": faults_table,
     "index": index_table,
     "saves": saves_table,
+    "restart": restart_table,
     "rivals": baselines_table,
     "hit": hit_table,
     "fleet": fleet_table,

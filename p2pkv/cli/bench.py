@@ -225,6 +225,16 @@ def idle(quick: Quick = False, json: Json = False, check: Check = False) -> None
 
 
 @app.command()
+def restart(quick: Quick = False, json: Json = False, check: Check = False) -> None:
+    """Measure how soon a restarted agent serves hits from a million kept blocks. Needs 6 GiB of memory."""
+    from p2pkv.bench import restart as bench
+
+    with interruptible():
+        measured = bench.run(quick=quick)
+    finish(measured, json=json, check=check)
+
+
+@app.command()
 def saves(quick: Quick = False, json: Json = False, check: Check = False) -> None:
     """Measure the agent's event loop load while saving the KV pages of 8 GPUs. Needs 10 GiB of memory (5 GiB with
     --quick).
