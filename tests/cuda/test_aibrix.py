@@ -10,6 +10,7 @@ from tests.cluster.agents import eventually
 from tests.conformance.replicas.aibrix import AIBrix
 from tests.conformance.replicas.tensors import bytes_of, tensor_of
 from tests.cuda import standin
+from tests.pages.restarts import FENCED
 
 
 def run(replica, work):
@@ -46,6 +47,27 @@ def test_acquired_blocks_stay_readable_for_kernels_when_the_agent_restarts(start
     assert new.arena.registration.wait(60)
     eventually(lambda: standin.counters().registered_bytes == arena_bytes, why="the old arena is unregistered")
     run(replica, replica.manager._l2_cache._backend.release(new))
+
+
+def test_kept_memory_is_registered_once_and_fenced_only_by_acquired_blocks(start, cell, cluster, monkeypatch):
+    (agent,) = cluster.start(keeper=True)
+    monkeypatch.setattr(cell, "a", agent)
+    replica, one, other = start(AIBrix, "a", p2pkv_zero_copy=1), b"1" * BLOCK_BYTES, b"2" * BLOCK_BYTES
+    old = acquire(replica, one)
+    agent.kill()
+    agent.launch()
+    agent.ready()
+    new = eventually(lambda: acquire(replica, other), 60)
+    assert (read_by_kernel(old), read_by_kernel(new)) == (one, other)
+    assert new.arena is old.arena and agent.metric(FENCED)
+
+    registration = new.arena.registration
+    for block in (old, new):
+        run(replica, replica.manager._l2_cache._backend.release(block))
+    eventually(lambda: not agent.metric(FENCED), 60, why="the quarantine ends")
+    agent.kill()
+    agent.keeper.kill()
+    eventually(lambda: not registration.registered_bytes, 60, why="an idle engine unregisters the arena")
 
 
 def test_pinned_buffers_are_allocated_on_the_engines_gpu(start):

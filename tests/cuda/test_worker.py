@@ -142,6 +142,23 @@ def test_an_agent_restart_with_a_256_gib_arena_never_holds_the_drivers_lock_for_
     assert 0 < standin.counters().longest_lock_hold_us <= 50_000
 
 
+def test_kept_memory_is_registered_once_and_unregistered_after_its_keeper(cluster, start):
+    (agent,) = cluster.start(capacity="256MiB", keeper=True)
+    store(agent)
+    rank, pages = start(agent), list(range(len(KEYS)))
+    assert rank.pages.wait_registered(100)
+    registration = rank.pages._agent.registration
+    agent.kill()
+    agent.launch()
+    agent.ready()
+    eventually(lambda: rank.load(pages), 60, why="the adopted blocks are loaded")
+    rank.verify(pages)
+    assert rank.pages._agent.registration is registration and registration.registered_bytes == 256 << 20
+    agent.kill()
+    agent.keeper.kill()
+    eventually(lambda: not registration.registered_bytes, 60, why="the arena is unregistered")
+
+
 def test_an_agent_that_comes_up_during_graph_capture_does_not_break_it(cluster, start):
     (agent,) = cluster.start(capacity="1GiB")
     agent.kill()

@@ -10,6 +10,7 @@ import itertools
 import json
 import signal
 import subprocess
+import threading
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -20,10 +21,12 @@ import pytest
 from p2pkv.bench.busy import pinning
 from p2pkv.launch.cluster import Cluster
 from p2pkv.launch.completions import complete, prompt_of
+from p2pkv.launch.keeper import LocalKeeper
 from p2pkv.launch.ports import free_ports
 from p2pkv.launch.queries import query_agent, wait_visible
 from tests.cluster.agents import eventually
 from tests.e2e.pair import agent_metric, engine_metric, has_nixl, reset_caches, say
+from tests.pages.restarts import ADOPTED, FENCED
 
 pytestmark = [
     pytest.mark.e2e,
@@ -52,11 +55,21 @@ def small_model(vllm_python, tmp_path_factory):
     return folder
 
 
+class KeptCluster(Cluster):
+    """A cluster whose second agent has a keeper."""
+
+    def _settings(self, i):
+        if not i:
+            return {}
+        self._children.append(keeper := LocalKeeper("keeper", self.directory))
+        return {"store.keeper": keeper.socket, "state_dir": self.directory / "state"}
+
+
 @contextlib.contextmanager
 def two_nodes(python, model):
     with (
         pytest.MonkeyPatch.context() as patch,
-        Cluster(python, model, "nixl", threads=1, gpu=False, engines_may_be_stopped=True) as cluster,
+        KeptCluster(python, model, "nixl", threads=1, gpu=False, engines_may_be_stopped=True) as cluster,
     ):
         patch.setenv("VLLM_SERVER_DEV_MODE", "1")  # for /reset_prefix_cache
         cluster.start_agents(2, cores=pinning().others)
@@ -158,6 +171,48 @@ class TestTwoReplicas:
             ratios = [decode_s(True) / decode_s(False) for _ in range(15)]
         say(f"decode beside {pulls} pulls: {median(ratios):.3f} x as long ({min(ratios):.2f} to {max(ratios):.2f})")
         assert 1 / median(ratios) >= 0.95
+
+    @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["SIGTERM", "SIGKILL"])
+    def test_agent_restart_under_load_fails_no_request_and_keeps_the_arena(self, fleet, number):
+        b, agent, over, answers = fleet.replicas[1], fleet.agents[1], threading.Event(), []
+        (earlier, cold), *known = (computed(fleet, b, tokens) for tokens in (1024, 256, 256))
+        reset_caches(b)  # waits for the saves; the engine cannot save the earlier prompt again
+
+        def keep_busy():
+            """Alternate between loads and, with a new salt, prefills that are saved."""
+            while not over.is_set():
+                asked = [
+                    threads.submit(complete, b.url, known[0][0]),
+                    threads.submit(complete, b.url, known[1][0], salt=str(next(_seeds))),
+                ]
+                answers.append([each.result() for each in asked])
+                reset_caches(b)
+
+        def wait_for_load():
+            since = len(answers) + 1
+            eventually(lambda: busy.done() or any(loaded.cached_tokens for loaded, _ in answers[since:]), 200)
+
+        with ThreadPoolExecutor(3) as threads:
+            busy = threads.submit(keep_busy)
+            try:
+                wait_for_load()
+                agent.process.send_signal(number)
+                agent.process.wait(60)
+                fleet.restart_agent(agent)
+                wait_for_load()
+            finally:
+                over.set()
+            busy.result()
+        for pair in answers:
+            assert [answer.tokens for answer in pair] == [answer.tokens for _, answer in known]
+
+        before = agent_metric(agent, "p2pkv_get_blocks_total", source="local")
+        again = complete(b.url, earlier)
+        say(f"{number.name}: {2 * len(answers)} requests, {agent_metric(agent, ADOPTED)} blocks adopted")
+        assert (again.tokens, again.cached_tokens) == (cold.tokens, 1024)
+        assert agent_metric(agent, "p2pkv_get_blocks_total", source="local") - before == 8
+        assert not agent_metric(agent, "p2pkv_peer_blocks_total"), "with no disk and no fetch, the blocks were adopted"
+        eventually(lambda: not agent_metric(agent, FENCED), 60, why="vLLM releases its fence")
 
     def test_holder_killed_mid_read_does_not_change_output(self, fleet):
         a, b = fleet.replicas

@@ -53,7 +53,8 @@ class Node(contextlib.ExitStack):
         keeper = cluster.launch_keeper()
         with self._mutated:
             (self.agent,) = cluster.start(capacity=str(SLOTS * BYTES), keeper=keeper, settings=settings, **more)
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        log = self.enter_context(self.agent.log_path.open("ab"))
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log, "bufsize": 0}
         environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
         self.engine = self.enter_context(subprocess.Popen([*engine, self.agent.socket], env=environment, **pipes))
         self.callback(self.engine.kill)
