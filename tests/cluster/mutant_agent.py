@@ -5,7 +5,8 @@ Usage: ``python mutant_agent.py no-hold,no-check --socket ...``
 ``no-hold`` lets leased blocks be evicted. ``no-check`` accepts blocks that fail their checksum.
 
 With kept memory, ``no-fence`` reuses slots that an earlier run may still access, and ``stale-directory`` leaves that
-run's block directory valid. ``hasty`` removes the delays that could hide either fault.
+run's block directory valid. ``hasty`` removes the delays that could hide either fault. ``lazy`` verifies
+adopted blocks only on request.
 
 The other mutations make an owner misreport NIXL leases. ``boast`` claims that every lease lasts an hour and was still
 valid on release. ``wrong-places`` reports each block at another block's offset. ``no-places`` reports offsets beyond
@@ -28,6 +29,7 @@ from p2pkv.agent import daemon
 from p2pkv.cli import main
 from p2pkv.store import slot_table
 from p2pkv.store.dram import DramStore
+from p2pkv.store.verifier import Verifier
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.transport.nixl.transport import NixlTransport
@@ -132,6 +134,7 @@ MUTATIONS: dict[str, Callable[[], None]] = {
     "no-fence": lambda: setattr(fence, "is_active", lambda *_: False),
     "stale-directory": stale_directory,
     "hasty": hasty,
+    "lazy": lambda: setattr(Verifier, "start", lambda _: None),
     "boast": lambda: misreport_leases(lambda pinned: replace(pinned, ttl_ms=3_600_000)),
     "wrong-places": lambda: misreport_leases(lambda pinned: moved(pinned, 0)),
     "no-places": lambda: misreport_leases(lambda pinned: moved(pinned, 1 << 40)),

@@ -19,6 +19,7 @@ from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Layout, Status
+from tests.unit.store.kept_memory import Kept
 from tests.unit.store.test_disk import memory, put
 
 MIB = 1 << 20
@@ -98,6 +99,18 @@ async def test_corrupt_blocks_beyond_the_limit_wait_for_the_next_read(
         assert await scene.pull(KEYS) == [Status.MISS] * 3
         await until(lambda: not scene.transport._deleting)
         assert scene.disk.count(LAYOUT.namespace) == left
+
+
+async def test_corrupt_adopted_block_is_not_demoted(tmp_path: Path) -> None:
+    with closing(Kept()) as kept, closing(Disks([str(tmp_path)], 4 * MIB)) as disk:
+        good, bad = kept.put(1), kept.put(2)
+        kept.view(bad)[0] ^= 1
+        kept.restart()
+        demotion = Demotion(kept.store, kept.arena, disk, RecentlyEvicted(), write="through", stop_s=0)
+        demotion.stored(good.namespace, keys := [good.key, bad.key])
+        await until(lambda: not demotion.waiting)
+        await demotion.stop()
+        assert disk.present(good.namespace, keys) == b"\1\0"
 
 
 async def test_rejected_layout_counts_as_missed_and_is_logged_once(
