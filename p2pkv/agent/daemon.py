@@ -156,13 +156,22 @@ class Agent:
         self.diagnostics = Diagnostics(self.plane)
         self.ops = Operations(self.plane, self._roster, self._recordings, recent_log)
 
+    def _import_http(self) -> None:
+        """Import the HTTP server. This blocks for 0.5 s or more, so call it before anything depends on the loop."""
+        if self.config.http.enabled:
+            importlib.import_module("p2pkv.agent.http.app")
+
     async def _build_data_plane(self, identity: Identity) -> DataPlane:
         config, exits, node = self.config, self._exits, int(identity.node)
         index = PrefixIndex(budget_bytes=parse_size(config.peer.index_budget, key="peer.index_budget"))
         ownership = OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
         tenants = Tenants(config.engine.tenants)
         if (adoption := self._adoption) is not None:
+            importing = asyncio.get_running_loop().run_in_executor(None, self._import_http)  # adoption releases the GIL
             await adoption.open(partial(create_store, config))
+            await importing
+        else:
+            self._import_http()
         network = PeerNetwork(
             settings=config.peer,
             cell=config.peer.cell,
@@ -285,9 +294,6 @@ class Agent:
             ConfigError: a setting cannot be applied on this host. Components that had started are stopped again.
         """
         try:
-            if self.config.http.enabled:
-                # The import blocks for 0.5 s or more, so it must happen before peers and engines depend on this loop.
-                importlib.import_module("p2pkv.agent.http.app")
             await self._build()
             await self._start_serving()
         except BaseException as error:

@@ -31,6 +31,8 @@ KEY_BYTES: Final = 32
 SPARE_BYTES: Final = 16 << 20
 DEADLINE_MS: Final = 30_000
 LIMIT_S: Final = 5.0
+PEER_SETTINGS: Final = {"pool.enabled": "false"}
+"""The peer holds no blocks. It exists because an agent in a cell also prepares its announcements during startup."""
 LAYOUT: Final = layout_of(BLOCK_BYTES)
 
 
@@ -56,9 +58,10 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
         fleet() as agents,
     ):
         capacity = prompts * PROMPT_BLOCKS * BLOCK_BYTES + SPARE_BYTES
-        agent = agents.start(
-            "agent", capacity_bytes=capacity, transport="tcp", settings={"store.keeper": keeper.socket}
-        )
+        agents.start("peer", capacity_bytes=SPARE_BYTES, transport="tcp", settings=PEER_SETTINGS)
+        settings = {"store.keeper": keeper.socket, "state_dir": f"{directory}/state"}
+        agent = agents.start("agent", capacity_bytes=capacity, transport="tcp", settings=settings)
+        agent.wait_for_peers(1)
         client, cache = agents.open(agent, LAYOUT)
         with client:
             for number in range(prompts):
@@ -67,7 +70,7 @@ def run(*, quick: bool = False, progress: Progress | None = None) -> Report:
                 put_all(cache, keys, blocks)
                 progress.step("storing prompts", number + 1, prompts)
         rows = [_measure(agents, agent, each, prompts, progress) for each in (signal.SIGKILL, signal.SIGTERM)]
-    overrides = {"agents": {**OVER_TCP, "store.keeper": "SOCKET"}}
+    overrides = {"agents": OVER_TCP, "measured agent": {"store.keeper": "SOCKET"}, "idle peer": PEER_SETTINGS}
     return report.make_report("restart", rows, check_targets(rows), quick=quick, overrides=overrides)
 
 

@@ -7,29 +7,29 @@ namespace p2pkv::index {
 
 void Pending::put(Change change) {
   Changes& list = list_of(change);
-  const auto [place, fresh] = places_.try_emplace(change.key);
+  const auto place = places_.find(change.key);
   count(change, 1);
-  if (fresh) {
-    place->second = list.insert(list.end(), change);
+  if (place == nullptr) {
+    places_.insert(change.key, list.insert(list.end(), change));
     return;
   }
-  count(*place->second, -1);
-  Changes& before = list_of(*place->second);
-  if (&before != &list) list.splice(list.end(), before, place->second);
-  *place->second = change;
+  count(**place, -1);
+  Changes& before = list_of(**place);
+  if (&before != &list) list.splice(list.end(), before, *place);
+  **place = change;
 }
 
 void Pending::record(Key key, std::uint32_t tier, std::uint32_t published, double due) {
   const auto found = places_.find(key);
   if (tier == published) {
-    if (found == places_.end()) return;
-    count(*found->second, -1);
-    list_of(*found->second).erase(found->second);
-    places_.erase(found);
+    if (found == nullptr) return;
+    count(**found, -1);
+    list_of(**found).erase(*found);
+    places_.erase(key);
     return;
   }
-  const bool waits = found != places_.end() && tier != 0 && found->second->tier != 0;
-  put({key, tier, published, waits ? found->second->due : due});
+  const bool waits = found != nullptr && tier != 0 && (*found)->tier != 0;
+  put({key, tier, published, waits ? (*found)->due : due});
 }
 
 std::vector<Pending::Groups> Pending::take(double now, std::size_t room, std::size_t most) {
@@ -55,7 +55,7 @@ void Pending::restart(const std::vector<std::pair<std::uint32_t, Keys>>& before)
   for (const auto& [tier, keys] : before) {
     for (std::size_t i = 0; i < keys.size(); ++i) {
       const auto found = places_.find(keys[i]);
-      if (found == places_.end() || found->second->tier != 0)
+      if (found == nullptr || (*found)->tier != 0)
         restarted.put({keys[i], tier, 0, -std::numeric_limits<double>::infinity()});
     }
   }

@@ -5,9 +5,9 @@
 #include <cstdint>
 #include <list>
 #include <string>
-#include <unordered_map>
 #include <vector>
 
+#include "flat_map.hpp"
 #include "keys.hpp"
 
 namespace p2pkv::index {
@@ -57,7 +57,7 @@ class Pending {
   }
 
   Changes removals_, additions_;  // oldest first
-  std::unordered_map<Key, Changes::iterator> places_;
+  FlatMap<Changes::iterator> places_;
   std::array<std::int64_t, kTierMax + 1> growth_{};
 };
 

@@ -150,3 +150,12 @@ def test_deltas_add_up_to_the_latest_tier_of_every_key(changes: list[tuple[int, 
         apply_deltas(deltas)
     found = {key: tier for tier, keys in replica.snapshot(0) for key in unpack_keys(keys)}
     assert found == {key: tier for key, tier in last.items() if tier is not Tier.GONE}
+
+
+def test_large_backlog_loses_no_change_while_it_grows_and_shrinks() -> None:
+    log, keys = OwnershipLog(1), range(1, 100_000)
+    log.record(keys, Tier.DRAM, 0.0)
+    log.record([key for key in keys if key % 100], Tier.GONE, 0.0)
+    log.record(keys[99::100], Tier.HBM, 0.0)
+    changes = [(tier, key) for delta in log.poll(1e3) for tier, group in entries(delta) for key in group]
+    assert sorted(changes) == [(Tier.HBM, key) for key in keys[99::100]]
