@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.transports import NIXL, NIXL_TCP, TCP
 from tests.pages.restarts import kill_at_random
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 KILLS, SEED = int(os.environ.get("KILLS", "300")), os.environ.get("KILLS_SEED", "0")
 
 
