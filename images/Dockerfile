@@ -7,30 +7,44 @@
 # python:3.11-slim-bookworm. To pin BASE, add its digest: --build-arg BASE=python:3.12-slim-bookworm@sha256:...
 ARG BASE=python:3.12-slim-bookworm
 
+# Extracts the inputs of the slow steps, so that a change to Python code compiles no C++ and installs no dependency.
+FROM ${BASE} AS inputs
+COPY pyproject.toml requirements/build.in requirements/lock.txt requirements/nixl.txt /requirements/
+COPY p2pkv /native/p2pkv
+WORKDIR /requirements
+RUN find /native -type f ! -name '*.[ch]pp' -delete \
+  && find /native -type d -empty -delete \
+  && sed -E '/^ *(--hash|#)/d; s/ \\$//' lock.txt >constraints.txt \
+  && python3 -c "import sys, tomllib; project = tomllib.load(sys.stdin.buffer)['project']; \
+extras = [each for extra in sys.argv[1:] for each in project['optional-dependencies'][extra]]; \
+print(*project['dependencies'], *extras, sep='\n')" tokenizers shared envoy events <pyproject.toml >runtime.txt \
+  && rm pyproject.toml lock.txt
+
 FROM ${BASE} AS build
-SHELL ["/bin/bash", "-euo", "pipefail", "-c"]
 # Versions are not pinned, because Debian removes older ones from its archive.
 # hadolint ignore=DL3008
 RUN apt-get update \
-  && apt-get install --yes --no-install-recommends g++ \
+  && apt-get install --yes --no-install-recommends ccache g++ \
   && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_CONSTRAINT=/src/constraints.txt
-COPY requirements/build.in requirements/lock.txt requirements/nixl.txt ./
-RUN sed -E '/^ +--hash/d; s/ \\$//' lock.txt >constraints.txt \
-  && python3 -m venv /opt/build \
-  && /opt/build/bin/pip install --requirement build.in
-ENV PATH=/opt/build/bin:$PATH
-COPY CMakeLists.txt pyproject.toml README.md LICENSE NOTICE ./
+ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PATH=/opt/build/bin:$PATH
+COPY --from=inputs /requirements/build.in /requirements/constraints.txt ./
+RUN python3 -m venv /opt/build \
+  && /opt/build/bin/pip install --constraint constraints.txt --requirement build.in
 COPY third_party third_party
+COPY CMakeLists.txt ./
+COPY --from=inputs /native ./
+RUN --mount=type=cache,target=/root/.cache/ccache \
+  cmake -S . -B /native -G Ninja -DCMAKE_CXX_COMPILER_LAUNCHER=ccache -DPython_EXECUTABLE=/opt/build/bin/python \
+  && cmake --build /native \
+  && cmake --install /native --prefix /src --strip
+COPY pyproject.toml README.md LICENSE NOTICE ./
 COPY p2pkv p2pkv
-RUN pip wheel --no-build-isolation --no-deps --wheel-dir /wheels .
-# constraints.txt pins all of these. nixl_ep (expert-parallel kernels) is unused and a third of NIXL's size.
-# hadolint ignore=DL3013
-RUN python3 -m venv --without-pip /opt/p2pkv \
-  && pip --python /opt/p2pkv install "$(echo /wheels/p2pkv-*.whl)[tokenizers,shared,envoy,events]" \
-  && pip --python /opt/p2pkv install --no-deps --requirement nixl.txt \
-  && rm -r /opt/p2pkv/lib/python3*/site-packages/nixl_ep_cu12 \
+RUN pip wheel --no-build-isolation --no-deps --wheel-dir /wheels \
+    --config-settings wheel.cmake=false --config-settings wheel.platlib=true . \
+  && python3 -m venv --without-pip /opt/p2pkv \
+  && pip --python /opt/p2pkv install --no-deps /wheels/p2pkv-*.whl \
+  && rm /opt/p2pkv/pyvenv.cfg /opt/p2pkv/bin/python* \
   && python3 -m zipfile --extract /wheels/p2pkv-*.whl /opt/p2pkv/engine
 
 FROM ${BASE}
@@ -39,6 +53,13 @@ FROM ${BASE}
 RUN apt-get update \
   && apt-get install --yes --no-install-recommends ibverbs-providers libibverbs1 librdmacm1 socat \
   && rm -rf /var/lib/apt/lists/*
+COPY --from=inputs /requirements /opt/requirements
+# nixl_ep (expert-parallel kernels) is unused and a third of NIXL's size.
+RUN export PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_CONSTRAINT=/opt/requirements/constraints.txt \
+  && python3 -m venv --without-pip /opt/p2pkv \
+  && pip --python /opt/p2pkv install --requirement /opt/requirements/runtime.txt \
+  && pip --python /opt/p2pkv install --no-deps --requirement /opt/requirements/nixl.txt \
+  && rm -r /opt/p2pkv/lib/python3*/site-packages/nixl_ep_cu12
 COPY --from=build /opt/p2pkv /opt/p2pkv
 ENV PATH=/opt/p2pkv/bin:$PATH PYTHONUNBUFFERED=1
 USER 7841:7841
