@@ -34,6 +34,8 @@ SOAK_ARGS ?= --minutes 60
 LOCK_ARGS ?= --upgrade
 BENCHES ?= fetch store saves restart failover stress idle index gossip faults ttft
 BENCH_ARGS ?=
+# Outside the checkout, because the nodes' unprivileged users must be able to reach it.
+KUBERNETES_CACHE ?= /var/cache/p2pkv-kubernetes
 
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet --no-input
@@ -221,6 +223,28 @@ test-gpu: environments ## `p2pkv doctor --gpu` in vLLM's environment
 .PHONY: helm-test
 helm-test: setup $(VENV_HELM)/.stamp ## the Helm chart: every preset, also in a real API server
 	@VENV_HELM=$(VENV_HELM) $(PYTEST) tests/helm -n $(JOBS) --dist loadfile --durations=5
+
+TEST_CLUSTER := scripts/kubernetes/cluster.sh $(KUBERNETES_CACHE)
+KUBERNETES_TESTS := $(PYTEST) tests/kubernetes -v --exitfirst --timeout=1200 --durations=10
+
+.PHONY: kubernetes-images
+kubernetes-images: ## build the images of test-kubernetes, as archives in KUBERNETES_CACHE/images (needs Debian, root, micromamba)
+	@! command -v hadolint >/dev/null || hadolint images/Dockerfile
+	@$(TEST_CLUSTER) fetch
+	@scripts/kubernetes/images.sh $(KUBERNETES_CACHE)
+
+# TEST_KUBECONFIG counts only on the command line, so that no environment can select a cluster.
+.PHONY: test-kubernetes
+test-kubernetes: setup ## the chart, the image and the guide on a private cluster, or on the one in TEST_KUBECONFIG=FILE
+ifeq ($(origin TEST_KUBECONFIG),command line)
+	@$(KUBERNETES_TESTS)
+else
+	@$(MAKE) --no-print-directory kubernetes-images vllm
+	@[ ! -e $(KUBERNETES_CACHE)/state ] || { echo "error: a cluster exists; stop it with: $(TEST_CLUSTER) down" >&2; exit 1; }
+	@$(BIN)/python -m tests.kubernetes.cpu_vllm $(KUBERNETES_CACHE)/files/vllm
+	@trap '$(TEST_CLUSTER) down' EXIT; $(TEST_CLUSTER) up; $(TEST_CLUSTER) run \
+	  env TEST_KUBECONFIG=$(KUBERNETES_CACHE)/state/etc/kubeconfig TEST_REGISTRY= TEST_NODE_VLLM=/opt/files/vllm $(KUBERNETES_TESTS)
+endif
 
 $(VENV_HELM)/.stamp: requirements/helm.txt scripts/setup-helm.sh
 	@PYTHON="$(PYTHON)" scripts/setup-helm.sh $(VENV_HELM)

@@ -26,7 +26,7 @@ mount --bind -o ro "$checkout" root/src
 mount -t tmpfs none root/run
 mkdir root/run/{released,empty}
 if [[ " $* " = *" released "* ]]; then # With the checkout's Dockerfile and pins, so that both images share the large layers.
-  git -C "$checkout" archive $RELEASED | tar -C root/run/released -x
+  git -C "$checkout" -c tar.umask=user archive $RELEASED | tar -C root/run/released -x
   cp -r "$checkout"/{images,requirements} root/run/released
 fi
 for file in resolv.conf hosts; do cat /etc/$file >root/etc/$file; done
