@@ -20,7 +20,8 @@ CONSUME = """
 import sys
 with Consumer(f"{sys.argv[1]}:5557", f"{sys.argv[1]}:5558", topic="kv@p2pkv@Qwen/Qwen3-8B") as consumer:
     consumer.replay()
-    print(consumer.blocks["GPU"] == consumer.blocks["CPU"] == {77} and 77 in consumer.tokens)
+    if not (consumer.blocks["GPU"] == consumer.blocks["CPU"] == {77} and 77 in consumer.tokens):
+        sys.exit()
     from p2pkv.client import AgentClient, Layout
     layout = Layout(
         model="Qwen/Qwen3-8B", revision="r", kv_dtype="float16", block_tokens=16, block_bytes=4096, hash_algo="sha256"
@@ -30,6 +31,7 @@ with Consumer(f"{sys.argv[1]}:5557", f"{sys.argv[1]}:5558", topic="kv@p2pkv@Qwen
         cache.delete([key], deadline_ms=20_000)
         cache.put([key], [bytes(4096)], deadline_ms=20_000)
         if consumer.sub.poll(1000):
+            print("relayed")
             break
     else:
         sys.exit("no live event arrived")
@@ -84,9 +86,9 @@ def test_llm_d_example_relays_events_and_needs_the_group(kube: Kube, release: Re
     pod = kube.get("pod/llm-d")
     consumer = (ROOT / "tests" / "cluster" / "kv_consumer.py").read_text() + CONSUME
     address = f"tcp://{pod['status']['podIP']}"
-    until(lambda: "True" in kube.exec(pod, "python3", "-c", consumer, address), "the block is in both tiers")
+    until(lambda: "relayed" in kube.exec(pod, "python3", "-c", consumer, address), "the block is in both tiers")
 
     stranger = "setpriv", "--reuid=2000", "--regid=2000", "--clear-groups"
     with pytest.raises(AssertionError, match=r"engine\.socket_group"):
-        kube.exec(pod, *stranger, "python3", "-c", consumer, address)
+        kube.exec(pod, *stranger, *in_pod("kv_events"), "serve", "model", "--kv-events-config", "{}")
     kube.kubectl("delete", "pod/llm-d")
