@@ -84,6 +84,8 @@ def test_eviction_order_survives(cluster):
     agent.metric("p2pkv_ready")  # the policy has seen the last lookup
     restart(agent)
     cache, gone = restart(agent), {}
+    # An untrained policy evicts in LRU order only among prompts that have been idle for two seconds.
+    eventually(lambda: agent.metric("p2pkv_uptime_seconds") > 2)
     for _ in range(2 * BLOCKS // 23):
         store(cache, 23)
         present = here(agent)
