@@ -16,6 +16,7 @@ spec:
       enableServiceLinks: false
       securityContext:
         supplementalGroups: [7841]
+      terminationGracePeriodSeconds: 75 # includes the preStop hook
       initContainers:
         - name: p2pkv
           image: p2pkv:1.1.0
@@ -34,7 +35,7 @@ spec:
             timeoutSeconds: 10
           lifecycle:
             preStop:
-              exec: {command: [sleep, "15"]}
+              exec: {command: [sleep, "45"]}
           resources:
             limits: {nvidia.com/gpu: "1"}
           volumeMounts:

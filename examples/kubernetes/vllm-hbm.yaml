@@ -22,6 +22,7 @@ spec:
             matchLabels: {app: vllm}
       securityContext:
         supplementalGroups: [7841] # the chart's engines.group, which grants access to the agent's socket
+      terminationGracePeriodSeconds: 75 # includes the preStop hook
       initContainers:
         - name: p2pkv # copies in the p2pkv package, so that the stock vLLM image can be used
           image: p2pkv:1.1.0
@@ -50,7 +51,7 @@ spec:
             httpGet: {path: /health, port: http}
           lifecycle:
             preStop: # keeps serving until routers have stopped choosing this pod
-              exec: {command: [sleep, "15"]}
+              exec: {command: [sleep, "45"]}
           resources:
             limits: {nvidia.com/gpu: "1", rdma/hca_shared_devices_a: "1"}
           securityContext:

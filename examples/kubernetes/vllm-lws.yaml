@@ -19,6 +19,7 @@ spec:
         enableServiceLinks: false # a Service named vllm would set VLLM_PORT, which vLLM reads as a setting
         securityContext:
           supplementalGroups: [7841] # the chart's engines.group, which grants access to the agent's socket
+        terminationGracePeriodSeconds: 75 # includes the preStop hook
         initContainers:
           - name: p2pkv # copies in the p2pkv package, so that the stock vLLM image can be used
             image: p2pkv:1.1.0
@@ -52,7 +53,7 @@ spec:
               httpGet: {path: /health, port: http}
             lifecycle:
               preStop: # keeps serving until routers have stopped choosing this pod
-                exec: {command: [sleep, "15"]}
+                exec: {command: [sleep, "45"]}
             resources:
               limits: {nvidia.com/gpu: "8", rdma/hca_shared_devices_a: "1"}
             securityContext:
@@ -75,6 +76,7 @@ spec:
         enableServiceLinks: false # a Service named vllm would set VLLM_PORT, which vLLM reads as a setting
         securityContext:
           supplementalGroups: [7841] # the chart's engines.group, which grants access to the agent's socket
+        terminationGracePeriodSeconds: 75 # includes the preStop hook
         initContainers:
           - name: p2pkv # copies in the p2pkv package, so that the stock vLLM image can be used
             image: p2pkv:1.1.0
@@ -100,7 +102,7 @@ spec:
               - {name: P2PKV_SOCKET, value: /run/p2pkv/agent.sock}
             lifecycle:
               preStop: # keeps serving until routers have stopped choosing this pod
-                exec: {command: [sleep, "15"]}
+                exec: {command: [sleep, "45"]}
             resources:
               limits: {nvidia.com/gpu: "8", rdma/hca_shared_devices_a: "1"}
             securityContext:

@@ -10,8 +10,11 @@ from p2pkv.errors import InvalidArgument
 SOCKET_DIRECTORY: Final = "/run/p2pkv"
 PACKAGE_DIRECTORY: Final = "/p2pkv"
 INIT_CONTAINER: Final = "p2pkv"
-PRE_STOP_S: Final = 15
-"""Time in seconds for routers to stop choosing a terminating pod. On SIGTERM, vLLM aborts its requests at once."""
+PRE_STOP_S: Final = 45
+"""Time in seconds for routers to stop choosing a terminating pod. On SIGTERM, vLLM aborts its requests at once.
+
+Cluster DNS may cache the pod's address for 30 s, and routers resolve it every 5 s. The rest is for the last requests.
+"""
 DEFAULT_GRACE_S: Final = 30
 
 

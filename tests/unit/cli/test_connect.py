@@ -9,6 +9,8 @@ import pytest
 import yaml
 
 from p2pkv.cli import main
+from p2pkv.cli.manifests.pods import DEFAULT_GRACE_S, PRE_STOP_S
+from p2pkv.scheduler.engines.fleet import DNS_INTERVAL_S
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "kubernetes"
 OPTIONS = [
@@ -155,3 +157,11 @@ def test_a_named_container_gets_the_mounts_and_a_warning(connect):
 )
 def test_errors_name_the_cause(connect, manifest, arguments, cause):
     assert cause in connect(manifest, *arguments, code=2).err
+
+
+def test_pre_stop_hooks_outlast_cached_dns():
+    assert PRE_STOP_S > 30 + DNS_INTERVAL_S
+    for example in EXAMPLES.glob("*.yaml"):
+        text = example.read_text()
+        grace = f"terminationGracePeriodSeconds: {PRE_STOP_S + DEFAULT_GRACE_S} "
+        assert text.count("preStop:") == text.count(f'[sleep, "{PRE_STOP_S}"]') == text.count(grace), example.name
