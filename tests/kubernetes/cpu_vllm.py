@@ -17,7 +17,7 @@ from p2pkv.launch.model import make_model
 from tests.helm.charts import ROOT, one
 
 SMALL = ["--served-model-name=demo", "--dtype=float32", "--enforce-eager", "--max-model-len=4096", "--max-num-seqs=4"]
-SMALL += [f"--kv-cache-memory-bytes={128 << 20}", "--max-num-batched-tokens=512"]  # the cluster has 8 GiB
+SMALL += [f"--kv-cache-memory-bytes={128 << 20}", "--max-num-batched-tokens=512"]
 
 
 def adapt(manifest: str, registry: str, directory: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 from tests.helm.charts import CHART, Object, flags
@@ -46,10 +47,19 @@ class Release:
         statuses = [each for pod in self.pods(component) for each in pod["status"].get("containerStatuses", [])]
         return {each["containerID"] for each in statuses if each["ready"]}
 
-    def http(self, agent: Object, path: str) -> str:
-        """Get a route from inside an agent's pod, where no NetworkPolicy applies."""
+    def http(self, pod: Object, path: str) -> str:
+        """Get a route from inside an agent's or a router's pod, where no NetworkPolicy applies."""
         code = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"
-        return self._kube.exec(agent, "python3", "-c", code, f"http://127.0.0.1:7840{path}")
+        [port] = (each["containerPort"] for each in pod["spec"]["containers"][0]["ports"] if each["name"] == "http")
+        return self._kube.exec(pod, "python3", "-c", code, f"http://127.0.0.1:{port}{path}")
+
+    def total(self, series: str, component: str = "agent") -> float:
+        """Return the sum of a time series, given with its labels, over a component's pods."""
+        metrics = "".join(self.http(pod, "/metrics") for pod in self.pods(component))
+        return sum(map(float, re.findall(rf"(?m)^{re.escape(series)} (\S+)", metrics)))
+
+    def node_ids(self) -> list[str]:
+        return [json.loads(self.http(agent, "/v1/nodes"))["self"]["node"] for agent in self.pods()]
 
     def peers(self, agent: Object) -> set[str]:
         """Return the IP addresses of an agent's live peers."""

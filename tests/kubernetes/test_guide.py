@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import tarfile
@@ -57,7 +58,7 @@ def serving(kube: Kube, nodes: Nodes, address: str = "p2pkv-router") -> Iterator
         yield
         during = completed()
         until(lambda: completed() > during, "the last request has ended")
-        print(f"{during} requests succeeded")
+        print(f"{during} requests succeeded; the slowest took {kube.query(pod)['slowest_s']:.1f} s")
     finally:
         kube.kubectl("delete", "deployment/load")
 
@@ -108,14 +109,21 @@ def test_keys(guide: Guide) -> None:
     guide.follow("Argo CD and `helm template`")
 
 
-def test_node_drain_loses_no_block_or_request(kube: Kube, guide: Guide, engines: Engines, nodes: Nodes) -> None:
+def test_node_drain_loses_no_block_or_request(
+    kube: Kube, guide: Guide, release: Release, engines: Engines, nodes: Nodes
+) -> None:
     stored = engines.call(0, "put", "drained", 640)
     assert len(stored) == 640
     [drain, undo] = guide.remaining["Remove or reboot a node"]
     guide.remaining["Remove or reboot a node"] = [drain.replace("# or your node", f"; NODE={nodes.names[0]}"), undo]
     try:
         with serving(kube, nodes):
+            for pod in kube.pods("app=vllm"):
+                served = f'p2pkv_router_requests_total{{endpoint="http://{pod["status"]["podIP"]}:8000"}}'
+                until(functools.partial(release.total, served, "router"), "each engine gets requests")
             guide.follow("Remove or reboot a node")
+        # A retry hides from the client that its request hung or was aborted.
+        assert not release.total("p2pkv_router_retries_total", "router"), "a router chose an engine that had stopped"
         assert engines.call(1, "get_local", "drained", 640) == stored
         if VLLM:
             kube.kubectl("scale", "deployment/vllm", "--replicas=1")  # saves the start of another engine
@@ -141,8 +149,7 @@ def test_upgrade_and_rollback_fail_no_request(kube: Kube, guide: Guide, release:
 
 def test_cell_is_quiet_after_the_rollout(kube: Kube, release: Release) -> None:
     def count(event: str) -> float:
-        metrics = "".join(release.http(agent, "/metrics") for agent in release.pods())
-        return sum(map(float, re.findall(rf'p2pkv_cell_events_total{{event="{event}"}} (\S+)', metrics)))
+        return release.total(f'p2pkv_cell_events_total{{event="{event}"}}')
 
     nacks, frames = count("nacks_out"), count("frames_sent")
     until(lambda: count("frames_sent") > frames + 50, "the agents have sent more datagrams")

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.helm.charts import ROOT, one
+from tests.helm.charts import CHART, ROOT, flags, one
 from tests.kubernetes.engines import Engines
 from tests.kubernetes.kube import Kube, in_pod, name_of, until
 from tests.kubernetes.nodes import Nodes
@@ -54,12 +55,28 @@ def test_helm_test_needs_an_agent(kube: Kube, release: Release, nodes: Nodes) ->
 
 def test_nixl_with_memlock_on_the_host_network(kube: Kube, release: Release, engines: Engines) -> None:
     release.install(SMALL | {"maxUnavailable": 2})  # the upgrade changes the user of agents and keepers
+    node_ids, unrelated = release.node_ids(), "/var/lib/p2pkv/of-others"
+    kube.exec(release.pods()[0], "touch", unrelated)
     release.upgrade({"config.transport.kind": "nixl", "memlock": True, "hostNetwork": True})
     agent = release.pods()[0]
+    assert release.node_ids() == node_ids
+    assert kube.exec(agent, "stat", "--format=%u", "/var/lib/p2pkv/identity.json", unrelated).split() == ["0", "7841"]
     assert f"CapEff:\t{1 << 14:016x}" in kube.exec(agent, "cat", "/proc/1/status"), "expected only CAP_IPC_LOCK"
     log = kube.kubectl("logs", name_of(agent))
     assert "NIXL process" in log and "is ready" in log
     engines.assert_sharing("nixl")
+
+
+def test_lock_memory_locks_the_arena_or_names_the_cause(kube: Kube, release: Release) -> None:
+    """The arena fits the usual limit of 8 MiB, because CAP_IPC_LOCK has no effect in a user namespace."""
+    release.install(SMALL | {"config.store.capacity": "8MiB", "config.store.lock_memory": True})
+    agent = release.pods()[0]
+    assert re.search(r"VmLck:\s+8192 kB", kube.exec(agent, "cat", "/proc/1/status"))
+    if (limit := kube.exec(agent, "sh", "-c", "ulimit -l").strip()) == "unlimited" or int(limit) >= 128 << 10:
+        return
+    kube.run("helm", "upgrade", "p2pkv", str(CHART), "-n", "llm", "--reuse-values", *flags([], SMALL))
+    logs = "kubectl", "-n", "llm", "logs", "-l", "app.kubernetes.io/component=agent", "--ignore-errors"
+    until(lambda: "CAP_IPC_LOCK" in kube.attempt(*logs).stdout, "an agent refuses to start")
 
 
 def test_tls_without_keepers(kube: Kube, release: Release, engines: Engines, tmp_path: Path) -> None:
