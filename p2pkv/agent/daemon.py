@@ -23,6 +23,7 @@ import msgspec
 
 from p2pkv.agent.cache.delete import FEATURE as DELETE
 from p2pkv.agent.cache.delete import Deletes
+from p2pkv.agent.cache.missed_deletes import MissedDeletes
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
 from p2pkv.agent.data_plane import DataPlane
@@ -55,7 +56,7 @@ from p2pkv.agent.tiers.disk import FEATURE as DISK
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
 from p2pkv.config import Config, parse_size
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, Unavailable
 from p2pkv.gossip.addresses import format_address, own_name
 from p2pkv.gossip.catch_up import wait_for_initial_sync
 from p2pkv.gossip.driver import PeerNetwork
@@ -93,6 +94,8 @@ ready. This wait follows the initial sync with peers.
 """
 DRAIN_S: Final = 5.0
 """Maximum time in seconds that shutdown waits for leases on KV blocks to end and for engine requests to complete."""
+_NOT_CRASHES: Final = (ConfigError, Unavailable, OSError, asyncio.CancelledError)
+"""The ends of a start that the settings, the host or a signal cause, and that say nothing about the kept memory."""
 
 
 class Agent:
@@ -225,13 +228,15 @@ class Agent:
         exits.callback(hbm.stop)
         prefetcher = Prefetcher(service, network, transfers.intake)
         warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
+        self._missed_deletes = MissedDeletes(network, self._roster, adoption)
+        exits.push_async_callback(self._missed_deletes.stop)
         context = EngineContext(
             state=self.state,
             service=service,
             order=tiers.prompts,
             listeners=PromptListeners(self._record_lookup, pool.borrower.on_store),
             hbm=hbm,
-            deletes=Deletes(blocks, tiers.holders, network),
+            deletes=Deletes(blocks, tiers.holders, network, self._missed_deletes),
             prefetcher=prefetcher,
             warmup=warmup,
             retention=retention,
@@ -297,7 +302,7 @@ class Agent:
             await self._build()
             await self._start_serving()
         except BaseException as error:
-            if self._adoption is not None and isinstance(error, ConfigError | asyncio.CancelledError):
+            if self._adoption is not None and isinstance(error, _NOT_CRASHES):
                 self._adoption.end_startup()
             await self._stop_components()
             raise
@@ -365,9 +370,10 @@ class Agent:
             plane.hbm.leases.tick,
             plane.engines.tick,
             self._update_roster,
+            self._missed_deletes.tick,
         )
         watches = self.diagnostics.layouts.watch(), self.diagnostics.pool.watch()
-        for work in (_run_ticks(ticks), self._become_ready(), plane.engines.context.deletes.resend(), *watches):
+        for work in (_run_ticks(ticks), self._become_ready(), *watches):
             exits.callback(asyncio.get_running_loop().create_task(work).cancel)
 
     async def _start_http(self) -> None:
@@ -452,8 +458,7 @@ class Agent:
         if self._roster.is_empty:  # a crash before the next tick must not make this node seem alone
             self._update_roster()
         report_peer(self.plane.pool, self.plane.network, peer)
-        if peer.alive:
-            self.plane.engines.context.deletes.on_peer_alive(int(peer.node))
+        self._missed_deletes.on_peer_change(peer)
 
     def _update_roster(self) -> None:
         self._roster.update(self.plane.network.peers(), time.time())

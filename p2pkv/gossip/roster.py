@@ -71,6 +71,11 @@ class Roster:
         self.earlier_peers = len(earlier.agents)
 
     @property
+    def agents(self) -> list[KnownAgent]:
+        """The result of the last :meth:`update`, which may be that of the earlier run."""
+        return self._agents
+
+    @property
     def is_empty(self) -> bool:
         """Whether no other agent is known."""
         return not self._agents

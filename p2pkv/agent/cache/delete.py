@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
-from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
+from p2pkv.agent.cache.missed_deletes import MissedDeletes
 from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.holders import KnownHolders
@@ -22,10 +21,9 @@ from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.views import PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.wire.fields import Delete, Deleted
-
-log = logging.getLogger(__name__)
 
 FEATURE: Final = "delete"
 """The feature flag that a node advertises if it supports DELETE."""
@@ -35,9 +33,6 @@ WRITE_WAIT_S: Final = 10.0
 after the deletion would restore the block.
 """
 POLL_S: Final = 0.01
-MISSED_KEYS_MAX: Final = 1 << 17
-"""Maximum number of deleted blocks that are remembered for all absent peers together."""
-RESEND_S: Final = 1.0
 
 
 async def delete_local(
@@ -66,13 +61,11 @@ async def delete_local(
 class Deletes:
     """Handles DELETE requests from engines and from peers."""
 
-    def __init__(self, blocks: LocalBlocks, holders: KnownHolders, network: PeerNetwork) -> None:
+    def __init__(self, blocks: LocalBlocks, holders: KnownHolders, network: PeerNetwork, missed: MissedDeletes) -> None:
         self._blocks = blocks
         self._holders = holders
         self._network = network
-        self._missed: dict[int, deque[Delete]] = {}  # by node, the one absent longest first
-        self._missed_keys = 0
-        self._returned = asyncio.Event()
+        self._missed = missed
         network.on(Delete, self._on_delete)
 
     async def delete_everywhere(self, message: Delete) -> Deleted:
@@ -84,55 +77,19 @@ class Deletes:
         index = self._holders.index
         known = index.sampled_nodes or any(index.holders(index_keys(message.namespace, message.keys), limit=1))
         deleted = await delete_local(self._blocks, message.namespace, message.keys)
-        for peer in self._network.peers():
-            if not peer.alive:
-                self._remember(peer.node, message)
+        self._missed.add(message, self._missed.absent)
         if known or deleted or not self._network.synced:
-            nodes = [peer.node for peer in self._network.live_with(FEATURE)]
-            deleted.update(*await asyncio.gather(*(self._delete_at_peer(node, message) for node in nodes)))
+            peers, failed = self._network.live_with(FEATURE), list[PeerView]()
+            deleted.update(*await asyncio.gather(*(self._delete_at_peer(peer, message, failed) for peer in peers)))
+            self._missed.add(message, (int(peer.node) for peer in failed if KEEPER in peer.card.features))
             await delete_local(self._blocks, message.namespace, message.keys)  # they may have been fetched again
         return Deleted([key for key in message.keys if key in deleted])
 
-    async def _delete_at_peer(self, node: int, message: Delete) -> list[bytes]:
+    async def _delete_at_peer(self, peer: PeerView, message: Delete, failed: list[PeerView]) -> list[bytes]:
         with contextlib.suppress(P2PKVError):
-            return (await self._network.call(node, message, Deleted, REQUEST_TIMEOUT_S)).keys
-        self._remember(node, message)
+            return (await self._network.call(peer.node, message, Deleted, REQUEST_TIMEOUT_S)).keys
+        failed.append(peer)
         return []
-
-    def _remember(self, node: int, message: Delete) -> None:
-        if not message.keys or (card := self._network.card_of(node)) is None or KEEPER not in card.features:
-            return
-        self._missed.setdefault(node, deque()).append(message)
-        self._missed_keys += len(message.keys)
-        while self._missed_keys > MISSED_KEYS_MAX:
-            oldest = next(iter(self._missed))
-            count = sum(len(each.keys) for each in self._missed.pop(oldest))
-            self._missed_keys -= count
-            text = "node %s has missed the deletion of %d blocks, and may return with them; use p2pkv evict there"
-            log.warning(text, self._network.label(oldest), count)
-
-    def on_peer_alive(self, node: int) -> None:
-        """Send a peer the deletions that it has missed, without delay."""
-        if node in self._missed:
-            self._returned.set()
-
-    async def resend(self) -> None:
-        """Send missed deletions to the peers that have returned, until cancelled."""
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(RESEND_S):
-                    await self._returned.wait()
-            self._returned.clear()
-            await asyncio.gather(*map(self._resend_to, list(self._missed)))
-
-    async def _resend_to(self, node: int) -> None:
-        with contextlib.suppress(P2PKVError):
-            while (missed := self._missed.get(node)) and (peer := self._network.peer(node)) and peer.alive:
-                await self._network.call(node, missed[0], Deleted, REQUEST_TIMEOUT_S)
-                if self._missed.get(node) is missed:
-                    self._missed_keys -= len(missed.popleft().keys)
-                    if not missed:
-                        del self._missed[node]
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:
         return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))

@@ -3,15 +3,17 @@
 import os
 import socket
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 
 from p2pkv.agent.diagnostics.kept import kept_findings
 from p2pkv.agent.kept.runs import CRASHES_MAX, Cause
+from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.tiers import local_blocks
 from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.config.settings import Disk, Peer, Retention
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, TransportUnavailable
 from p2pkv.index.chain import Chain
 from tests.cluster.keepers import keeper_thread
 from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, RED, until
@@ -83,7 +85,18 @@ async def test_only_crashes_count_towards_a_cold_start(kept, monkeypatch):
         await node.stop()
 
 
-@pytest.mark.parametrize("name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0"])
+@pytest.mark.parametrize("error", [TransportUnavailable("NIXL cannot run"), OSError("too many open files")])
+async def test_starts_that_the_host_fails_do_not_cost_the_memory(kept, monkeypatch, error):
+    keys = await stopped_with_blocks(await kept())
+    with monkeypatch.context() as patch:
+        patch.setattr(Transports, "start", AsyncMock(side_effect=error))
+        for _ in range(CRASHES_MAX):
+            with pytest.raises(type(error)):
+                await kept()
+    assert (await kept()).has(keys) == 8
+
+
+@pytest.mark.parametrize("name", ["run", "layouts", "slots", "eviction", "retention", "prompts.0", "deletes"])
 async def test_file_with_an_unknown_format(kept, name):
     node = await kept()
     with os.fdopen(os.dup(node.plane.tiers.adoption.memory.file(name)), "rb") as file:
