@@ -93,29 +93,13 @@ class KeptMemory:
     def file(self, name: str) -> int:
         """Return a kept file, which is a new, empty memfd if the name is unknown. Do not close the descriptor."""
         if name not in self.names:
-            fd = memfd.create(f"p2pkv-{name}", sealable=True)
-            try:
-                self.put(name, fd)
-            finally:
-                os.close(fd)
-        return self._files[name]
-
-    def put(self, name: str, fd: int) -> None:
-        """Keep a duplicate of a memfd, atomically replacing and closing any file of that name."""
-        if name in (ARENA, OWNER) or not re.match(protocol.NAME_PATTERN, name):
-            raise InvalidArgument("invalid name for a kept file", name=name)
-        if name not in self._files and len(self._files) >= protocol.FILES_MAX:
-            raise InvalidArgument("too many kept files", name=name, limit=protocol.FILES_MAX)
-        replaced, self._files[name] = self._files.get(name), os.dup(fd)
-        if replaced is not None:
-            os.close(replaced)
-        self._publish()
-
-    def remove(self, name: str) -> None:
-        """Close and forget a kept file, if it exists."""
-        if name in self.names:
-            os.close(self._files.pop(name))
+            if name in (ARENA, OWNER) or not re.match(protocol.NAME_PATTERN, name):
+                raise InvalidArgument("invalid name for a kept file", name=name)
+            if len(self._files) >= protocol.FILES_MAX:
+                raise InvalidArgument("too many kept files", name=name, limit=protocol.FILES_MAX)
+            self._files[name] = memfd.create(f"p2pkv-{name}", sealable=True)
             self._publish()
+        return self._files[name]
 
     async def discard(self, reason: str) -> None:
         """Replace the arena with a new one, and drop all files. Raises the same errors as :meth:`open`.

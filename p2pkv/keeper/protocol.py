@@ -44,7 +44,7 @@ class Manifest(msgspec.Struct, frozen=True):
     Attributes:
         label: the settings for which the arena was created. The keeper does not interpret it.
         names: the files' names, in the order of their descriptors.
-        revision: increases whenever an agent adds, replaces or removes a file.
+        revision: increases whenever an agent changes the set of files.
     """
 
     label: Label

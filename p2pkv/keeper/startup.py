@@ -65,9 +65,9 @@ async def lock_keeper(path: str) -> int:
             raise ConfigError(f"cannot lock {path}.agent", reason=error.strerror, hint=hint) from error
 
 
-async def _wait_for_keeper(wait: _Wait, path: str, error: OSError) -> None:
+async def _wait_for_keeper(wait: _Wait, path: str, error: OSError, extra_s: float = 0.0) -> None:
     reason = error.strerror or error
-    if wait.elapsed_s >= WAIT_S:
+    if wait.elapsed_s >= WAIT_S + extra_s:
         raise KeeperUnavailable("cannot reach the keeper", socket=path, reason=reason, hint=START_HINT) from error
     await wait.pause(f"the keeper at {path}: {reason}")
 
@@ -78,6 +78,7 @@ class Startup:
     def __init__(self, store: Store, link: Link) -> None:
         self._store = store
         self._link = link
+        self._freeing_s = 0.0  # the keeper does not reply while the kernel frees its arenas
 
     async def take(self) -> tuple[Manifest, list[int]]:
         """Return the keeper's files, which the caller must close. If it has none, have it create an arena."""
@@ -147,7 +148,8 @@ class Startup:
                 if not self._link.unanswered:
                     self._link.send(request, fds)
                 if reply := await self._link.receive(min(LOG_S, WAIT_S)):
+                    self._freeing_s = (reply[0].arena_bytes + reply[0].discarded_bytes) / room.UNMAP_BYTES_PER_S
                     return reply
                 raise TimeoutError("it does not reply")
             except OSError as error:
-                await _wait_for_keeper(wait, self._store.keeper, error)
+                await _wait_for_keeper(wait, self._store.keeper, error, self._freeing_s)

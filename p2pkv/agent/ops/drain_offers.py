@@ -12,7 +12,7 @@ from typing import Final
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.drain_legacy import hand_over_by_replication
-from p2pkv.agent.ops.drain_order import Listing, stored
+from p2pkv.agent.ops.drain_order import Listing
 from p2pkv.agent.prefetch.hot_keys import FEATURE as HOT
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, RemoteProtocolError
@@ -146,7 +146,7 @@ class Offers:
 
     async def _offer_batch(self, node: int, layout: Layout, batch: _Queue, queue: _Queue) -> None:
         """Offer a batch to a peer, and put the blocks that it does not confirm back in the queue."""
-        batch = list(compress(batch, stored(self._service, layout.namespace, [key for _, key in batch])))
+        batch = list(compress(batch, self._service.blocks.present(layout.namespace, [key for _, key in batch])))
         if not batch:  # evicted since they were listed
             return
         keys, accepted = [key for _, key in batch], self.accepted[layout]

@@ -36,12 +36,6 @@ namespace and the last block hash of the previous page, and returns the next pag
 Listing = AsyncIterator[tuple[Layout, list[bytes]]]
 
 
-def stored(service: CacheService, namespace: int, keys: Sequence[bytes]) -> bytes:
-    """Return a flag per block: whether it is in this node's arena or on its disk."""
-    in_arena, disk = service.store.present(namespace, keys), service.blocks.disk
-    return in_arena if disk is None else bytes(map(max, in_arena, disk.store.present(namespace, keys)))
-
-
 class DrainOrder:
     """One pass over this node's blocks, which lists each block once. Runs on the event loop thread.
 
@@ -100,7 +94,7 @@ class DrainOrder:
                     break
         ordered = list(dict.fromkeys(block for path in reversed(paths) for block in path))
         self._listed.apply(0, index_keys(namespace, ordered), Tier.DRAM)
-        return list(compress(ordered, stored(self._service, namespace, ordered)))
+        return list(compress(ordered, self._service.blocks.present(namespace, ordered)))
 
     def _unlisted(self, namespace: int, keys: list[bytes]) -> list[bytes]:
         listed = self._listed.contains_any(index_keys(namespace, keys))

@@ -409,8 +409,7 @@ class Retention:
             log.warning("%d retention leases could not be resumed after the restart: %s", dropped, self.last_refusal)
 
     def _stored(self, namespace: int, hashes: Sequence[bytes]) -> list[bytes]:
-        in_arena, disk = self._tiers.store.present(namespace, hashes), self._tiers.blocks.disk
-        return list(compress(hashes, map(max, in_arena, disk.store.present(namespace, hashes)) if disk else in_arena))
+        return list(compress(hashes, self._tiers.blocks.present(namespace, hashes)))
 
     def _own(self) -> list[Entry]:
         """Return the entries to resume after a restart. One that a peer has taken over may be released meanwhile."""

@@ -131,6 +131,11 @@ class LocalBlocks:
         self._cold_share = COLD_SHARE
         self._excess_max: int | None = None
 
+    def present(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
+        """Return a flag per block: whether it is in this node's arena or on its disk."""
+        in_arena, disk = self.store.present(namespace, hashes), self.disk
+        return in_arena if disk is None else bytes(map(max, in_arena, disk.store.present(namespace, hashes)))
+
     # --- for peers
 
     def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:

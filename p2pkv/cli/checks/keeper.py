@@ -40,7 +40,8 @@ def check_huge_pages(store: Store) -> Check:
     if status.manifest and status.manifest.label == room.arena_label(store):
         backing = status.manifest.backing
         value = f"the kept arena has {backing.pages.value} pages"
-        return warn(value, backing.note) if backing.pages is ArenaPages.SMALL and backing.note else ok(value)
+        hint = f"{backing.note.rstrip('.')}. For a new, empty arena, stop both the agent and the keeper."
+        return warn(value, hint) if backing.pages is ArenaPages.SMALL and backing.note else ok(value)
     if status.creating == room.arena_label(store):
         return ok("the keeper is prefaulting the arena")
     freed = room.without_arena(status)

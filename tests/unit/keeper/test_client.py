@@ -6,11 +6,11 @@ import asyncio
 import errno
 import logging
 import os
-import socket
 import threading
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -78,14 +78,12 @@ async def test_next_agent_adopts_the_arena_and_the_files(keeper: str) -> None:
     with closing(await start(keeper)) as memory:
         assert (memory.run, memory.adopted, memory.kept) == (1, False, True) and memory.cold_reason
         memory.arena.view(0, 2)[:] = b"kv"
-        for name in "abc":
+        for name in "ab":
             os.write(memory.file(name), name.encode())
-        memory.put("b", memory.file("c"))
-        memory.remove("c")
     with closing(await start(keeper, "2048KiB")) as memory:
         assert (memory.run, memory.adopted, memory.cold_reason) == (2, True, "")
         assert memory.arena.view(0, 2) == b"kv" and not fence.is_active(memory.arena.fd, 1, 1)
-        assert {name: os.pread(memory.file(name), 9, 0) for name in memory.names} == {"a": b"a", "b": b"c"}
+        assert {name: os.pread(memory.file(name), 9, 0) for name in memory.names} == {"a": b"a", "b": b"b"}
         assert not os.get_inheritable(memory.file("a"))
         await memory.discard("a test")
         assert (memory.run, memory.cold_reason, memory.names) == (1, "a test", [])
@@ -128,11 +126,11 @@ async def test_only_a_known_owner_record_is_adopted(keeper: str, record: bytes, 
         assert memory.run == run
 
 
-async def test_stale_set_of_files_is_not_adopted(keeper: str) -> None:
-    with closing(await start(keeper)) as memory, socket.socket(socket.AF_UNIX) as refused:
+async def test_stale_set_of_files_is_not_adopted(keeper: str, monkeypatch: Patch) -> None:
+    with closing(await start(keeper)) as memory:
+        monkeypatch.setattr(memory._link, "send", Mock(side_effect=BlockingIOError))
         memory.file("a")
-        memory.put("a", refused.fileno())
-        await until(lambda: not memory.kept)
+        assert not memory.kept
     with closing(await start(keeper)) as memory:
         assert "did not receive all files" in memory.cold_reason
 
@@ -225,6 +223,22 @@ async def test_cold_start_waits_for_the_old_arena_across_keepers(path: str) -> N
             assert status(path).arena_bytes == 0 and engine.read(4) == b"held"
         (await starting).close()
         assert (status(path).arena_bytes, status(path).discarded_bytes) == (4 * MIB, 0)
+
+
+async def test_keeper_gets_time_to_free_a_large_arena(keeper: str, monkeypatch: Patch, caplog: Log) -> None:
+    def slow_discard(files: kept.KeptFiles, arenas: Any) -> None:
+        monkeypatch.setattr(startup, "WAIT_S", 0.001)
+        caplog.clear()
+        eventually(lambda: starting.done() or caplog.text.count("does not reply") > 1, WAIT_S)
+        monkeypatch.undo()
+        files.discard(arenas)
+
+    (await start(keeper)).close()
+    monkeypatch.setattr(startup, "LOG_S", 0.01)
+    monkeypatch.setattr(room, "UNMAP_BYTES_PER_S", 1)
+    monkeypatch.setattr(kept.KeptFiles, "discard", slow_discard)
+    starting = start(keeper, "4MiB")
+    (await starting).close()
 
 
 async def test_hold_that_outlasts_the_wait_needs_room_for_both(keeper: str, monkeypatch: Patch, caplog: Log) -> None:
