@@ -106,9 +106,14 @@ class KeptMemory:
 
         The caller must first release its views and descriptors of the arena, or the old arena cannot be freed.
         """
-        self._note_cold_start(reason, logging.WARNING)
         old_arena = self._files.pop(ARENA)
         self._end_run()
+        try:
+            await self._startup.check_settings()
+        except BaseException:
+            os.close(old_arena)
+            raise
+        self._note_cold_start(reason, logging.WARNING)
         await self._startup.replace(old_arena)
         if await self._begin_run() or self.adopted:
             raise KeeperUnavailable("another agent uses the keeper", socket=self._store.keeper, hint=OWNED_HINT)

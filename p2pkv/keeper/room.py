@@ -9,7 +9,7 @@ import msgspec
 
 from p2pkv.config import Store, parse_size
 from p2pkv.errors import ConfigError
-from p2pkv.keeper.protocol import Status
+from p2pkv.keeper.protocol import KeeperUnavailable, Status
 from p2pkv.store.arena import ArenaPages
 from p2pkv.store.memory import HUGE_PAGE_BYTES
 
@@ -57,6 +57,10 @@ def check_possible(store: Store, status: Status) -> None:
     wanted = wanted_bytes(store, freed)
     if wanted < mmap.PAGESIZE:
         raise ConfigError("the arena is smaller than one memory page", hint='Set store.capacity, e.g. "25%".')
+    if store.extent != "auto" and not (
+        0 < (extent := parse_size(store.extent, key="store.extent")) <= wanted and extent % 4096 == 0
+    ):
+        raise ConfigError("store.extent must be a multiple of 4 KiB, and at most store.capacity", arena_bytes=wanted)
     # Reserved huge pages do not count against the memory limit, and a discarded arena may consist of them.
     if wanted - wanted % HUGE_PAGE_BYTES > max(freed.limit_bytes, freed.free_huge_bytes + freed.discarded_bytes):
         raise ConfigError(
@@ -66,6 +70,24 @@ def check_possible(store: Store, status: Status) -> None:
             free_huge_page_bytes=freed.free_huge_bytes,
             hint="Lower store.capacity, or give the keeper more memory.",
         )
+
+
+def check_replaceable(store: Store, status: Status) -> None:
+    """Raise KeeperUnavailable if the keeper has an arena, and discarding it would not make room for the new one."""
+    if status.manifest and not has_room(store, freed := without_arena(status)):
+        raise shortage(store, freed)
+
+
+def shortage(store: Store, status: Status) -> KeeperUnavailable:
+    """Return the error for a new arena that does not fit."""
+    lack = "too few free huge pages" if store.huge_pages == "huge" else "too little free memory"
+    return KeeperUnavailable(
+        f"the keeper has {lack} for the arena",
+        arena_bytes=wanted_bytes(store, status),
+        available_bytes=status.available_bytes,
+        free_huge_page_bytes=status.free_huge_bytes,
+        hint="Check store.capacity and store.huge_pages with `p2pkv doctor`. Restarting the keeper frees its arena.",
+    )
 
 
 def unmap_timeout_s(store: Store, status: Status) -> float:

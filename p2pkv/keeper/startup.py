@@ -93,14 +93,20 @@ class Startup:
                     hint = "See the keeper's log, and check its memory limit."
                     raise KeeperUnavailable("the keeper cannot prefault the arena", reason=reason, hint=hint)
                 creates += 1
+                await self.check_settings()
                 await self.replace(None)
             await self._wait_for_pages()
+
+    async def check_settings(self) -> None:
+        """Check that a new arena is possible, because a mistyped setting must not cost the old one."""
+        status, _ = await self._ask(Query())
+        room.check_possible(self._store, status)
+        room.check_replaceable(self._store, status)
 
     async def replace(self, old_arena: int | None) -> None:
         """Have the keeper discard its files, and create an arena once there is room. Closes ``old_arena``."""
         store, wait = self._store, _Wait()
         try:
-            room.check_possible(store, (await self._ask(Query()))[0])  # a mistyped size must not cost the cache
             while True:
                 if old_arena is not None and not fence.is_mapped(old_arena):
                     os.close(old_arena)
@@ -122,13 +128,7 @@ class Startup:
                 raise KeeperUnavailable(f"{problem}, and the keeper has no room for a second one", hint=hint)
             log.warning("%s: creating a second one, for which there is room. %s", problem, hint)
         elif not fits:
-            raise KeeperUnavailable(
-                "the keeper has too little free memory for the arena",
-                arena_bytes=wanted,
-                available_bytes=status.available_bytes,
-                free_huge_page_bytes=status.free_huge_bytes,
-                hint="Free memory on this node, or check store.capacity and store.huge_pages with `p2pkv doctor`.",
-            )
+            raise room.shortage(store, status)
         await self._ask(Create(room.arena_label(store), wanted, store.huge_pages))
 
     async def _wait_for_pages(self) -> None:

@@ -276,6 +276,28 @@ async def test_impossible_capacity_does_not_cost_the_cache(keeper: str, capacity
         assert memory.adopted
 
 
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        ({"capacity": "2MiB", "huge_pages": "huge"}, "too few free huge pages"),
+        ({"capacity": "8MiB"}, "too little free memory"),
+        ({"capacity": "1MiB", "extent": "2MiB"}, "at most store.capacity"),
+    ],
+)
+async def test_arena_that_cannot_be_used_does_not_cost_the_cache(
+    keeper: str, monkeypatch: Patch, caplog: Log, settings: dict[str, Any], error: str
+) -> None:
+    set_available(monkeypatch, 2 * MIB)
+    monkeypatch.setattr(kept, "free_huge_pages", lambda: 0)
+    monkeypatch.setattr(room, "UNMAP_S", 0)
+    (await start(keeper)).close()
+    with pytest.raises((ConfigError, KeeperUnavailable), match=error):
+        await KeptMemory.open(Store(keeper=keeper, **settings))
+    assert "the settings changed" not in caplog.text
+    with closing(await start(keeper)) as memory:
+        assert memory.adopted
+
+
 async def test_doctor_counts_the_memory_that_the_keeper_has(path: str, monkeypatch: Patch) -> None:
     def check(capacity: str, ask: bool = True) -> Check:
         config = Config(store=Store(keeper=path, capacity=capacity, huge_pages="none"))

@@ -64,7 +64,11 @@ class Leaving:
             store=self.store,
             holders=SimpleNamespace(of=self._sources, index=PrefixIndex()),
             blocks=SimpleNamespace(
-                publish=lambda: None, layouts=SimpleNamespace(in_use=self.in_use), disk=None, shared=None
+                publish=lambda: None,
+                layouts=SimpleNamespace(in_use=self.in_use),
+                disk=None,
+                shared=None,
+                present=self.store.present,
             ),
         )
         self.ahead: Any = SimpleNamespace(propose=self._propose)
