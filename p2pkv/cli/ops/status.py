@@ -85,7 +85,8 @@ def _kept_text(memory: dict[str, Any]) -> str:
 
 def drain_progress(drain: dict[str, Any]) -> str:
     """Return a one-line summary of a drain's progress."""
-    detail = f"handed over {drain['came']} of {drain['asked']} blocks ({size(drain['came_bytes'])})"
+    offered = drain["asked"] + drain.get("refused", 0)
+    detail = f"handed over {drain['came']} of {offered} blocks ({size(drain['came_bytes'])})"
     return f"{drain['state']}, {detail} in {drain['took_s']:.0f} s" + (f": {drain['why']}" if drain["why"] else "")
 
 
@@ -96,7 +97,8 @@ def left_behind(drain: dict[str, Any]) -> list[str]:
     counts = drain.get("left_behind", {})  # agents of 1.0.0 do not count them
     lines = [f"{counts[tier]} blocks {fate}" for tier, fate in LEFT_BEHIND.items() if counts.get(tier)]
     if lines:
-        lines.append("To hand over more: p2pkv drain --undo, then drain with a larger --within or emptier peers.")
+        remedy = "when a peer has room" if drain.get("refused") else "with a larger --within or emptier peers"
+        lines.append(f"To hand over more: p2pkv drain --undo, then drain {remedy}.")
     if leases := drain.get("leases_left"):
         lines.append(f"No peer took over {leases} retention leases. They end unless this agent restarts with its data.")
     return lines

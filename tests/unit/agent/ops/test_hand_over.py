@@ -7,12 +7,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from p2pkv.agent.ops import drain, drain_copies, drain_offers
 from p2pkv.agent.ops.drain_copies import OtherCopies
 from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.retention import service
+from p2pkv.cli.ops.status import drain_progress, left_behind
 from p2pkv.config import Disk
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.wire.hand_over import HandedOver, HandOver
@@ -147,3 +149,10 @@ async def test_beginning_on_disk_goes_before_the_end_in_memory(start: Start, tmp
     await peer.sees(leaving, keys)
     await leaving.drain()
     assert peer.has(keys[:20]) == 20
+
+
+async def test_summary_counts_the_blocks_that_no_peer_accepts(start: Start) -> None:
+    node = await start()
+    await node.put(40)
+    state = msgspec.to_builtins(await node.drain())
+    assert "handed over 0 of 40 blocks" in drain_progress(state) and "--within" not in str(left_behind(state))
