@@ -139,6 +139,7 @@ class DramStore:
         limits = LeaseLimits(bytes_per_holder_max=max(1, capacity_bytes // 2)) if leases is None else leases
         limits.check()
         self.evicts = evict
+        self._pinned_bytes_max = _byte_limit(pinned_bytes_max, capacity_bytes * 3 // 4)
         self.fences: dict[int, Callable[[Layout], bool]] = {}
         try:
             self.core: Final = _native.Store(
@@ -150,7 +151,7 @@ class DramStore:
                 leases_max=limits.leases_max,
                 leases_per_holder_max=limits.leases_per_holder_max,
                 bytes_per_holder_max=min(limits.bytes_per_holder_max, BYTES_MAX),
-                pinned_bytes_max=_byte_limit(pinned_bytes_max, capacity_bytes * 3 // 4),
+                pinned_bytes_max=self._pinned_bytes_max,
                 lease_seed=lease_seed,
             )
         except ValueError as error:
@@ -370,6 +371,20 @@ class DramStore:
         bytes with their checksum itself.
         """
         return Pinned(*self.core.pin(namespace, keys, ttl_s, now, holder, verified_only))
+
+    def holdable(self, namespace: int) -> int | None:
+        """Return how many more blocks may be held beside the fenced slots, or None if there are none.
+
+        Holds become fenced slots at a restart, so without this limit a few restarts could fence the whole arena.
+        """
+        if not (fenced := self.core.fenced_slots()):
+            return None
+        stats = self.stats()
+        mean_bytes = (stats.live_bytes + stats.quarantined_bytes) // max(
+            1, stats.blocks_live + stats.blocks_quarantined
+        )
+        room = self._pinned_bytes_max - stats.pinned_bytes - fenced * mean_bytes
+        return max(0, room) // max(1, self.block_bytes(namespace))
 
     def release(self, lease_id: int, now: float, holder: int | None = None) -> bool:
         """End a lease. Return True if it was still valid, which means that the bytes read under it are correct.

@@ -11,6 +11,7 @@ from p2pkv.agent.cache.stats import Counted
 from p2pkv.fetch.destination import Fetched
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
+from p2pkv.wire.limits import HOLD_S
 
 OnSettled = Callable[[SettledBlocks, bool], None]
 """Callback that receives a group of KV blocks with their final status, and a flag that is true if more results follow.
@@ -77,7 +78,8 @@ class BlockGet(BlockReader):
         """Pin as many of the given KV blocks as possible and report them to the engine. Return the positions of the
         blocks that were not pinned.
         """
-        pinned = self._pin(positions, source)
+        most = self._service.store.holdable(self._namespace) if self._lease_ttl_s >= HOLD_S else None
+        pinned = self._pin(positions[:most], source)
         if pinned.indices:
             self._settle(pinned, own=own)
             self._record_progress()

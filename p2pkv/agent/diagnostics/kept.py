@@ -12,6 +12,8 @@ from p2pkv.monitor.findings import NOTE, WARNING, Finding
 RECENT_S: Final = 3_600.0
 FENCED_S: Final = 300.0
 """Uptime in seconds after which slots in quarantine are reported."""
+MANY_FENCED_S: Final = 10.0
+"""The same, if they amount to a tenth of the blocks."""
 
 
 def kept_findings(adoption: Adoption | None, uptime_s: float) -> Iterator[Finding]:
@@ -27,6 +29,7 @@ def kept_findings(adoption: Adoption | None, uptime_s: float) -> Iterator[Findin
         level = WARNING if cold.cause in (Cause.UNREADABLE, Cause.CRASHES) else NOTE
         text = f"the agent discarded the kept memory: {cold.reason}"
         yield Finding("cold-start", level, text, "To refill it: p2pkv warm --from-peers --top SIZE")
-    if (slots := adoption.table.fenced_slots) and uptime_s > FENCED_S:
+    slots = adoption.table.fenced_slots
+    if slots and uptime_s > (MANY_FENCED_S if 10 * slots >= adoption.store.stats().blocks_live else FENCED_S):
         text = f"{slots} slots cannot be reused, because a process from before the restart may still access them"
-        yield Finding("memory-fenced", WARNING, text, "Resume or restart stopped engines on this node.")
+        yield Finding("memory-fenced", WARNING, text, "Release holds from before it, and resume stopped engines.")

@@ -1,5 +1,6 @@
 """Real agents on the test's event loop adopt a real keeper's memory, or start cold."""
 
+import asyncio
 import os
 import socket
 from functools import partial
@@ -12,6 +13,7 @@ from p2pkv.agent.kept.runs import CRASHES_MAX, Cause
 from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.tiers import local_blocks
 from p2pkv.agent.tiers.bundle import Tiers
+from p2pkv.client import AgentClient
 from p2pkv.config.settings import Disk, Peer, Retention
 from p2pkv.errors import ConfigError, TransportUnavailable
 from p2pkv.index.chain import Chain
@@ -159,6 +161,21 @@ async def test_adopted_blocks_are_demoted_and_retained_on_a_new_disk(kept, tmp_p
     node = await kept(disk=disk, tenants=["blue"])
     assert cause(node) is Cause.SETTINGS
     await until(lambda: all(node.plane.retention.guard.protected(BLUE.namespace, retained)))
+
+
+async def test_holds_across_restarts_cannot_fence_the_whole_arena(kept):
+    def hold(keys):
+        with AgentClient(str(node.config.socket_path)) as client:
+            return client.open(BLUE).hold(keys, deadline_ms=60_000)
+
+    node, holds = await kept(), []
+    for count in 240, 240, 100:
+        holds.append(await asyncio.to_thread(hold, await node.put(count)))
+        await node.stop()
+        node = await kept()
+    assert [sum(block is not None for block in each.blocks) for each in holds] == [240, 144, 0]
+    assert node.has(await node.put(ARENA_BLOCKS // 4)) == ARENA_BLOCKS // 4
+    assert [each.name for each in kept_findings(node.plane.tiers.adoption, 60)] == ["memory-fenced"]
 
 
 async def test_deleted_block_of_a_lease_is_not_fetched_again(kept):
