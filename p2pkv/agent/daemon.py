@@ -23,7 +23,6 @@ import msgspec
 
 from p2pkv.agent.cache.delete import FEATURE as DELETE
 from p2pkv.agent.cache.delete import Deletes
-from p2pkv.agent.cache.missed_deletes import MissedDeletes
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
 from p2pkv.agent.data_plane import DataPlane
@@ -228,7 +227,9 @@ class Agent:
         exits.callback(hbm.stop)
         prefetcher = Prefetcher(service, network, transfers.intake)
         warmup = WarmUp(service, network, prefetcher, transfers.intake, usable=transfers.sources.peers.usable)
-        self._missed_deletes = MissedDeletes(network, self._roster, adoption)
+        deletes = Deletes(blocks, tiers.holders, network, self._roster, adoption)
+        self._missed_deletes = deletes.missed
+        transfers.sources.peers.has_deleted_blocks = deletes.missed.is_behind
         exits.push_async_callback(self._missed_deletes.stop)
         context = EngineContext(
             state=self.state,
@@ -236,7 +237,7 @@ class Agent:
             order=tiers.prompts,
             listeners=PromptListeners(self._record_lookup, pool.borrower.on_store),
             hbm=hbm,
-            deletes=Deletes(blocks, tiers.holders, network, self._missed_deletes),
+            deletes=deletes,
             prefetcher=prefetcher,
             warmup=warmup,
             retention=retention,

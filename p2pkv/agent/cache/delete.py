@@ -8,19 +8,20 @@ keeps its copy. Copies in engines' GPU pages are not deleted.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Sequence
 from typing import Final
 
 from p2pkv.agent.cache.missed_deletes import MissedDeletes
 from p2pkv.agent.kept.adoption import FEATURE as KEEPER
+from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.tiers.disk import DiskTier
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.errors import P2PKVError
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.roster import Roster
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.wire.fields import Delete, Deleted
@@ -61,11 +62,18 @@ async def delete_local(
 class Deletes:
     """Handles DELETE requests from engines and from peers."""
 
-    def __init__(self, blocks: LocalBlocks, holders: KnownHolders, network: PeerNetwork, missed: MissedDeletes) -> None:
+    def __init__(
+        self,
+        blocks: LocalBlocks,
+        holders: KnownHolders,
+        network: PeerNetwork,
+        roster: Roster,
+        adoption: Adoption | None,
+    ) -> None:
         self._blocks = blocks
         self._holders = holders
         self._network = network
-        self._missed = missed
+        self.missed = MissedDeletes(network, roster, adoption, self._delete_copies)
         network.on(Delete, self._on_delete)
 
     async def delete_everywhere(self, message: Delete) -> Deleted:
@@ -77,19 +85,35 @@ class Deletes:
         index = self._holders.index
         known = index.sampled_nodes or any(index.holders(index_keys(message.namespace, message.keys), limit=1))
         deleted = await delete_local(self._blocks, message.namespace, message.keys)
-        self._missed.add(message, self._missed.absent)
+        self.missed.add(message, self.missed.absent)
         if known or deleted or not self._network.synced:
-            peers, failed = self._network.live_with(FEATURE), list[PeerView]()
-            deleted.update(*await asyncio.gather(*(self._delete_at_peer(peer, message, failed) for peer in peers)))
-            self._missed.add(message, (int(peer.node) for peer in failed if KEEPER in peer.card.features))
+            found, failed = await self._delete_at_peers(message)
+            deleted |= found
+            self.missed.add(message, (int(peer.node) for peer in failed if KEEPER in peer.card.features))
             await delete_local(self._blocks, message.namespace, message.keys)  # they may have been fetched again
         return Deleted([key for key in message.keys if key in deleted])
 
-    async def _delete_at_peer(self, peer: PeerView, message: Delete, failed: list[PeerView]) -> list[bytes]:
-        with contextlib.suppress(P2PKVError):
-            return (await self._network.call(peer.node, message, Deleted, REQUEST_TIMEOUT_S)).keys
-        failed.append(peer)
-        return []
+    async def _delete_copies(self, message: Delete) -> None:
+        """Delete the copies that peers may have fetched from a node that had missed a deletion.
+
+        This node does not fetch from a returning node until then, so the blocks that it has were stored again.
+        """
+        stored_again = self._blocks.present(message.namespace, message.keys)
+        if keys := [key for key, again in zip(message.keys, stored_again, strict=True) if not again]:
+            await self._delete_at_peers(Delete(message.namespace, keys))
+
+    async def _delete_at_peers(self, message: Delete) -> tuple[set[bytes], list[PeerView]]:
+        """Return the blocks that the live peers had, and the peers that did not respond."""
+        found, failed = set[bytes](), list[PeerView]()
+
+        async def ask(peer: PeerView) -> None:
+            try:
+                found.update((await self._network.call(peer.node, message, Deleted, REQUEST_TIMEOUT_S)).keys)
+            except P2PKVError:
+                failed.append(peer)
+
+        await asyncio.gather(*map(ask, self._network.live_with(FEATURE)))
+        return found, failed
 
     async def _on_delete(self, sender: object, message: Delete) -> Deleted:
         return Deleted(list(await delete_local(self._blocks, message.namespace, message.keys)))

@@ -6,7 +6,7 @@ All peers share one numbered log, in which each has a range. Nodes that never re
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -47,12 +47,23 @@ class Cursor(msgspec.Struct, array_like=True, tag=1):
 class MissedDeletes:
     """The deletions that this node owes its peers, for as long as the roster lists them. Used on the event loop.
 
+    Args:
+        on_found: callback invoked with the deleted blocks that a peer still had.
+
     Attributes:
         absent: the peers with kept memory that are not known to be alive.
     """
 
-    def __init__(self, network: PeerNetwork, roster: Roster, adoption: Adoption | None) -> None:
+    def __init__(
+        self,
+        network: PeerNetwork,
+        roster: Roster,
+        adoption: Adoption | None,
+        on_found: Callable[[Delete], Awaitable[None]],
+    ) -> None:
         self.absent = {each.node for each in roster.agents if KEEPER in each.features}
+        self._returned: set[int] = set()  # the live peers that have yet to catch up after an absence
+        self._on_found = on_found
         self._network = network
         self._roster = roster
         self._tasks = Tasks()
@@ -82,9 +93,15 @@ class MissedDeletes:
         while self._keys > KEYS_MAX:
             self._forget_oldest()
 
+    def is_behind(self, node: int) -> bool:
+        """Return whether a peer may still have blocks that were deleted during its absence."""
+        return node in self._owed and (node in self.absent or node in self._returned)
+
     def on_peer_change(self, peer: PeerView) -> None:
         """Note an absent peer, or send a live one what it has missed."""
         if peer.alive:
+            if self.is_behind(peer.node):
+                self._returned.add(peer.node)
             self.absent.discard(peer.node)
             self._start_sending(int(peer.node))
         elif KEEPER in peer.card.features:
@@ -121,7 +138,8 @@ class MissedDeletes:
                     continue
                 requests, end = self._batch(owed)
                 for request in requests:
-                    await self._network.call(node, request, Deleted, TIMEOUT_S)
+                    if found := (await self._network.call(node, request, Deleted, TIMEOUT_S)).keys:
+                        await self._on_found(Delete(request.namespace, found))
                 self._advance(node, end)
         except P2PKVError as error:
             log.debug("cannot repeat deletions for node %s yet: %s", self._network.label(node), error)
@@ -145,6 +163,8 @@ class MissedDeletes:
     def _advance(self, node: int, first: int) -> None:
         if left := range(first, self._owed.pop(node).stop):
             self._owed[node] = left
+        else:
+            self._returned.discard(node)
         self._record(Cursor(node, first if left else None))
 
     def _forget_oldest(self) -> None:

@@ -1,16 +1,18 @@
 """Blocks that an engine deletes while a node with kept memory is stopped do not return with that node."""
 
+import asyncio
 from functools import partial
 from unittest.mock import AsyncMock
 
 import pytest
 
 from p2pkv.agent.cache import missed_deletes
+from p2pkv.client import AgentClient
 from p2pkv.errors import PeerUnavailable
 from p2pkv.gossip import roster
 from p2pkv.wire.fields import Delete
 from tests.cluster.keepers import keeper_thread
-from tests.unit.agent.nodes import BLUE, until
+from tests.unit.agent.nodes import BLOCK, BLUE, PATIENCE_S, until
 
 
 class Pair:
@@ -76,6 +78,28 @@ async def test_failed_request_to_a_live_peer_is_repeated(pair, monkeypatch):
     await pair.expect(pair.peer, 3)
 
 
+async def test_copies_fetched_from_a_returning_peer_are_deleted(pair, start, monkeypatch):
+    def call(node, method, keys):
+        with AgentClient(str(node.config.socket_path)) as client:
+            buffers = [bytearray(BLOCK) for _ in keys]
+            assert all(getattr(client.open(BLUE), method)(keys, buffers, deadline_ms=PATIENCE_S * 1000))
+
+    await pair.stop_peer()
+    await pair.delete()
+    await asyncio.to_thread(call, pair.node, "put", pair.keys[3:4])
+    usable = pair.node.plane.transfers.sources.peers.usable
+    with monkeypatch.context() as patch:
+        patch.setattr(pair.node.network, "call", AsyncMock(side_effect=PeerUnavailable("not connected yet")))
+        peer, third = await pair.start_peer(), await start()
+        for node, other in (third, peer), (pair.node, peer), (pair.node, third):
+            await node.sees(other, pair.keys)
+        await asyncio.to_thread(call, third, "get_into", pair.keys)
+        assert third.has(pair.keys) == 8 and not usable(peer.node)
+    await pair.expect(third, 4)
+    await until(lambda: usable(peer.node))
+    assert pair.node.has(pair.keys) == 1
+
+
 async def test_full_log_forgets_the_oldest_deletions_with_a_warning(pair, monkeypatch, caplog):
     monkeypatch.setattr(missed_deletes, "KEYS_MAX", 3)
     await pair.stop_peer()
@@ -87,6 +111,7 @@ async def test_full_log_forgets_the_oldest_deletions_with_a_warning(pair, monkey
 async def test_peer_that_never_returns_is_forgotten(pair, monkeypatch):
     await pair.stop_peer()
     await pair.delete()
-    assert (missed := pair.node._missed_deletes)._snapshot()
+    missed = pair.node._missed_deletes
+    assert missed._snapshot()
     monkeypatch.setattr(roster, "REMEMBER_S", 0)
     await until(lambda: not (missed.absent or missed._snapshot()))
