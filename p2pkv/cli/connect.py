@@ -20,7 +20,7 @@ def connect(
     namespace: Annotated[
         str, typer.Option("--namespace", "-n", help="The engines' namespace, if the manifest names none.")
     ] = "",
-    container: Annotated[str, typer.Option(help="Connect the containers of this name, and no others.")] = "",
+    container: Annotated[str, typer.Option(help="The name of the container that starts the engine.")] = "",
     directory: Annotated[str, typer.Option(help="The chart's engines.directory.")] = SOCKET_DIRECTORY,
     group: Annotated[int, typer.Option(min=0, max=2**31 - 1, help="The chart's engines.group.")] = 7841,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,

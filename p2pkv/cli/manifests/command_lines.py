@@ -76,8 +76,10 @@ _SHELL_TOKEN: Final = re.compile(
 )
 
 
-def enable_connector(container: Object, warn: Callable[[str], None]) -> bool:
+def enable_connector(container: Object, warn: Callable[[str], None], *, uses_entrypoint: bool) -> bool:
     """Add the connector's options to a container, and return whether it runs an engine.
+
+    ``uses_entrypoint`` tells whether a container without a command runs its image's entrypoint.
 
     Raises:
         InvalidArgument: the engine has another connector.
@@ -89,14 +91,19 @@ def enable_connector(container: Object, warn: Callable[[str], None]) -> bool:
     if (position := _script_position(arguments)) is not None:
         (words, at), script, found = places[position], arguments[position], False
         for command, end in reversed(list(_simple_commands(script))):
-            if command[0] not in ("echo", "printf") and (engine := _engine_of(command)):
-                options = _missing_options(engine, command, _variables(container, script), warn)
+            executed = _evaluated(command) if "eval" in command else command
+            if command[0] not in ("echo", "printf") and (engine := _engine_of(executed)):
+                options = _missing_options(engine, executed, _variables(container, script), warn)
+                if "eval" in command:  # the shell parses them twice
+                    options = list(map(shlex.quote, options))
                 found, words[at] = True, " ".join([words[at][:end], *map(shlex.quote, options)]) + words[at][end:]
         if found and re.search(r"\bPYTHONPATH=(?!\S*(PYTHONPATH|/p2pkv))", script):
             raise InvalidArgument("its script replaces PYTHONPATH", hint="Append :$PYTHONPATH to that value.")
         if found or not re.search(r"\$\{?@", script):  # otherwise the script may run its own arguments
             return found
-    by_entrypoint = not container.get("command") and _VLLM_IMAGE.search(container.get("image") or "")
+    by_entrypoint = (
+        uses_entrypoint and not container.get("command") and _VLLM_IMAGE.search(container.get("image") or "")
+    )
     if (engine := _engine_of(arguments) or (VLLM if by_entrypoint else None)) is None:
         return False
     if options := _missing_options(engine, arguments, _variables(container, " ".join(arguments)), warn):
@@ -128,6 +135,12 @@ def _simple_commands(script: str) -> Iterator[tuple[list[str], int]]:
         elif token["end"] and words:
             yield words, end
             words = []
+
+
+def _evaluated(command: Sequence[str]) -> list[str]:
+    """Return the words that ``eval`` runs, if they are one command that would receive further arguments."""
+    text = " ".join(command[command.index("eval") + 1 :]).replace("\\\n", "")
+    return [] if re.search(r"[\n;&|#]", text) else text.split()
 
 
 def _engine_of(words: Sequence[str]) -> Engine | None:

@@ -32,10 +32,10 @@ class _Loader(yaml.SafeLoader):
 
 class _Dumper(yaml.SafeDumper):
     def represent_data(self, data: Any) -> yaml.Node:
-        """Keep scripts readable, and quote text such as ``y`` and ``1e3``, which only PyYAML reads as text."""
+        """Keep scripts readable, and quote text that later tools may give another type: ``y``, ``1e3``, ``${N}``."""
         if not isinstance(data, str):
             return super().represent_data(data)
-        style = "|" if "\n" in data else '"' if re.match(r"[-+.]*\d|[ynYN]$", data) else None
+        style = "|" if "\n" in data else '"' if re.match(r"[-+.]*\d|[ynYN]$|\$", data) else None
         return yaml.ScalarNode(_TAG + "str", data, style=style)
 
 

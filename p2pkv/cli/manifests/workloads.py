@@ -55,7 +55,7 @@ def connect_all(objects: list[Object], options: Options, report: Callable[[str],
     if not connected:
         raise InvalidArgument(
             "the manifest has no container that starts vLLM or SGLang",
-            hint="If a script or the image starts the engine, name the container with --container.",
+            hint="It needs a pod spec. If a script or the image starts the engine, name its --container.",
         )
     return [*added.values(), *(each for each in objects if _identity(each) not in added)]
 
@@ -71,18 +71,25 @@ class _Workload:
 
     def connect(self) -> bool:
         """Connect every engine of the object, and return whether it has any."""
-        options, found = self._options, False
+        options, pods = self._options, list(_pod_specs(self._source))
         claim = {"persistentVolumeClaim": {"claimName": restricted.CLAIM, "readOnly": True}}
-        for pod in _pod_specs(self._source):
-            engines = list(filter(self._enable, pod["containers"]))
+        servers = [list(filter(self._enable, pod["containers"])) for pod in pods]
+        images = {each.get("image") for found in servers for each in found}
+        if images and pods[0] is self._source.get("spec") and self._source["kind"] != "Pod":
+            hint = "Connect the Deployment that is made from it, or install p2pkv in the engine's image."
+            raise InvalidArgument("it has no pod template, which the init container needs", hint=hint)
+        for pod, found in zip(pods, servers, strict=True):
+            # Ray's workers get the options from their leader, but need the package and their own node's agent.
+            engines = found or [each for each in pod["containers"] if each.get("image") in images]
+            if not engines and any(re.search("vllm|sglang", each.get("image") or "") for each in pod["containers"]):
+                self._warn("skipped a pod that may run an engine; --container selects it")
             for container in engines:
                 volume = claim if options.restricted else self._host_path
                 connect_container(pod, container, image=options.image, socket_volume=volume, group=options.group)
                 self._report(f"{self.label}: connected the container {container['name']}")
-                found = True
             if engines and options.restricted:
                 restricted.restrict(pod, self._warn)
-        return found
+        return bool(images)
 
     def companions(self) -> Iterator[Object]:
         """Yield the objects that the connected pods and the router need."""
@@ -113,12 +120,11 @@ class _Workload:
     def _enable(self, container: Object) -> bool:
         if self._options.container not in ("", container["name"]):
             return False
-        if enable_connector(container, self._warn):
+        is_ray = self._source["kind"].startswith("Ray")  # KubeRay supplies the command
+        if enable_connector(container, self._warn, uses_entrypoint=not is_ray):
             return True
         if self._options.container:
             self._warn("the engine's command line was not found; add the connector's options to it (docs/engines.md)")
-        elif re.search("vllm|sglang", container.get("image") or ""):
-            self._warn(f"skipped {container['name']}, whose command line starts no engine; --container includes it")
         return bool(self._options.container)
 
     def _warn(self, text: str) -> None:

@@ -72,6 +72,8 @@ def test_only_the_engine_is_connected_and_only_once(connect, container):
         "echo vllm serve >&2; A=1 vllm serve m --port 1 2>&1 | cat",
         'if false; then vllm serve x; else vllm serve "$(echo "m")" --port $((2 - 1)); fi',
         "vllm serve ${MODEL:-m} --port $(echo 1 | cat) &\nwait",
+        "eval vllm serve m --port 1 $EXTRA",
+        'eval "exec vllm serve m \\\n --port 1 $@"',
         "(vllm serve m --port 1) && true",
         "vllm serve m --port 1 \\\n",
     ],
@@ -106,7 +108,7 @@ def test_the_users_settings_are_kept(connect):
 def test_values_keep_their_types_and_aliases_are_separated(connect):
     manifest = """
 kind: Pod
-metadata: {name: a, uid: u, annotations: {day: 2026-01-01, time: 1:30, sign: =, answer: "y", rate: "1e3"}}
+metadata: {name: a, uid: u, annotations: {day: 2026-01-01, time: 1:30, sign: =, answer: "y", tp: "${N}", e: "1e3"}}
 status: {}
 spec:
   volumes: [{name: v, secret: {defaultMode: 0o400}}]
@@ -115,7 +117,7 @@ spec:
     - {name: b, env: *env}
 """
     text = connect(manifest, encoding="utf-16").out
-    assert all(each in text for each in ('"2026-01-01"', '"1:30"', '"y"', '"1e3"', "defaultMode: 256"))
+    assert all(each in text for each in ('"2026-01-01"', '"1:30"', '"y"', '"${N}"', '"1e3"', "defaultMode: 256"))
     as_json = connect(manifest, "--json").out
     [pod] = json.loads(as_json)["items"]
     assert len(pod["spec"]["containers"][1]["env"]) == 1 and "status" not in pod and "uid" not in pod["metadata"]
@@ -130,6 +132,14 @@ def test_restricted_pods_claim_the_directory(connect):
     assert not any("hostPath" in each for each in pod_of(once.out)["volumes"])
     assert "cannot use /root/.cache" in once.err
     assert connect(once.out, "--restricted", "-n", "team", "--directory", "/mnt/p2pkv").out == once.out
+
+
+@pytest.mark.parametrize(("kind", "worker"), [("LeaderWorkerSet", {"command": ["ray", "start"]}), ("RayCluster", {})])
+def test_ray_workers_get_the_package_but_no_options(connect, kind, worker):
+    templates = [deployment(**each)["spec"]["template"] for each in ({"command": ["vllm", "serve"]}, worker)]
+    patched = yaml.safe_load(connect({"kind": kind, "metadata": {}, "spec": {"templates": templates}}).out)
+    leader, worker = (each["spec"]["containers"][0] for each in patched["spec"]["templates"])
+    assert leader["args"] == OPTIONS and "args" not in worker and worker["volumeMounts"] == leader["volumeMounts"]
 
 
 def test_a_named_container_gets_the_mounts_and_a_warning(connect):
@@ -151,6 +161,7 @@ def test_a_named_container_gets_the_mounts_and_a_warning(connect):
         (deployment(), ["--restricted"], "--namespace"),
         (deployment({"hostIPC": True}), ["--restricted", "-n", "a"], "forbids hostIPC"),
         ("name: {{ .Release.Name }}", [], "helm template"),
+        ("{kind: ServingRuntime, metadata: {}, spec: {containers: [{name: a, args: [vllm, serve]}]}}", [], "template"),
         ("replicas: 2", [], "lacks kind"),
         ("a: &a [*a]", [], "YAML nodes"),
     ],
