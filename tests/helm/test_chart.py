@@ -98,6 +98,7 @@ def test_presets_match_kubernetes_schemas() -> None:
         ({"tls.issuer": {"kind": "Isuer"}}, "/tls/issuer/kind"),
         ({"tls.http": True}, "tls.http"),
         ({"stateDirectory": "/data"}, "stateDirectory"),
+        ({"stateDirectory": "/run/p2pkv"}, "must differ"),
         ({"config.disk": {"path": "/data"}}, "config.disk.path"),
         ({"engines.directory": "/run"}, "engines.directory"),
     ],

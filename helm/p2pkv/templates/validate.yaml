@@ -11,3 +11,6 @@ The other templates would treat it as 0: the root user, no memory, port 0. */}}
 {{- fail (printf "%s is null or blank. Set a value, or omit it to use the default" $path) }}
 {{- end }}
 {{- end }}
+{{- if eq (clean .Values.stateDirectory) (clean .Values.engines.directory) }}
+{{- fail "stateDirectory must differ from engines.directory, which engine pods mount" }}
+{{- end }}
