@@ -14,12 +14,13 @@ import logging
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.ops.drain_copies import RECONFIRM_S, STEP_BLOCKS, OtherCopies
 from p2pkv.agent.ops.drain_offers import Offers
 from p2pkv.agent.ops.drain_order import DrainOrder, Listing, Pages
@@ -41,6 +42,7 @@ LEASES_FIRST_SHARE: Final = 0.1
 CLOSING_SHARE: Final = 0.05
 """Fraction of a shutdown's hand-over time that is left for the final check, which restores the eviction order."""
 GRACE_S: Final = 0.1
+PEER_POLL_S: Final = 0.25
 PASSES_MAX: Final = 3
 """Maximum number of passes in which a draining node copies its KV blocks to peers.
 
@@ -65,6 +67,7 @@ class _DrainProgress:
     ended_at: float | None = None
     why: str = ""
     elsewhere: int = 0
+    awaits_peers: bool = True
     budget_bytes: int = 0
     """Number of bytes that may still be offered to peers in the current drain pass, out of the ``top_bytes`` limit."""
     left_behind: Counter[str] = field(default_factory=Counter)
@@ -135,7 +138,8 @@ class Drain:
         drain to finish.
         """
         self.apply(DrainRequest(within_s=within_s - min(RECONFIRM_S, CLOSING_SHARE * within_s)))
-        assert self._task is not None
+        assert self._task is not None and self._run is not None
+        self._run.awaits_peers = False  # the whole cell may be stopping
         await asyncio.wait([self._task], timeout=within_s + GRACE_S)  # the task has its own timeout
         if not self._task.done():
             log.info("the drain has used all of peer.hand_over_s: peers took %d blocks", self.progress().came)
@@ -171,9 +175,13 @@ class Drain:
     async def _drain(self, run: _DrainProgress, within_s: float) -> None:
         try:
             async with asyncio.timeout(within_s):
-                run.why = await self._hand_over(run, within_s)
+                while True:
+                    run.why, asked = "", {(peer.node, peer.epoch) for peer in self._network.live_with(KEEPER)}
+                    run.why = await self._hand_over(run, within_s)
+                    if not await self._peer_returns(run, asked):
+                        break
         except TimeoutError:
-            run.why = "timed out before peers had fetched all blocks"
+            run.why = run.why or "timed out before peers had fetched all blocks"
         except Exception as error:  # whatever the cause, the drain must finish so that callers stop waiting
             run.why = f"internal error: {error!r}"
             log.exception("drain failed while handing blocks over to peers")
@@ -194,6 +202,21 @@ class Drain:
             left,
             self._retention.leases_left(),
         )
+
+    async def _peer_returns(self, run: _DrainProgress, asked: Container[tuple[int, int]]) -> bool:
+        """If peers have refused anything, wait for a peer that is restarting, and return whether one is back.
+
+        ``asked`` has the node and epoch of the peers that were alive. The member table forgets the others in time.
+        """
+        while run.awaits_peers and run.top_bytes and (run.offers.refused or self._retention.leases_left()):
+            peers = [peer for peer in self._network.peers() if KEEPER in peer.card.features]
+            if returned := {int(peer.node) for peer in peers if peer.alive and (peer.node, peer.epoch) not in asked}:
+                run.offers.ask_again(returned)
+                return True
+            if all(peer.alive for peer in peers):
+                break
+            await asyncio.sleep(PEER_POLL_S)
+        return False
 
     async def _recount(self, run: _DrainProgress) -> None:
         """Count each accepted block once, and as handed over only if it still has another copy."""

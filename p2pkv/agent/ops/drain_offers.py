@@ -77,6 +77,11 @@ class Offers:
         self.refused = self.stalled = 0
         self._given_up.clear()
 
+    def ask_again(self, nodes: set[int]) -> None:
+        """Forget the refusals and failures of peers that have restarted."""
+        for excluded in self._unreachable, *self._exhausted.values():
+            excluded.difference_update(nodes)
+
     def wants(self, layout: Layout) -> bool:
         """Return whether it is worth listing more blocks of a layout."""
         return self._given_up[layout] < QUEUED_MAX

@@ -320,7 +320,7 @@ class Retention:
         await self._resuming.wait(STALL_S)
         turns = asyncio.Semaphore(HAND_OVERS_MAX)
         async with asyncio.TaskGroup() as group:
-            for entry in list(self.table):
+            for entry in self._own():
                 await turns.acquire()
                 group.create_task(self._hand_over(entry, turns))
 

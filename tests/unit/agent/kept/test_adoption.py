@@ -187,3 +187,18 @@ async def test_deleted_block_of_a_lease_is_not_fetched_again(kept):
     guard = (await kept()).plane.retention.guard
     await until(guard.used_bytes)
     assert guard.used_bytes() == 3 * BLOCK
+
+
+async def test_drain_waits_for_a_restarting_peer(kept, start, caplog):
+    caplog.set_level("INFO")
+    node, peer = await start(), await kept(tenants=["blue"])
+    keys = await node.put(8)
+    await node.sees(peer)
+    await peer.stop()
+    await until(lambda: not node.network.live_with("keeper"))
+    await node.plane.retention.retain(BLUE, keys[:2], "lease", HOUR_MS)
+    draining = asyncio.create_task(node.drain())
+    await until(lambda: "no peer took over" in caplog.text)
+    peer = await kept(tenants=["blue"])
+    state = await draining
+    assert (peer.has(keys), state.left_behind, state.leases_left, state.refused) == (8, {}, 0, 0)

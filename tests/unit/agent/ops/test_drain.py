@@ -57,7 +57,8 @@ class Leaving:
             label=str,
             supports=lambda node, feature: feature in card.features,
             peer=lambda node: SimpleNamespace(alive=True, card=card),
-            live_with=lambda _: [SimpleNamespace(node=node, alive=True, card=card) for node in self.room],
+            live_with=lambda _: [SimpleNamespace(node=node, epoch=1, alive=True, card=card) for node in self.room],
+            peers=list,
         )
         self.service: Any = SimpleNamespace(
             node=1,
