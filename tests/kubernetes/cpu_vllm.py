@@ -28,7 +28,7 @@ def adapt(manifest: str, registry: str, directory: str) -> str:
     assert container["command"][:2] == ["vllm", "serve"]
     command = ["/vllm/bin/python", "-m", "vllm.entrypoints.cli.main", "serve", "/vllm/model", *SMALL]
     container.update(image=f"{registry}/engine:1", command=command, resources={})
-    variables = engine_environment() | cpu_environment(1)
+    variables = engine_environment() | cpu_environment(1) | {"TORCHDYNAMO_DISABLE": "1"}  # the image has no compiler
     del variables["VLLM_CPU_KVCACHE_SPACE"]  # it would override --kv-cache-memory-bytes
     container["env"] += [{"name": name, "value": value} for name, value in variables.items()]
     container["volumeMounts"].append({"name": "vllm", "mountPath": "/vllm", "readOnly": True})
