@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv import memfd
+from p2pkv.agent.cache.missed_deletes import Cursor, Logged
 from p2pkv.agent.kept import journal as journals
 from p2pkv.agent.kept.adoption import LayoutChange
 from p2pkv.agent.kept.journal import Journal, UnreadableJournal
@@ -21,6 +22,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.eviction.reuse import History, ReuseAware, Snapshot
+from p2pkv.wire.fields import Delete
 from tests.unit.agent.nodes import BLUE
 
 
@@ -157,3 +159,4 @@ def test_stored_sample_of_format_1_opens(new_file):
     assert ended == (2, None)
     policy.restore(read("eviction", list[History]), 10)
     assert policy.evict(10, 10) == prompt.unpacked.tolist()[::-1]
+    assert read("deletes", list[Logged | Cursor]) == [Logged(3, Delete(7, [b"k" * 16])), Cursor(9, 3)]
