@@ -3,11 +3,11 @@
 
 #include <bit>
 #include <cstdint>
-#include <random>
 #include <utility>
 #include <vector>
 
 #include "keys.hpp"
+#include "random_seed.hpp"
 
 namespace p2pkv::index {
 
@@ -65,7 +65,7 @@ class FlatMap {
 
   std::vector<Cell> cells_ = std::vector<Cell>(16);
   std::size_t size_ = 0;
-  std::uint64_t seed_ = std::random_device()();  // prevents clients from choosing keys that collide
+  std::uint64_t seed_ = random_seed();  // prevents clients from choosing keys that collide
 };
 
 }  // namespace p2pkv::index

@@ -1,13 +1,11 @@
 // The queries of the index, and the argument checks that they share with writes.cpp.
 #include "prefix_index.hpp"
 
-#include <unistd.h>
-
 #include <algorithm>
-#include <cerrno>
 #include <span>
 #include <string>
-#include <system_error>
+
+#include "random_seed.hpp"
 
 namespace p2pkv::index {
 namespace {
@@ -16,13 +14,6 @@ constexpr std::size_t kKeysMax = std::size_t{1} << 31U;  // depths are u32
 constexpr std::int64_t kHoldersLimit = 256;
 constexpr std::uint32_t kNoRow = ~0U;
 constexpr std::size_t kNodesReserved = 65'536;
-
-// A statically linked std::random_device would require glibc 2.36.
-std::uint64_t random_seed() {
-  std::uint64_t seed;
-  if (getentropy(&seed, sizeof seed) != 0) throw std::system_error(errno, std::generic_category(), "getentropy");
-  return seed;
-}
 
 std::uint32_t checked_max_nodes(std::int64_t max_nodes) {
   if (max_nodes < 1 || max_nodes > kNodesLimit)
