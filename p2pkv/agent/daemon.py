@@ -147,7 +147,7 @@ class Agent:
         recent_log = RecentLog()
         self._exits.callback(recent_log.close)
         self._tokenizers = Tokenizers(self.config.http.tokenizers if self.config.http.enabled else ())
-        identity = self._identity or Identity.load(self.config.state_dir)
+        identity = self._identity or Identity.load(self.config.state_dir, with_keeper=bool(self.config.store.keeper))
         self._exits.callback(identity.close)
         if self.config.store.keeper:
             self._adoption = Adoption(self.config, identity)
@@ -180,7 +180,7 @@ class Agent:
             card=_initial_metadata(config, identity, adoption),
             log=ownership,
             index=index,
-            renew=adoption.epochs.renew if adoption else identity.renew,
+            renew=identity.renew,
         )
         tiers = await open_tiers(
             config,

@@ -33,6 +33,8 @@ LOCK: Final = "lock"
 MACHINE: Final = "machine"
 MACHINE_ID: Final = Path("/etc/machine-id")
 EPOCH_MAX: Final = (1 << 32) - 1
+KEPT_MARK: Final = b"\t"
+"""Ends the identity file while every start has had a keeper. Earlier releases accept it, and drop it at startup."""
 
 log = logging.getLogger("p2pkv.agent")
 
@@ -52,10 +54,12 @@ class Identity:
         self.epoch = epoch
         self.directory = directory
         """The locked state directory, or None if the identity is not persisted."""
+        self.kept = False
+        """Whether every start since :meth:`mark_kept` has had a keeper."""
         self._lock_fd = lock_fd
 
     @classmethod
-    def load(cls, state_dir: str) -> Identity:
+    def load(cls, state_dir: str, *, with_keeper: bool = False) -> Identity:
         """Load or create the node's identity (node id and epoch) in a state directory, and increment the epoch.
 
         An empty ``state_dir`` selects the default directory. If ``state_dir`` is ":memory:", nothing is persisted.
@@ -82,6 +86,7 @@ class Identity:
                 log.info("state directory %s was copied from another machine; generating a new node id", directory)
                 node, epoch = _new_node(), 1
             identity = cls(node, epoch, directory, lock_fd)
+            identity.kept = with_keeper and epoch > 1 and (directory / FILE).read_bytes().endswith(KEPT_MARK)
             identity._write()
             # Written last: a crash before this point costs one more new id, but never duplicates one.
             if machine and machine != saved_machine:
@@ -128,9 +133,15 @@ class Identity:
                 self._write()
         return self.epoch
 
+    def mark_kept(self, kept: bool) -> None:
+        """Save :attr:`kept` in the state directory. Raises OSError."""
+        if kept != self.kept:
+            self.kept = kept
+            self._write()
+
     def _write(self) -> None:
         assert self.directory is not None
-        _replace(self.directory / FILE, msgspec.json.encode(_Saved(str(self.node), self.epoch)))
+        _replace(self.directory / FILE, msgspec.json.encode(_Saved(str(self.node), self.epoch)) + KEPT_MARK * self.kept)
 
     def close(self) -> None:
         """Release the lock on the state directory."""

@@ -108,7 +108,7 @@ class MissedDeletes:
             self.absent.add(int(peer.node))
 
     def tick(self) -> None:
-        """Retry failed requests, and forget what nobody needs. Call this right after each update of the roster."""
+        """Retry failed requests, and forget what no peer needs. Call this right after each update of the roster."""
         known = {each.node for each in self._roster.agents}
         self.absent &= known
         for node in self._owed.keys() - known - self._sending:

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from p2pkv.agent.kept.epochs import KeptEpochs
+from p2pkv.agent.kept.epochs import kept_since
 from p2pkv.agent.kept.journal import Journal, Record, UnreadableJournal
 from p2pkv.agent.kept.runs import Cause, ColdStart, Run, why_cold
 from p2pkv.config import Config
@@ -53,7 +53,7 @@ class Adoption:
     """
 
     def __init__(self, config: Config, identity: Identity) -> None:
-        self.epochs = KeptEpochs(identity, config.store.keeper)
+        self._kept_since = kept_since(identity, config.store.keeper)
         self.cold: ColdStart | None = None
         self.layouts: list[LayoutChange] = []
         self.problems: list[str] = []
@@ -100,7 +100,7 @@ class Adoption:
                 log.error("the previous agent crashed: %s", traceback.decode(errors="replace").strip())
             if traceback or previous[-1].starting:
                 self._run.crashes = previous[-1].crashes + 1
-            if cold := why_cold(previous[-1], self._run, self.epochs.first):
+            if cold := why_cold(previous[-1], self._run, self._kept_since):
                 return cold
             self._runs = runs
             self._load()

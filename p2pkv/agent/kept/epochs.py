@@ -1,7 +1,7 @@
 """Records in the state directory which of a node's epochs have used the keeper.
 
-Every release increments the epoch at its start. A gap therefore reveals an agent that ran without the keeper, while a
-start that merely failed leaves none.
+An agent of any release that starts without a keeper removes a mark from the identity file. A start with the same keeper
+changes neither that mark nor this module's file, so it may be killed at any moment.
 """
 
 from __future__ import annotations
@@ -27,40 +27,23 @@ class _File(msgspec.Struct):
     node: str
     keeper: str
     first: int
-    last: int
 
 
-class KeptEpochs:
-    """The unbroken series of epochs with one keeper, from ``first`` to the current one. Creating it saves it."""
-
-    def __init__(self, identity: Identity, keeper: str) -> None:
-        self._identity = identity
-        self._keeper = keeper
-        self.first = identity.epoch
-        if identity.directory is not None:
-            with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
-                with open(identity.directory / FILE, "rb") as file:
-                    saved = msgspec.json.decode(file.read(BYTES_MAX), type=_File)
-                if saved == _File(FORMAT, str(identity.node), keeper, saved.first, identity.epoch - 1):
-                    self.first = saved.first
-        self._save()
-
-    def renew(self, beyond: int) -> int:
-        """Call :meth:`Identity.renew` without breaking the series."""
-        epoch = self._identity.renew(beyond)
-        self._save()
-        return epoch
-
-    def _save(self) -> None:
-        identity = self._identity
-        if identity.directory is None:
-            return
-        path, saved = (
-            identity.directory / FILE,
-            _File(FORMAT, str(identity.node), self._keeper, self.first, identity.epoch),
-        )
-        try:  # no fsync: the memory does not survive a power failure either
-            (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(saved))
-            os.replace(new, path)
-        except OSError as error:
-            log.warning("cannot write %s, so the next start will be a cold start: %s", path, error)
+def kept_since(identity: Identity, keeper: str) -> int:
+    """Return the epoch since which every start has used this keeper. If that is the current one, save it."""
+    if identity.directory is None:
+        return identity.epoch
+    path = identity.directory / FILE
+    with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), open(path, "rb") as file:
+        saved = msgspec.json.decode(file.read(BYTES_MAX), type=_File)
+        if identity.kept and saved == _File(FORMAT, str(identity.node), keeper, saved.first):
+            return saved.first
+    content = msgspec.json.encode(_File(FORMAT, str(identity.node), keeper, identity.epoch))
+    try:  # no fsync: the memory does not survive a power failure either
+        identity.mark_kept(False)
+        (new := path.with_suffix(".new")).write_bytes(content)
+        os.replace(new, path)
+        identity.mark_kept(True)
+    except OSError as error:
+        log.warning("cannot write %s, so the next start will be a cold start: %s", path, error)
+    return identity.epoch

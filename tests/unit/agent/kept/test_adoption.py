@@ -16,6 +16,7 @@ from p2pkv.agent.tiers.bundle import Tiers
 from p2pkv.client import AgentClient
 from p2pkv.config.settings import Disk, Peer, Retention
 from p2pkv.errors import ConfigError, TransportUnavailable
+from p2pkv.gossip.identity import Identity
 from p2pkv.index.chain import Chain
 from tests.cluster.keepers import keeper_thread
 from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, RED, until
@@ -65,9 +66,20 @@ async def test_agent_without_the_keeper_makes_the_memory_stale(kept):
     await (await kept(keeper="")).stop()
     node = await kept()
     assert (cause(node), node.has(keys)) == (Cause.STALE, 0)
-    node.plane.tiers.adoption.epochs.renew(50)
+    node.plane.identity.renew(50)
     keys = await stopped_with_blocks(node)
     assert (await kept()).has(keys) == 8
+
+
+async def test_death_right_after_taking_an_epoch_changes_nothing(kept, tmp_path):
+    keys = await stopped_with_blocks(await kept())
+    Identity.load(str(tmp_path / "state"), with_keeper=True).close()
+    node = await kept()
+    assert node.has(keys) == 8
+    await node.stop()
+    for with_keeper in (False, True):
+        Identity.load(str(tmp_path / "state"), with_keeper=with_keeper).close()
+    assert cause(await kept()) is Cause.STALE
 
 
 async def test_only_crashes_count_towards_a_cold_start(kept, monkeypatch):
