@@ -63,4 +63,4 @@ def test_datagram_loss_is_reported_during_updates(hosts: Hosts) -> None:
         hosts.put(0)
         return [each for each in problems(hosts, 1) if each["name"] == "datagrams-lost"]
 
-    eventually(loss_findings, 60)
+    eventually(loss_findings, 100)

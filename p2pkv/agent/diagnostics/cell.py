@@ -17,6 +17,8 @@ MTU_MIN: Final = 1_428
 """Minimum MTU that fits a 1,400-byte gossip datagram and its headers."""
 LOSS_SHARE: Final = 0.01
 FRAMES_MIN: Final = 300
+LOST_MIN: Final = 20
+"""Retransmission requests that do not indicate loss. A joining node misses what peers send before they know it."""
 NOT_RELAYED: Final = frozenset({"no-engine", "peers-hidden"})
 """Names of the diagnostic findings that are omitted when peers' reports are merged into the cell-wide report. Each of
 these findings either duplicates a cell-wide check or does not indicate a fault.
@@ -81,7 +83,7 @@ def _network(examined: Sequence[PeerExamination]) -> Iterator[Finding]:
             direction = "ahead" if each.clock_ms > 0 else "behind"
             text = f"the clock of {_name(each)} is {abs(each.clock_ms) / 1e3:.1f} s {direction}"
             yield Finding("clocks-differ", WARNING, text, "Check that NTP is enabled on both nodes: timedatectl")
-        if each.answer.frames > FRAMES_MIN and each.answer.lost > LOSS_SHARE * each.answer.frames:
+        if each.answer.frames > FRAMES_MIN and each.answer.lost > max(LOST_MIN, LOSS_SHARE * each.answer.frames):
             share = 100 * each.answer.lost / each.answer.frames
             text = f"{_name(each)} had to request a retransmission after {share:.1f} % of its gossip datagrams"
             yield Finding("datagrams-lost", WARNING, text, "On that node, run: ip -s link; nstat -az UdpRcvbufErrors")

@@ -150,3 +150,8 @@ def test_caches_in_use_are_reported_once_per_pair(change: dict[str, int], peer: 
         "b": NodeMetadata(2, 1, Address("", 0), "", "", theirs, [], idle_namespaces=idle),
     }
     assert [each.level for each in mismatches_in_use(cards).values()] == levels
+
+
+def test_retransmissions_of_a_join_are_not_reported_as_loss() -> None:
+    assert not cell_findings("me", [PeerExamination(peer(1), report(frames=400, lost=6))])
+    assert cell_findings("me", [PeerExamination(peer(1), report(frames=400, lost=40))])
