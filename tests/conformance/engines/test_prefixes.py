@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.client import Cache
+from p2pkv.connectors.store import LazyKeys
 from p2pkv.testing.cell import wait_until
 from tests.conformance.replicas.common import new_prompt
 from tests.conformance.replicas.sglang import PAGE, HiCache, HiCacheTree, Linker
@@ -27,7 +28,10 @@ def sent(monkeypatch):
 
     def spy(method):
         def recorded(cache, keys, *arguments, **options):
-            getattr(calls, method.__name__).append(SimpleNamespace(keys=keys, **options))
+            call = SimpleNamespace(keys=keys, **options)
+            if isinstance(options.get("before"), LazyKeys):
+                call.before = list(call.before)
+            getattr(calls, method.__name__).append(call)
             return method(cache, keys, *arguments, **options)
 
         monkeypatch.setattr(Cache, method.__name__, recorded)
