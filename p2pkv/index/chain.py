@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
+from p2pkv.ranges import Ranges
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -50,6 +51,18 @@ class Chain:
         keys = self.keys[start * KEY_BYTES : stop * KEY_BYTES]
         predecessor = self.unpacked[start - 1] if start else self.predecessor
         return Chain(self.namespace, self.hashes[start:stop], keys, self.first + start, predecessor)
+
+    def pick(self, indices: Ranges) -> Chain:
+        """Return some blocks. Unless they are consecutive, the result's position holds only for its first block."""
+        if len(indices.runs) <= 1:
+            return self[indices.start : indices.stop]
+        head = self[indices.start : indices.start + 1]
+        keys = indices.pick_bytes(self.keys, KEY_BYTES)
+        return Chain(self.namespace, indices.pick(self.hashes), keys, head.first, head.predecessor)
+
+    def select(self, flags: bytes, value: int = 1) -> Chain:
+        """Return the result of :meth:`pick` for the blocks whose byte in ``flags`` is ``value``."""
+        return self.pick(Ranges.where(flags, value))
 
     @property
     def end(self) -> int:

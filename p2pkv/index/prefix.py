@@ -25,10 +25,10 @@ import itertools
 import struct
 import sys
 from collections.abc import Callable, Iterator
-from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from p2pkv.index import _core
+from p2pkv.index.runs import flags_of
 from p2pkv.types import Layout, Tier
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ _TIERS: Final = tuple(Tier)
 T = TypeVar("T")
 _ROW_WORDS: Final = 8
 _WORD_BYTES: Final = 4
-_OFFSETS: Final = struct.Struct("<II")
+_RUN_HEADER: Final = struct.Struct("<II")
 _ROW_BYTES: Final = _WORD_BYTES * _ROW_WORDS
 
 
@@ -152,46 +152,52 @@ def _holders(entries: bytes) -> tuple[Holder, ...]:
 
 
 class Holders:
-    """An immutable sequence that lists, for each block key of a prompt, the nodes that hold the block. Items are
-    decoded on access from a buffer that the sequence owns.
-    """
+    """The nodes that hold each block of a prompt, as runs of blocks with the same holders. Immutable."""
 
-    __slots__ = ("_entries", "_keys", "packed")
+    __slots__ = ("_keys", "packed")
 
     def __init__(self, packed: bytes, keys: int) -> None:
         self.packed = packed
-        """The packed lookup result: a table of ``keys + 1`` little-endian u32 offsets, followed by the entries that the
-        offsets point to. Each entry encodes a node that holds a block as ``node << 8 | tier``.
-        """
+        """The runs in the format of ``core/holder_runs.hpp``."""
         self._keys = keys
-        self._entries = packed[(keys + 1) * _WORD_BYTES :]
 
     def __len__(self) -> int:
         return self._keys
 
     def __getitem__(self, i: int) -> tuple[Holder, ...]:
-        if not -self._keys <= i < self._keys:
-            raise IndexError(i)
-        first, last = _OFFSETS.unpack_from(self.packed, i % self._keys * _WORD_BYTES)
-        return _holders(self._entries[first * _WORD_BYTES : last * _WORD_BYTES])
+        position = range(self._keys)[i]
+        return next(holders for blocks, holders in self.runs() if position in blocks)
 
     def __iter__(self) -> Iterator[tuple[Holder, ...]]:
         return iter(self.map(lambda holders: holders))
 
+    def runs(self) -> list[tuple[range, tuple[Holder, ...]]]:
+        """Return the indices and the holders of each run."""
+        runs, start, end = [], 0, 0
+        while end < len(self.packed):
+            stop, count = _RUN_HEADER.unpack_from(self.packed, end)
+            begin = end + _RUN_HEADER.size
+            end = begin + count * _WORD_BYTES
+            runs.append((range(start, stop), _holders(self.packed[begin:end])))
+            start = stop
+        return runs
+
+    def map_runs(self, make: Callable[[tuple[Holder, ...]], T]) -> list[tuple[range, T]]:
+        """Return the indices and ``make(holders)`` of each run. ``make`` is called once per distinct tuple."""
+        runs = self.runs()
+        results = {holders: make(holders) for holders in {holders for _, holders in runs}}
+        return [(blocks, results[holders]) for blocks, holders in runs]
+
     def map(self, make: Callable[[tuple[Holder, ...]], T]) -> list[T]:
-        """Call ``make`` with the nodes that hold each block key, and return the results in key order. ``make`` is
-        called only once for each distinct tuple of nodes.
-        """
-        entries, count = self._entries, self._keys
-        if not count:
-            return []
-        # A key lists no holder twice, so if the entries repeat those of the first key, all keys have the same holders.
-        if entries == (first := entries[: _OFFSETS.unpack_from(self.packed)[1] * _WORD_BYTES]) * count:
-            return [make(_holders(first))] * count
-        offsets = memoryview(self.packed).cast("I")[: count + 1]
-        per_key = [entries[begin * _WORD_BYTES : end * _WORD_BYTES] for begin, end in pairwise(offsets)]
-        results = {packed: make(_holders(packed)) for packed in set(per_key)}
-        return [results[packed] for packed in per_key]
+        """Return the result of :meth:`map_runs` with one item per block."""
+        results: list[T] = []
+        for blocks, result in self.map_runs(make):
+            results += [result] * len(blocks)
+        return results
+
+    def flags(self, test: Callable[[tuple[Holder, ...]], object]) -> bytes:
+        """Return a byte per block: 1 if its holders pass the test."""
+        return flags_of(self.map_runs(test))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Holders):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final
 
 from p2pkv.index.chain import Chain
+from p2pkv.index.key_map import KeyMap, latest_runs
 from p2pkv.wire.limits import KEYS_MAX
 
 GENERATION_BLOCKS: Final = 1 << 17
-"""Number of blocks in each of the two generations of a :class:`PromptOrder`, at about 170 bytes each."""
+"""Number of blocks in each of the two generations of a :class:`PromptOrder`, at about 150 bytes each."""
 RANGE_BLOCKS: Final = 2
 """A range itself takes as much memory as this many blocks."""
 PROMPTS_MAX: Final = 4_096
@@ -28,13 +29,17 @@ class PromptOrder:
 
     def __init__(self, generation_blocks: int = GENERATION_BLOCKS) -> None:
         self._generation_blocks = generation_blocks
-        self._recent: dict[int, Chain] = {}  # by index key, the range that has the block
-        self._older: dict[int, Chain] = {}
+        self._recent: KeyMap[Chain] = KeyMap()  # by index key, the range that has the block
+        self._older: KeyMap[Chain] = KeyMap()
         self._added = 0
         self._looked_up: OrderedDict[int, None] = OrderedDict()  # the first block of each recent prompt
 
     def __contains__(self, key: int) -> bool:
-        return key in self._recent or key in self._older
+        return bool(self._recent.get(key) or self._older.get(key))
+
+    def runs(self, keys: bytes) -> list[tuple[range, Chain | None]]:
+        """Return the indices of each run of index keys that were recorded in one range, and that range or None."""
+        return latest_runs(self._recent, self._older, keys)
 
     def record(self, prompt: Chain) -> None:
         """Record a lookup of a prompt, or its next batch. This corrects the positions that stores have implied."""
@@ -51,12 +56,12 @@ class PromptOrder:
         """Return whether a recent lookup began with the first block of a non-empty chain."""
         return prompt.unpacked[0] in self._looked_up
 
-    def reaches_beyond(self, keys: Sequence[int], blocks: int) -> bool:
+    def reaches_beyond(self, keys: bytes, blocks: int) -> bool:
         """Return whether any of the keys was recorded in a range that ends after a prompt's first ``blocks`` blocks."""
         return any(
             known is not None and known.end > blocks
             for ranges in (self._recent, self._older)
-            for known in set(map(ranges.get, keys))
+            for _, known in ranges.runs(keys)
         )
 
     def agrees(self, chain: Chain, at: int) -> bool:
@@ -65,9 +70,7 @@ class PromptOrder:
 
     def extend(self, prompt: Chain) -> None:
         """Record the unknown blocks at the end of a store. Known ones stay, because a store may mix several prompts."""
-        keys, start = prompt.unpacked, len(prompt)
-        while start and keys[start - 1] not in self:
-            start -= 1
+        start = max(ranges.has(prompt.keys).rfind(1) for ranges in (self._recent, self._older)) + 1
         self._add(prompt[start:])
 
     def complete(self, chain: Chain) -> Chain:
@@ -95,13 +98,13 @@ class PromptOrder:
             key, left = part.predecessor, left - len(part)
 
     def _add(self, blocks: Chain) -> None:
-        self._recent.update(dict.fromkeys(blocks.unpacked, blocks))
+        self._recent.assign(blocks.keys, blocks)
         self._added += len(blocks) + RANGE_BLOCKS * bool(blocks)
         if self._added >= self._generation_blocks:
-            self._recent, self._older, self._added = {}, self._recent, 0
+            self._recent, self._older, self._added = KeyMap(), self._recent, 0
 
 
-def _has_position(ranges: dict[int, Chain], chain: Chain, at: int) -> bool:
+def _has_position(ranges: KeyMap[Chain], chain: Chain, at: int) -> bool:
     key, position = chain.unpacked[at], chain.first + at
     known = ranges.get(key)
     return known is not None and known.first <= position < known.end and known.unpacked[position - known.first] == key

@@ -24,7 +24,7 @@ void query_until_stopped(const PrefixIndex& index, const std::vector<Chain>& cha
     std::vector<unsigned char> any(chain.size());
     index.contains_any(view(chain), any.data());
     check(index.reach(view(chain)) <= chain.size(), "reach() during writes");
-    check(index.holders(view(chain), 4, 3).size() > chain.size(), "holders() during writes");
+    check(index.holders(view(chain), 4, 3).at(0) <= chain.size(), "holders() during writes");
     index.count(1);
     index.stats();
   }

@@ -117,7 +117,11 @@ def _prefill(service: CacheService, layout: Layout, prefill_ms: float | None) ->
 
 def _sources(service: CacheService, layout: Layout, keys: bytes) -> list[list[Source]]:
     own_tiers, holders = service.holders.index.tiers(SELF_SLOT, keys), service.holders.inferred(layout.namespace, keys)
-    return [[IN_ARENA] if tier == Tier.DRAM else remote for tier, remote in zip(own_tiers, holders, strict=True)]
+    return [
+        [IN_ARENA] if tier == Tier.DRAM else list(remote)
+        for run, remote in holders
+        for tier in own_tiers[run.start : run.stop]
+    ]
 
 
 def _readable(service: CacheService, sources: Sequence[Sequence[Source]]) -> int:

@@ -222,7 +222,7 @@ class Prefetcher:
         A replication request can arrive before the gossip message that announces its blocks.
         """
         until = time.monotonic() + INDEX_WAIT_S
-        while not all(self._service.holders.anywhere(chain)) and time.monotonic() < until:
+        while not all(sources for _, sources in self._service.holders.nearest(chain)) and time.monotonic() < until:
             await asyncio.sleep(INDEX_POLL_S)
 
     def peer_layouts(self) -> list[Layout]:

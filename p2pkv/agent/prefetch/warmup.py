@@ -7,6 +7,8 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import compress, repeat
+from operator import eq
 from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
@@ -146,8 +148,10 @@ class WarmUp:
         pages, reason = await self._list(run, listings)
         unannounced = {layout: peers.unannounced for layout, peers in listings}
         for layout, page in pages:
-            for key in unannounced[layout].keys() & page:
-                self._service.holders.expect(unannounced[layout][key], layout.namespace, [key])
+            for node in set(listed_by := list(map(unannounced[layout].get, page))):
+                if node is not None:
+                    listed = compress(page, map(eq, listed_by, repeat(node)))
+                    self._service.holders.expect(node, layout.namespace, list(listed))
             if not await self._warm_page(run, layout, page):
                 return NO_FREE_MEMORY
         return reason

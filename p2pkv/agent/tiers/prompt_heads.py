@@ -76,7 +76,7 @@ class PromptHeads:
     def oversized(self, namespace: int, hashes: Sequence[bytes]) -> Chain | None:
         """Return the prompt that ends with a read's blocks, if fetching them at once could evict its beginning."""
         most = self._blocks_max(namespace)
-        if len(hashes) <= most and not self._order.reaches_beyond(Chain.of(namespace, hashes[-1:]).unpacked, most):
+        if len(hashes) <= most and not self._order.reaches_beyond(Chain.of(namespace, hashes[-1:]).keys, most):
             return None
         prompt = self._order.complete(Chain.of(namespace, hashes))
         return prompt if len(prompt) > most and not self._kept_below(prompt) else None
@@ -102,7 +102,7 @@ class PromptHeads:
     def _prompts_of(self, namespace: int, hashes: Sequence[bytes], longer_than: int) -> Iterator[Chain]:
         """Yield each prompt of the blocks, up to its last one among them, unless all prompts are short."""
         blocks, done = Chain.of(namespace, hashes), set[bytes]()
-        if not self._order.reaches_beyond(blocks.unpacked, longer_than):
+        if not self._order.reaches_beyond(blocks.keys, longer_than):
             return
         for at in reversed(range(len(blocks))):
             if hashes[at] not in done:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 from functools import lru_cache, reduce
+from itertools import groupby
 from operator import xor
 from typing import TYPE_CHECKING
 
@@ -120,11 +121,12 @@ class ReferenceIndex:
             raise InvalidArgument("the limit on matching nodes must be 1 to 256", limit=limit)
         ring = sorted(self._visible(), key=lambda node: (node < start, node))
         chain = unpack_keys(keys)
-        offsets, entries = [0], list[int]()
-        for key in chain:
-            entries += [node << 8 | self._sets[node][key] for node in ring if key in self._sets[node]][:limit]
-            offsets.append(len(entries))
-        return Holders(struct.pack(f"<{len(offsets) + len(entries)}I", *offsets, *entries), len(chain))
+        per_key = ([node << 8 | self._sets[node][key] for node in ring if key in self._sets[node]] for key in chain)
+        words, stop = list[int](), 0
+        for entries, same in groupby(each[:limit] for each in per_key):
+            stop += len(list(same))
+            words += [stop, len(entries), *entries]
+        return Holders(struct.pack(f"<{len(words)}I", *words), len(chain))
 
     def contains_any(self, keys: Buffer) -> bytes:
         return bytes(any(key in self._sets[node] for node in self._visible()) for key in unpack_keys(keys))

@@ -29,6 +29,13 @@ class FlatMap {
     cells_[position(key)] = {key, value};
   }
 
+  /// Sets the key's value. Returns the previous one, or `Value{}`.
+  Value exchange(Key key, Value value) {
+    if (Cell& cell = cells_[position(key)]; cell.used()) return std::exchange(cell.value, value);
+    insert(key, value);
+    return {};
+  }
+
   /// The key must be present.
   void erase(Key key) {
     std::size_t hole = position(key);
@@ -40,6 +47,8 @@ class FlatMap {
     cells_[hole] = {};
     if (--size_ < cells_.size() / 64 && cells_.size() > kCellsKept) resize(cells_.size() / 8);
   }
+
+  void prefetch(Key key) const { __builtin_prefetch(&cells_[home(key)]); }
 
  private:
   static constexpr std::size_t kCellsKept = 1 << 16;  // 1 MiB, so that ordinary bursts cause no resizing

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "holder_runs.hpp"
+
 namespace p2pkv::index {
 
 Holdings::Holdings(const PrefixIndex& index, const Keys& keys, std::int64_t only) : index_(index), length_(keys.size()) {
@@ -87,7 +89,8 @@ std::vector<std::uint32_t> Holdings::holders(std::int64_t limit, std::int64_t st
   std::vector<const Held*> order;
   for (const Held& held : held_) order.push_back(&held);
   std::stable_partition(order.begin(), order.end(), [&](const Held* held) { return held->node >= first; });
-  std::vector<std::uint32_t> out(length_ + 1);
+  HolderRuns out;
+  std::vector<std::uint32_t> found;
   std::size_t shortest = 0;  // no node in `order` ends before this position
   for (std::size_t i = 0; i < length_; ++i) {
     if (i >= shortest) {
@@ -95,12 +98,12 @@ std::vector<std::uint32_t> Holdings::holders(std::int64_t limit, std::int64_t st
       shortest = length_;
       for (const Held* held : order) shortest = std::min(shortest, held->tiers.size());
     }
-    const std::size_t before = out.size();
-    for (auto held = order.begin(); held != order.end() && out.size() - before < most; ++held)
-      if (const std::uint32_t tier = (*held)->tiers[i]; tier != 0) out.push_back(((*held)->node << 8U) | tier);
-    out[i + 1] = static_cast<std::uint32_t>(out.size() - length_ - 1);
+    found.clear();
+    for (auto held = order.begin(); held != order.end() && found.size() < most; ++held)
+      if (const std::uint32_t tier = (*held)->tiers[i]; tier != 0) found.push_back(((*held)->node << 8U) | tier);
+    out.add(static_cast<std::uint32_t>(i + 1), found);
   }
-  return out;
+  return out.take();
 }
 
 std::vector<std::pair<std::uint32_t, std::vector<std::uint64_t>>> Holdings::presence() const {

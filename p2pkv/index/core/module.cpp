@@ -14,6 +14,7 @@
 #include "entries.hpp"
 #include "holdings.hpp"
 #include "index_key.hpp"
+#include "key_tags.hpp"
 #include "pending.hpp"
 #include "prefix_index.hpp"
 
@@ -29,6 +30,7 @@ using p2pkv::index::IndexFull;
 using p2pkv::index::Invalid;
 using p2pkv::index::Key;
 using p2pkv::index::Keys;
+using p2pkv::index::KeyTags;
 using p2pkv::index::kSpaceOfDigests;
 using p2pkv::index::kTierMax;
 using p2pkv::index::Pending;
@@ -148,16 +150,14 @@ nb::bytes contains_any(const PrefixIndex& index, nb::handle keys, bool infer) {
 
 nb::bytes tiers(const PrefixIndex& index, std::int64_t node, nb::handle keys, bool infer) {
   const KeysBuffer buffer(keys);
-  const std::size_t count = buffer.keys().size();
   // With the search starting at the node, the node is the first holder of every key that it holds.
   const std::vector<std::uint32_t> found = unlocked([&] {
     return infers(index, infer) ? Holdings(index, buffer.keys(), node).holders(1, node) : index.holders(buffer.keys(), 1, node);
   });
-  std::string out(count, '\0');
-  for (std::size_t i = 0; i < count; ++i) {
-    if (found[i + 1] == found[i]) continue;
-    const std::uint32_t entry = found[count + 1 + found[i]];
-    if (static_cast<std::int64_t>(entry >> 8U) == node) out[i] = static_cast<char>(entry & 0xFFU);
+  std::string out;
+  for (std::size_t run = 0; run < found.size(); run += 2 + found[run + 1]) {
+    const bool held = found[run + 1] != 0 && static_cast<std::int64_t>(found[run + 2] >> 8U) == node;
+    out.resize(found[run], static_cast<char>(held ? found[run + 2] & 0xFFU : 0));
   }
   return nb::bytes(out.data(), out.size());
 }
@@ -441,6 +441,19 @@ NB_MODULE(_core, m) {
       .def("additions", additions)
       .def("growth", &Pending::growth)
       .def("__len__", &Pending::size);
+
+  nb::class_<KeyTags>(m, "KeyTags")
+      .def(nb::init<>())
+      .def("assign", [](KeyTags& tags, nb::handle keys, KeyTags::Tag tag) { return tags.assign(KeysBuffer(keys).keys(), tag); })
+      .def("discard", [](KeyTags& tags, nb::handle keys, KeyTags::Tag only) { return tags.discard(KeysBuffer(keys).keys(), only); })
+      .def("runs", [](const KeyTags& tags, nb::handle keys) { return tags.runs(KeysBuffer(keys).keys()); })
+      .def("has",
+           [](const KeyTags& tags, nb::handle keys) {
+             const std::string flags = tags.has(KeysBuffer(keys).keys());
+             return nb::bytes(flags.data(), flags.size());
+           })
+      .def("get", &KeyTags::get)
+      .def("__len__", &KeyTags::size);
 
   m.def("parse_hashes", parse_hashes, "hashes"_a);
   m.def("split_sample", split_sample, "keys"_a, "stride"_a);

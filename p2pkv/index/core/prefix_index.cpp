@@ -5,6 +5,7 @@
 #include <span>
 #include <string>
 
+#include "holder_runs.hpp"
 #include "random_seed.hpp"
 
 namespace p2pkv::index {
@@ -201,33 +202,36 @@ std::vector<std::uint32_t> PrefixIndex::holders(const Keys& keys, std::int64_t l
   check_length(keys);
   const std::size_t most = check_limit(keys.size(), limit);
   const std::uint32_t first = check_node(start);
-  std::vector<std::uint32_t> out;
-  out.reserve(keys.size() * 2 + 1);
-  out.resize(keys.size() + 1);
-  const std::size_t entries = out.size();
+  HolderRuns out;
+  std::vector<std::uint32_t> found;
   const std::shared_lock lock(lock_);
   Walk walk(pages_, table_, keys);
   KeyRun run;
   while (walk.next(run, keys.size())) {
-    const Page* page = run.found() ? &pages_[run.page] : nullptr;
-    const std::uint32_t middle = page == nullptr ? 0 : page->find(make_owner(first, 0));
-    for (std::uint32_t n = 0; n < run.count; ++n) {
-      const std::size_t before = out.size();
+    if (!run.found()) {
+      out.add(run.from + run.count, {});
+      continue;
+    }
+    const Page& page = pages_[run.page];
+    const std::uint32_t middle = page.find(make_owner(first, 0));
+    for (std::uint32_t n = 0; n < run.count;) {
+      Mask differs = 0;  // the later keys that a visited owner holds and key n not, or the reverse
       const auto add = [&](std::uint32_t from, std::uint32_t to) {
-        for (std::uint32_t o = from; o < to && out.size() - before < most; ++o) {
-          const Owner owner = page->owner()[o];
-          if ((page->mask()[o] >> (run.place + n) & 1U) != 0 && !hidden(owner))
-            out.push_back((node_of(owner) << 8U) | tier_of(owner));
+        for (std::uint32_t o = from; o < to && found.size() < most; ++o) {
+          const Owner owner = page.owner()[o];
+          const Mask held = page.mask()[o] >> (run.place + n);
+          differs |= (held & 1U) != 0 ? ~held : held;
+          if ((held & 1U) != 0 && !hidden(owner)) found.push_back((node_of(owner) << 8U) | tier_of(owner));
         }
       };
-      if (page != nullptr) {
-        add(middle, page->owners());
-        add(0, middle);
-      }
-      out[run.from + n + 1] = static_cast<std::uint32_t>(out.size() - entries);
+      found.clear();
+      add(middle, page.owners());
+      add(0, middle);
+      n = std::min(run.count, n + static_cast<std::uint32_t>(std::countr_zero(differs)));
+      out.add(run.from + n, found);
     }
   }
-  return out;
+  return out.take();
 }
 
 std::vector<std::pair<std::uint32_t, std::vector<std::uint64_t>>> PrefixIndex::presence(const Keys& keys) const {

@@ -74,7 +74,7 @@ class Scene:
             state=self.state,
             store=self.store,
             blocks=SimpleNamespace(layouts=self.layouts, block_bytes=self.store.block_bytes),
-            holders=SimpleNamespace(anywhere=lambda chain: [[PEER]] * len(chain), expect=lambda *_: None),
+            holders=SimpleNamespace(nearest=lambda chain: [(range(len(chain)), (PEER,))], expect=lambda *_: None),
         )
         network: Any = SimpleNamespace(
             on=self._handlers.__setitem__, peers=lambda: [self._peer], live_with=lambda _: [self._peer], call=self._call
