@@ -1,7 +1,7 @@
 """Stub of the C++ extension (sources in ``p2pkv/native``). Lengths are in bytes; digests are 16 bytes each."""
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, overload
 
 from typing_extensions import Buffer
 
@@ -208,6 +208,56 @@ class Block:
     def checksum(self) -> bytes:
         """The 16-byte xxh3_128 checksum of the block's bytes; empty until the block is committed."""
 
+class BlockRange:
+    """An immutable sequence of blocks of one namespace. An entry without a block is a *hole*.
+
+    It keeps the blocks' metadata alive, but not their slots. Packed results have one element per entry, which is zero
+    for a hole. Indexing and iteration create an object per block, so they are for rare paths.
+    """
+
+    def __init__(self, entries: Iterable[Block | None] = ()) -> None: ...
+    @staticmethod
+    def join(ranges: Iterable[BlockRange]) -> BlockRange:
+        """Concatenate ranges. Raises ValueError if their namespaces differ."""
+    def __len__(self) -> int: ...
+    def __iter__(self) -> Iterator[Block | None]: ...
+    @overload
+    def __getitem__(self, index: int, /) -> Block | None: ...
+    @overload
+    def __getitem__(self, index: slice, /) -> BlockRange: ...
+    def select(self, flags: Buffer) -> BlockRange:
+        """Return the entries whose flag byte is not zero."""
+    def compact(self) -> BlockRange:
+        """Return the range without its holes."""
+    @property
+    def count(self) -> int:
+        """The number of entries that are not holes."""
+    @property
+    def namespace(self) -> int:
+        """The blocks' namespace, or 0 if there is no block."""
+    @property
+    def block_bytes(self) -> int:
+        """The length of each block, or 0 if there is no block."""
+    @property
+    def found(self) -> bytes:
+        """A byte per entry: 1 for a block."""
+    def offsets(self, base: int = 0) -> bytes:
+        """Return ``base`` plus each block's offset, in 64 bits. A hole has ``p2pkv.store.base.NO_OFFSET``."""
+    def generations(self) -> bytes: ...
+    def checksums(self) -> bytes: ...
+    def index_keys(self) -> bytes: ...
+    def hashes(self) -> list[bytes]: ...
+    def in_state(self, state: int) -> bytes:
+        """Return a byte per entry: 1 if the block now has this ``p2pkv.store.base.BlockState``."""
+    def used(self) -> bytes:
+        """Return a byte per entry: 1 if the block was used since it was committed."""
+
+def select_keys(keys: Buffer, flags: Buffer) -> bytes:
+    """Return the packed 64-bit keys whose flag byte is not zero."""
+
+def group_keys(keys: Buffer, labels: Buffer) -> dict[int, bytes]:
+    """Group packed 64-bit keys by their packed 64-bit labels, keeping their order."""
+
 class PageTable:
     """Maps blocks to the KV pages of this node's engines (``native/page_table.hpp``). Not thread-safe.
 
@@ -350,13 +400,17 @@ class Store:
 
     def fenced_slots(self) -> int: ...
     def prepare_exit(self) -> None: ...
-    def unverified(self, namespace: int, keys: Sequence[bytes]) -> list[Block]: ...
+    def unverified(self, namespace: int, keys: Sequence[bytes]) -> BlockRange: ...
     def unverified_blocks(self) -> int: ...
     def corrupt_blocks(self) -> int: ...
     def verify_block(self, arena: int, block: Block) -> None:
         """Hash an unverified block without the GIL, and delete it if it is corrupt. ``arena`` is the base address."""
 
-    def verify_blocks(self, arena: int, blocks: Sequence[Block]) -> None: ...
+    def verify_range(self, arena: int, blocks: BlockRange) -> bytes:
+        """Hash the unverified blocks without the GIL, and delete corrupt ones. Return a byte per entry: 1 if verified.
+
+        ``arena`` is the base address."""
+
     def verify_next(self, arena: int, bytes_wanted: int) -> bool:
         """Verify the most recently used of the unverified blocks. Return False if none was left."""
 
@@ -403,6 +457,29 @@ class Store:
 
         Tokens from 2**63 upward are reserved for ``p2pkv.store.dram``."""
 
+    def pin_range(
+        self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int, verified_only: bool = False
+    ) -> tuple[int, float, float, BlockRange, int]:
+        """Lease blocks, and return the fields of ``p2pkv.store.base.PinnedRange``."""
+
+    def share(self, lease_id: int, ttl_s: float, now: float, holder: int) -> int: ...
+    def reserve_range(
+        self, namespace: int, keys: Sequence[bytes], now: float, mover: _Mover | None = None
+    ) -> tuple[BlockRange, bytes]:
+        """Reserve a slot per key. Return the slots, and a ``p2pkv.types.Status`` byte per key.
+
+        If retained blocks are in the way, ``mover`` receives them, each with a reservation. It must copy their bytes,
+        and end each reservation with :meth:`commit_move` or :meth:`abort_range`."""
+
+    def commit_range(self, slots: BlockRange, checksums: Buffer, now: float) -> bytes:
+        """Commit reservations. Return a byte per entry: 1 if stored, 2 if its reservation had already ended, else 0."""
+
+    def abort_range(self, slots: BlockRange) -> int: ...
+    def park_range(self, slots: BlockRange, token: int) -> int:
+        """Quarantine the open reservations. Tokens from 2**63 upward are reserved for ``p2pkv.store.dram``."""
+
+    def lookup_range(self, namespace: int, keys: Sequence[bytes]) -> BlockRange: ...
+    def delete_range(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
     def clear(self, token: int) -> int: ...
     def lookup(self, namespace: int, key: bytes) -> Block | None: ...
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
@@ -426,6 +503,30 @@ class Store:
         :meth:`borrow` are included only if ``queued`` is true.
 
         A store id (*place*) is the namespace as 8 little-endian bytes, followed by the block hash."""
+
+    def next_range(self, namespace: int, most: int) -> BlockRange:
+        """Return this namespace's blocks among the next ``most`` victims of its slot size, including queued ones."""
+
+    def evictable(self, namespace: int, most: int) -> BlockRange:
+        """Return up to ``most`` of a namespace's blocks that are neither pinned nor retained, coldest first."""
+
+    def cool_ranges(self, share: float) -> list[BlockRange]:
+        """Mark the ``share`` of each slot size's blocks that is next in eviction order as cold; return the new ones.
+
+        The blocks are not pinned, so a caller that copies one must check afterwards that it is still stored."""
+
+    def lru_moves(self, namespace: int) -> int:
+        """Return how often a block of this namespace's slot size has become the most recently used."""
+
+    def touch_behind(self, namespace: int, keys: Sequence[bytes], predecessor: bytes, now: float) -> bool:
+        """Move a prompt's continuation directly behind its predecessor in the LRU order, its last block coldest.
+
+        Return False, and change nothing, if the caller must touch the whole prompt instead."""
+
+    def spare_owned(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Move blocks that are not borrowed to the most recently used end, in reverse order, even if they are queued.
+
+        Return a byte per key: 1 if the block was moved."""
 
     def borrow(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Mark blocks as copies of blocks that a peer keeps. Unless spared, they are evicted first."""
@@ -459,6 +560,12 @@ class Store:
 
     def record_gone(self, namespace: int, key: bytes) -> bytes:
         """Return the journal record for a block's deletion."""
+
+    def record_range(self, blocks: BlockRange) -> bytes:
+        """Return the journal records (``store/core/records.hpp``) of the blocks that are still stored."""
+
+    def record_gone_range(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Return the journal records for the deletion of blocks."""
 
     def records(self) -> bytes:
         """Return the journal records of all stored blocks."""

@@ -27,15 +27,18 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
-from p2pkv._native import Block
+from p2pkv._native import Block, BlockRange
 from p2pkv.errors import InvalidArgument
 
-__all__ = ["Block", "BlockState", "LeaseLimits", "Pinned", "Reservation", "StoreStats"]
+__all__ = ["Block", "BlockRange", "BlockState", "LeaseLimits", "Pinned", "PinnedRange", "Reservation", "StoreStats"]
 
 PAGE_BYTES: Final = 4096
 """The alignment in bytes of the arena slots that hold KV blocks. sendfile, O_DIRECT and RDMA registration all need
 page-aligned memory.
 """
+
+NO_OFFSET: Final = (1 << 64) - 1
+"""The offset of a hole in :meth:`BlockRange.offsets`."""
 
 EXTENT_BYTES_MIN: Final = 2 << 20
 EXTENT_BYTES_MAX: Final = 64 << 20
@@ -84,6 +87,26 @@ class Pinned(msgspec.Struct, Generic[B], frozen=True):
     ttl_s: float
     expires_at: float
     blocks: list[B | None]
+    considered: int
+
+
+class PinnedRange(msgspec.Struct, frozen=True):
+    """The result of pinning KV blocks, which protects them from eviction under a lease.
+
+    Attributes:
+        lease_id: the id to pass to ``release``, or 0 if nothing was pinned.
+        ttl_s: the granted lease duration in seconds. This is the requested duration, clamped to the store's limits.
+        expires_at: the time at which the lease expires, on the monotonic clock of the process that owns the store.
+        blocks: one entry per requested key, with a hole for a miss.
+        considered: the number of leading keys that were processed, normally ``len(blocks)``. Processing stops early if
+            the reader or the store reaches its limit on pinned bytes or leases. The remaining keys must be treated as
+            BUSY rather than missing.
+    """
+
+    lease_id: int
+    ttl_s: float
+    expires_at: float
+    blocks: BlockRange
     considered: int
 
 

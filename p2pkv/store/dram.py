@@ -33,9 +33,11 @@ from p2pkv import _native
 from p2pkv.errors import InvalidArgument, LayoutMismatch, LocalProtocolError, OutOfSpace
 from p2pkv.store.base import (
     Block,
+    BlockRange,
     BlockState,
     LeaseLimits,
     Pinned,
+    PinnedRange,
     Reservation,
     StoreStats,
     extent_bytes_for,
@@ -67,6 +69,7 @@ _TIERS: Final = tuple(Tier)
 
 _DONE: Final = 0
 _DROPPED: Final = 1
+_ALREADY_ENDED: Final = 2
 
 ALWAYS_ACCEPTED_BYTES: Final = 128 << 20
 """Block size in bytes up to which a KV cache layout can be registered regardless of the per-reader limit on pinned
@@ -338,6 +341,53 @@ class DramStore:
             raise _already_ended_error(reservation)
         self._tokens[token] = number
 
+    def reserve_range(self, namespace: int, keys: Sequence[bytes], now: float) -> tuple[BlockRange, bytes]:
+        """Reserve an arena slot for each new block, evicting others if necessary. Return an entry and a status per key.
+
+        The caller must commit, abort or quarantine every slot. A reservation never expires, because a transfer may be
+        writing to the slot. An entry is a hole unless its status is OK:
+
+        * EXISTS: the block is already stored. It is marked as recently used.
+        * BUSY: another writer, or an earlier entry, has reserved a slot for this block.
+        * NO_SPACE: no block can be evicted.
+        * MISS: the namespace is fenced, so a load must not wait for space.
+        * INVALID: the namespace is unknown, or the key is not 8 to 64 bytes long.
+        """
+        if self.is_fenced(namespace):
+            return BlockRange([None] * len(keys)), bytes([Status.MISS]) * len(keys)
+        return self.core.reserve_range(namespace, keys, now, self._mover)
+
+    def commit_range(self, slots: BlockRange, checksums: bytes, now: float) -> bytes:
+        """Make fully written blocks visible and immutable. ``checksums`` has an xxh3_128 per entry, also for holes.
+
+        Return a byte per entry: 1 if the block is now stored. Slots of a dropped namespace are freed instead.
+
+        Raises:
+            InvalidArgument: the checksums do not match the entries in number; nothing is committed.
+            LocalProtocolError: a reservation had already ended; the others are committed.
+        """
+        if len(checksums) != len(slots) * CHECKSUM_BYTES:
+            raise InvalidArgument("each reservation needs a checksum of 16 bytes", length=len(checksums))
+        stored = self.core.commit_range(slots, checksums, now)
+        if _ALREADY_ENDED in stored:
+            raise LocalProtocolError("the slot reservation has already ended", entry=stored.index(_ALREADY_ENDED))
+        return stored
+
+    def abort_range(self, slots: BlockRange) -> int:
+        """Free the slots whose reservations are still open, and return their number. No transfer may write to them."""
+        return self.core.abort_range(slots)
+
+    def quarantine_range(self, slots: BlockRange, token: Hashable) -> int:
+        """Cancel the open reservations but keep their slots, which a transfer may still write to. Return their number.
+
+        ``clear_quarantine(token)`` frees the slots later. ``token`` identifies the possible writer: a transfer handle,
+        a connection, or an instance of the NIXL worker process. The keys can be reserved again at once, in other slots.
+        """
+        number = self._tokens.get(token) or next(self._next_token)
+        if parked := self.core.park_range(slots, number):
+            self._tokens[token] = number
+        return parked
+
     def clear_quarantine(self, token: Hashable) -> int:
         """Free the arena slots of cancelled writes that were quarantined under ``token``, and return the number of
         slots freed.
@@ -371,6 +421,36 @@ class DramStore:
         bytes with their checksum itself.
         """
         return Pinned(*self.core.pin(namespace, keys, ttl_s, now, holder, verified_only))
+
+    def pin_range(
+        self,
+        namespace: int,
+        keys: Sequence[bytes],
+        ttl_s: float,
+        now: float,
+        holder: int,
+        *,
+        verified_only: bool = False,
+    ) -> PinnedRange:
+        """Take a lease that protects the requested blocks from eviction. Blocks that are not stored are skipped.
+
+        The lease lasts until ``release`` is called or for ``ttl_s`` seconds, clamped to the configured range.
+        ``holder`` is the lease's owner, and lease limits apply per holder.
+
+        The blocks are marked as recently used in reverse key order. A prompt's blocks are therefore evicted from the
+        end, which leaves a usable prefix.
+
+        ``verified_only`` also skips adopted blocks that have yet to be verified. Set it unless the reader compares the
+        bytes with their checksum itself.
+        """
+        return PinnedRange(*self.core.pin_range(namespace, keys, ttl_s, now, holder, verified_only))
+
+    def share(self, lease_id: int, ttl_s: float, now: float, holder: int) -> int:
+        """Take another lease on the blocks of a valid lease, in constant time. The two end independently.
+
+        Return its ID, or 0 if that lease has ended or expired, or if ``holder`` has reached a limit.
+        """
+        return self.core.share(lease_id, ttl_s, now, holder)
 
     def holdable(self, namespace: int) -> int | None:
         """Return how many more blocks may be held beside the fenced slots, or None if there are none.
@@ -408,6 +488,10 @@ class DramStore:
         """
         return self.core.lookup(namespace, key)
 
+    def lookup_range(self, namespace: int, keys: Sequence[bytes]) -> BlockRange:
+        """Find stored blocks without updating the LRU order or pinning them. Their slots may be reused at any time."""
+        return self.core.lookup_range(namespace, keys)
+
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return one byte per key: 1 if the block is in the DRAM tier, else 0."""
         return self.core.present(namespace, keys)
@@ -425,6 +509,10 @@ class DramStore:
     def delete(self, namespace: int, key: bytes) -> bool:
         """Delete a block, and return whether it existed. Its slot is freed only when its leases have ended."""
         return self.core.delete(namespace, key)
+
+    def delete_range(self, namespace: int, keys: Sequence[bytes]) -> bytes:
+        """Delete blocks, and return a byte per key: 1 if it existed. A slot is freed when its leases have ended."""
+        return self.core.delete_range(namespace, keys)
 
     # ---- the ownership log
 

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from p2pkv.store.arena import Arena
-from p2pkv.store.base import Block
+from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
 
 log = logging.getLogger(__name__)
@@ -73,14 +73,14 @@ class Verifier:
         self._core.touch(namespace, keys, time.monotonic())  # no lease protects them from eviction yet
         return asyncio.get_running_loop().create_task(self._verify(blocks, deadline))
 
-    async def _verify(self, blocks: list[Block], deadline: float) -> None:
-        size = max(1, BATCH_BYTES // blocks[0].length)
+    async def _verify(self, blocks: BlockRange, deadline: float) -> None:
+        size = max(1, BATCH_BYTES // blocks.block_bytes)
         batches = (blocks[first : first + size] for first in range(0, len(blocks), size))
         loop = asyncio.get_running_loop()
 
         async def take_batches() -> None:
             while not self._stopped and (batch := next(batches, None)):
-                await loop.run_in_executor(self._pool, self._core.verify_blocks, self._arena.base_address, batch)
+                await loop.run_in_executor(self._pool, self._core.verify_range, self._arena.base_address, batch)
                 if time.monotonic() >= deadline:
                     return
 

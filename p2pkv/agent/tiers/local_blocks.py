@@ -29,7 +29,7 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
-from p2pkv.store.base import Reservation
+from p2pkv.store.base import BlockRange, PinnedRange, Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import PinnedBlock, PinnedBlocks
 from p2pkv.types import DEFAULT_TENANT, Status, Tier
@@ -150,6 +150,13 @@ class LocalBlocks:
         ]
         return PinnedBlocks(pinned.lease_id, pinned.ttl_s, blocks, pinned.considered)
 
+    def pin_range(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedRange:
+        """Pin KV blocks under a lease while a peer reads them. Raises Busy if the peer may pin none of them."""
+        pinned = self.store.pin_range(namespace, hashes, ttl_s, time.monotonic(), holder)
+        if pinned.considered < len(hashes) and not pinned.lease_id:
+            raise Busy("the peer has reached its lease limit at this node", node=f"{holder:016x}")
+        return pinned
+
     def release(self, lease: int, holder: int) -> bool:
         """Release a lease on pinned KV blocks. Return True if the lease was still valid. The call has no effect if the
         lease does not belong to the peer ``holder``.
@@ -174,6 +181,10 @@ class LocalBlocks:
         """
         return self.store.reserve_all(namespace, keys, time.monotonic())
 
+    def reserve_range(self, namespace: int, keys: Sequence[bytes]) -> tuple[BlockRange, bytes]:
+        """Reserve arena slots. Return an entry and a status per key; the entry is a hole unless the status is OK."""
+        return self.store.reserve_range(namespace, keys, time.monotonic())
+
     def stored(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Announce to peers the KV blocks that an engine has just stored, and queue the blocks for writing to any lower
         tier with a write-through policy.
@@ -191,6 +202,14 @@ class LocalBlocks:
         write to it.
         """
         self.store.quarantine(slot, token)
+
+    def abort_range(self, slots: BlockRange) -> None:
+        """Free the reserved slots of KV blocks whose transfer did not complete."""
+        self.store.abort_range(slots)
+
+    def quarantine_range(self, slots: BlockRange, token: tuple[str, int]) -> None:
+        """Keep the reserved slots of a failed transfer from being reused while it may still write to them."""
+        self.store.quarantine_range(slots, token)
 
     def clear_quarantine(self, token: tuple[str, int]) -> None:
         """Free the arena slots that were withheld from reuse after a failed transfer. ``token`` identifies the

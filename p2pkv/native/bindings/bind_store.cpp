@@ -8,40 +8,22 @@
 #include <nanobind/stl/vector.h>
 
 #include <cerrno>
+#include <map>
 #include <system_error>
 
-#include "bytes_view.hpp"
+#include "../../index/core/index_key.hpp"
 #include "guard.hpp"
+#include "packed.hpp"
 #include "store.hpp"
 
 namespace nb = nanobind;
 using namespace nb::literals;
+using namespace p2pkv::packed;
 using namespace p2pkv::store;
 
+void bind_block_range(nb::module_& m);
+
 namespace {
-
-std::string_view view(nb::handle bytes) {
-    if (!PyBytes_CheckExact(bytes.ptr())) throw nb::type_error("a block key must be bytes");
-    return p2pkv::bytes_view(bytes);
-}
-
-// Views into a Python sequence of bytes. This keeps the sequence alive; it must not be modified meanwhile.
-class Keys {
-  public:
-    explicit Keys(nb::handle sequence)
-        : items_(nb::steal(PySequence_Fast(sequence.ptr(), "block keys must be a sequence of bytes"))) {
-        if (!items_.is_valid()) throw nb::python_error();
-        const Py_ssize_t count = Py_SIZE(items_.ptr());
-        const auto item = PyList_Check(items_.ptr()) ? PyList_GetItem : PyTuple_GetItem;
-        views_.reserve(static_cast<size_t>(count));
-        for (Py_ssize_t i = 0; i < count; ++i) views_.push_back(view(item(items_.ptr(), i)));
-    }
-    const std::vector<std::string_view>& views() const { return views_; }
-
-  private:
-    nb::object items_;
-    std::vector<std::string_view> views_;
-};
 
 nb::list to_list(const Blocks& blocks) {
     nb::list out = nb::steal<nb::list>(PyList_New(static_cast<Py_ssize_t>(blocks.size())));
@@ -52,13 +34,6 @@ nb::list to_list(const Blocks& blocks) {
     }
     return out;
 }
-
-template <class T>
-nb::bytes pack(const std::vector<T>& items) {
-    return nb::bytes(reinterpret_cast<const char*>(items.data()), items.size() * sizeof(T));
-}
-
-nb::bytes to_bytes(std::string_view bytes) { return nb::bytes(bytes.data(), bytes.size()); }
 
 nb::tuple pin(Store& store, uint64_t space, nb::handle keys, double ttl_s, double now, uint64_t holder, bool verified_only) {
     const PinnedBlocks got = store.pin_blocks(space, Keys(keys).views(), ttl_s, now, holder, verified_only);
@@ -118,6 +93,86 @@ size_t commit_all(Store& store, const std::vector<Block*>& blocks, nb::bytes che
         if (store.commit(*blocks[i], digest, now) == Ended::over) return i;
     }
     return blocks.size();
+}
+
+nb::tuple pin_range(Store& store, uint64_t space, nb::handle keys, double ttl_s, double now, uint64_t holder, bool verified_only) {
+    PinnedBlocks got = store.pin_blocks(space, Keys(keys).views(), ttl_s, now, holder, verified_only);
+    return nb::make_tuple(got.lease, got.ttl_s, got.expires_at, BlockRange{std::move(got.blocks)}, got.considered);
+}
+
+// `mover` is None, or a callable that carries out a list of (from, to) moves.
+nb::tuple reserve_range(Store& store, uint64_t space, nb::handle keys, double now, nb::handle mover) {
+    constexpr uint8_t kStatus[] = {0, 7, 5, 6, 9};  // the p2pkv.types.Status of each Reserved
+    const Mover move = [&](const Moves& moves) {
+        nb::list pairs;
+        for (const Move& each : moves) pairs.append(nb::make_tuple(each.from, each.to));
+        mover(pairs);
+    };
+    ReservedRange got = store.reserve_range(space, Keys(keys).views(), now, mover.is_none() ? Mover() : move);
+    std::vector<uint8_t> statuses(got.results.size());
+    std::ranges::transform(got.results, statuses.begin(), [&](Reserved result) { return kStatus[static_cast<int>(result)]; });
+    return nb::make_tuple(std::move(got.slots), pack(statuses));
+}
+
+nb::bytes commit_range(Store& store, const BlockRange& slots, nb::handle checksums, double now) {
+    const auto digests = unpack<Digest>(checksums);
+    if (digests.size() != slots.blocks.size()) throw nb::value_error("each entry needs a checksum of 16 bytes");
+    std::vector<uint8_t> flags;
+    for (const Ended ended : store.commit_range(slots.blocks, digests.data(), now))
+        flags.push_back(ended == Ended::over ? 2 : ended == Ended::done);
+    return pack(flags);
+}
+
+nb::list cool_ranges(Store& store, double share) {
+    std::map<uint64_t, BlockRange> by_space;
+    for (BlockRef& block : store.cool(share)) by_space[block->space_id].blocks.push_back(std::move(block));
+    nb::list out;
+    for (auto& [space, range] : by_space) out.append(std::move(range));
+    return out;
+}
+
+BlockRange next_range(const Store& store, uint64_t space, size_t most) {
+    Blocks blocks = store.next(space, most, true);
+    std::erase_if(blocks, [&](const BlockRef& block) { return block->space_id != space; });
+    return {std::move(blocks)};
+}
+
+nb::tuple next_places(const Store& store, uint64_t space, size_t most, bool queued) {
+    std::vector<uint64_t> keys;
+    nb::list places;
+    for (const BlockRef& block : store.next(space, most, queued)) {
+        keys.push_back(p2pkv::index::index_key(block->space_id, block->key()));
+        places.append(to_bytes(std::string(reinterpret_cast<const char*>(&block->space_id), sizeof space).append(block->key())));
+    }
+    return nb::make_tuple(pack(keys), places);
+}
+
+// Apply a hint to blocks that are given as a namespace id plus a key.
+nb::bytes hint_places(Store& store, nb::handle all, bool spare) {
+    const Keys places(all);
+    std::vector<uint8_t> out(places.views().size());
+    for (size_t n = 0; n < out.size(); ++n) {
+        const size_t i = spare ? out.size() - 1 - n : n;
+        uint64_t space;
+        if (places.views()[i].copy(reinterpret_cast<char*>(&space), sizeof space) < sizeof space) continue;
+        const std::string_view key[] = {places.views()[i].substr(sizeof space)};
+        out[i] = (spare ? store.spare(space, key, true) : store.choose(space, key))[0];
+    }
+    return pack(out);
+}
+
+nb::bytes record_range(const Store& store, const BlockRange& range) {
+    std::string out;
+    for (const BlockRef& block : range.blocks)
+        if (block != nullptr) out += store.record(*block);
+    return to_bytes(out);
+}
+
+nb::bytes record_gone_range(Store& store, uint64_t space, nb::handle hashes) {
+    const Keys keys(hashes);
+    std::string out;
+    for (const std::string_view key : keys.views()) out += store.record_gone(space, key);
+    return to_bytes(out);
 }
 
 bool release(Store& store, uint64_t lease, double now, std::optional<uint64_t> holder) {
@@ -223,9 +278,16 @@ void verify_block(Store& store, uintptr_t arena, Block& block) {
     store.end_verification(block, readable && digest == block.checksum);
 }
 
-void verify_blocks(Store& store, uintptr_t arena, const std::vector<Block*>& blocks) {
-    for (Block* block : blocks)
-        if (block != nullptr) verify_block(store, arena, *block);
+nb::bytes verify_range(Store& store, uintptr_t arena, const BlockRange& range) {
+    std::vector<uint8_t> verified;
+    {
+        nb::gil_scoped_release unlocked;
+        for (const BlockRef& block : range.blocks) {
+            if (block != nullptr) verify_block(store, arena, *block);
+            verified.push_back(block != nullptr && block->verified);
+        }
+    }
+    return pack(verified);
 }
 
 bool verify_next(Store& store, uintptr_t arena, uint64_t bytes_wanted) {
@@ -304,6 +366,7 @@ void bind_store(nb::module_& m) {
                          return nb::bytes(block.checksum.data(), has_checksum ? block.checksum.size() : 0);
                      })
         .def("__repr__", &repr);
+    bind_block_range(m);
 
     nb::class_<Store>(m, "Store")
         .def("__init__", &construct, nb::kw_only(), "capacity_bytes"_a, "extent_bytes"_a, "evict"_a, "ttl_min_s"_a,
@@ -340,6 +403,22 @@ void bind_store(nb::module_& m) {
             "park",
             [](Store& store, Block& block, uint64_t token) { return static_cast<int>(store.park(block, token)); },
             "block"_a, "token"_a)
+        .def("pin_range", &pin_range, "namespace"_a, "keys"_a, "ttl_s"_a, "now"_a, "holder"_a, "verified_only"_a = false)
+        .def("share", &Store::share, "lease_id"_a, "ttl_s"_a, "now"_a, "holder"_a)
+        .def("reserve_range", &reserve_range, "namespace"_a, "keys"_a, "now"_a, "mover"_a = nb::none())
+        .def("commit_range", &commit_range, "slots"_a, "checksums"_a, "now"_a)
+        .def("abort_range", [](Store& store, const BlockRange& slots) { return store.abort_range(slots.blocks); }, "slots"_a)
+        .def(
+            "park_range", [](Store& store, const BlockRange& slots, uint64_t token) { return store.park_range(slots.blocks, token); },
+            "slots"_a, "token"_a)
+        .def(
+            "lookup_range",
+            [](const Store& store, uint64_t space, nb::handle keys) { return store.lookup_range(space, Keys(keys).views()); },
+            "namespace"_a, "keys"_a)
+        .def(
+            "delete_range",
+            [](Store& store, uint64_t space, nb::handle keys) { return pack(store.erase_range(space, Keys(keys).views())); },
+            "namespace"_a, "keys"_a)
         .def("clear", &Store::clear, "token"_a)
         .def(
             "lookup",
@@ -375,13 +454,21 @@ void bind_store(nb::module_& m) {
                 return nb::make_tuple(room.live, room.free, room.chosen);
             },
             "namespace"_a)
+        .def("next", &next_places, "namespace"_a, "most"_a, "queued"_a = false)
+        .def("next_range", &next_range, "namespace"_a, "most"_a)
+        .def("evictable", &Store::evictable_range, "namespace"_a, "most"_a)
+        .def("cool_ranges", &cool_ranges, "share"_a)
+        .def("lru_moves", &Store::lru_moves, "namespace"_a)
         .def(
-            "next",
-            [](const Store& store, uint64_t space, size_t most, bool queued) {
-                const Store::Next next = store.next(space, most, queued);
-                return nb::make_tuple(pack(next.keys), to_list_of_bytes(next.places));
+            "touch_behind",
+            [](Store& store, uint64_t space, nb::handle keys, nb::handle predecessor, double now) {
+                return store.touch_behind(space, Keys(keys).views(), view(predecessor), now);
             },
-            "namespace"_a, "most"_a, "queued"_a = false)
+            "namespace"_a, "keys"_a, "predecessor"_a, "now"_a)
+        .def(
+            "spare_owned",
+            [](Store& store, uint64_t space, nb::handle keys) { return pack(store.spare(space, Keys(keys).views(), false)); },
+            "namespace"_a, "keys"_a)
         .def(
             "borrow", [](Store& store, uint64_t space, nb::handle keys) { store.borrow(space, Keys(keys).views()); },
             "namespace"_a, "keys"_a)
@@ -404,13 +491,15 @@ void bind_store(nb::module_& m) {
             "namespace"_a, "keys"_a)
         .def("keep_borrowed", &Store::keep_borrowed)
         .def("borrowed_bytes", &Store::borrowed_bytes)
-        .def("choose", [](Store& store, nb::handle places) { return pack(store.choose(Keys(places).views())); }, "places"_a)
-        .def("spare", [](Store& store, nb::handle places) { return pack(store.spare(Keys(places).views())); }, "places"_a)
+        .def("choose", [](Store& store, nb::handle places) { return hint_places(store, places, false); }, "places"_a)
+        .def("spare", [](Store& store, nb::handle places) { return hint_places(store, places, true); }, "places"_a)
         .def("record", [](const Store& store, const Block& block) { return to_bytes(store.record(block)); }, "block"_a)
         .def(
             "record_gone",
             [](Store& store, uint64_t space, nb::handle key) { return to_bytes(store.record_gone(space, view(key))); },
             "namespace"_a, "key"_a)
+        .def("record_range", &record_range, "blocks"_a)
+        .def("record_gone_range", &record_gone_range, "namespace"_a, "keys"_a)
         .def("records", &records)
         .def("restore", &restore, "records"_a, "now"_a)
         .def("adopt", &adopt, "table_fd"_a, "run"_a, "keep_directory"_a, "now"_a)
@@ -419,10 +508,10 @@ void bind_store(nb::module_& m) {
         .def("prepare_exit", &Store::prepare_exit)
         .def(
             "unverified",
-            [](const Store& store, uint64_t space, nb::handle keys) { return to_list(store.unverified(space, Keys(keys).views())); },
+            [](const Store& store, uint64_t space, nb::handle keys) { return BlockRange{store.unverified(space, Keys(keys).views())}; },
             "namespace"_a, "keys"_a)
         .def("verify_block", &verify_block, "arena"_a, "block"_a, nb::call_guard<nb::gil_scoped_release>())
-        .def("verify_blocks", &verify_blocks, "arena"_a, "blocks"_a, nb::call_guard<nb::gil_scoped_release>())
+        .def("verify_range", &verify_range, "arena"_a, "blocks"_a)
         .def("verify_next", &verify_next, "arena"_a, "bytes_wanted"_a, nb::call_guard<nb::gil_scoped_release>())
         .def("unverified_blocks", &Store::unverified_blocks)
         .def("corrupt_blocks", &Store::corrupt_blocks)

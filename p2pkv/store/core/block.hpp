@@ -26,6 +26,10 @@ struct Block {
         std::memcpy(key_data, name.data(), name.size());
     }
     std::string_view key() const { return {key_data, key_bytes}; }
+    // Forced inline, like every function that only prefetches, because gcc otherwise drops the call.
+    [[gnu::always_inline]] void prefetch() const {
+        for (size_t at = 0; at < sizeof(Block); at += 64) __builtin_prefetch(reinterpret_cast<const char*>(this) + at);
+    }
 
     // Constant once the reservation has been returned.
     const uint64_t space_id;

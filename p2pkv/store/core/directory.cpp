@@ -149,6 +149,13 @@ void Directory::remove(uint32_t number, uint64_t space, std::string_view key) {
     free_.push_back(number);
 }
 
+void Directory::prefetch(uint32_t number, uint64_t space, std::string_view key) const {
+    const directory::Hash hash = directory::hash_of(seed_, space, key.data(), key.size());
+    __builtin_prefetch(&bucket(hash.first));
+    __builtin_prefetch(&bucket(hash.second));
+    if (number != kNoEntry) __builtin_prefetch(&entry(number));
+}
+
 bool Directory::take_mark(uint32_t number) {
     auto* mark = reinterpret_cast<std::atomic<unsigned char>*>(marks_ + directory::marks_at() + number);
     return mark->load(kRelaxed) != 0 && mark->exchange(0, kRelaxed) != 0;

@@ -29,6 +29,8 @@ class Directory {
     uint32_t add(uint64_t space, std::string_view key, uint64_t offset, uint32_t length, const Digest& checksum);
     // Invalidate an entry before its slot is reused. After this returns, no engine's read of the entry succeeds.
     void remove(uint32_t entry, uint64_t space, std::string_view key);
+    // Prefetch what `add` or `remove` accesses. `entry` may be kNoEntry.
+    void prefetch(uint32_t entry, uint64_t space, std::string_view key) const;
     // Return and clear the mark that says that an engine has read the block.
     bool take_mark(uint32_t entry);
 

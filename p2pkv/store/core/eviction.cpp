@@ -46,6 +46,10 @@ bool Store::make_room(SizeClass& size, double now, Moves* moves) {
     if (moves != nullptr && plan_compaction(size, *moves)) return true;
     if (own == nullptr) return false;
     size.horizon_s = std::max(now - used_at(*own), size.horizon_s * (1 - 1 / static_cast<double>(size.lru.size())));
+    if (const Block* next = size.lru.hotter(*own)) {  // evictions come in runs
+        prefetch_removal(*next);
+        if (const Block* after = size.lru.hotter(*next)) after->prefetch();
+    }
     evict(*own);
     return true;
 }

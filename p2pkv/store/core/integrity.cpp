@@ -59,8 +59,10 @@ std::string Store::problem() const {
 // Check that each allocated slot's block has a state consistent with the tables, and a pin count that matches its leases.
 std::string Store::problem_of_blocks() const {
     std::unordered_map<const Block*, uint32_t> pins;
+    std::unordered_set<const Blocks*> sets;
     leases_.each([&](const Lease& lease) {
-        for (const BlockRef& block : lease.blocks) ++pins[block.get()];
+        if (!sets.insert(lease.blocks.get()).second) return;
+        for (const BlockRef& block : *lease.blocks) ++pins[block.get()];
     });
     std::unordered_set<const Block*> parked;
     for (const auto& [token, blocks] : parked_) parked.insert(blocks.begin(), blocks.end());

@@ -13,7 +13,7 @@ uint64_t LeaseTable::room(uint64_t holder) const {
     return limits_.bytes_per_holder_max - of.length;
 }
 
-const Lease& LeaseTable::grant(uint64_t id, uint64_t holder, Blocks blocks, uint64_t length, double ttl_s, double now) {
+const Lease& LeaseTable::grant(uint64_t id, uint64_t holder, PinSet blocks, uint64_t length, double ttl_s, double now) {
     if (ttl_s < limits_.ttl_min_s)
         ttl_s = limits_.ttl_min_s;
     else if (!(ttl_s <= limits_.ttl_max_s))  // NaN too
@@ -36,7 +36,7 @@ const Lease* LeaseTable::expired(double now) const {
     return due_.empty() || due_.front()->expires_at > now ? nullptr : due_.front();
 }
 
-Blocks LeaseTable::end(const Lease& lease) {
+PinSet LeaseTable::end(const Lease& lease) {
     const auto holder = holders_.find(lease.holder);
     Holder& of = holder->second;
     of.length -= lease.length;

@@ -15,12 +15,13 @@
 
 namespace p2pkv::store {
 
-using Blocks = std::vector<BlockRef>;
+// One entry per pin. Leases may share a set, whose blocks stay pinned until the last of them ends.
+using PinSet = std::shared_ptr<const Blocks>;
 
 struct Lease {
     uint64_t id;
     uint64_t holder;
-    Blocks blocks;  // one entry per pin
+    PinSet blocks;
     uint64_t length;  // total bytes of `blocks`
     double expires_at;
     size_t due = 0;  // position in the expiry heap
@@ -44,14 +45,14 @@ class LeaseTable {
     }
 
     // Add a lease on blocks that the caller has pinned. It must fit within `room`, and `id` must be unused.
-    const Lease& grant(uint64_t id, uint64_t holder, Blocks blocks, uint64_t length, double ttl_s, double now);
+    const Lease& grant(uint64_t id, uint64_t holder, PinSet blocks, uint64_t length, double ttl_s, double now);
 
     // Return the lease with this id, or null.
     const Lease* find(uint64_t id) const;
     // Return the earliest lease that has expired by `now`, or null.
     const Lease* expired(double now) const;
     // Remove a lease and return its blocks.
-    Blocks end(const Lease& lease);
+    PinSet end(const Lease& lease);
 
     template <class Visit>
     void each(Visit&& visit) const {

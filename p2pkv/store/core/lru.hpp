@@ -31,6 +31,15 @@ class Lru {
     void insert(Block& block) {
         order_.push_back(block);
         note_queued(block, Queue::lru);
+        ++moves_;
+    }
+    // The number of times that a block has entered the hot end.
+    uint64_t moves() const { return moves_; }
+    // Move a block to be evicted directly before another, which must not be cold, chosen or borrowed.
+    void move_behind(Block& block, Block& hotter) {
+        remove(block);
+        order_.insert_after(order_.before(hotter), block);
+        if (table_ != nullptr) table_->note_behind(block, hotter);
     }
     // Insert a block as the next victim, without marking it cold. Only allowed while no block is cold or chosen.
     void insert_coldest(Block& block) { order_.push_front(block); }
@@ -171,6 +180,7 @@ class Lru {
     size_t cold_ = 0;
     Block* last_chosen_ = nullptr;  // the last block of the chosen prefix
     size_t chosen_ = 0;
+    uint64_t moves_ = 0;
 };
 
 }  // namespace p2pkv::store

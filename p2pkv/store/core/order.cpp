@@ -1,4 +1,5 @@
 // Queries on the eviction order, and the hints with which eviction policies change it.
+#include <algorithm>
 #include <unordered_set>
 
 #include "../../index/core/index_key.hpp"
@@ -69,106 +70,150 @@ Store::Room Store::room(uint64_t id) const {
     return {size.lru.size(), slots_.free_slots(size.slots), size.lru.chosen() + size.lru.borrowed_surplus()};
 }
 
-Store::Next Store::next(uint64_t id, size_t most, bool queued) const {
-    Next out;
+Blocks Store::next(uint64_t id, size_t most, bool queued) const {
+    Blocks out;
     const std::lock_guard lock(mutex_);
     const Space* space = find(id);
     if (space == nullptr) return out;
     const Lru& lru = space->size.lru;
-    for (const Block* block = queued ? lru.coldest() : lru.first_not_chosen(); block != nullptr && out.keys.size() < most;
-         block = lru.hotter(*block)) {
-        out.keys.push_back(index::index_key(block->space_id, block->key()));
-        out.places.push_back(place_of(*block));
-    }
+    for (const Block* block = queued ? lru.coldest() : lru.first_not_chosen(); block != nullptr && out.size() < most;
+         block = lru.hotter(*block))
+        out.push_back(slots_.occupant(*block));
     return out;
 }
 
-std::vector<uint8_t> Store::choose(const std::vector<std::string_view>& places) {
-    std::vector<uint8_t> out(places.size());
+BlockRange Store::evictable_range(uint64_t id, size_t most) {
+    constexpr size_t kScannedMax = 16384;  // other namespaces may fill the cold end
+    Blocks out;
     const std::lock_guard lock(mutex_);
-    for (size_t i = 0; i < places.size(); ++i) {
-        Block* block = at_place(places[i]);
-        if (block == nullptr || block->borrowed) continue;
-        Lru& lru = block->home->size.lru;
-        if (!evictable(*block)) {
-            lru.spare(*block);
-            continue;
+    const Space* space = find(id);
+    if (space == nullptr) return {};
+    Lru& lru = space->size.lru;
+    std::vector<Block*> retained;
+    Block* block = lru.coldest();
+    for (size_t left = kScannedMax; block != nullptr && left != 0 && out.size() < most; --left, block = lru.hotter(*block)) {
+        if (block->home != space) continue;
+        if (block->retained) retained.push_back(block);
+        if (evictable(*block)) out.push_back(slots_.occupant(*block));
+    }
+    for (Block* each : retained) lru.spare(*each);
+    if (block == nullptr || out.size() == most) return {std::move(out)};
+    std::unordered_set<const Block*> taken;
+    for (const BlockRef& each : out) taken.insert(each.get());
+    for (block = space->listed.front(); block != nullptr && out.size() < most; block = space->listed.after(*block))
+        if (evictable(*block) && !taken.contains(block)) out.push_back(slots_.occupant(*block));
+    return {std::move(out)};
+}
+
+bool Store::touch_behind(uint64_t id, KeySpan keys, std::string_view predecessor, double now) {
+    const std::lock_guard lock(mutex_);
+    const Space* space = find(id);
+    Block* hotter = space == nullptr ? nullptr : find_live(*space, predecessor);
+    if (hotter == nullptr) return false;
+    const bool queued = hotter->chosen || hotter->borrowed;
+    if (!queued && (hotter->cold || (table_ != nullptr && table_->ranks_below(*hotter) < keys.size()))) return false;
+    std::vector<Block*> blocks = find_all(id, keys);
+    if (queued) std::ranges::reverse(blocks);
+    for (Block* block : blocks) {
+        if (block == nullptr || block == hotter) continue;
+        block->used_at.store(now, std::memory_order_relaxed);
+        if (queued || block->chosen || block->borrowed) {
+            space->size.lru.access(*block);
+        } else {
+            space->size.lru.move_behind(*block, *std::exchange(hotter, block));
         }
-        if (lru.choose(*block)) chosen_cold_.push_back(slots_.occupant(*block));
-        out[i] = 1;
     }
+    return true;
+}
+
+uint64_t Store::lru_moves(uint64_t id) const {
+    const std::lock_guard lock(mutex_);
+    const Space* space = find(id);
+    return space == nullptr ? 0 : space->size.lru.moves();
+}
+
+bool Store::choose_locked(Block& block) {
+    if (block.borrowed) return false;
+    Lru& lru = block.home->size.lru;
+    if (!evictable(block)) {
+        lru.spare(block);
+        return false;
+    }
+    if (lru.choose(block)) chosen_cold_.push_back(slots_.occupant(block));
+    return true;
+}
+
+std::vector<uint8_t> Store::choose(uint64_t id, KeySpan keys) {
+    std::vector<uint8_t> out(keys.size());
+    const std::lock_guard lock(mutex_);
+    const std::vector<Block*> blocks = find_all(id, keys);
+    for (size_t i = 0; i < keys.size(); ++i) out[i] = blocks[i] != nullptr && choose_locked(*blocks[i]);
     return out;
 }
 
-std::vector<uint8_t> Store::spare(const std::vector<std::string_view>& places) {
-    std::vector<uint8_t> out(places.size());
+size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps) {
     const std::lock_guard lock(mutex_);
-    for (size_t i = places.size(); i-- != 0;) {
-        Block* block = at_place(places[i]);
-        if (block == nullptr) continue;
-        block->home->size.lru.spare(*block);
-        out[i] = 1;
+    const Space* space = find(id);
+    if (space == nullptr) return 0;
+    Lru& lru = space->size.lru;
+    std::vector<Block*> blocks;
+    std::vector<uint64_t> keys;
+    for (Block* block = lru.first_not_chosen(); block != nullptr && blocks.size() < most; block = lru.hotter(*block)) {
+        blocks.push_back(block);
+        keys.push_back(index::index_key(block->space_id, block->key()));
     }
-    return out;
+    const std::vector<uint8_t> kept = keeps(keys);
+    for (size_t i = 0; i < blocks.size(); ++i)
+        if (kept[i]) lru.spare(*blocks[i]);
+    size_t queued = 0;
+    for (size_t i = 0; i < blocks.size(); ++i) queued += !kept[i] && choose_locked(*blocks[i]);
+    return queued;
+}
+
+std::vector<uint8_t> Store::spare(uint64_t id, KeySpan keys, bool borrowed_too) {
+    return visit_backwards(id, keys, [&](Block& block) {
+        if (block.borrowed && !borrowed_too) return false;
+        block.home->size.lru.spare(block);
+        return true;
+    });
 }
 
 void Store::borrow(uint64_t id, const std::vector<std::string_view>& keys) {
-    const std::lock_guard lock(mutex_);
-    Space* space = find(id);
-    if (space == nullptr) return;
-    for (auto key = keys.rbegin(); key != keys.rend(); ++key)
-        if (Block* block = find_live(*space, *key); block != nullptr && !block->retained) space->size.lru.borrow(*block);
+    visit_backwards(id, keys, [](Block& block) {
+        if (!block.retained) block.home->size.lru.borrow(block);
+        return true;
+    });
 }
 
 std::vector<uint8_t> Store::retain(uint64_t id, const std::vector<std::string_view>& keys, bool retained) {
-    std::vector<uint8_t> out(keys.size());
-    const std::lock_guard lock(mutex_);
-    Space* space = find(id);
-    for (size_t i = space == nullptr ? 0 : keys.size(); i-- != 0;) {
-        Block* block = find_live(*space, keys[i]);
-        if (block == nullptr) continue;
-        if (retained && !block->retained) space->size.lru.spare(*block);
-        space->size.retained = space->size.retained + retained - block->retained;
-        block->retained = retained;
-        out[i] = 1;
-    }
-    return out;
+    return visit_backwards(id, keys, [&](Block& block) {
+        SizeClass& size = block.home->size;
+        if (retained && !block.retained) size.lru.spare(block);
+        size.retained = size.retained + retained - block.retained;
+        block.retained = retained;
+        return true;
+    });
 }
 
 std::vector<uint8_t> Store::spare_unevictable(uint64_t id, const std::vector<std::string_view>& keys) {
-    std::vector<uint8_t> out(keys.size());
+    std::vector<uint8_t> out;
     const std::lock_guard lock(mutex_);
-    if (const Space* space = find(id))
-        for (size_t i = 0; i < keys.size(); ++i) {
-            Block* block = find_live(*space, keys[i]);
-            out[i] = block != nullptr && !evictable(*block);
-            if (block != nullptr && block->retained) space->size.lru.spare(*block);
-        }
+    for (Block* block : find_all(id, keys)) {
+        out.push_back(block != nullptr && !evictable(*block));
+        if (block != nullptr && block->retained) block->home->size.lru.spare(*block);
+    }
     return out;
 }
 
 std::vector<uint8_t> Store::reused(uint64_t id, const std::vector<std::string_view>& keys, double now) {
-    std::vector<uint8_t> out(keys.size());
-    const std::lock_guard lock(mutex_);
-    Space* space = find(id);
-    for (size_t i = space == nullptr ? 0 : keys.size(); i-- != 0;) {
-        Block* block = find_live(*space, keys[i]);
-        if (block == nullptr) continue;
-        if (take_direct_read(*block, now)) space->size.lru.access(*block);
-        out[i] = block->uses != 0;
-    }
-    return out;
+    return visit_backwards(id, keys, [&](Block& block) {
+        if (take_direct_read(block, now)) block.home->size.lru.access(block);
+        return block.uses != 0;
+    });
 }
 
 std::vector<uint8_t> Store::owned(uint64_t id, const std::vector<std::string_view>& keys) const {
-    std::vector<uint8_t> out(keys.size());
-    const std::lock_guard lock(mutex_);
-    if (const Space* space = find(id))
-        for (size_t i = 0; i < keys.size(); ++i) {
-            const Block* block = find_live(*space, keys[i]);
-            out[i] = block != nullptr && !block->borrowed;
-        }
-    return out;
+    return visit_backwards(id, keys, [](const Block& block) { return !block.borrowed; });
 }
 
 void Store::keep_borrowed() {

@@ -81,12 +81,20 @@ class SlotTable {
     }
     // Record that the block has moved to the end of a queue.
     void note_queued(const Block& block, Queue queue) {
-        records_[block.record].rank = static_cast<uint64_t>(queue) << kQueueShift | (++sequence_ & kSequenceMask);
+        sequence_ = (sequence_ / kRankStep + 1) * kRankStep;
+        records_[block.record].rank = static_cast<uint64_t>(queue) << kQueueShift | (sequence_ & kSequenceMask);
+        note_use(block);
+    }
+    // Return how many blocks can be ranked directly below this one.
+    size_t ranks_below(const Block& block) const { return (records_[block.record].rank - 1) % kRankStep; }
+    void note_behind(const Block& block, const Block& hotter) {
+        records_[block.record].rank = records_[hotter.record].rank - 1;
         note_use(block);
     }
 
   private:
     static constexpr uint64_t kSequenceMask = (uint64_t{1} << kQueueShift) - 1;
+    static constexpr uint64_t kRankStep = 1 << 14;  // leaves room for the rest of a prompt below each block
 
     void read_records();
     void set_status(uint32_t number, SlotStatus status);

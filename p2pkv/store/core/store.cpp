@@ -13,6 +13,13 @@ namespace {
 
 constexpr auto kRelaxed = std::memory_order_relaxed;
 
+// Return the new count. The mutex orders all writers, so this needs no atomic read-modify-write.
+uint32_t add_pins(Block& block, int change) {
+    const uint32_t pins = block.pins.load(kRelaxed) + static_cast<uint32_t>(change);
+    block.pins.store(pins, kRelaxed);
+    return pins;
+}
+
 }  // namespace
 
 Store::Store(const Options& options)
@@ -78,11 +85,22 @@ Block* Store::find_live(const Space& space, std::string_view key) const {
     return block != nullptr && block->state.load(kRelaxed) == State::live ? block : nullptr;
 }
 
+std::vector<Block*> Store::find_all(uint64_t id, KeySpan keys) const {
+    std::vector<Block*> blocks(keys.size());
+    if (const Space* space = find(id)) space->blocks.find_all(keys, blocks.data());
+    for (Block*& block : blocks)
+        if (block != nullptr && block->state.load(kRelaxed) != State::live) block = nullptr;
+    return blocks;
+}
+
 // ---- writing
 
 Reserved Store::reserve(uint64_t id, std::string_view key, double now, BlockRef* out, Moves* moves) {
     const std::lock_guard lock(mutex_);
-    Space* space = find(id);
+    return reserve_locked(find(id), key, now, out, moves);
+}
+
+Reserved Store::reserve_locked(Space* space, std::string_view key, double now, BlockRef* out, Moves* moves) {
     if (space == nullptr || key.size() < kKeyBytesMin || key.size() > kKeyBytesMax) return Reserved::invalid;
     if (Block* present = space->blocks.find(key)) {
         if (present->state.load(kRelaxed) != State::live) return Reserved::busy;
@@ -90,7 +108,7 @@ Reserved Store::reserve(uint64_t id, std::string_view key, double now, BlockRef*
         return Reserved::exists;
     }
     SizeClass& size = space->size;
-    auto block = std::make_shared<Block>(id, space, key, space->block_bytes, now);
+    auto block = std::make_shared<Block>(space->id, space, key, space->block_bytes, now);
     while (!take_slot(size, block)) {
         if (!make_room(size, now, moves)) {
             ++counters_.no_space;
@@ -116,6 +134,10 @@ bool Store::commit(const BlockRef& block, const Digest& checksum, double now) {
 
 Ended Store::commit(Block& block, const Digest& checksum, double now) {
     const std::lock_guard lock(mutex_);
+    return commit_locked(block, checksum, now);
+}
+
+Ended Store::commit_locked(Block& block, const Digest& checksum, double now) {
     const Ended ended = end_writing(block);
     if (ended == Ended::dropped) free_slot(block);
     if (ended != Ended::done) return ended;
@@ -226,25 +248,16 @@ Pinned Store::pin(uint64_t id, const std::vector<std::string_view>& keys, double
 PinnedBlocks Store::pin_blocks(uint64_t id, const std::vector<std::string_view>& keys, double ttl_s, double now,
                                uint64_t holder, bool verified_only) {
     PinnedBlocks out{0, 0, now, keys.size(), Blocks(keys.size())};
-    LeaseIds::Batch batch;
-    const bool drawn = ids_.low();
-    if (drawn) LeaseIds::draw(&batch);
-    std::unique_lock lock(mutex_);
-    if (drawn) ids_.refill(batch);
-    while (ids_.empty()) {  // other threads used up the ids before this one got the lock
-        lock.unlock();
-        LeaseIds::draw(&batch);
-        lock.lock();
-        ids_.refill(batch);
-    }
-
+    const auto lock = lock_with_lease_id();
     const Space* space = find(id);
     if (space == nullptr) return out;
     uint64_t hits = 0;
+    const std::vector<Block*> found = find_all(id, keys);
     for (size_t i = 0; i < keys.size(); ++i) {
-        const Block* block = find_live(*space, keys[i]);
+        const Block* block = found[i];
         if (block != nullptr && (!verified_only || block->verified.load(kRelaxed))) {
             out.blocks[i] = slots_.occupant(*block);
+            if (table_ != nullptr) __builtin_prefetch(&(*table_)[block->record]);
             ++hits;
         }
     }
@@ -264,19 +277,24 @@ PinnedBlocks Store::pin_blocks(uint64_t id, const std::vector<std::string_view>&
     for (const BlockRef& block : out.blocks)
         if (block != nullptr) held.push_back(block);
     for (auto block = held.rbegin(); block != held.rend(); ++block) {
-        if ((*block)->pins.fetch_add(1, kRelaxed) == 0) {
+        if (add_pins(**block, 1) == 1) {
             pinned_bytes_ += (*block)->length;
             update_record(**block);
         }
         use(**block, now);
     }
-    uint64_t lease_id = ids_.next();
-    while (lease_id == 0 || leases_.has(lease_id)) lease_id = ids_.next();
-    const Lease& lease = leases_.grant(lease_id, holder, std::move(held), hits * space->block_bytes, ttl_s, now);
-    out.lease = lease_id;
+    const Lease& lease = grant(holder, std::make_shared<Blocks>(std::move(held)), hits * space->block_bytes, ttl_s, now);
+    out.lease = lease.id;
     out.ttl_s = lease.expires_at - now;
     out.expires_at = lease.expires_at;
     return out;
+}
+
+uint64_t Store::share(uint64_t id, double ttl_s, double now, uint64_t holder) {
+    const auto lock = lock_with_lease_id();
+    const Lease* lease = leases_.find(id);
+    if (lease == nullptr || now >= lease->expires_at || lease->length > leases_.room(holder)) return 0;
+    return grant(holder, lease->blocks, lease->length, ttl_s, now).id;
 }
 
 bool Store::release(uint64_t id, double now, uint64_t holder) {
@@ -304,26 +322,16 @@ BlockRef Store::lookup(uint64_t id, std::string_view key) const {
 }
 
 std::vector<uint8_t> Store::present(uint64_t id, const std::vector<std::string_view>& keys) const {
-    std::vector<uint8_t> out(keys.size());
-    const std::lock_guard lock(mutex_);
-    if (const Space* space = find(id))
-        for (size_t i = 0; i < keys.size(); ++i) out[i] = find_live(*space, keys[i]) != nullptr;
-    return out;
+    return visit_backwards(id, keys, [](const Block&) { return true; });
 }
 
 size_t Store::touch(uint64_t id, const std::vector<std::string_view>& keys, double now) {
-    const std::lock_guard lock(mutex_);
-    const Space* space = find(id);
-    size_t count = 0;
-    if (space == nullptr) return count;
-    for (auto key = keys.rbegin(); key != keys.rend(); ++key) {
-        if (Block* block = find_live(*space, *key)) {
-            block->used_at.store(now, kRelaxed);  // a touch affects the LRU order but does not count as a read
-            space->size.lru.access(*block);
-            ++count;
-        }
-    }
-    return count;
+    const std::vector<uint8_t> stored = visit_backwards(id, keys, [&](Block& block) {
+        block.used_at.store(now, kRelaxed);  // a touch affects the LRU order but does not count as a read
+        block.home->size.lru.access(block);
+        return true;
+    });
+    return static_cast<size_t>(std::ranges::count(stored, 1));
 }
 
 bool Store::erase(uint64_t id, std::string_view key) {
@@ -380,10 +388,34 @@ std::vector<uint64_t> Store::index_keys() const {
 
 // ---- leases and slot release
 
+// Take the mutex once a lease id is available. Drawing ids is a system call, so it happens without the mutex.
+std::unique_lock<std::mutex> Store::lock_with_lease_id() {
+    LeaseIds::Batch batch;
+    const bool drawn = ids_.low();
+    if (drawn) LeaseIds::draw(&batch);
+    std::unique_lock lock(mutex_);
+    if (drawn) ids_.refill(batch);
+    while (ids_.empty()) {  // other threads used up the ids before this one got the lock
+        lock.unlock();
+        LeaseIds::draw(&batch);
+        lock.lock();
+        ids_.refill(batch);
+    }
+    return lock;
+}
+
+const Lease& Store::grant(uint64_t holder, PinSet blocks, uint64_t length, double ttl_s, double now) {
+    uint64_t id = ids_.next();
+    while (id == 0 || leases_.has(id)) id = ids_.next();
+    return leases_.grant(id, holder, std::move(blocks), length, ttl_s, now);
+}
+
 void Store::end_lease(const Lease& lease) {
-    for (const BlockRef& block : leases_.end(lease)) {
+    const PinSet blocks = leases_.end(lease);
+    if (blocks.use_count() > 1) return;  // another lease shares the pins
+    for (const BlockRef& block : *blocks) {
         fence_if_exiting(*block);
-        if (block->pins.fetch_sub(1, kRelaxed) != 1) continue;
+        if (add_pins(*block, -1) != 0) continue;
         pinned_bytes_ -= block->length;
         if (block->state.load(kRelaxed) == State::unlisted) {
             --unlisted_;

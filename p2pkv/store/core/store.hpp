@@ -4,6 +4,7 @@
 // it: a single mutex is held for microseconds, and never across an explicit system call. `now` is the caller's
 // CLOCK_MONOTONIC in seconds. The Python model in tests/unit/store/reference specifies the behavior.
 #pragma once
+#include <functional>
 #include <mutex>
 #include <optional>
 #include <string>
@@ -78,6 +79,13 @@ struct Move {
     BlockRef from, to;
 };
 using Moves = std::vector<Move>;
+// Carries out moves as Store::reserve describes. Called without the store's mutex.
+using Mover = std::function<void(const Moves&)>;
+
+struct ReservedRange {
+    BlockRange slots;  // a hole unless the result is `ok`
+    std::vector<Reserved> results;
+};
 
 class Store {
   public:
@@ -109,6 +117,9 @@ class Store {
     // Set `verified_only` unless the reader compares the bytes with their checksum itself, as peers do.
     PinnedBlocks pin_blocks(uint64_t space, const std::vector<std::string_view>& keys, double ttl_s, double now,
                             uint64_t holder, bool verified_only = false);
+    // Grant another lease on the blocks of a valid lease, in constant time. Returns 0 if there is no such lease, or if the
+    // holder has reached a limit. Only for lease ids from a trusted source.
+    uint64_t share(uint64_t lease, double ttl_s, double now, uint64_t holder);
     // Release a lease regardless of its holder. Only for lease ids from a trusted source.
     bool release_any(uint64_t lease, double now);
     // End all expired leases and return their number. A pin or a reserve that runs out of space does this too.
@@ -120,6 +131,18 @@ class Store {
     // Tokens from 1 << 63 upward are reserved for p2pkv.store.dram; native threads use smaller ones.
     Ended park(Block& block, uint64_t token);
     size_t clear(uint64_t token);
+
+    // ---- ranges (ranges.cpp). Each acts like its single-block variant on every entry in order, and skips holes.
+
+    ReservedRange reserve_range(uint64_t space, KeySpan keys, double now, const Mover& mover = {});
+    // `checksums` has one element per entry. The outcome of a hole is `dropped`.
+    std::vector<Ended> commit_range(std::span<const BlockRef> slots, const Digest* checksums, double now);
+    // Both skip the reservations that have ended, and return the number of the others.
+    size_t abort_range(std::span<const BlockRef> slots);
+    size_t park_range(std::span<const BlockRef> slots, uint64_t token);
+    BlockRange lookup_range(uint64_t space, KeySpan keys) const;
+    // Returns one byte per key: 1 if the block existed.
+    std::vector<uint8_t> erase_range(uint64_t space, KeySpan keys);
 
     // ---- namespaces
 
@@ -141,6 +164,11 @@ class Store {
     std::vector<uint8_t> present(uint64_t space, const std::vector<std::string_view>& keys) const;
     // Mark blocks as recently used, in reverse key order. Returns how many of them are stored.
     size_t touch(uint64_t space, const std::vector<std::string_view>& keys, double now);
+    // Move the continuation of a prompt directly behind its predecessor, so that its last block is evicted first. Returns
+    // false, and changes nothing, if the predecessor is absent or cold. Behind a queued predecessor, this acts like `touch`.
+    bool touch_behind(uint64_t space, KeySpan keys, std::string_view predecessor, double now);
+    // Return how often a block of this namespace's slot size has become the most recently used.
+    uint64_t lru_moves(uint64_t space) const;
     // Delete a block and return whether it existed. Its slot is freed only when its leases have ended.
     bool erase(uint64_t space, std::string_view key);
     size_t count(uint64_t space) const;
@@ -161,23 +189,26 @@ class Store {
     // in that order. They are not pinned: a caller that copies one must check afterwards that it is still stored.
     Blocks cool(double share);
 
-    // ---- hints from eviction policies, which only change the eviction order. A place is a namespace id plus a key.
+    // ---- hints from eviction policies, which only change the eviction order.
 
     // Block counts of one slot size: stored blocks, free slots, and victims queued by `choose` or `borrow`.
     struct Room {
         uint64_t live, free, chosen;
     };
     Room room(uint64_t space) const;
-    // The index keys and places of the next victims. Those queued by `choose` or `borrow` are included only if `queued`.
-    struct Next {
-        std::vector<uint64_t> keys;
-        std::vector<std::string> places;
-    };
-    Next next(uint64_t space, size_t most, bool queued) const;
-    // Queue blocks to be evicted first, in order, unless spared later. Returns one byte per place: 1 if queued.
-    std::vector<uint8_t> choose(const std::vector<std::string_view>& places);
-    // Move blocks to the most recently used end, in reverse order. Returns one byte per place: 1 if stored.
-    std::vector<uint8_t> spare(const std::vector<std::string_view>& places);
+    // Return the next victims of this slot size. Those queued by `choose` or `borrow` are included only if `queued`.
+    Blocks next(uint64_t space, size_t most, bool queued) const;
+    // Return up to `most` evictable blocks of a namespace: those near the cold end in eviction order, then the oldest.
+    // Retained blocks that the scan passes move to the hot end.
+    BlockRange evictable_range(uint64_t space, size_t most);
+    // Queue blocks to be evicted first, in order, unless spared later. Returns one byte per key: 1 if queued.
+    std::vector<uint8_t> choose(uint64_t space, KeySpan keys);
+    // Of the next `most` victims that are not queued, spare those that `keeps` flags by index key, and queue the others.
+    // Returns the number queued. `keeps` runs under the mutex.
+    using Keeps = std::function<std::vector<uint8_t>(std::span<const uint64_t>)>;
+    size_t choose_next(uint64_t space, size_t most, const Keeps& keeps);
+    // Move blocks to the most recently used end, in reverse order. Returns one byte per key: 1 if moved.
+    std::vector<uint8_t> spare(uint64_t space, KeySpan keys, bool borrowed_too);
     // Mark blocks as copies of blocks that a peer keeps. Unless spared, they are evicted first, in reverse key order.
     void borrow(uint64_t space, const std::vector<std::string_view>& keys);
     // Return one byte per key: 1 if the block is stored and not borrowed.
@@ -263,6 +294,22 @@ class Store {
     Space* find(uint64_t space) const;
     Block* find_live(const Space& space, std::string_view key) const;
     Block* at_place(std::string_view place) const;
+    // Return each key's live block, or null.
+    std::vector<Block*> find_all(uint64_t space, KeySpan keys) const;
+    // Call `visit` on each key's live block, last key first. Returns its result per key, or 0 for a miss.
+    template <class Visit>
+    std::vector<uint8_t> visit_backwards(uint64_t space, KeySpan keys, Visit&& visit) const {
+        std::vector<uint8_t> out(keys.size());
+        const std::lock_guard lock(mutex_);
+        const std::vector<Block*> blocks = find_all(space, keys);
+        for (size_t i = keys.size(); i-- != 0;)
+            if (blocks[i] != nullptr) out[i] = visit(*blocks[i]);
+        return out;
+    }
+    Reserved reserve_locked(Space* space, std::string_view key, double now, BlockRef* out, Moves* moves);
+    Ended commit_locked(Block& block, const Digest& checksum, double now);
+    bool choose_locked(Block& block);
+    void prefetch_removal(const Block& block) const;
 
     // ---- leases and slot release
     // Whether a lease keeps this block in its slot. Every path that reuses a slot goes through this guard.
@@ -270,6 +317,8 @@ class Store {
         return block.pins.load(std::memory_order_relaxed) != 0 && !ignore_leases_;
     }
     bool evictable(const Block& block) const { return !held(block) && !block.retained && !block.fenced; }
+    std::unique_lock<std::mutex> lock_with_lease_id();
+    const Lease& grant(uint64_t holder, PinSet blocks, uint64_t length, double ttl_s, double now);
     void end_lease(const Lease& lease);
     bool release_locked(const Lease* lease, double now);
     size_t expire_locked(double now);

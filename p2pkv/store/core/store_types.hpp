@@ -17,6 +17,12 @@ enum class State : uint8_t { free = 0, writing = 1, live = 2, unlisted = 3, park
 // A block's occupancy of one slot, from reservation to reuse. Read `state`, `pins` and `used_at` only through the store.
 struct Block;
 using BlockRef = std::shared_ptr<Block>;
+using Blocks = std::vector<BlockRef>;
+
+// Blocks of one namespace, one entry per requested key. A null entry is a hole.
+struct BlockRange {
+    Blocks blocks;
+};
 
 // The result of a reservation: a subset of p2pkv.types.Status.
 enum class Reserved : uint8_t { ok, exists, busy, no_space, invalid };

@@ -1,5 +1,7 @@
 #include "table.hpp"
 
+#include <algorithm>
+
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
@@ -19,6 +21,28 @@ Block* Table::find(std::string_view key) const {
         if (block->key() == key) return block;
     return nullptr;
 }
+
+void Table::find_all(KeySpan keys, Block** out) const {
+    constexpr size_t kBatch = 64;
+    for (size_t first = 0; first < keys.size(); first += kBatch) {
+        size_t left = std::min(kBatch, keys.size() - first), unresolved[kBatch];
+        Block** heads[kBatch];
+        for (size_t n = 0; n < left; ++n) __builtin_prefetch(heads[n] = &at(bucket(hash(keys[first + n]))));
+        for (size_t n = 0; n < left; ++n)
+            if (const Block* block = out[unresolved[n] = first + n] = *heads[n]) block->prefetch();
+        while (left != 0) {  // advance all chains by one block
+            size_t kept = 0;
+            for (const size_t i : std::span(unresolved, left)) {
+                if (out[i] == nullptr || out[i]->key() == keys[i] || (out[i] = out[i]->next) == nullptr) continue;
+                out[i]->prefetch();
+                unresolved[kept++] = i;
+            }
+            left = kept;
+        }
+    }
+}
+
+void Table::prefetch(std::string_view key) const { __builtin_prefetch(&at(bucket(hash(key)))); }
 
 void Table::insert(Block& block) {
     if (size_ == buckets()) split_one();

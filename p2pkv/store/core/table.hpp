@@ -4,12 +4,15 @@
 // wait for a full rehash. It takes 8 bytes per bucket, has about one bucket per block, and never shrinks.
 #pragma once
 #include <memory>
+#include <span>
 #include <string_view>
 #include <vector>
 
 #include "block.hpp"
 
 namespace p2pkv::store {
+
+using KeySpan = std::span<const std::string_view>;
 
 class Table {
   public:
@@ -21,6 +24,10 @@ class Table {
     void erase(Block& block);                 // the block must be in the table
     void reserve(size_t blocks);              // growing is much cheaper while the table is empty
     size_t size() const { return size_; }
+
+    // Write each key's block, or null, to `out`. The cache misses of neighboring keys overlap.
+    void find_all(KeySpan keys, Block** out) const;
+    void prefetch(std::string_view key) const;
 
     // Visit every block, in any order. `visit` must not modify the table.
     template <class Visit>

@@ -222,7 +222,7 @@ def test_block_evicted_during_verification_is_not_corrupt(kept: Kept) -> None:
     kept.restart()
     blocks = kept.store.core.unverified(SPACE, [key(1)])
     overwritten_pages(kept)
-    kept.store.core.verify_blocks(kept.arena.base_address, blocks)
+    kept.store.core.verify_range(kept.arena.base_address, blocks)
     assert (kept.store.core.corrupt_blocks(), kept.store.core.unverified_blocks()) == (0, 0)
 
 
