@@ -32,7 +32,7 @@ SIM_SEEDS ?= 1000
 SIM_ARGS ?=
 SOAK_ARGS ?= --minutes 60
 LOCK_ARGS ?= --upgrade
-BENCHES ?= fetch store saves restart failover stress idle index gossip faults ttft
+BENCHES ?= fetch store node restart failover stress idle index gossip faults ttft
 BENCH_ARGS ?=
 # Outside the checkout, because the nodes' unprivileged users must be able to reach it.
 KUBERNETES_CACHE ?= /var/cache/p2pkv-kubernetes

@@ -235,13 +235,33 @@ def restart(quick: Quick = False, json: Json = False, check: Check = False) -> N
 
 
 @app.command()
-def saves(quick: Quick = False, json: Json = False, check: Check = False) -> None:
-    """Measure the agent's event loop load while saving the KV pages of 8 GPUs. Needs 10 GiB of memory (5 GiB with
-    --quick).
-    """
-    from p2pkv.bench import saves as bench
+def node(
+    source: Annotated[
+        list[str] | None,
+        typer.Option(help="memory, peer, pages, disk, prefill or prefill-to-disk; repeatable; default: all."),
+    ] = None,
+    blocks: Annotated[list[str] | None, typer.Option(help="small (8 KiB) or real (4 MiB); default: both.")] = None,
+    path: Annotated[Path | None, typer.Option(help="A directory for the disk tier, with 7 GiB free.")] = None,
+    quick: Quick = False,
+    json: Json = False,
+    check: Check = False,
+) -> None:
+    """Measure the agents' event loop time for a turn of a long chat. Needs 13 GiB of memory (4 GiB with --quick)."""
+    from p2pkv.bench.node.run import run
 
-    finish(bench.run(quick=quick), json=json, check=check)
+    with interruptible():
+        measured = run(source or (), blocks or (), disk=path, quick=quick)
+    finish(measured, json=json, check=check)
+
+
+@app.command()
+def saves(quick: Quick = False, json: Json = False, check: Check = False) -> None:
+    """Measure the event loop time of saving KV pages. The same as `p2pkv bench node --source prefill`."""
+    from p2pkv.bench.node.run import run
+
+    with interruptible():
+        measured = run(["prefill"], quick=quick, name="saves")
+    finish(measured, json=json, check=check)
 
 
 @app.command()

@@ -19,8 +19,6 @@ from p2pkv.agent.hbm.pools import LocatedPages, Pool
 from p2pkv.agent.hbm.save_queue import ATTEMPTS_MAX
 from p2pkv.agent.hbm.saves import split_into_orders
 from p2pkv.agent.hbm.workers import WorkerConnection
-from p2pkv.bench import saves
-from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.saves_replica import Model, Replica
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.connectors.pages.device import HostDevice
@@ -35,7 +33,8 @@ from tests.cluster.test_peer_faults import Read, put
 from tests.pages.engine import LAYOUT, PATIENCE_S, block_of
 
 pytestmark = pytest.mark.cluster
-SMALL = Model("small", layers=2, block_bytes=16 << 10, ranks=2, gpu_pages=2_000)
+SMALL = Model("small", layers=2, block_bytes=16 << 10, ranks=2)
+SAVED = 'p2pkv_put_blocks_total{result="stored"}'
 FREE = 'p2pkv_arena_used_bytes{use="free"}'
 BACKLOG = "p2pkv_hbm_save_backlog_blocks"
 
@@ -45,7 +44,7 @@ def dropped(reason):
 
 
 def saved(agent, blocks):
-    eventually(lambda: agent.metric(saves.SAVED) == blocks and not agent.metric(BACKLOG), PATIENCE_S)
+    eventually(lambda: agent.metric(SAVED) == blocks and not agent.metric(BACKLOG), PATIENCE_S)
 
 
 class Gate:
@@ -195,7 +194,7 @@ def test_saved_prompt_that_outgrows_its_limit_keeps_its_beginning(cluster, start
         for at in range(0, len(keys), step):
             engine.compute(keys[at : at + step], range(at, at + step))
             handled += step
-            eventually(lambda n=handled: a.metric(saves.SAVED) + a.metric(dropped("no_space")) == n, PATIENCE_S)
+            eventually(lambda n=handled: a.metric(SAVED) + a.metric(dropped("no_space")) == n, PATIENCE_S)
         assert cache.match(keys).local >= 7 * fit // 8, step  # the last part may displace the end of the one before
         cache.delete(keys)
 
@@ -241,7 +240,7 @@ def test_a_block_is_saved_after_a_concurrent_load_of_it_has_failed(cluster, star
     load = Read(cache, loaded, 60_000)
     eventually(lambda: a.metric("p2pkv_pulls_in_flight_blocks"))
     engine.compute([*loaded, *new_keys(3)], range(4))
-    eventually(lambda: a.metric(saves.SAVED) == 3, PATIENCE_S)
+    eventually(lambda: a.metric(SAVED) == 3, PATIENCE_S)
     holder.kill()
     load.end()
     saved(a, 4)
@@ -290,16 +289,6 @@ def test_the_tail_of_a_chain_is_evicted_first_and_saved_again_after_a_hit(cluste
     assert a.metric(dropped("page_reused")) == 0
 
 
-@pytest.mark.parametrize("case", saves.CASES[1:], ids=lambda case: case.name)
-def test_the_benchmark_measures_a_full_arena(case, monkeypatch):
-    monkeypatch.setattr(saves, "IDLE_S", 0.01)
-    scale = saves.Scale(arena_bytes=32 << 20, rounds=1, round_bytes=8 << 20, resident_share=1.0)
-    row = saves.measure(case._replace(model=SMALL), scale, Progress())
-    assert row.blocks == row.evicted == 512
-    assert row.loop_us_per_block > 0
-    assert [claim.value for claim in saves.check_targets([row])] == [row.loop_share]
-
-
 def test_a_borrowed_prompt_is_not_saved_from_the_pages_that_it_was_loaded_into(cluster, start):
     home, reader = cluster.start(2, capacity="8MiB")
     cluster.connected()
@@ -316,8 +305,8 @@ def test_a_borrowed_prompt_is_not_saved_from_the_pages_that_it_was_loaded_into(c
     visible(at_reader, compute(at_home, 1))  # an early lookup of the prompt itself would make the reader its home
     assert at_reader.match(borrowed).anywhere == 20
     eventually(lambda: reader.metric("p2pkv_pool_borrowed_prompts_total"))
-    before = reader.metric(saves.SAVED)
+    before = reader.metric(SAVED)
     engine.compute([*borrowed, own := new_keys(1)[0]], range(21))
-    eventually(lambda: reader.metric(saves.SAVED) > before and not reader.metric(BACKLOG), PATIENCE_S)
-    assert reader.metric(saves.SAVED) == before + 1
+    eventually(lambda: reader.metric(SAVED) > before and not reader.metric(BACKLOG), PATIENCE_S)
+    assert reader.metric(SAVED) == before + 1
     assert at_reader.match([own]).local == 1

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import msgspec
 
-from p2pkv.bench import faults, fetch, hit, saves, stress
+from p2pkv.bench import faults, fetch, hit, stress
 from p2pkv.bench.harness.agents import fleet
 from p2pkv.bench.harness.hosted import engine_overrides
 from p2pkv.bench.harness.report import make_report, write_tables
+from p2pkv.bench.node import run as node
 from p2pkv.bench.pool import run as pool
 from p2pkv.config import Config
 from p2pkv.launch.child import clean_environment
@@ -39,7 +40,7 @@ def test_overrides_are_in_both_outputs():
 
 def test_overrides_are_documented():
     page = (Path(__file__).parents[3] / "benchmarks/README.md").read_text()
-    groups = [each for bench in (faults, hit, pool, saves, stress) for each in bench.OVERRIDES.values()]
+    groups = [each for bench in (faults, hit, node, pool, stress) for each in bench.OVERRIDES.values()]
     for settings in *groups, fetch.NIXL_SETTINGS, engine_overrides():
         for name, value in settings.items():
             assert f"`{name}={value}`" in page
