@@ -50,8 +50,7 @@ def disable_checksums() -> None:
     original = IoWorkers.verify
 
     async def unchecked(self: IoWorkers, slots: Any, places: Any, checksums: bytes, *, deadline_s: float) -> Any:
-        received = [(0, self._arena + slot.offset, slot.length) for slot in slots]
-        hashed = await self.copy(CopyOperation.HASH, received)
+        hashed = await self.copy_blocks(CopyOperation.HASH, b"", slots.offsets(self._arena), slots.block_bytes)
         return await original(self, slots, places, hashed.digests, deadline_s=deadline_s)
 
     IoWorkers.verify = unchecked  # type: ignore[method-assign]

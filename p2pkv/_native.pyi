@@ -54,13 +54,26 @@ class Workers:
         The memory must stay valid until the job is drained. Writing stops ``deadline_s`` seconds from now (checked
         every 256 KiB); a negative value means no deadline."""
 
+    def submit_blocks(
+        self,
+        job: int,
+        work: int,
+        to: Buffer,
+        source: Buffer,
+        length: int,
+        to_base: int,
+        source_base: int,
+        deadline_s: float,
+    ) -> None:
+        """Queue a job like :meth:`submit`, for blocks at packed 64-bit offsets from two base addresses."""
+
     def verify(
         self,
         job: int,
         store: Store,
         arena: int,
-        blocks: Sequence[Any],
-        places: Sequence[int],
+        blocks: BlockRange,
+        places: Buffer,
         checksums: bytes,
         deadline_s: float,
     ) -> None:
@@ -90,8 +103,8 @@ class IoEngine:
         request: bytes,
         store: Store,
         arena: int,
-        blocks: Sequence[Any],
-        places: Sequence[int],
+        blocks: BlockRange,
+        places: Buffer,
         deadline_s: float,
         progress_bytes: int,
     ) -> bool:

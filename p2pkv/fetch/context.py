@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from p2pkv.fetch.destination import Destination, P, PickTransport
+from p2pkv.fetch.destination import Destination, PickTransport
 from p2pkv.fetch.plan import Estimate, Source
 from p2pkv.fetch.single_flight import FlightTable
 from p2pkv.fetch.stats import PullCounts, Pulled
 
 
-class FetchContext(FlightTable, Protocol[P]):
+class FetchContext(FlightTable, Protocol):
     """The settings, callbacks and state that all fetches of one fetcher share. The fetcher documents each member."""
 
-    destination: Destination[P]
+    destination: Destination
     transport: PickTransport
     estimate: Callable[[Source], Estimate]
     lower_sources: Callable[[Source], Sequence[Source]]

@@ -17,13 +17,16 @@ from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from itertools import accumulate, groupby, takewhile
+from collections.abc import Callable
+from functools import cache
+from itertools import takewhile
 from typing import Final
 
 from p2pkv.fetch.health import PeerHealth
-from p2pkv.fetch.plan import Estimate, Plan, PlanLimit, Prefill, Source, plan
+from p2pkv.fetch.plan import Estimate, Plan, PlanLimit, Prefill, Source, SourceRuns, plan
 from p2pkv.fetch.schedule import BATCH_S
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
 
 LAG_SHARE: Final = 0.05
 LATE_FACTOR: Final = 1.5
@@ -43,26 +46,11 @@ PREPARE_MAX: Final = 8
 """Maximum number of peers to connect to in advance of a planned KV load."""
 
 
-def recompute_deadlines_s(planned: Plan, blocks: int, prefill: Prefill) -> list[float]:
-    """Return a deadline for each block of a KV load, in seconds from now. If a block misses its deadline, the engine
-    should stop waiting and recompute the block. Concurrent loads are not taken into account.
-
-    The blocks of one request are transferred over parallel streams and can arrive in any order. Each deadline therefore
-    assumes that the block is the last of its request to arrive.
-    """
-    last_s = LATE_FACTOR * planned.pull_s + LATE_S
-    late_s = [LATE_FACTOR * (end_s + BATCH_S) + LATE_S for end_s in planned.ends_s if end_s + BATCH_S < planned.pull_s]
-    late_s += [last_s] * (blocks - len(late_s))
-    block_s, more_s, _ = prefill
-    computed_s = accumulate((block_s + n * more_s for n in range(blocks)), initial=LAG_SHARE * prefill.of(0, blocks))
-    return [late if late > computed else computed for late, computed in zip(late_s, computed_s, strict=False)]
-
-
 class EngineDeadlines:
     """State shared by an engine's concurrent KV loads, used to extend the deadlines after which a load falls back to
     recomputation.
 
-    Each load starts with deadlines that assume no other load is running (:func:`recompute_deadlines_s`). Two amounts
+    Each load starts with deadlines that assume no other load is running (see :class:`LoadDeadlines`). Two amounts
     are added to those deadlines:
 
     * The prefill time of the blocks that other loads have received since this load started.
@@ -86,15 +74,15 @@ class LoadDeadlines:
     """The per-block deadlines after which one running KV load falls back to recomputation, adjusted for the engine's
     other loads.
 
-    Args:
-        own_s: each block's deadline in seconds if no other load were running. See :func:`recompute_deadlines_s`.
+    The blocks of one request are transferred over parallel streams and can arrive in any order. Each deadline therefore
+    assumes that the block is the last of its request to arrive.
     """
 
-    def __init__(self, race: EngineDeadlines, own_s: Sequence[float], prefill: Prefill, now: float) -> None:
+    def __init__(self, race: EngineDeadlines, planned: Plan, blocks: int, prefill: Prefill, now: float) -> None:
         self._race = race
-        self._own_s = own_s
+        self._planned = planned
         self._prefill = prefill
-        self._whole_s = prefill.of(0, len(own_s))
+        self._whole_s = prefill.of(0, blocks)
         self._started_at = now
         self._others_before_s = race.received_s
         race.open_s += self._whole_s
@@ -105,20 +93,20 @@ class LoadDeadlines:
         """
         self._race.open_s -= self._whole_s
 
-    def on_block_received(self, position: int) -> None:
-        """Record that the KV block at ``position`` was received. This extends the deadlines of the engine's other
-        running loads by the block's prefill time.
-        """
-        block_s = self._prefill.of(position, position + 1)
-        self._race.received_s += block_s
-        self._others_before_s += block_s  # a load's own blocks do not extend its deadlines
+    def on_received(self, positions: Ranges) -> None:
+        """Extend the deadlines of the engine's other running loads by the prefill time of received blocks."""
+        prefill_s = sum(self._prefill.of(run.start, run.stop) for run in positions.runs)
+        self._race.received_s += prefill_s
+        self._others_before_s += prefill_s  # a load's own blocks do not extend its deadlines
 
     def until(self, position: int) -> float:
         """Return the monotonic time at which the load should stop waiting for the block at ``position`` and fall back
         to recomputation. ``position`` is the load's first missing block.
         """
         others_s = self._race.received_s - self._others_before_s + LAG_SHARE * (self._race.open_s - self._whole_s)
-        return self._started_at + self._own_s[position] + others_s
+        late_s = LATE_FACTOR * min(self._planned.arrival_s(position) + BATCH_S, self._planned.pull_s) + LATE_S
+        computed_s = self._prefill.of(0, position) + LAG_SHARE * self._whole_s
+        return self._started_at + max(late_s, computed_s) + others_s
 
 
 class CostModel:
@@ -126,7 +114,7 @@ class CostModel:
     the event loop thread.
 
     Args:
-        probe_block: callback that fetches one block in the background. It receives the block's namespace and hash.
+        probe: callback that fetches blocks in the background.
         prepare: callback that connects to the given node in the background, unless a connection already exists.
     """
 
@@ -136,14 +124,14 @@ class CostModel:
         *,
         link_bytes_per_s: float,
         salt: int,
-        probe_block: Callable[[int, bytes], None],
+        probe: Callable[[Chain], None],
         prepare: Callable[[int], None] = lambda node: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._peers = peers
         self._link_bytes_per_s = link_bytes_per_s
         self._salt = salt
-        self._probe_block = probe_block
+        self._probe = probe
         self._prepare = prepare
         self._clock = clock
         self._probed_at: OrderedDict[Source, float] = OrderedDict()
@@ -159,15 +147,11 @@ class CostModel:
         """
         return self._peers.estimate(source, include_own_pulls=False)
 
-    def plan(
-        self, sources: Sequence[Sequence[Source]], *, block_bytes: int, prefill: Prefill | None, deadline_s: float
-    ) -> Plan:
+    def plan(self, sources: SourceRuns, *, block_bytes: int, prefill: Prefill | None, deadline_s: float) -> Plan:
         """Plan the fetch of a prompt's consecutive KV blocks, using only sources whose circuit breaker is closed."""
-        usable = self._peers.usable
-        lists = {id(each): each for each in sources}  # most blocks of a chain share one
-        left = {key: [s for s in each if s.node == 0 or usable(s.node)] for key, each in lists.items()}
+        usable = cache(self._peers.usable)
         return plan(
-            [left[id(each)] for each in sources],
+            [(run, [each for each in holders if each.node == 0 or usable(each.node)]) for run, holders in sources],
             self.estimate,
             block_bytes=max(1, block_bytes),
             deadline_s=deadline_s,
@@ -184,37 +168,24 @@ class CostModel:
             if run.source.is_peer:
                 self._prepare(run.source.node)
 
-    def record_recompute(
-        self,
-        planned: Plan,
-        namespace: int,
-        hashes: Sequence[bytes],
-        sources: Sequence[Sequence[Source]],
-        *,
-        block_bytes: int,
-    ) -> Sequence[bytes]:
-        """Record that available KV blocks will be recomputed instead of fetched, and re-measure their fastest source if
-        its throughput estimate is stale.
-
-        If the measurement needs only one block, this method starts the transfer. If it needs several blocks, their
-        hashes are returned and the caller must fetch them in the background.
+    def record_recompute(self, planned: Plan, chain: Chain, sources: SourceRuns, *, block_bytes: int) -> None:
+        """Record that available KV blocks will be recomputed instead of fetched, and re-measure their fastest source in
+        the background if its throughput estimate is stale.
         """
         if planned.limit is not PlanLimit.RECOMPUTE:
-            return ()
-        first, rest = planned.stop, sources[planned.stop :]
-        self.recomputed_blocks += sum(len(list(same)) for each, same in groupby(rest) if any(s.node for s in each))
-        usable = [source for source in rest[0] if self._peers.usable(source.node)]
+            return
+        first = planned.stop
+        rest = [(run.stop - max(first, run.start), holders) for run, holders in sources if run.stop > first]
+        self.recomputed_blocks += sum(count for count, holders in rest if any(each.node for each in holders))
+        usable = [source for source in rest[0][1] if self._peers.usable(source.node)]
         best = max(usable, key=lambda source: self.estimate(source).bytes_per_s, default=None)
         if best is None or any(run.source == best for run in planned.runs) or not self._is_due(best):
-            return ()
+            return
         pull_block_s = block_bytes / self.estimate(best).bytes_per_s
-        blocks_max = max(1, int(PROBE_S / max(pull_block_s, planned.rest_s / len(rest))))
-        blocks = len(list(takewhile(lambda each: best in each, rest[:blocks_max])))
+        blocks_max = max(1, int(PROBE_S / max(pull_block_s, planned.rest_s / (len(chain) - first))))
+        blocks = min(blocks_max, sum(count for count, _ in takewhile(lambda each: best in each[1], rest)))
         self._next_probe_at = self._clock() + min(PROBE_INTERVAL_S, blocks * pull_block_s / PROBE_SHARE)
-        if blocks > 1:
-            return hashes[first : first + blocks]
-        self._probe_block(namespace, hashes[first])
-        return ()
+        self._probe(chain[first : first + blocks])
 
     def _is_due(self, source: Source) -> bool:
         """Return whether a new throughput measurement of the source is due. If it is, record the current time as the

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
-from p2pkv.fetch.plan import Source
-from p2pkv.transport.base import Slot, Transport
+from p2pkv._native import BlockRange
+from p2pkv.fetch.plan import Source, SourceRuns
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
+from p2pkv.transport.base import Transport
 from p2pkv.types import Status
 
 
@@ -19,16 +22,13 @@ class Fetched(msgspec.Struct, frozen=True):
     to the destination addresses that the caller supplied.
     """
 
-    positions: Sequence[int]
+    positions: Ranges
     status: Status
     placed: bool
     own: bool = False  # read from one of this node's own tiers
 
 
-P = TypeVar("P", bound=Slot)
-
-
-class Destination(Protocol[P]):
+class Destination(Protocol):
     """The interface to the local block store, into which the fetcher receives KV blocks. All methods are
     non-blocking."""
 
@@ -36,9 +36,8 @@ class Destination(Protocol[P]):
         """Return the block size of a namespace in bytes, or 0 if the namespace is unknown on this node."""
         ...
 
-    def reserve_all(self, namespace: int, keys: Sequence[bytes]) -> tuple[list[P], bytes]:
-        """Reserve a slot in the local block store for each KV block key. Return the reserved slots and one status per
-        key.
+    def reserve_range(self, namespace: int, hashes: Sequence[bytes]) -> tuple[BlockRange, bytes]:
+        """Reserve slots in the local block store. Return a slot or a hole, and a status, for each hash.
 
         The status is OK (reserved), EXISTS (already stored), BUSY (being written) or NO_SPACE.
         """
@@ -48,14 +47,17 @@ class Destination(Protocol[P]):
         """Announce the block store's pending changes, such as committed and evicted blocks, to the other nodes."""
         ...
 
-    def abort(self, slot: P) -> None: ...
-    def quarantine(self, slot: P, token: tuple[str, int]) -> None: ...
+    def abort_range(self, slots: BlockRange) -> object:
+        """Free those of the slots that are still reserved."""
+        ...
+
+    def quarantine_range(self, slots: BlockRange, token: tuple[str, int]) -> object:
+        """Withhold those of the slots that are still reserved from reuse, until the transport clears ``token``."""
+        ...
 
 
-HoldersOf = Callable[[int, Sequence[bytes]], Sequence[Sequence[Source]]]
-"""Callback that takes a namespace and block hashes, and returns the sources of each block according to the block index.
-This node's own DRAM cache is not included.
-"""
+HoldersOf = Callable[[Chain], SourceRuns]
+"""Callback that returns the sources of blocks according to the block index, without this node's own DRAM cache."""
 
 PickTransport = Callable[[Source], Transport]
 """Callback that returns the transport to use for the next block request to a source."""

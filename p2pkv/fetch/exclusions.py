@@ -10,7 +10,10 @@ Does no I/O and is not thread-safe. ``now`` is monotonic time in seconds.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Final
+
+from p2pkv.ranges import Ranges
 
 TTL_S: Final = 60.0
 BLOCKS_MAX: Final = 4_096
@@ -21,6 +24,7 @@ class Exclusions:
 
     def __init__(self) -> None:
         self._until: OrderedDict[tuple[int, int, bytes], float] = OrderedDict()  # the oldest first
+        self._keys: dict[tuple[int, int], set[bytes]] = {}  # the same entries, by node and namespace
 
     def __len__(self) -> int:
         return len(self._until)
@@ -31,18 +35,23 @@ class Exclusions:
         """
         self.lift(node, namespace, key)
         if len(self._until) >= BLOCKS_MAX:
-            self._until.popitem(last=False)
+            self.lift(*next(iter(self._until)))
         self._until[node, namespace, key] = now + TTL_S
+        self._keys.setdefault((node, namespace), set()).add(key)
 
-    def has(self, node: int, namespace: int, key: bytes) -> bool:
-        """Return whether the node is excluded as a source of this block."""
-        return (node, namespace, key) in self._until
+    def among(self, node: int, namespace: int, hashes: Sequence[bytes]) -> Ranges:
+        """Return the indices of the blocks for which the node is excluded."""
+        keys = self._keys.get((node, namespace))
+        return Ranges.where(bytes(map(keys.__contains__, hashes)) if keys else b"")
 
     def lift(self, node: int, namespace: int, key: bytes) -> None:
         """Allow the node as a source of this block again. Does nothing if it was not excluded."""
-        self._until.pop((node, namespace, key), None)
+        if self._until.pop((node, namespace, key), None) is not None:
+            self._keys[node, namespace].remove(key)
+            if not self._keys[node, namespace]:
+                del self._keys[node, namespace]
 
     def expire(self, now: float) -> None:
         """Remove expired entries from the table of (node, block) pairs that are avoided after checksum failures."""
         while self._until and next(iter(self._until.values())) <= now:
-            self._until.popitem(last=False)
+            self.lift(*next(iter(self._until)))

@@ -19,17 +19,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from array import array
 from collections.abc import Callable, Sequence
-from typing import Final, Generic
+from typing import Final
 
 from p2pkv.fetch.admission import Admission
-from p2pkv.fetch.destination import Destination, Fetched, HoldersOf, OnFetched, P, PickTransport
+from p2pkv.fetch.destination import Destination, Fetched, HoldersOf, OnFetched, PickTransport
 from p2pkv.fetch.exclusions import Exclusions
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import Estimate, Source
 from p2pkv.fetch.request import FetchRequest
 from p2pkv.fetch.single_flight import Flights
 from p2pkv.fetch.stats import FetchStats, PullCounts, Pulled
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
+from p2pkv.transport.base import NO_PLACES
 from p2pkv.types import format_node
 
 log = logging.getLogger(__name__)
@@ -48,7 +52,7 @@ def _ignore_result(fetched: Fetched) -> None:
     """A no-op result callback, for fetches that only measure a source's throughput."""
 
 
-class Fetcher(Generic[P]):
+class Fetcher:
     """Starts, tracks and cancels an agent's KV block fetches. Runs on the event loop thread.
 
     Args:
@@ -77,7 +81,7 @@ class Fetcher(Generic[P]):
     def __init__(
         self,
         *,
-        destination: Destination[P],
+        destination: Destination,
         holders: HoldersOf,
         transport: PickTransport,
         peers: PeerHealth,
@@ -88,7 +92,7 @@ class Fetcher(Generic[P]):
         exclusions: Exclusions | None = None,
         on_rejected: Callable[[int, int, list[bytes]], None] = lambda node, namespace, keys: None,
         on_pulled: Callable[[Pulled], None] = lambda pulled: None,
-        beside: Fetcher[P] | None = None,
+        beside: Fetcher | None = None,
         salt: int = 0,
         batch_limit_divisor: int = BATCH_LIMIT_DIVISOR,
         estimate: Callable[[Source], Estimate] | None = None,
@@ -109,9 +113,9 @@ class Fetcher(Generic[P]):
         self.blocks_max = blocks_max
         self.salt = salt
         self._batch_limit_divisor = batch_limit_divisor
-        self.flights: Flights = {}
+        self.flights = Flights()
         """Maps each block that is being fetched or queued to the fetch that is responsible for it."""
-        self._fetches: dict[asyncio.Future[None], FetchRequest[P]] = {}
+        self._fetches: dict[asyncio.Future[None], FetchRequest] = {}
         self.peers = peers
         self.estimate = estimate or peers.estimate
         self.admission = Admission(in_flight_bytes)
@@ -171,13 +175,12 @@ class Fetcher(Generic[P]):
 
     def fetch(
         self,
-        namespace: int,
-        hashes: Sequence[bytes],
+        chain: Chain,
         deadline_s: float,
         on_fetched: OnFetched,
         *,
-        positions: Sequence[int] | None = None,
-        places: Sequence[int] = (),
+        positions: Ranges | None = None,
+        places: array[int] = NO_PLACES,
         background: bool = False,
         until: Callable[[int], float] | None = None,
         source: Source | None = None,
@@ -190,8 +193,8 @@ class Fetcher(Generic[P]):
         ``on_fetched`` may be called before this method returns.
 
         Args:
-            positions: ascending indices of the hashes to fetch, or None to fetch all.
-            places: for each position, a memory address to which the block is also copied.
+            positions: the blocks to fetch, counted from the start of ``chain``, or None to fetch all.
+            places: for each block of ``chain``, a memory address to which the block is also copied.
             background: whether the fetch has lower priority than foreground fetches.
             until: maps a position to the ``time.monotonic()`` time after which recomputing the block is preferable. If
                 the first missing block has not arrived by that time, all missing blocks are reported as RECOMPUTE. The
@@ -200,24 +203,23 @@ class Fetcher(Generic[P]):
         """
         fetch = FetchRequest(
             self,
-            namespace,
-            hashes,
-            range(len(hashes)) if positions is None else positions,
+            chain,
+            Ranges.span(0, len(chain)) if positions is None else positions,
             time.monotonic() + deadline_s,
             on_fetched,
             places=places,
             background=background,
             until=until,
-            holders=self.holders if source is None else lambda _, keys: [[source]] * len(keys),
+            holders=self.holders if source is None else lambda part: [(range(len(part)), [source])],
         )
         fetch.start()
         self._fetches[fetch.done] = fetch
         fetch.done.add_done_callback(self._on_fetch_done)
         return fetch.done
 
-    def probe_block(self, namespace: int, key: bytes) -> None:
-        """Fetch one block in the background to refresh the throughput estimate of its source."""
-        self.fetch(namespace, [key], PROBE_DEADLINE_S, _ignore_result, background=True)
+    def probe(self, chain: Chain) -> None:
+        """Fetch blocks in the background to refresh the throughput estimate of their source."""
+        self.fetch(chain, PROBE_DEADLINE_S, _ignore_result, background=True)
 
     def cancel(self, fetching: asyncio.Future[None]) -> None:
         """Cancel a fetch, given the future that :meth:`fetch` returned. The future completes soon afterwards.

@@ -1,10 +1,10 @@
 """Plans a fetch: decides how many of a prompt's KV blocks to fetch, and from which source to fetch each block. This
 module performs no I/O.
 
-Blocks are assigned in prompt order. Each block goes to the source that is expected to deliver it first (list
-scheduling, Graham 1966), so blocks arrive roughly in the order in which the engine needs them. For example, four
-equally fast sources each get every fourth block, and a fifth source that is a hundred times slower gets no blocks. A
-source's time to first byte is counted once per fetch.
+Blocks are assigned in prompt order, in stripes. Each stripe goes to the source that is expected to deliver it first
+(list scheduling, Graham 1966), so blocks arrive roughly in the order in which the engine needs them. For example, four
+equally fast sources each get every fourth stripe, and a fifth source that is a hundred times slower gets none. Stripes
+shrink toward the end, so that the sources finish together. A source's time to first byte is counted once per fetch.
 
 An inference request waits for the first ``k`` blocks and prefills the rest. The planner chooses the ``k`` that
 minimizes the sum of the fetch time and the prefill time, with a safety margin in favor of prefill. Blocks in the local
@@ -19,10 +19,13 @@ from __future__ import annotations
 import enum
 import heapq
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
+from operator import itemgetter
 from typing import Final, NamedTuple
 
+from p2pkv.ranges import Ranges
 from p2pkv.types import Tier, mix64
 
 SOURCES_MAX: Final = 8
@@ -37,10 +40,12 @@ SAVING_MIN: Final = 0.05
 """Minimum time that fetching blocks must save, as a fraction of their prefill time, for the planner to choose fetching
 over recomputing. The margin covers the risk of a slow or failed transfer.
 """
-STEPS: Final = 1_024
-"""Approximate maximum number of assignment steps in a fetch plan, which bounds the planning time. For a prompt with
-more blocks than this, each step assigns several blocks to a source.
-"""
+STRIPES: Final = 32
+"""Number of stripes into which a prompt with several sources is divided, unless a stripe would exceed ``STRIPE_S``."""
+STRIPE_S: Final = 0.05
+"""Maximum transfer time of a stripe, in seconds. This bounds how long a block arrives after the blocks behind it."""
+STRIPES_MAX: Final = 512
+"""No stripe is smaller than the prompt divided by this number, which bounds the planning time."""
 
 
 SHARED_NODE: Final = 1
@@ -62,6 +67,18 @@ class Source(NamedTuple):
 
 
 _ARENA: Final = Source(0, Tier.DRAM)
+
+SourceRuns = Sequence[tuple[range, Sequence[Source]]]
+"""The sources of a prompt's blocks: ascending ranges from position 0, without gaps, each with its blocks' sources."""
+
+
+def source_runs(sources: Iterable[Sequence[Source]]) -> SourceRuns:
+    """Convert one list of sources per block to runs."""
+    runs, stop = [], 0
+    for holders, same in groupby(sources):
+        start, stop = stop, stop + len(list(same))
+        runs.append((range(start, stop), holders))
+    return runs
 
 
 class Prefill(NamedTuple):
@@ -126,8 +143,16 @@ class Assignment(NamedTuple):
     """
 
     source: Source
-    positions: list[int]
+    positions: Ranges
     ends_s: float
+
+
+_Step = tuple[Source, int, int, float, float, float]
+"""One step of a fetch plan, which assigns a range of adjacent blocks to one source.
+
+The fields are the source, the start position, the end position, the arrival time of the range, and the arrival times of
+the whole prefix up to the range's first and last block. A plain tuple is several times cheaper than a named tuple.
+"""
 
 
 class Plan(NamedTuple):
@@ -138,7 +163,6 @@ class Plan(NamedTuple):
         pull_s: expected time until all planned blocks have arrived.
         rest_s: prefill time of the remaining blocks, or 0 if unknown.
         without_s: prefill time if no block is fetched, or infinity if unknown.
-        ends_s: for each planned block, the expected time until that block and all earlier blocks have arrived.
     """
 
     runs: list[Assignment]
@@ -147,11 +171,18 @@ class Plan(NamedTuple):
     pull_s: float
     rest_s: float
     without_s: float
-    ends_s: list[float]
+    steps: Sequence[_Step]
+
+    def arrival_s(self, position: int) -> float:
+        """Return the expected time until a block and all earlier ones have arrived, or ``pull_s`` beyond the plan."""
+        if position >= self.stop:
+            return self.pull_s
+        _, first, last, _, first_s, last_s = self.steps[bisect_right(self.steps, position, key=itemgetter(2))]
+        return first_s + (last_s - first_s) * (position - first) / max(1, last - 1 - first)
 
 
 def plan(
-    sources: Sequence[Sequence[Source]],
+    sources: SourceRuns,
     estimate: Callable[[Source], Estimate],
     *,
     block_bytes: int,
@@ -163,7 +194,7 @@ def plan(
     """Choose how many of a prompt's consecutive KV blocks to fetch, and assign each of those blocks to a source.
 
     Args:
-        sources: for each block, the sources that hold it. The fetch plan ends at the first block without a source.
+        sources: the holders of the blocks. The fetch plan ends at the first block without a source.
         estimate: callback that returns a source's expected performance. It is called once per source.
         deadline_s: deadline in seconds from now. Blocks that would arrive later are left out of the fetch plan.
         prefill: model of the engine's prefill time. If None, every block that can arrive in time is fetched.
@@ -173,25 +204,23 @@ def plan(
     steps, limit = _schedule(
         sources, _EstimateCache(estimate, block_bytes, salt), block_bytes / link_bytes_per_s, deadline_s
     )
-    blocks = len(sources)
+    blocks = sources[-1][0].stop if sources else 0
     if prefill is not None and (to_pull := _steps_to_pull(steps, prefill)) < len(steps):
         steps, limit = steps[:to_pull], PlanLimit.RECOMPUTE
-    runs: dict[Source, list[int]] = {}
+    runs: dict[Source, list[range]] = {}
     run_ends_s: dict[Source, float] = {}
-    ends_s: list[float] = []
-    for source, first, last, own_end_s, end_s in steps:
-        runs.setdefault(source, []).extend(range(first, last))
+    for source, first, last, own_end_s, _, _ in steps:
+        runs.setdefault(source, []).append(range(first, last))
         run_ends_s[source] = own_end_s
-        ends_s += [end_s] * (last - first)
-    stop = len(ends_s)
+    stop = steps[-1][2] if steps else 0
     return Plan(
-        runs=[Assignment(source, positions, run_ends_s[source]) for source, positions in runs.items()],
+        runs=[Assignment(source, Ranges.join(stripes), run_ends_s[source]) for source, stripes in runs.items()],
         stop=stop,
         limit=limit,
-        pull_s=ends_s[-1] if stop else 0.0,
+        pull_s=steps[-1][5] if steps else 0.0,
         rest_s=prefill.of(stop, blocks) if prefill is not None else 0.0,
         without_s=prefill.of(0, blocks) if prefill is not None else float("inf"),
-        ends_s=ends_s,
+        steps=steps,
     )
 
 
@@ -234,49 +263,57 @@ class _EstimateCache:
         return best
 
 
-_Step = tuple[Source, int, int, float, float]
-"""One step of a fetch plan, which assigns a range of adjacent blocks to one source.
-
-The fields are the source, the start position, the end position, the arrival time of the range, and the arrival time of
-the whole prefix up to the end position. A plain tuple is used because it is several times cheaper to create than a
-named tuple.
-"""
-
-
 def _schedule(
-    sources: Sequence[Sequence[Source]], estimates: _EstimateCache, link_block_s: float, deadline_s: float
+    sources: SourceRuns, estimates: _EstimateCache, link_block_s: float, deadline_s: float
 ) -> tuple[list[_Step], PlanLimit]:
     steps: list[_Step] = []
     free_at: dict[Source, float] = {}
     latest = received = 0.0
-    stride, stop = max(1, -(-len(sources) // STEPS)), 0
-    for holders, same in groupby(sources):
+    blocks = sources[-1][0].stop if sources else 0
+    stripe_min = -(-blocks // STRIPES_MAX)
+    for run, holders in sources:
+        first, stop = run.start, run.stop
         if not holders:
             return steps, PlanLimit.NO_HOLDER
-        start, stop = stop, stop + len(list(same))
         if _ARENA in holders:
-            steps.append((_ARENA, start, stop, received, latest))
+            steps.append((_ARENA, first, stop, received, latest, latest))
             continue
         paces = [(source, *estimates.pace(source)) for source in estimates.best(holders)]
-        for first in range(start, stop, stride):
-            count = stride if first + stride <= stop else stop - first
-            end_s, chosen = math.inf, None
-            ask_s = ASK_S if free_at else 0.0
+        best, best_start_s, best_block_s = paces[0]
+        stripe, count_max = _blocks_in(STRIPE_S, best_block_s, blocks // STRIPES), len(run)
+        while first < stop:
+            ask_s, rest = ASK_S if free_at else 0.0, stop - first
+            if len(paces) > 1:
+                count = max(stripe_min, min(stripe, rest // (2 * len(paces))))
+            elif first == run.start:  # blocks that arrive before the earlier ones are free, so a plan may end there
+                count = _blocks_in(latest - free_at.get(best, best_start_s + ask_s), best_block_s, rest) or rest
+            else:
+                count = rest
+            count = min(count, rest, count_max)
+            own_end_s, chosen, chosen_block_s = math.inf, best, 0.0
             for source, start_s, block_s in paces:
                 at = free_at.get(source, start_s + ask_s) + count * block_s
-                if at < end_s:
-                    end_s, chosen = at, source
-            if chosen is None:
-                return steps, PlanLimit.DEADLINE
-            free_at[chosen] = end_s
-            if chosen.node != 0:
-                received += count * link_block_s
-            end_s = end_s if end_s > received else received
-            latest = latest if latest > end_s else end_s
-            if latest > deadline_s:
-                return steps, PlanLimit.DEADLINE
-            steps.append((chosen, first, first + count, end_s, latest))
+                if at < own_end_s:
+                    own_end_s, chosen, chosen_block_s = at, source, block_s
+            link_s = link_block_s if chosen.node else 0.0
+            end_s = max(own_end_s, received + count * link_s)
+            if end_s > deadline_s or end_s == math.inf:
+                if count == 1:
+                    return steps, PlanLimit.DEADLINE
+                count_max = count // 2
+                continue
+            first_s = max(latest, own_end_s - (count - 1) * chosen_block_s, received + link_s)
+            free_at[chosen], received, latest = own_end_s, received + count * link_s, max(latest, end_s)
+            steps.append((chosen, first, first + count, end_s, first_s, latest))
+            first += count
     return steps, PlanLimit.COMPLETE
+
+
+def _blocks_in(seconds: float, block_s: float, most: int) -> int:
+    """Return how many whole blocks, up to ``most``, a source delivers in the given time."""
+    if seconds <= 0:
+        return 0
+    return most if most * block_s <= seconds else int(seconds / block_s)
 
 
 def _steps_to_pull(steps: Sequence[_Step], prefill: Prefill) -> int:
@@ -285,7 +322,7 @@ def _steps_to_pull(steps: Sequence[_Step], prefill: Prefill) -> int:
     """
     in_arena = next((n for n, (source, *_) in enumerate(steps) if source != _ARENA), len(steps))
     local = steps[in_arena - 1][2] if in_arena else 0
-    return in_arena + ranges_to_fetch(((last, end_s) for _, _, last, _, end_s in steps[in_arena:]), local, prefill)
+    return in_arena + ranges_to_fetch(map(itemgetter(2, 5), steps[in_arena:]), local, prefill)
 
 
 def ranges_to_fetch(arrivals: Iterable[tuple[int, float]], local: int, prefill: Prefill) -> int:

@@ -11,17 +11,21 @@ import asyncio
 import logging
 import math
 import time
+from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Generic
+from typing import Final
 
+from p2pkv._native import BlockRange
 from p2pkv.fetch.context import FetchContext
-from p2pkv.fetch.destination import HoldersOf, OnFetched, P
+from p2pkv.fetch.destination import HoldersOf, OnFetched
 from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.schedule import Batch, Schedule
 from p2pkv.fetch.single_flight import SingleFlight
 from p2pkv.fetch.stats import PullCounts, Pulled
-from p2pkv.transport.base import CancelToken, PullRequest, PullResult, Transport
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import EMPTY, Ranges
+from p2pkv.transport.base import STATUSES, CancelToken, PullRequest, PullResult, Transport
 from p2pkv.types import Status
 
 log = logging.getLogger(__name__)
@@ -38,6 +42,10 @@ CHECK_DELAY_S: Final = 0.002
 """Delay in seconds before a fetch checks for slow or stalled block requests. The delay lets one check cover several
 state changes, and lets a fast fetch finish without any check.
 """
+DELIVERY_DELAY_S: Final = 0.01
+"""Maximum time in seconds that received blocks wait for the rest of their request. Each delivery costs a lease, replies
+and an announcement, so the number of deliveries must follow time instead of bytes.
+"""
 DEAD_CONNECTION_FACTOR: Final = 6
 """Multiplier for the stall timeout of a KV block request whose peer still responds on other connections. The request is
 aborted only after it has made no progress for at least the multiplied timeout.
@@ -47,29 +55,30 @@ whole transfer of up to 64 MiB has arrived.
 """
 
 
-class Pull(Generic[P]):
+class Pull:
     """State of one in-flight KV block request to a source: the requested blocks, the block store slots reserved for
     those blocks, and the transfer's progress.
     """
 
     def __init__(
-        self, batch: Batch, keys: list[bytes], slots: list[P], size: int, background: bool, now: float
+        self, batch: Batch, keys: Sequence[bytes], slots: BlockRange, size: int, background: bool, now: float
     ) -> None:
         self.batch = batch
         self.background = background  # its priority at admission
         self.keys, self.slots = keys, slots  # in the order of batch.positions
-        self.open = set(range(len(slots)))  # indices of the slots that the transport has not settled yet
+        self.unsettled = len(keys)
+        self.arrived = self.placed = EMPTY  # indices of the verified blocks that await delivery, and of those placed
         self.size = size
         self.received_bytes = 0
         self.task: asyncio.Task[None] | None = None
-        self.progress_at = now
+        self.progress_at = self.arrived_at = now
         self.silent = False
         self.node_responsive = False  # the node responded on another connection while this pull was stalled
         self.lost = False  # aborted after stalling for too long
         self.cancel = CancelToken()
 
 
-class FetchRequest(Generic[P]):
+class FetchRequest:
     """The state of one running :meth:`Fetcher.fetch` call, including its in-flight block requests and their timeouts.
 
     The future ``done`` completes when the fetch has ended. An unexpected exception is set on that future.
@@ -77,25 +86,24 @@ class FetchRequest(Generic[P]):
 
     def __init__(
         self,
-        fetcher: FetchContext[P],
-        namespace: int,
-        hashes: Sequence[bytes],
-        positions: Sequence[int],
+        fetcher: FetchContext,
+        chain: Chain,
+        positions: Ranges,
         deadline: float,
         on_fetched: OnFetched,
         *,
-        places: Sequence[int],
+        places: array[int],
         background: bool,
         until: Callable[[int], float] | None,
         holders: HoldersOf,
     ) -> None:
         self._fetcher = fetcher
-        self.namespace = namespace
-        self._hashes = hashes
+        self.namespace = chain.namespace
+        self._hashes = chain.hashes
         self._deadline = deadline
         self._places = places
         self._until = until
-        self._pulls: dict[Batch, Pull[P]] = {}
+        self._pulls: dict[Batch, Pull] = {}
         self._loop = asyncio.get_running_loop()
         self.done: asyncio.Future[None] = self._loop.create_future()
         self._ending = False
@@ -103,11 +111,12 @@ class FetchRequest(Generic[P]):
         self._next: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
         self._watching: asyncio.Handle | None = None
+        self._delivery: asyncio.Handle | None = None
         self._last_step = 0.0, True  # its time, and whether admission control let all batches start
         self._recompute = False
         self._cancelled = False
-        self._last_status: dict[int, Status] = {}  # by position, the status from the last source that was tried
-        self._block_bytes = max(1, fetcher.destination.block_bytes(namespace))
+        self._last_status = bytearray(len(chain))  # by position, the failure at the last source; 0 if none
+        self._block_bytes = max(1, fetcher.destination.block_bytes(chain.namespace))
         self.schedule = Schedule(
             fetcher.estimate,
             block_bytes=self._block_bytes,
@@ -116,8 +125,7 @@ class FetchRequest(Generic[P]):
         )
         self._claims = SingleFlight(
             fetcher,
-            namespace,
-            hashes,
+            chain,
             positions,
             self.schedule,
             holders=holders,
@@ -170,10 +178,12 @@ class FetchRequest(Generic[P]):
         """Run the fetch's state machine once. Complete the fetch's future when every block has a result and all block
         requests have ended.
         """
-        for handle in (self._next, self._timer):
+        for handle in (self._next, self._timer, self._delivery):
             if handle is not None:
                 handle.cancel()
-        self._next = self._timer = None
+        self._next = self._timer = self._delivery = None
+        for pull in self._pulls.values():  # first, so that no deadline applies to a block that has arrived
+            self._deliver(pull)
         if not self._ending:
             try:
                 if self._advance(time.monotonic()):
@@ -206,14 +216,13 @@ class FetchRequest(Generic[P]):
             self._fetcher.stats.blocks_overtaken += len(self._claims.left)
             return False
         self._claims.claim()
-        for position in self.schedule.exhausted():
+        if exhausted := self.schedule.exhausted():
             # A pull that hits the deadline excludes its source, whose other blocks are then timeouts and not misses.
             unasked = Status.MISS if now < self._deadline - EARLY_S else Status.TIMEOUT
-            self._claims.abandon([position], self._last_status.get(position, unasked))
+            for positions, status in self._by_last_status(exhausted, unasked):
+                self._claims.abandon(positions, status)
         self._last_step = now, self._start_pulls(now)
         self._claims.flush_reports()
-        if self._claims.new:
-            self._schedule_step()  # yield to the event loop before claiming more
         if not self._claims.left:
             return False
         if self._watching is None:
@@ -243,23 +252,28 @@ class FetchRequest(Generic[P]):
         cancelled if the fetch was cancelled or has fallen back to recomputation.
         """
         self._fetcher.admission.leave(self._claims)
-        in_flight = {position for batch in self._pulls for position in batch.left}
-        for position in list(self._claims.left):
-            status = Status.RECOMPUTE if self._recompute else self._last_status.get(position, Status.TIMEOUT)
-            if position in in_flight:  # keep the claim: waiting fetches cannot pull the block until its slot is free
-                self._claims.report([position], status)
-            else:
-                self._claims.abandon([position], status)
+        in_flight, left = EMPTY, self._claims.left
+        for batch in self._pulls:
+            in_flight |= batch.left
+        results = [(left, Status.RECOMPUTE)] if self._recompute else self._by_last_status(left, Status.TIMEOUT)
+        for positions, status in results:
+            self._claims.release(positions - in_flight, status)  # others cannot pull a block until its slot is free
+            self._claims.report(positions, status)
         self._claims.flush_reports()
         if self._recompute or self._cancelled:
             for pull in list(self._pulls.values()):
                 pull.cancel()
 
+    def _by_last_status(self, positions: Ranges, unasked: Status) -> list[tuple[Ranges, Status]]:
+        """Group blocks by their last failure. Those that have not failed yet get the status ``unasked``."""
+        groups = positions.split(positions.pick_bytes(self._last_status))
+        return [(group, Status(status) if status else unasked) for group, status in groups]
+
     def _recompute_deadline(self) -> float:
         """Return the time at which the fetch stops waiting for its first missing block and falls back to recomputation,
         or infinity if no such deadline applies.
         """
-        return self._until(next(iter(self._claims.left))) if self._until is not None and self._claims.left else math.inf
+        return self._until(self._claims.left.start) if self._until is not None and self._claims.left else math.inf
 
     # --- timeouts
 
@@ -307,7 +321,7 @@ class FetchRequest(Generic[P]):
         self._paused.setdefault(node, now)
         self.schedule.pause(node)
 
-    def _timeout_s(self, pull: Pull[P]) -> float:
+    def _timeout_s(self, pull: Pull) -> float:
         """Return the number of seconds that a block request may go without progress before it is aborted."""
         fetcher, departed_s = self._fetcher, self._departed.get(pull.batch.source.node)
         if departed_s is not None:
@@ -342,25 +356,24 @@ class FetchRequest(Generic[P]):
         fetcher.admission.leave(self._claims)
         return True
 
-    def _reserve(self, batch: Batch, background: bool, now: float) -> Pull[P] | None:
+    def _reserve(self, batch: Batch, background: bool, now: float) -> Pull | None:
         """Reserve slots in the local block store for a batch of blocks, and return the request that will fill them.
         Return None if no slot was reserved.
 
         A block that gets no slot is reported to the caller immediately. Its status is OK if the block is already
         stored, and otherwise the block store's error status.
         """
-        keys = [self._hashes[position] for position in batch.positions]
-        slots, statuses = self._fetcher.destination.reserve_all(self.namespace, keys)
-        if len(slots) < len(keys):
-            without_slot = {position: Status(s) for position, s in zip(batch.positions, statuses, strict=True) if s}
-            for position, status in without_slot.items():
-                self._claims.abandon([position], Status.OK if status is Status.EXISTS else status)
-            batch.positions = [position for position in batch.positions if position not in without_slot]
-            batch.left = set(batch.positions)
-            keys = [self._hashes[position] for position in batch.positions]
-        return Pull(batch, keys, slots, len(slots) * self._block_bytes, background, now) if slots else None
+        keys = batch.positions.pick(self._hashes)
+        slots, statuses = self._fetcher.destination.reserve_range(self.namespace, keys)
+        for positions, status in batch.positions.split(statuses):
+            if status != Status.OK:
+                self._claims.abandon(positions, Status.OK if status == Status.EXISTS else Status(status))
+                batch.left -= positions
+        if batch.left != batch.positions:
+            batch.positions, keys, slots = batch.left, batch.left.pick(self._hashes), slots.compact()
+        return Pull(batch, keys, slots, len(keys) * self._block_bytes, background, now) if keys else None
 
-    async def _pull(self, pull: Pull[P], admitted: int) -> None:
+    async def _pull(self, pull: Pull, admitted: int) -> None:
         """Send one block request to its source and wait for the transfer to end, then schedule the next batches of the
         fetch.
         """
@@ -375,7 +388,7 @@ class FetchRequest(Generic[P]):
                 max(0.001, self._deadline - started),
                 partial(self._on_progress, pull),
                 pull.cancel,
-                list(map(self._places.__getitem__, batch.positions)) if self._places else (),
+                batch.positions.pick_words(self._places),
             )
             fetcher.peers.on_pull_started(batch.source, pull.size)
             result: PullResult | None = None
@@ -390,7 +403,7 @@ class FetchRequest(Generic[P]):
             self._step()
 
     def _finish_pull(
-        self, pull: Pull[P], admitted: int, transport: Transport, result: PullResult | None, took_s: float
+        self, pull: Pull, admitted: int, transport: Transport, result: PullResult | None, took_s: float
     ) -> None:
         """Clean up after a block request has ended, and record its result.
 
@@ -398,51 +411,61 @@ class FetchRequest(Generic[P]):
         request's bytes are released from the in-flight limit.
         """
         fetcher, batch = self._fetcher, pull.batch
-        for i in pull.open:
-            if result is not None and i in result.unsafe:
-                fetcher.destination.quarantine(pull.slots[i], (transport.name, result.token))
-            else:
-                fetcher.destination.abort(pull.slots[i])
+        self._deliver(pull)
+        if pull.unsettled:
+            if result is not None and result.unsafe:
+                unsafe = pull.slots.select(result.unsafe.flags(len(pull.keys)))
+                fetcher.destination.quarantine_range(unsafe, (transport.name, result.token))
+            fetcher.destination.abort_range(pull.slots)
         fetcher.admission.release(admitted, background=pull.background)
-        missing = [i for i, position in enumerate(batch.positions) if position in batch.left] if batch.left else []
+        missing, failures = len(batch.left), _failures(batch, result)
         # After a local failure the same source may work over another transport, such as TCP while NIXL restarts.
         retry_source = bool(missing) and fetcher.transport(batch.source) is not transport
-        self._record_result(pull, result, missing, took_s, retry_source)
+        self._record_result(pull, result, failures, took_s, retry_source)
         if pull.cancel.cancelled:  # the pull was late, stalled or no longer needed
-            failed = [Status.TIMEOUT] * len(missing) if pull.lost else []
+            failed = bytes([Status.TIMEOUT]) * missing if pull.lost else b""
         else:
-            failed = [result.statuses[i] for i in missing] if missing and result is not None else []
-        received = len(batch.positions) - len(missing)
+            failed = b"".join(bytes([status]) * len(positions) for status, positions in failures.items() if result)
+        received = len(batch.positions) - missing
         fetcher.on_pulled(Pulled(batch.source, transport.name, took_s, received, pull.received_bytes, failed))
-        if pull.open:
+        if missing:
             fetcher.destination.publish()  # announces the evictions that made space for these slots
         if time.monotonic() > self._deadline + OVERRUN_GRACE_S:
             log.warning("%s pull from node %s overran its deadline", transport.name, fetcher.label(batch.source.node))
 
-    def _on_progress(
-        self, pull: Pull[P], indices: Sequence[int], statuses: bytes, placed: bytes, moved_bytes: int
-    ) -> None:
-        """Handle a transport's progress report: deliver the verified blocks and update the byte counts."""
+    def _deliver(self, pull: Pull) -> None:
+        """Report the blocks that a request has received since the last call, and announce them to peers."""
+        if not pull.arrived:
+            return
+        fetcher, batch, own = self._fetcher, pull.batch, pull.batch.source.node == 0
+        arrived, placed = batch.positions.at(pull.arrived), batch.positions.at(pull.placed)
+        pull.arrived = pull.placed = EMPTY
+        self._claims.report(placed, Status.OK, True, own=own)
+        self._claims.report(arrived, Status.OK, own=own)
+        self.schedule.received(batch, arrived, pull.arrived_at)
+        fetcher.stats.blocks_pulled += len(arrived)
+        fetcher.stats.bytes_pulled += len(arrived) * self._block_bytes
+        try:
+            try:
+                self._claims.flush_reports()  # before the work per block, because the caller is waiting
+            finally:
+                self._claims.release(arrived, Status.OK)
+                fetcher.destination.publish()
+        except Exception as error:  # the request must still end, and free its slots
+            self._error = error
+
+    def _on_progress(self, pull: Pull, indices: Ranges, statuses: bytes, placed: bytes, moved_bytes: int) -> None:
+        """Handle a transport's progress report: collect the verified blocks and update the byte counts."""
         fetcher, batch, now = self._fetcher, pull.batch, time.monotonic()
-        ok = Status.OK
-        pull.open.difference_update(indices)
-        landed, own = [], batch.source.node == 0
-        if statuses.count(ok) == len(indices) and placed.count(1) in (0, len(placed)):  # one outcome for all
-            positions = batch.positions
-            landed = positions if len(indices) == len(positions) else [positions[i] for i in indices]
-            self._claims.report(landed, ok, 1 in placed, own=own)
-        else:
-            for i, status, was_placed in zip(indices, statuses, placed, strict=True):
-                if status == ok:
-                    landed.append(batch.positions[i])
-                    self._claims.report(landed[-1:], ok, bool(was_placed), own=own)
-        self._claims.flush_reports()  # before the bookkeeping, because the caller is waiting
-        if landed:
-            self.schedule.received(batch, landed, now)
-            self._claims.release(landed, ok)
-            fetcher.destination.publish()
-            fetcher.stats.blocks_pulled += len(landed)
-            fetcher.stats.bytes_pulled += len(landed) * self._block_bytes
+        pull.unsettled -= len(statuses)
+        if verified := indices.having(statuses, Status.OK):
+            pull.arrived |= verified
+            pull.placed |= indices.having(placed) & verified
+            pull.arrived_at = now
+            if not pull.unsettled or self._ending:
+                self._deliver(pull)
+            elif self._delivery is None:
+                self._delivery = self._loop.call_later(DELIVERY_DELAY_S, self._step)
         if moved_bytes > pull.received_bytes:
             fetcher.peers.on_bytes_received(batch.source, moved_bytes - pull.received_bytes)
             pull.received_bytes, pull.progress_at, pull.node_responsive = moved_bytes, now, False
@@ -451,7 +474,7 @@ class FetchRequest(Generic[P]):
                 fetcher.on_peer_recovered(batch.source.node)
 
     def _record_result(
-        self, pull: Pull[P], result: PullResult | None, missing: list[int], took_s: float, retry_source: bool
+        self, pull: Pull, result: PullResult | None, failures: dict[Status, Ranges], took_s: float, retry_source: bool
     ) -> None:
         """Update a source's performance estimate and circuit breaker after a block request, and reschedule the blocks
         that did not arrive.
@@ -463,23 +486,21 @@ class FetchRequest(Generic[P]):
         batch, peers, now = pull.batch, self._fetcher.peers, time.monotonic()
         node = batch.source.node
         in_time = now < self._deadline - EARLY_S  # a short caller deadline is not the node's fault
-        statuses = [result.statuses[i] if result is not None else Status.LOST for i in missing]
-        lower = self._fetcher.lower_sources(batch.source) if Status.MISS in statuses else ()
-        for i, status in zip(missing, statuses, strict=True):
-            position = batch.positions[i]
-            self._last_status[position] = status
+        missing = len(batch.left)
+        for status, positions in failures.items():
+            positions.fill(self._last_status, status)
             if pull.cancel.cancelled:
-                self.schedule.cancelled(batch, position)
+                self.schedule.cancelled(batch, positions)
             elif status is Status.BUSY:
-                self.schedule.busy(batch, position, now)
+                self.schedule.busy(batch, positions, now)
             elif status is Status.LOST and retry_source:
-                self.schedule.lost(batch, position)
+                self.schedule.lost(batch, positions)
             else:
-                self.schedule.failed(batch, position)
-                if status is Status.MISS and (usable := [each for each in lower if peers.usable(each.node)]):
-                    self.schedule.fall_back(position, usable)
-            if position not in self._claims.left:
-                self._claims.release([position], status)
+                self.schedule.failed(batch, positions)
+                if status is Status.MISS:
+                    lower = self._fetcher.lower_sources(batch.source)
+                    self.schedule.fall_back(positions, [each for each in lower if peers.usable(each.node)])
+            self._claims.release(positions - self._claims.left, status)
         self.schedule.ended(batch)
         waited_s = result.waited_s if result is not None else 0.0
         lost_bytes = pull.size - pull.received_bytes
@@ -488,7 +509,7 @@ class FetchRequest(Generic[P]):
         if pull.cancel.cancelled:
             self._fetcher.stats.pulls_taken_over += not (self._recompute or self._cancelled or pull.lost)
             if pull.lost and missing:
-                counts = PullCounts(len(batch.positions) - len(missing), len(missing), 0, 0)
+                counts = PullCounts(len(batch.positions) - missing, missing, 0, 0)
                 self._fetcher.count_failures(node, counts, "the transfer stalled")
             if not pull.received_bytes:  # the only information is that no block arrived in this time
                 estimate, assumed_bytes = peers.estimate(batch.source), self._block_bytes // 2
@@ -501,26 +522,39 @@ class FetchRequest(Generic[P]):
             peers.record_block_results(batch.source, len(batch.positions), 0)
             self._fetcher.record_success(node)
             return
-        silent = not pull.received_bytes and Status.TIMEOUT in statuses
+        silent = not pull.received_bytes and Status.TIMEOUT in failures
         if not silent:  # a stall opens the breaker instead; the failure rate describes a responsive source
-            faults = sum(status in _FAULTS and (in_time or status is not Status.TIMEOUT) for status in statuses)
+            counted = _FAULTS if in_time else _FAULTS - {Status.TIMEOUT}
+            faults = sum(len(positions) for status, positions in failures.items() if status in counted)
             peers.record_block_results(batch.source, len(batch.positions), faults)
-        if len(missing) < len(batch.positions) and _NO_FAILURE.issuperset(statuses):
+        if missing < len(batch.positions) and _NO_FAILURE.issuperset(failures):
             self._fetcher.record_success(node)
-        if any(status in _BROKEN and not (retry_source and status is Status.LOST) for status in statuses):
+        if any(status in _BROKEN and not (retry_source and status is Status.LOST) for status in failures):
             self.schedule.exclude(node)
         if in_time and silent:
             peers.record_timeout(node)
-        elif in_time and Status.UNREACHABLE in statuses:
+        elif in_time and Status.UNREACHABLE in failures:
             peers.record_failure(node)
-        rejected = statuses.count(Status.REJECTED)
+        rejected, missed = failures.get(Status.REJECTED, EMPTY), failures.get(Status.MISS, EMPTY)
         if rejected:
-            corrupt = [i for i, status in zip(missing, statuses, strict=True) if status is Status.REJECTED]
-            self._fetcher.on_rejected(node, self.namespace, [pull.keys[i] for i in corrupt])
-        counts = PullCounts(len(batch.positions) - len(missing), len(missing), rejected, statuses.count(Status.MISS))
-        only_busy = set(statuses) == {Status.BUSY}  # retried several times per second, so not logged
+            self._fetcher.on_rejected(node, self.namespace, list(rejected.pick(self._hashes)))
+        counts = PullCounts(len(batch.positions) - missing, missing, len(rejected), len(missed))
+        only_busy = set(failures) == {Status.BUSY}  # retried several times per second, so not logged
         self._fetcher.count_failures(node, counts, "" if result is None or only_busy else result.reason)
 
+
+def _failures(batch: Batch, result: PullResult | None) -> dict[Status, Ranges]:
+    """Group the blocks that an ended request has not delivered by their status."""
+    if not batch.left:
+        return {}
+    if result is None:
+        return {Status.LOST: batch.left}
+    groups = batch.positions.split(result.statuses.translate(_AS_FAILURE))
+    return {Status(status): failed for positions, status in groups if (failed := positions & batch.left)}
+
+
+_AS_FAILURE: Final = bytes([Status.LOST, *(STATUSES.get(byte, Status.INVALID) for byte in range(1, 256))])
+"""Translates the status byte of an undelivered block. A peer may send any byte."""
 
 _FAULTS: Final = frozenset({Status.TIMEOUT, Status.UNREACHABLE, Status.REJECTED})
 """Block statuses that count toward a source's failure rate. A miss or a busy response does not count."""

@@ -19,11 +19,11 @@ This module performs no I/O and is not thread-safe. ``now`` is monotonic time in
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import groupby, islice
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from p2pkv.fetch.plan import Estimate, Source, plan
+from p2pkv.ranges import EMPTY, Ranges
 
 BATCH_S: Final = 0.1
 """Target transfer time in seconds for one batch of blocks. This is long compared to the overhead of a request (0.3 ms
@@ -34,10 +34,12 @@ UNSURE_BYTES: Final = 8 << 20
 UNSURE_GROWTH: Final = 4
 """Factor by which the batch size grows after each complete batch from a source with an uncertain estimate. The first
 batch is small, and batches grow until they are long enough to measure the source."""
-HORIZON_BLOCKS: Final = 1024
+HORIZON_BLOCKS: Final = 8_192
 """Maximum number of a fetch's unrequested blocks that are assigned to sources in one planning pass, in prompt order.
-Assigning takes 1 to 2 microseconds per block.
+This also bounds a batch, whose slots take about 2 ms to reserve.
 """
+HORIZON_RUNS: Final = 1_024
+"""Maximum number of ranges that one planning pass divides among several sources. Each takes a few microseconds."""
 TRIES_MAX: Final = 4
 """Maximum number of failed attempts to transfer one KV block before the fetch gives up on that block."""
 TAKEOVERS_MAX: Final = 3
@@ -49,6 +51,8 @@ BUSY_PAUSE_MAX_S: Final = 0.32
 """Maximum backoff in seconds before retrying a source that responded as busy. A busy source is never excluded, because
 it may be busy with this node's own requests.
 """
+REPORT_LAG_S: Final = 0.025
+"""Seconds that a transport may take to report a received block. Until then, the block is not overdue."""
 LATE_FACTOR: Final = 1.5
 LATE_GRACE_S: Final = 0.01
 """Safety margin in seconds for reassigning a slow batch of KV blocks to idle sources. A batch is reassigned if
@@ -61,10 +65,10 @@ class Batch:
 
     __slots__ = ("asked_at", "last_at", "left", "positions", "source")
 
-    def __init__(self, source: Source, positions: list[int], now: float) -> None:
+    def __init__(self, source: Source, positions: Ranges, now: float) -> None:
         self.source = source
         self.positions = positions
-        self.left = set(positions)
+        self.left = positions
         self.asked_at = now
         self.last_at = now  # when its latest block arrived, or else when it was requested
 
@@ -83,6 +87,24 @@ class _NodeState:
 
     def ready(self, now: float) -> bool:
         return not self.down and not self.paused and self.not_before <= now
+
+
+class _Attempts:
+    """A counter per block that stops at a limit."""
+
+    def __init__(self, limit: int) -> None:
+        self._above = [EMPTY] * limit  # entry n has the blocks that were counted more than n times
+
+    def add(self, positions: Ranges) -> None:
+        for n, counted in enumerate(self._above):
+            self._above[n], positions = counted | positions, counted & positions
+
+    @property
+    def at_limit(self) -> Ranges:
+        return self._above[-1]
+
+
+_Sources = tuple[Source, ...]
 
 
 class Schedule:
@@ -108,48 +130,44 @@ class Schedule:
         self._block_bytes = max(1, block_bytes)
         self._batch_bytes_max = batch_bytes_max
         self._salt = salt
-        # Remaining candidate sources of each missing block. Blocks share these lists, so never mutate one.
-        self._sources: dict[int, Sequence[Source]] = {}
-        self._late: dict[int, list[Source]] = {}  # sources that were late for a block; used as a last resort
-        self._unrequested: set[int] = set()
-        self._to_recheck: set[int] = set()  # blocks that lost a source or an attempt since the last exhausted() call
-        self._tries: dict[int, int] = {}  # failed attempts by position
-        self._takeovers: dict[int, int] = {}
+        self._groups: dict[_Sources, Ranges] = {}  # the offered blocks, by their remaining candidate sources
+        self._late: dict[Source, Ranges] = {}  # the blocks for which a source was late; it is their last resort
+        self._wanted = EMPTY  # offered and not withdrawn
+        self._unrequested = EMPTY
+        self._tries = _Attempts(TRIES_MAX)
+        self._takeovers = _Attempts(TAKEOVERS_MAX)
         self._nodes: dict[int, _NodeState] = {}
         self._in_flight: dict[Source, Batch] = {}
-        self._runs: dict[Source, list[int]] = {}  # assigned but not yet requested, in reverse order
+        self._runs: dict[Source, Ranges] = {}  # assigned but not yet requested
         self._uncertain_bytes: dict[Source, int] = {}  # size limit of the next batch while the estimate is uncertain
         self._offered: set[Source] = set()  # all sources that are not excluded
         self._stale = True  # something has changed, so reassigning may give a different result
 
-    def offer(self, positions: Collection[int], sources: Iterable[Source]) -> None:
-        """Add KV blocks to the fetch's schedule, together with the sources that hold those blocks."""
-        left = [source for source in sources if not self._node(source.node).down]
+    def offer(self, positions: Ranges, sources: Iterable[Source]) -> None:
+        """Add new KV blocks to the fetch's schedule, together with the sources that hold those blocks."""
+        left = self._not_excluded(sources)
         self._offered.update(left)
-        self._sources.update(dict.fromkeys(positions, left))
-        self._unrequested.update(positions)
-        if not left:
-            self._to_recheck.update(positions)
+        self._groups[left] = self._groups.get(left, EMPTY) | positions
+        self._wanted |= positions
+        self._unrequested |= positions
         self._stale = True
 
-    def withdraw(self, positions: Collection[int]) -> None:
+    def withdraw(self, positions: Ranges) -> None:
         """Remove KV blocks from the fetch's schedule after they have been received or abandoned."""
-        sources = self._sources
-        for position in positions:
-            sources.pop(position, None)
-        if self._unrequested and not self._unrequested.isdisjoint(positions):
-            self._unrequested.difference_update(positions)
+        self._wanted -= positions
+        if self._unrequested & positions:
+            self._unrequested -= positions
             self._stale = True  # blocks beyond the horizon may now be within it
 
     def exclude(self, node: int) -> None:
         """Stop using the node for the rest of this fetch."""
         self._node(node).down = True
         self._offered = {source for source in self._offered if source.node != node}
-        lists = _distinct(self._sources.values())
-        left = {id(sources): [source for source in sources if source.node != node] for sources in lists}
-        self._sources = {position: left[id(sources)] for position, sources in self._sources.items()}
-        self._to_recheck |= self._unrequested
-        self._stale = True
+        self.avoid(node, self._wanted)
+
+    def avoid(self, node: int, positions: Ranges) -> None:
+        """Remove a node from the candidate sources of some blocks."""
+        self._regroup(positions, lambda sources: tuple(source for source in sources if source.node != node))
 
     def pause(self, node: int) -> None:
         """Stop assigning KV blocks to a node until :meth:`resume` is called. Meanwhile, the blocks are assigned to
@@ -164,22 +182,15 @@ class Schedule:
 
     # --- requesting
 
-    def exhausted(self) -> list[int]:
+    def exhausted(self) -> Ranges:
         """Return the positions of the blocks that cannot be fetched, because no source remains or the retry limit was
         reached. Call this before :meth:`next`, and pass the result to :meth:`withdraw`.
         """
-        if not self._to_recheck:
-            return []
-        to_recheck, self._to_recheck = sorted(self._to_recheck & self._unrequested), set()
-        for position in to_recheck:
-            if not self._sources[position] and (late := self._late.pop(position, None)):
-                self._sources[position] = [source for source in late if not self._node(source.node).down]
-                self._stale = True
-        return [
-            position
-            for position in to_recheck
-            if not self._sources[position] or self._tries.get(position, 0) >= TRIES_MAX
-        ]
+        if sourceless := self._sourceless():
+            for source, late in self._late.items():
+                self._add_sources(late & sourceless, [source])
+                self._late[source] = late - sourceless
+        return self._sourceless() | self._tries.at_limit & self._unrequested
 
     def next(self, now: float) -> Batch | None:
         """Return the next batch of KV blocks to request, or None if no batch is ready. The caller must then call
@@ -201,11 +212,11 @@ class Schedule:
     def requested(self, batch: Batch) -> None:
         """Record that the request for a batch of KV blocks has been started."""
         self._in_flight[batch.source] = batch
-        self._unrequested.difference_update(batch.positions)
+        self._unrequested -= batch.positions
 
     def put_back(self, batch: Batch) -> None:
         """Requeue a batch of blocks whose request could not be sent, so that :meth:`next` returns the batch again."""
-        self._runs[batch.source] += reversed(batch.positions)
+        self._runs[batch.source] |= batch.positions
 
     def wake_at(self, now: float) -> float:
         """Return the next time at which the fetch must re-evaluate its schedule even if no event occurs, in order to
@@ -217,65 +228,54 @@ class Schedule:
 
     # --- results
 
-    def received(self, batch: Batch, positions: Collection[int], now: float) -> None:
+    def received(self, batch: Batch, positions: Ranges, now: float) -> None:
         """Record that some blocks of a batch were received. The caller must then remove those blocks from the schedule
         with :meth:`withdraw`.
         """
-        batch.left.difference_update(positions)
+        batch.left -= positions
         batch.last_at = now
         if not batch.left:
             self._uncertain_bytes[batch.source] = UNSURE_GROWTH * len(batch.positions) * self._block_bytes
         self._node(batch.source.node).busy_s = BUSY_PAUSE_S
 
-    def failed(self, batch: Batch, position: int) -> None:
-        """Record that the batch's source failed to deliver a block, and reschedule the block on its other sources."""
-        self._tries[position] = self._tries.get(position, 0) + 1
-        self._drop_source(batch, position)
-        self._requeue(batch, position)
+    def failed(self, batch: Batch, positions: Ranges) -> None:
+        """Record that the batch's source failed to deliver blocks, and reschedule them on their other sources."""
+        self._tries.add(positions)
+        self.avoid(batch.source.node, positions)
+        self._requeue(batch, positions)
 
-    def fall_back(self, position: int, sources: Iterable[Source]) -> None:
-        """Add fallback sources for a block whose sources from the block index have all failed. Does nothing if the
-        block still has a source.
-        """
-        if position in self._sources and not self._sources[position]:
-            self.offer([position], sources)
+    def fall_back(self, positions: Ranges, sources: Iterable[Source]) -> None:
+        """Add fallback sources for those of the blocks whose sources from the block index have all failed."""
+        self._add_sources(positions & self._sourceless(), sources)
 
-    def cancelled(self, batch: Batch, position: int) -> None:
-        """Reschedule a block of a cancelled batch, preferring another node if one holds the block."""
-        if len({source.node for source in self._sources.get(position, ())}) > 1:
-            self._late.setdefault(position, []).append(batch.source)
-            self._drop_source(batch, position)
-        self._requeue(batch, position)
-        if position in self._sources:
-            self._takeovers[position] = self._takeovers.get(position, 0) + 1
+    def cancelled(self, batch: Batch, positions: Ranges) -> None:
+        """Reschedule blocks of a cancelled batch, preferring another node for those that one holds."""
+        elsewhere = EMPTY
+        for sources, group in self._groups.items():
+            if len({source.node for source in sources}) > 1:
+                elsewhere |= group & positions
+        self._late[batch.source] = self._late.get(batch.source, EMPTY) | elsewhere
+        self.avoid(batch.source.node, elsewhere)
+        self._requeue(batch, positions)
+        self._takeovers.add(positions)
 
-    def lost(self, batch: Batch, position: int) -> None:
-        """Reschedule a block that was lost to a local transport failure. The same source may be retried immediately."""
-        self._tries[position] = self._tries.get(position, 0) + 1
-        self._requeue(batch, position)
+    def lost(self, batch: Batch, positions: Ranges) -> None:
+        """Reschedule blocks that were lost to a local transport failure. The same source may be retried immediately."""
+        self._tries.add(positions)
+        self._requeue(batch, positions)
 
-    def busy(self, batch: Batch, position: int, now: float) -> None:
-        """Reschedule a block that its source rejected as busy, and back off from that node."""
-        self._requeue(batch, position)
+    def busy(self, batch: Batch, positions: Ranges, now: float) -> None:
+        """Reschedule blocks that their source rejected as busy, and back off from that node."""
+        self._requeue(batch, positions)
         node = self._node(batch.source.node)
         if node.not_before <= now:
             node.not_before = now + node.busy_s
             node.busy_s = min(2.0 * node.busy_s, BUSY_PAUSE_MAX_S)
 
-    def _drop_source(self, batch: Batch, position: int) -> None:
-        """Remove a node from a KV block's candidate sources. The removed node is the one from which ``batch`` was
-        requested.
-        """
-        sources = self._sources.get(position, ())
-        if sources:
-            self._sources[position] = [source for source in sources if source.node != batch.source.node]
-
-    def _requeue(self, batch: Batch, position: int) -> None:
-        """Remove a block from its batch and, if the block is still needed, queue the block to be requested again."""
-        batch.left.discard(position)
-        if position in self._sources:
-            self._unrequested.add(position)
-            self._to_recheck.add(position)
+    def _requeue(self, batch: Batch, positions: Ranges) -> None:
+        """Remove blocks from their batch, and queue those that are still needed to be requested again."""
+        batch.left -= positions
+        self._unrequested |= positions & self._wanted
 
     def ended(self, batch: Batch) -> None:
         """Record that the request for a batch of blocks has ended. The caller must first record the result of every
@@ -293,14 +293,14 @@ class Schedule:
         late = []
         for batch in self._in_flight.values():
             free = {source for source in self._offered if self._is_idle(source, batch, now)}
-            if not free or any(self._takeovers.get(position, 0) >= TAKEOVERS_MAX for position in batch.left):
+            if not free or batch.left & self._takeovers.at_limit:
                 continue
             idle: set[Source] = set()
-            blocks = 0
-            for position in batch.left:
-                others = free.intersection(self._sources.get(position, ()))
-                idle |= others
-                blocks += bool(others)
+            blocks, wanted = 0, batch.left & self._wanted
+            for sources, group in self._groups.items():
+                if (held := group & wanted) and (others := free.intersection(sources)):
+                    idle |= others
+                    blocks += len(held)
             if not idle:
                 continue
             estimates = [self._estimate(source) for source in idle]
@@ -325,8 +325,33 @@ class Schedule:
         block_s = self._block_bytes / estimate.bytes_per_s
         begun_s = now - batch.last_at
         expected_s = block_s + (estimate.setup_s + estimate.first_byte_s if batch.last_at == batch.asked_at else 0.0)
-        next_s = expected_s - begun_s if begun_s <= expected_s else begun_s - expected_s
-        return next_s + (len(batch.left) - 1) * max(block_s, begun_s - expected_s)
+        overdue_s = begun_s - expected_s - REPORT_LAG_S
+        return max(0.0, expected_s - begun_s, overdue_s) + (len(batch.left) - 1) * max(block_s, overdue_s)
+
+    # --- candidate sources
+
+    def _not_excluded(self, sources: Iterable[Source]) -> _Sources:
+        return tuple([source for source in sources if not self._node(source.node).down])
+
+    def _sourceless(self) -> Ranges:
+        return self._groups.get((), EMPTY) & self._unrequested
+
+    def _add_sources(self, positions: Ranges, sources: Iterable[Source]) -> None:
+        if positions and (added := self._not_excluded(sources)):
+            self._offered.update(added)
+            self._regroup(positions, lambda known: known + added)
+
+    def _regroup(self, positions: Ranges, change: Callable[[_Sources], _Sources]) -> None:
+        """Apply ``change`` to the candidate sources of some blocks, and forget the withdrawn blocks."""
+        groups: dict[_Sources, Ranges] = {}
+        moving, staying = self._wanted & positions, self._wanted - positions
+        for sources, group in self._groups.items():
+            if part := group & staying:
+                groups[sources] = groups.get(sources, EMPTY) | part
+            if part := group & moving:
+                changed = change(sources)
+                groups[changed] = groups.get(changed, EMPTY) | part
+        self._groups, self._stale = groups, True
 
     # --- assigning
 
@@ -336,14 +361,11 @@ class Schedule:
             found = self._nodes[node] = _NodeState()
         return found
 
-    def _take(self, source: Source) -> list[int]:
+    def _take(self, source: Source) -> Ranges:
         """Dequeue the next batch of blocks that are assigned to a source, and return their positions."""
-        run = self._runs[source]
-        blocks = self._batch_blocks(source) if len(run) > 1 else 1
-        positions: list[int] = []
-        while run and not positions:
-            positions = list(filter(self._unrequested.__contains__, reversed(run[-blocks:])))
-            del run[-blocks:]
+        assigned = self._runs[source] & self._unrequested
+        positions = assigned[: self._batch_blocks(source)] if len(assigned) > 1 else assigned
+        self._runs[source] = assigned - positions
         return positions
 
     def _batch_blocks(self, source: Source) -> int:
@@ -360,30 +382,34 @@ class Schedule:
         if not self._stale:
             return False
         self._stale = False
-        all_ready: set[Source] = set()
-        positions: list[int] = []
-        sources: list[Sequence[Source]] = []
-        for candidates, same in groupby(sorted(self._unrequested), self._sources.__getitem__):
-            ready = [source for source in candidates if self._nodes[source.node].ready(now)]
-            self._stale |= len(ready) < len(candidates)  # reassign once the pause or backoff has ended
-            if ready:
-                all_ready.update(ready)
-                positions += islice(same, HORIZON_BLOCKS - len(positions))
-                sources += [ready] * (len(positions) - len(sources))
-                if len(positions) == HORIZON_BLOCKS:
-                    break
+        groups: list[tuple[Ranges, list[Source]]] = []
+        horizon = EMPTY
+        for candidates, group in self._groups.items():
+            if waiting := group & self._unrequested:
+                ready = [source for source in candidates if self._nodes[source.node].ready(now)]
+                self._stale |= len(ready) < len(candidates)  # reassign once the pause or backoff has ended
+                if ready:
+                    groups.append((waiting, ready))
+                    horizon |= waiting
+        horizon = horizon[:HORIZON_BLOCKS]
         self._runs = {}
-        if not positions:
-            return False
-        if len(all_ready) == 1:
-            self._runs[all_ready.pop()] = positions[::-1]
-            return True
-        assigned = plan(sources, self._estimate, block_bytes=self._block_bytes, deadline_s=math.inf, salt=self._salt)
-        for run in assigned.runs:
-            self._runs[run.source] = [positions[i] for i in reversed(run.positions)]
-        return True
+        if any(len(ready) > 1 for _, ready in groups):
+            self._divide(horizon, groups)
+        else:
+            for waiting, (source,) in sorted(groups, key=lambda group: group[0].start):
+                self._runs[source] = self._runs.get(source, EMPTY) | waiting & horizon
+        return bool(groups)
 
-
-def _distinct(lists: Iterable[Sequence[Source]]) -> Collection[Sequence[Source]]:
-    """Deduplicate lists of block sources by object identity. Most blocks of a prompt share a single list object."""
-    return {id(sources): sources for sources in lists}.values()
+    def _divide(self, horizon: Ranges, groups: Iterable[tuple[Ranges, list[Source]]]) -> None:
+        """Assign the blocks in ``horizon`` by a plan. ``groups`` has their ready sources."""
+        runs = sorted((run.start, len(run), ready) for group, ready in groups for run in (group & horizon).runs)
+        sources: list[tuple[range, list[Source]]] = []  # by index in the horizon, because a plan has no gaps
+        stop = 0
+        for _, count, ready in runs:
+            start = sources.pop()[0].start if sources and sources[-1][1] is ready else stop
+            stop += count
+            sources.append((range(start, stop), ready))
+            if len(sources) == HORIZON_RUNS:
+                break
+        planned = plan(sources, self._estimate, block_bytes=self._block_bytes, deadline_s=math.inf, salt=self._salt)
+        self._runs = {run.source: horizon.at(run.positions) for run in planned.runs}

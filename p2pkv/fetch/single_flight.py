@@ -6,30 +6,64 @@ gets exactly one result for each block.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from functools import partial
-from itertools import groupby, repeat
-from typing import Final, Protocol
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import groupby
+from typing import Final, Protocol, TypeVar
 
 from p2pkv.fetch.admission import Admission
 from p2pkv.fetch.destination import Fetched, HoldersOf, OnFetched
 from p2pkv.fetch.exclusions import Exclusions
 from p2pkv.fetch.health import PeerHealth
+from p2pkv.fetch.plan import Source
 from p2pkv.fetch.schedule import Schedule
 from p2pkv.fetch.stats import FetchStats
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
+
+K = TypeVar("K")
 
 BACKGROUND_SHARE: Final = 0.5
 """Fraction of the maximum number of in-flight KV blocks that background fetches may use. The remainder is reserved for
 foreground fetches.
 """
-CLAIM_BLOCKS: Final = 512
-"""Maximum number of blocks that a fetch looks up and schedules per event loop iteration. Processing this many blocks
-occupies the event loop for about 5 ms.
-"""
 
-Flights = dict[tuple[int, bytes], "SingleFlight"]
-"""Maps the (namespace, hash) of each in-flight block to the fetch that is responsible for requesting the block."""
+
+class Flights:
+    """Maps each block in flight to the fetch that is responsible for requesting it."""
+
+    def __init__(self) -> None:
+        self._owners: dict[int, dict[bytes, SingleFlight]] = {}  # by namespace and hash
+
+    def __len__(self) -> int:
+        return sum(map(len, self._owners.values()))
+
+    def add(self, namespace: int, owners: dict[bytes, SingleFlight]) -> None:
+        """Add blocks that are not in flight yet. The table takes ownership of the dictionary."""
+        if (known := self._owners.setdefault(namespace, owners)) is not owners:
+            known.update(owners)
+
+    def remove(self, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Remove distinct blocks, all of which are in flight."""
+        if len(hashes) == len(self._owners[namespace]):
+            del self._owners[namespace]
+        else:
+            deque(map(self._owners[namespace].pop, hashes), maxlen=0)
+
+    def find(self, namespace: int, hashes: Sequence[bytes], positions: Ranges) -> list[tuple[range, SingleFlight]]:
+        """Return the runs of ``positions`` whose blocks are in flight, each with the responsible fetch."""
+        owners = self._owners.get(namespace)
+        if not owners or owners.keys().isdisjoint(positions.pick(hashes)):
+            return []
+        found = []
+        for run in positions.runs:
+            stop = run.start
+            for owner, same in groupby(map(owners.get, hashes[run.start : run.stop])):
+                start, stop = stop, stop + len(list(same))
+                if owner is not None:
+                    found.append((range(start, stop), owner))
+        return found
 
 
 class FlightTable(Protocol):
@@ -59,9 +93,8 @@ class SingleFlight:
     def __init__(
         self,
         fetcher: FlightTable,
-        namespace: int,
-        hashes: Sequence[bytes],
-        positions: Sequence[int],
+        chain: Chain,
+        positions: Ranges,
         schedule: Schedule,
         *,
         holders: HoldersOf,
@@ -70,26 +103,22 @@ class SingleFlight:
         schedule_step: Callable[[], None],
     ) -> None:
         self._fetcher = fetcher
-        self._namespace = namespace
-        self._hashes = hashes
+        self._chain = chain
         self._schedule = schedule
         self._holders = holders
         self._on_fetched = on_fetched
         self.background = background
         self.schedule_step = schedule_step
-        self._queued_reports: dict[tuple[Status, bool, bool], list[int]] = {}  # positions by (status, placed, own)
-        self.left = dict.fromkeys(positions, True)  # ordered set of the positions that are not reported yet
+        self._queued_reports: dict[tuple[Status, bool, bool], Ranges] = {}  # by (status, placed, own)
+        self.left = positions  # not reported yet
+        self.new = positions  # still to be claimed
+        self._claimed = EMPTY
+        self._claimed_at: dict[bytes, int] = {}  # positions by hash; built only if a joining fetch needs them
         self._duplicates: dict[int, list[int]] = {}  # a repeated hash gets the result of its first occurrence
-        if len(set(hashes)) < len(hashes):
-            first: dict[bytes, int] = {}
-            for i in positions:
-                if (duplicate := first.setdefault(hashes[i], i)) != i:
-                    self._duplicates.setdefault(duplicate, []).append(i)
-                    del self.left[i]
-        self.new = list(self.left)  # positions that still have to be claimed
-        self._claimed: dict[int, tuple[int, bytes]] = {}  # claimed position -> its key in Fetcher.flights
-        self._awaited: set[int] = set()  # positions that other fetches are pulling
-        self._watchers: dict[bytes, list[Callable[[Status], None]]] = {}  # callbacks of waiting fetches, by hash
+        self._repeated = EMPTY  # those first occurrences
+        self._awaited: dict[SingleFlight, Ranges] = {}  # the positions that each other fetch is pulling
+        # The claimed positions that other fetches await, by fetch and by the offset of its positions from these.
+        self._watchers: dict[tuple[SingleFlight, int], Ranges] = {}
 
     def raise_priority(self) -> None:
         """Raise a background fetch, and the fetches that it waits for, to foreground priority."""
@@ -97,25 +126,24 @@ class SingleFlight:
             return
         self.background = False
         self._fetcher.admission.leave(self)  # leaves the background queue
-        for position in self._awaited:
-            other = self._fetcher.flights.get((self._namespace, self._hashes[position]))
-            if other is not None:
-                other.raise_priority()
+        for other in self._awaited:
+            other.raise_priority()
         self.schedule_step()
 
     # --- reports
 
-    def report(self, positions: Collection[int], status: Status, placed: bool = False, *, own: bool = False) -> None:
+    def report(self, positions: Ranges, status: Status, placed: bool = False, *, own: bool = False) -> None:
         """Queue ``status`` as the result of the given blocks, skipping blocks that already have a result.
         :meth:`flush_reports` delivers the queued results to the caller.
         """
-        left = self.left
-        if new := [position for position in positions if left.pop(position, False)]:
-            self._queued_reports.setdefault((status, placed, own), []).extend(new)
-        if self._duplicates and (
-            duplicates := [duplicate for position in new for duplicate in self._duplicates.get(position, ())]
-        ):
-            self._queued_reports.setdefault((status, False, own), []).extend(duplicates)
+        if not (new := positions & self.left):
+            return
+        self.left -= new
+        queued = self._queued_reports
+        queued[status, placed, own] = queued.get((status, placed, own), EMPTY) | new
+        if repeated := new & self._repeated:
+            duplicates = Ranges.of(duplicate for position in repeated for duplicate in self._duplicates[position])
+            queued[status, False, own] = queued.get((status, False, own), EMPTY) | duplicates
 
     def flush_reports(self) -> None:
         """Deliver all queued block results to the caller's ``on_fetched`` callback."""
@@ -123,92 +151,118 @@ class SingleFlight:
             outcome = next(iter(self._queued_reports))
             self._on_fetched(Fetched(self._queued_reports.pop(outcome), *outcome))
 
-    def abandon(self, positions: Collection[int], status: Status) -> None:
+    def abandon(self, positions: Ranges, status: Status) -> None:
         """Stop fetching the given KV blocks. Report ``status`` as their result, both to the caller and to other fetches
         that are waiting for those blocks.
         """
         self.release(positions, status)
         self.report(positions, status)
 
-    def release(self, positions: Collection[int], status: Status) -> None:
+    def release(self, positions: Ranges, status: Status) -> None:
         """Give up this fetch's responsibility for requesting the given blocks, and pass ``status`` to the other fetches
         that are waiting for those blocks.
         """
         self._schedule.withdraw(positions)
-        flights, claimed, watchers = self._fetcher.flights, self._claimed, self._watchers
-        for position in positions:
-            if name := claimed.pop(position, None):
-                del flights[name]
-                if watchers:
-                    for watcher in watchers.pop(name[1], ()):
-                        watcher(status)
+        if not (released := positions & self._claimed):
+            return
+        self._claimed -= released
+        self._fetcher.flights.remove(self._chain.namespace, released.pick(self._chain.hashes))
+        for (watcher, offset), watched in list(self._watchers.items()):
+            if ended := watched & released:
+                _subtract(self._watchers, (watcher, offset), ended)
+                watcher._on_awaited_result(self, ended.shift(offset), status)
 
     # --- claiming
 
     def claim(self) -> None:
-        """Take the next group of KV blocks that this fetch needs, mark the blocks as in flight, and add them to the
-        fetch's schedule. If another fetch is already requesting a block, wait for that fetch's result instead.
+        """Mark the blocks that this fetch needs as in flight, and add them to its schedule. For the blocks that other
+        fetches are already requesting, wait for their results instead.
         """
-        if not self.new:
-            return
-        fetcher, namespace, hashes = self._fetcher, self._namespace, self._hashes
-        mine, self.new = list(filter(self.left.__contains__, self.new[:CLAIM_BLOCKS])), self.new[CLAIM_BLOCKS:]
-        flights, beside = fetcher.flights, fetcher.beside.flights if fetcher.beside else {}
-        names = {position: (namespace, hashes[position]) for position in mine}
-        if any(each and not each.keys().isdisjoint(names.values()) for each in (flights, beside)):
-            mine = [position for position in mine if not self._join(position, flights, beside)]
-        # Background fetches leave capacity for foreground fetches.
-        flights_max = int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max
-        capacity = max(0, flights_max - len(flights))
-        if len(mine) > capacity:
-            self.report(mine[capacity:], Status.BUSY)
-            del mine[capacity:]
+        mine, self.new = self.new & self.left, EMPTY
         if not mine:
             return
-        if len(mine) < len(names):
-            names = {position: names[position] for position in mine}
-        self._claimed.update(names)
-        flights.update(zip(names.values(), repeat(self)))
-        keys = [key for _, key in names.values()]
-        usable, exclusions, first = fetcher.peers.usable, fetcher.exclusions, 0
-        for sources, same in groupby(self._holders(namespace, keys)):  # adjacent blocks usually share holders
-            positions = mine[first : first + len(list(same))]
-            first += len(positions)
-            candidates = [source for source in sources if usable(source.node)]
-            if not exclusions:
-                self._schedule.offer(positions, candidates)
-                continue
-            for position in positions:
-                key = hashes[position]
-                self._schedule.offer(
-                    [position], [one for one in candidates if not exclusions.has(one.node, namespace, key)]
-                )
+        fetcher, namespace, hashes = self._fetcher, self._chain.namespace, self._chain.hashes
+        owners = dict.fromkeys(mine.pick(hashes), self)
+        if len(owners) < len(mine):
+            mine = self._set_duplicates_aside(mine)
+        for table in (fetcher, fetcher.beside) if fetcher.beside else (fetcher,):
+            for run, other in table.flights.find(namespace, hashes, mine):
+                self._join(other, run)
+                mine -= Ranges.of(run)
+        # Background fetches leave capacity for foreground fetches.
+        flights_max = int(fetcher.blocks_max * BACKGROUND_SHARE) if self.background else fetcher.blocks_max
+        capacity = max(0, flights_max - len(fetcher.flights))
+        if len(mine) > capacity:
+            self.report(mine[capacity:], Status.BUSY)
+            mine = mine[:capacity]
+        if mine:
+            self._claimed, self._claimed_at = self._claimed | mine, {}
+            if len(mine) < len(owners):
+                owners = dict.fromkeys(mine.pick(hashes), self)
+            fetcher.flights.add(namespace, owners)
+            self._offer(mine)
 
-    def _join(self, position: int, flights: Flights, beside: Flights) -> bool:
-        """If another fetch is already requesting the block, subscribe to that fetch's result and return True. Otherwise
-        return False.
-        """
-        name = self._namespace, self._hashes[position]
-        if (other := flights.get(name) or beside.get(name)) is None:
-            return False
+    def _set_duplicates_aside(self, positions: Ranges) -> Ranges:
+        """Return the first position of each distinct hash, and remember the others for :meth:`report`."""
+        first: dict[bytes, int] = {}
+        for position in positions:
+            if (original := first.setdefault(self._chain.hashes[position], position)) != position:
+                self._duplicates.setdefault(original, []).append(position)
+        distinct, self._repeated = Ranges.of(first.values()), Ranges.of(self._duplicates)
+        self.left -= positions - distinct
+        return distinct
+
+    def _offer(self, positions: Ranges) -> None:
+        """Add claimed blocks to the schedule, with their usable sources."""
+        fetcher, chain, start = self._fetcher, self._chain, positions.start
+        groups: dict[tuple[Source, ...], list[range]] = {}
+        for run, holders in self._holders(chain[start : positions.stop]):
+            groups.setdefault(tuple(holders), []).append(run)
+        usable = set(filter(fetcher.peers.usable, {source.node for sources in groups for source in sources}))
+        for sources, runs in groups.items():
+            if held := Ranges.join(runs).shift(start) & positions:
+                self._schedule.offer(held, [source for source in sources if source.node in usable])
+        for node in usable if fetcher.exclusions else ():
+            if excluded := fetcher.exclusions.among(node, chain.namespace, chain.hashes) & positions:
+                self._schedule.avoid(node, excluded)
+
+    # --- joining
+
+    def _join(self, other: SingleFlight, run: range) -> None:
+        """Subscribe to the results of blocks that another fetch has claimed."""
         if not self.background:
             other.raise_priority()
-        self._awaited.add(position)
-        self._fetcher.stats.flights_joined += 1
-        other.watch(name[1], partial(self._on_awaited_result, position))
-        return True
+        self._awaited[other] = self._awaited.get(other, EMPTY) | Ranges.of(run)
+        self._fetcher.stats.flights_joined += len(run)
+        other._watch(self, run.start, list(self._chain.hashes[run.start : run.stop]))
 
-    def watch(self, key: bytes, watcher: Callable[[Status], None]) -> None:
-        """Register a callback that receives the final status of a block that this fetch is requesting."""
-        self._watchers.setdefault(key, []).append(watcher)
-
-    def _on_awaited_result(self, position: int, status: Status) -> None:
-        """Handle the result of a block that a concurrent fetch was requesting. On success, report the block to the
-        caller. On failure, queue the block to be requested by this fetch.
-        """
-        self._awaited.discard(position)
-        if status is Status.OK:
-            self.report([position], Status.OK)
+    def _watch(self, watcher: SingleFlight, start: int, hashes: list[bytes]) -> None:
+        """Register a fetch that waits for claimed blocks, which it has at consecutive positions from ``start``."""
+        here = start + watcher._chain.first - self._chain.first
+        if here not in self._claimed or self._chain.hashes[here] != hashes[0]:
+            if not self._claimed_at:
+                self._claimed_at = dict(zip(self._claimed.pick(self._chain.hashes), self._claimed, strict=True))
+            here = self._claimed_at[hashes[0]]
+        watched = Ranges.span(here, here + len(hashes))
+        if watched - self._claimed or list(watched.pick(self._chain.hashes)) != hashes:  # their order differs here
+            half = len(hashes) // 2
+            self._watch(watcher, start, hashes[:half])
+            self._watch(watcher, start + half, hashes[half:])
         else:
-            self.new.append(position)
+            self._watchers[watcher, start - here] = self._watchers.get((watcher, start - here), EMPTY) | watched
+
+    def _on_awaited_result(self, other: SingleFlight, positions: Ranges, status: Status) -> None:
+        """Report blocks that another fetch has received, or queue those that it failed to get for this fetch."""
+        _subtract(self._awaited, other, positions)
+        if status is Status.OK:
+            self.report(positions, Status.OK)
+        else:
+            self.new |= positions
         self.schedule_step()
+
+
+def _subtract(table: dict[K, Ranges], key: K, positions: Ranges) -> None:
+    """Remove positions from an entry, and delete the entry once it is empty."""
+    table[key] -= positions
+    if not table[key]:
+        del table[key]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from p2pkv.fetch.plan import Source
-from p2pkv.types import Status
 
 
 class Pulled(msgspec.Struct, frozen=True):
@@ -21,7 +19,7 @@ class Pulled(msgspec.Struct, frozen=True):
     took_s: float
     blocks: int
     bytes_moved: int
-    failed: Sequence[Status]
+    failed: bytes
 
 
 class PullCounts(NamedTuple):

@@ -11,6 +11,7 @@ namespace {
 constexpr uint64_t kWakeJob = ~uint64_t{0};
 constexpr uint64_t kTimerJob = kWakeJob - 1;
 constexpr int kEventsMax = 64;
+constexpr int kProgressCheckMs = 4;  // all transfers report together, so that the event loop wakes once
 
 void watch(int epoll, int fd, uint64_t job) {
     epoll_event event{};
@@ -119,6 +120,7 @@ void IoEngine::report(Receive& transfer) {
 void IoEngine::finish(uint64_t job, Entry& entry) {
     epoll_ctl(epoll_, EPOLL_CTL_DEL, entry.transfer->fd, nullptr);
     const std::unique_ptr<Receive> transfer = std::move(entry.transfer);
+    active_.erase(transfer.get());
     {
         std::lock_guard lock(mutex_);
         entries_.erase(job);
@@ -136,7 +138,8 @@ void IoEngine::step(uint64_t job) {
     }
     const Transfer::Want want = entry->transfer->step();
     if (want == Transfer::Want::done) return finish(job, *entry);
-    if (entry->transfer->has_progress()) completions_.push(entry->transfer->take_progress());
+    if (active_.empty()) check_at_ = Clock::now() + std::chrono::milliseconds(kProgressCheckMs);
+    active_[entry->transfer.get()] = true;
     const uint32_t events = want == Transfer::Want::read ? EPOLLIN : EPOLLOUT;
     if (events != entry->armed) {
         epoll_event event{};
@@ -145,6 +148,17 @@ void IoEngine::step(uint64_t job) {
         epoll_ctl(epoll_, EPOLL_CTL_MOD, entry->transfer->fd, &event);
         entry->armed = events;
     }
+}
+
+// Sends the reports that are due. A transfer whose data has paused reports its blocks, because the pause may last.
+void IoEngine::report_progress() {
+    for (auto it = active_.begin(); it != active_.end();) {
+        Receive& transfer = *it->first;
+        const bool ran = std::exchange(it->second, false);
+        if (ran ? transfer.has_progress() : transfer.has_unreported_blocks()) completions_.push(transfer.take_progress());
+        it = ran ? std::next(it) : active_.erase(it);
+    }
+    check_at_ = Clock::now() + std::chrono::milliseconds(kProgressCheckMs);
 }
 
 // Ends expired and cancelled transfers, and sets the timer for the next deadline.
@@ -175,7 +189,7 @@ void IoEngine::run() {
     pthread_setname_np(pthread_self(), "p2pkv-io");
     epoll_event events[kEventsMax];
     while (true) {
-        const int n = epoll_wait(epoll_, events, kEventsMax, -1);
+        const int n = epoll_wait(epoll_, events, kEventsMax, active_.empty() ? -1 : kProgressCheckMs);
         bool needs_sweep = false;
         for (int i = 0; i < n; ++i) {
             const uint64_t job = events[i].data.u64;
@@ -187,6 +201,7 @@ void IoEngine::run() {
             [[maybe_unused]] const ssize_t got = read(job == kWakeJob ? wake_fd_ : timer_fd_, &count, sizeof count);
             needs_sweep = true;
         }
+        if (!active_.empty() && Clock::now() >= check_at_) report_progress();
         if (!needs_sweep) continue;
         sweep();
         std::lock_guard lock(mutex_);

@@ -34,6 +34,7 @@ class IoEngine {
     void step(uint64_t job);
     void finish(uint64_t job, Entry& entry);
     void report(Receive& transfer);
+    void report_progress();
     void sweep();
     void arm_timer(Clock::time_point when);
     void wake();
@@ -45,6 +46,9 @@ class IoEngine {
     std::mutex mutex_;  // guards the map's shape; an entry's transfer is touched by the I/O thread only
     std::unordered_map<uint64_t, Entry> entries_;
     Clock::time_point timer_at_ = Clock::time_point::max();
+    // The transfers that may have progress to report, and whether each has run since the last check. I/O thread only.
+    std::unordered_map<Receive*, bool> active_;
+    Clock::time_point check_at_;
     bool stopping_ = false;
     Completions<IoEvent> completions_;
     std::thread thread_;

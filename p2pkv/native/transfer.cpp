@@ -21,6 +21,7 @@ constexpr size_t kPartsMax = 64;           // the most blocks that one recvmsg c
 constexpr size_t kSendfileBytes = 1 << 20;
 constexpr size_t kWithHeaderBytes = 64 << 10;  // payload sent along with the header: one TSO segment
 constexpr auto kProgressInterval = std::chrono::milliseconds(100);  // report any progress, so a slow peer does not seem stalled
+constexpr auto kFastProgressInterval = std::chrono::milliseconds(20);  // below REPORT_LAG_S in p2pkv/fetch/schedule.py
 
 uint32_t load32(const unsigned char* p) {
     uint32_t v;
@@ -126,7 +127,7 @@ bool Receive::next_block() {
 Transfer::Want Receive::read_payload() {
     uint64_t turn = 0;
     while (next_block()) {
-        if (turn >= kTurnBytes || unreported_bytes_ >= progress_bytes_) return Want::read;
+        if (turn >= kTurnBytes) return Want::read;
         iovec parts[kPartsMax];
         msghdr message{};
         message.msg_iov = parts;
@@ -172,7 +173,9 @@ void Receive::take(size_t bytes) {
 
 bool Receive::has_progress() const {
     if (unreported_bytes_ == 0 || block_ >= blocks_.size()) return false;
-    return unreported_bytes_ >= progress_bytes_ || Clock::now() - reported_at_ >= kProgressInterval;
+    const auto quiet = Clock::now() - reported_at_;
+    if (unreported_bytes_ < progress_bytes_) return quiet >= kProgressInterval;
+    return unreported_bytes_ >= bytes_ / 2 || quiet >= kFastProgressInterval;
 }
 
 IoEvent Receive::take_progress() {

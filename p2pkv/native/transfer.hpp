@@ -64,7 +64,7 @@ class Transfer {
 // slots and verifies each as it arrives.
 class Receive : public Transfer {
   public:
-    // Reports progress after every `progress_bytes`, and up to ten times a second while less arrives.
+    // A report is due after `progress_bytes`, once the total has doubled or 20 ms have passed; after 100 ms if less arrives.
     Receive(uint64_t job, int fd, Clock::time_point deadline, std::string request, store::Store& store, std::vector<Destination> blocks,
             uint64_t progress_bytes);
     // Send the request immediately, from the submitting thread. Never blocks.
@@ -73,6 +73,7 @@ class Receive : public Transfer {
     Want step();
     // Whether a progress report is due.
     bool has_progress() const;
+    bool has_unreported_blocks() const { return reported_ < block_; }
     // Return the progress since the last report. Blocks never reported when the transfer ends are still reserved.
     IoEvent take_progress();
 

@@ -19,10 +19,13 @@ the transport has committed or aborted its slot and reported the outcome. Every 
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from p2pkv._native import BlockRange
 from p2pkv.errors import DeadlineExceeded
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
 
 STATUSES: Final = {int(status): status for status in Status}
@@ -69,16 +72,10 @@ class BlockSource(Protocol):
         ...
 
 
-class Slot(Protocol):
-    """The offset and length of a reserved arena slot into which a transport receives a block."""
+NO_PLACES: Final = array("Q")
+"""The ``places`` of a request whose blocks go only to the arena. Never modified."""
 
-    @property
-    def offset(self) -> int: ...
-    @property
-    def length(self) -> int: ...
-
-
-OnProgress = Callable[[Sequence[int], bytes, bytes, int], None]
+OnProgress = Callable[[Ranges, bytes, bytes, int], None]
 """Progress callback of a block transfer from a peer, called on the event loop thread.
 
 The arguments are:
@@ -88,7 +85,7 @@ The arguments are:
 * one flag byte per block, 1 if the block was also copied into the engine's shared memory;
 * the number of payload bytes received so far.
 
-Each block is reported once, in any order.
+Each block is reported once. Reports may come in any order; within one, the bytes follow the ascending indices.
 """
 
 
@@ -128,19 +125,23 @@ class PullRequest(NamedTuple):
     node: int
     namespace: int
     hashes: Sequence[bytes]
-    slots: Sequence[Slot]
+    slots: BlockRange  # without holes
     deadline_s: float  # from now
     on_progress: OnProgress
     cancel: CancelToken
-    places: Sequence[int] = ()
+    places: array[int] = NO_PLACES
 
-    def select(self, indices: Sequence[int]) -> tuple[list[Slot], list[int]]:
+    def select(self, indices: Ranges) -> tuple[BlockRange, array[int]]:
         """Return the arena slots and the engine-side destination addresses of the blocks at the given indices."""
-        return [self.slots[i] for i in indices], [self.places[i] for i in indices] if self.places else []
+        start, stop = indices.start, indices.stop
+        slots = self.slots[start:stop]
+        if len(indices) < len(slots):
+            slots = slots.select(indices.shift(-start).flags(stop - start))
+        return slots, indices.pick_words(self.places)
 
 
 class PullResult(NamedTuple):
-    """The result of reading KV blocks from a peer, with one status per requested block.
+    """The result of reading KV blocks from a peer, with one status byte per requested block.
 
     Attributes:
         reason: human-readable cause of a failure.
@@ -150,10 +151,10 @@ class PullResult(NamedTuple):
         setup_s: seconds spent connecting before the request was sent.
     """
 
-    statuses: list[Status]
+    statuses: bytes
     bytes_moved: int
     reason: str = ""
-    unsafe: frozenset[int] = frozenset()
+    unsafe: Ranges = EMPTY
     token: int = 0
     waited_s: float = 0.0
     setup_s: float = 0.0

@@ -12,15 +12,17 @@ import itertools
 import logging
 import os
 import socket
+from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
 from p2pkv import _native
+from p2pkv._native import BlockRange
 from p2pkv.errors import Busy
-from p2pkv.transport.base import CancelToken, Slot
+from p2pkv.transport.base import CancelToken
 from p2pkv.types import CHECKSUM_BYTES
 
 log = logging.getLogger(__name__)
@@ -28,9 +30,9 @@ log = logging.getLogger(__name__)
 TRANSFERS_MAX: Final = 4_096
 """Maximum number of concurrent transfers per I/O thread. Each needs a socket and a few hundred bytes."""
 PROGRESS_BYTES: Final = 4 << 20
-"""Number of received bytes between progress reports of a TCP transfer.
+"""Minimum number of bytes between progress reports of a fast TCP transfer, which soon reports only every 20 ms.
 
-Progress is also reported ten times per second as long as any data arrives.
+Progress is also reported when the data pauses, and ten times per second as long as any data arrives.
 """
 THREADS_MAX: Final = 16
 """Maximum default number of threads in a native thread pool.
@@ -105,6 +107,9 @@ class VerifyResult(NamedTuple):
 
 T = TypeVar("T")
 
+Words: TypeAlias = "bytes | bytearray | memoryview | array[int]"
+"""Packed 64-bit numbers."""
+
 OnReceived = Callable[[int, bytes, bytes, int], None]
 """Progress callback of a TCP transfer, which reports consecutive blocks that were just committed or aborted.
 
@@ -120,7 +125,7 @@ The arguments are:
 class _Transfer(msgspec.Struct, frozen=True):
     future: asyncio.Future[TransferResult]
     on_received: OnReceived | None
-    slots: Sequence[Slot]  # kept alive for the native thread
+    slots: BlockRange  # kept alive for the native thread
     receiver: _native.IoEngine
 
 
@@ -170,8 +175,8 @@ class IoWorkers:
         self,
         sock: socket.socket,
         request: bytes,
-        slots: Sequence[Slot],
-        places: Sequence[int],
+        slots: BlockRange,
+        places: array[int],
         *,
         deadline_s: float,
         on_received: OnReceived,
@@ -214,7 +219,7 @@ class IoWorkers:
             transfer.receiver.cancel(job)
 
     async def verify(
-        self, slots: Sequence[Slot], places: Sequence[int], checksums: bytes, *, deadline_s: float
+        self, slots: BlockRange, places: array[int], checksums: bytes, *, deadline_s: float
     ) -> VerifyResult:
         """Verify the checksums of received blocks, then commit the valid blocks and abort the invalid ones.
 
@@ -237,6 +242,27 @@ class IoWorkers:
         """
         job = next(self._ids)
         self._copiers.submit(job, work, items, deadline_s)
+        copied = await self._job(job, None)
+        assert isinstance(copied, CopyResult)
+        return copied
+
+    async def copy_blocks(
+        self,
+        work: CopyOperation,
+        to: Words,
+        source: Words,
+        length: int,
+        *,
+        to_base: int = 0,
+        source_base: int = 0,
+        deadline_s: float = -1.0,
+    ) -> CopyResult:
+        """Do the same as :meth:`copy` for blocks of one length, given by their offsets from two base addresses.
+
+        ``to`` is empty if the blocks are only hashed.
+        """
+        job = next(self._ids)
+        self._copiers.submit_blocks(job, work, to, source, length, to_base, source_base, deadline_s)
         copied = await self._job(job, None)
         assert isinstance(copied, CopyResult)
         return copied

@@ -68,9 +68,7 @@ def no_check() -> None:
 
             result = await original(self, request._replace(on_progress=on_news))
             assert isinstance(result, PullResult)
-            return result._replace(
-                statuses=[Status.OK if status is Status.REJECTED else status for status in result.statuses]
-            )
+            return result._replace(statuses=result.statuses.replace(REJECTED, OK))
 
         transport.pull = pull  # type: ignore[method-assign, assignment]
 

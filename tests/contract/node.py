@@ -10,6 +10,7 @@ import asyncio
 import os
 import random
 import time
+from array import array
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, NamedTuple
@@ -61,7 +62,7 @@ class NullTransport:
         """Do nothing, since there is nothing to stop."""
 
     async def pull(self, request: PullRequest) -> PullResult:
-        return PullResult([Status.MISS] * len(request.hashes), 0, "the null transport has nothing")
+        return PullResult(bytes([Status.MISS]) * len(request.hashes), 0, "the null transport has nothing")
 
     def setup_s(self, node: int) -> float:
         return 0.0
@@ -112,7 +113,11 @@ class Pulled(NamedTuple):
 
     @property
     def statuses(self) -> list[Status]:
-        return self.result.statuses
+        return list(map(Status, self.result.statuses))
+
+    @property
+    def unsafe(self) -> set[int]:
+        return set(self.result.unsafe)
 
     @property
     def came(self) -> list[int]:
@@ -263,7 +268,9 @@ class Node:
         slots have their own keys, so a block can be pulled repeatedly. They are kept until :meth:`forget`.
         """
         slot_layout = layout if length is None else make_layout(length, model=f"another-{length}")
-        slots = [self.reserve(slot_layout, os.urandom(16)) for _ in keys]
+        slots, _ = self.store.reserve_range(
+            self.namespace(slot_layout), [os.urandom(16) for _ in keys], time.monotonic()
+        )
         for slot in slots:
             self.arena.view(slot.offset, slot.length)[:] = b"\xee" * slot.length
         settled: dict[int, Status] = {}
@@ -285,18 +292,16 @@ class Node:
                 deadline_s,
                 on_news,
                 call_off or CancelToken(),
-                places or (),
+                array("Q", places),
             )
         )
         return Pulled(result, settled, placed, slots, loop.time() - started)
 
     def forget(self, pulled: Pulled) -> None:
         """Free a pull's slots: drop the committed blocks and abort the unsettled ones."""
-        for i, slot in enumerate(pulled.slots):
-            if i not in pulled.settled:
-                self.store.abort(slot)
-            elif pulled.settled[i] is Status.OK:
-                self.store.delete(slot.namespace, slot.key)
+        self.store.abort_range(pulled.slots)
+        if pulled.slots:
+            self.store.delete_range(pulled.slots.namespace, pulled.slots.hashes())
 
 
 @asynccontextmanager

@@ -8,11 +8,12 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
+from p2pkv._native import BlockRange
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.fetcher import Fetcher
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import Estimate, Source
-from p2pkv.store.base import Reservation
+from p2pkv.index.chain import Chain
 from p2pkv.types import Status, Tier
 from tests.cluster.agents import make_layout
 from tests.cluster.blocks import block_of, new_keys
@@ -38,9 +39,9 @@ class Scene:
         self.peers = PeerHealth(
             lambda source: Estimate(0.001, 1e9), heard_at=lambda node: time.monotonic(), on_open=self._on_open
         )
-        self.fetcher: Fetcher[Reservation] = Fetcher(
+        self.fetcher = Fetcher(
             destination=self,
-            holders=lambda namespace, hashes: [[Source(self.owner.id, Tier.DRAM)]] * len(hashes),
+            holders=lambda chain: [(range(len(chain)), [Source(self.owner.id, Tier.DRAM)])],
             transport=lambda node: self.reader.transport,
             peers=self.peers,
             stall_s=SILENT_S,
@@ -64,16 +65,16 @@ class Scene:
     def block_bytes(self, namespace: int) -> int:
         return MIB.block_bytes
 
-    def reserve_all(self, namespace: int, keys: Sequence[bytes]) -> tuple[list[Reservation], bytes]:
-        return self.reader.store.reserve_all(namespace, keys, time.monotonic())
+    def reserve_range(self, namespace: int, keys: Sequence[bytes]) -> tuple[BlockRange, bytes]:
+        return self.reader.store.reserve_range(namespace, keys, time.monotonic())
 
     def publish(self) -> None: ...
 
-    def abort(self, slot: Reservation) -> None:
-        self.reader.store.abort(slot)
+    def abort_range(self, slots: BlockRange) -> None:
+        self.reader.store.abort_range(slots)
 
-    def quarantine(self, slot: Reservation, token: tuple[str, int]) -> None:
-        self.reader.store.quarantine(slot, token)
+    def quarantine_range(self, slots: BlockRange, token: tuple[str, int]) -> None:
+        self.reader.store.quarantine_range(slots, token)
 
     # --- reading
 
@@ -85,10 +86,10 @@ class Scene:
             statuses.update((i, each.status) for i in each.positions)
 
         async def run() -> list[Status]:
-            await self.fetcher.fetch(MIB.namespace, self.keys, DEADLINE_S, on_fetched)
+            await self.fetcher.fetch(Chain.of(MIB.namespace, self.keys), DEADLINE_S, on_fetched)
             for i, key in enumerate(self.keys):
                 if statuses[i] is Status.OK:
-                    block = self.reader.store.lookup(MIB.namespace, key)
+                    block = self.reader.store.lookup_range(MIB.namespace, [key])[0]
                     assert block is not None and self.reader.bytes_at(block) == block_of(key, MIB.block_bytes)
             return [statuses[i] for i in range(COUNT)]
 

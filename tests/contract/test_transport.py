@@ -77,7 +77,7 @@ def all_right(reader: Node, keys: Sequence[bytes], pulled: Pulled) -> bool:
     assert pulled.statuses == [Status.OK] * len(keys), (pulled.statuses, pulled.result.reason)
     assert pulled.came == list(range(len(keys)))
     assert [slot.checksum for slot in pulled.slots] == [xxhash.xxh3_128_digest(content) for content in expected]
-    assert not pulled.result.unsafe
+    assert not pulled.unsafe
     assert pulled.result.bytes_moved == sum(map(len, expected))
     return [reader.bytes_at(slot) for slot in pulled.slots] == expected
 
@@ -117,7 +117,7 @@ async def test_a_miss_does_not_shift_its_neighbours(owner: Node, reader: Node) -
 
 async def test_unknown_namespace_delivers_nothing(owner: Node, reader: Node) -> None:
     pulled = await reader.pull(owner.id, make_layout(65_536, model="nobody has this"), new_keys(3))
-    assert Status.OK not in pulled.statuses and not pulled.result.unsafe
+    assert Status.OK not in pulled.statuses and not pulled.unsafe
     reader.forget(pulled)
 
 
@@ -232,7 +232,7 @@ async def test_a_pull_without_time_ends_at_once(owner: Node, reader: Node) -> No
     assert len(pulled.statuses) == 8
     for index in pulled.came:
         assert reader.bytes_at(pulled.slots[index]) == block_of(keys[index], MIB.block_bytes)
-    if pulled.result.unsafe:
+    if pulled.unsafe:
         await until(lambda: pulled.result.token in reader.cleared)
     again = await reader.pull(owner.id, MIB, keys)
     assert all_right(reader, keys, again)
@@ -246,15 +246,15 @@ async def test_safe_slots_are_not_written_after_the_pull(owner: Node, reader: No
     keys = put(owner, MIB, 24)
     for deadline_s in (0.001, 0.002, 0.004, 0.008, 0.016, 0.032):
         pulled = await reader.pull(owner.id, MIB, keys, deadline_s=deadline_s)
-        assert not {i for i, status in enumerate(pulled.statuses) if status is Status.OK} & pulled.result.unsafe
-        safe = [slot for i, slot in enumerate(pulled.slots) if i not in pulled.result.unsafe | pulled.given_up]
+        assert not {i for i, status in enumerate(pulled.statuses) if status is Status.OK} & pulled.unsafe
+        safe = [slot for i, slot in enumerate(pulled.slots) if i not in pulled.unsafe | pulled.given_up]
         for place in safe:
             reader.arena.view(place.offset, place.length)[:] = b"\x77" * place.length
         again = await reader.pull(owner.id, MIB, keys)  # gives late writes time to arrive
         assert all_right(reader, keys, again)
         for place in safe:
             assert reader.bytes_at(place) == b"\x77" * place.length, "written to after the pull had ended"
-        if pulled.result.unsafe:
+        if pulled.unsafe:
             await until(lambda p=pulled: p.result.token in reader.cleared)  # type: ignore[misc]
         reader.forget(again)
         reader.forget(pulled)
@@ -313,7 +313,7 @@ async def test_nothing_is_placed_after_the_deadline(owner: Node, reader: Node) -
         again = await reader.pull(owner.id, MIB, keys)
         assert all_right(reader, keys, again)
         assert region == b"\x77" * len(region), "written to after the pull had ended"
-        if pulled.result.unsafe:
+        if pulled.unsafe:
             await until(lambda p=pulled: p.result.token in reader.cleared)  # type: ignore[misc]
         reader.forget(again)
         reader.forget(pulled)
@@ -418,7 +418,7 @@ async def test_null_transport_reports_misses() -> None:
     try:
         pulled = await null.pull(1, MIDDLE, new_keys(3), deadline_s=0.0)
         assert pulled.statuses == [Status.MISS] * 3
-        assert not pulled.settled and not pulled.result.unsafe and pulled.result.bytes_moved == 0
+        assert not pulled.settled and not pulled.unsafe and pulled.result.bytes_moved == 0
         null.transport.peer_gone(1)
     finally:
         await null.stop()

@@ -93,7 +93,7 @@ class Scene:
 
     def fill(self, pulled: Pulled) -> list[int]:
         """Overwrite the slots that the transport reports as safe, and return their positions."""
-        safe = [i for i in range(len(pulled.slots)) if i not in pulled.result.unsafe | pulled.given_up]
+        safe = [i for i in range(len(pulled.slots)) if i not in pulled.unsafe | pulled.given_up]
         for i in safe:
             self.reader.arena.view(pulled.slots[i].offset, MIB.block_bytes)[:] = MARK
         return safe
@@ -110,7 +110,7 @@ class Scene:
             pulled, begun = await self._pull_and(interrupt, deadline_s)
             if begun and len(self.right(pulled)) < COUNT:
                 return pulled
-            if not begun and pulled.result.unsafe:  # the machine was too busy for a first block
+            if not begun and pulled.unsafe:  # the machine was too busy for a first block
                 await until(lambda p=pulled: p.result.token in self.reader.cleared, 30.0)  # type: ignore[misc]
             self.reader.forget(pulled)
             if self.owner.alive:
@@ -176,7 +176,7 @@ async def test_an_owner_that_was_killed_is_a_miss_well_before_the_deadline(scene
 async def test_an_owner_that_is_killed_in_mid_read_gives_no_wrong_byte(scene: Scene) -> None:
     pulled = await scene.interrupted(scene.owner.kill, 5.0)
     assert {Status.OK, Status.UNREACHABLE, Status.TIMEOUT, Status.REJECTED} >= set(pulled.statuses)
-    if pulled.result.unsafe:
+    if pulled.unsafe:
         await until(lambda: pulled.result.token in scene.reader.cleared, 15.0)
 
 
@@ -194,12 +194,12 @@ async def test_late_writes_of_a_paused_owner_never_reach_reused_slots(scene: Sce
     """The reader's slots are refilled as soon as the transport reports them as safe."""
     reader = scene.reader
     pulled = await scene.interrupted(scene.owner.stop_tree, 1.0)
-    assert not pulled.result.unsafe & set(scene.right(pulled))
+    assert not pulled.unsafe & set(scene.right(pulled))
     scene.fill(pulled)
     scene.owner.continue_tree()
-    if pulled.result.unsafe:
+    if pulled.unsafe:
         await until(lambda: pulled.result.token in reader.cleared, 30.0)
-        for i in pulled.result.unsafe:
+        for i in pulled.unsafe:
             reader.arena.view(pulled.slots[i].offset, MIB.block_bytes)[:] = MARK
     await scene.heard()
     again = await scene.pull()  # any late write arrives before this pull ends
@@ -217,10 +217,10 @@ async def test_cancelled_pull_ends_soon_and_lists_its_unsafe_slots(scene: Scene)
         scene.cancel()
 
     pulled = await scene.interrupted(stop_and_call_off, PATIENT_S)
-    assert not pulled.result.unsafe & set(scene.right(pulled))
+    assert not pulled.unsafe & set(scene.right(pulled))
     safe = scene.fill(pulled)
     scene.owner.continue_tree()
-    if pulled.result.unsafe:
+    if pulled.unsafe:
         await until(lambda: pulled.result.token in reader.cleared, 30.0)
     await scene.heard()
     scene.cancel = CancelToken()
@@ -238,10 +238,10 @@ async def test_unsafe_slots_are_written_when_the_source_resumes(scene: Scene) ->
         for i in set(range(COUNT)) - pulled.given_up:
             reader.arena.view(pulled.slots[i].offset, MIB.block_bytes)[:] = MARK
         scene.owner.continue_tree()
-        if pulled.result.unsafe:
+        if pulled.unsafe:
             await until(lambda p=pulled: p.result.token in reader.cleared, 30.0)  # type: ignore[misc]
         written = scene.written(pulled)
-        assert written <= pulled.result.unsafe
+        assert written <= pulled.unsafe
         if written:
             return
         reader.forget(pulled)

@@ -12,6 +12,7 @@ from p2pkv.agent.ops.evict import OperatorEviction
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip import joining
 from p2pkv.gossip.addresses import parse
+from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys
 from p2pkv.types import Status
 from p2pkv.wire.eviction import Evict, MissingNode, Selection, Step
@@ -60,7 +61,7 @@ async def test_pull_in_flight_does_not_restore_an_evicted_prompt(start, monkeypa
     monkeypatch.setattr(reader.transports.tcp, "pull", slow_pull)
     monkeypatch.setattr(evict_steps, "RESPONSE_S", 0.1)
     namespace = reader.plane.tiers.blocks.layouts.open(nodes.BLUE)
-    fetching = reader.plane.transfers.fetcher.fetch(namespace, keys, 60, lambda *_: None)
+    fetching = reader.plane.transfers.fetcher.fetch(Chain.of(namespace, keys), 60, lambda *_: None)
     await until(pulling.is_set)
     request = Evict(7, Step.LOCAL, True, Selection(prompt=[(nodes.BLUE, index_keys(namespace, keys))]), False, "alice")
     while not (await reader.ops.evictions._steps.handle(reader.plane.node, request)).done:

@@ -10,7 +10,7 @@ from typing import Final
 from p2pkv.agent.cache.reader import BlockReader, SettledBlocks, without
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.fetch.cost_model import EngineDeadlines, LoadDeadlines, recompute_deadlines_s
+from p2pkv.fetch.cost_model import EngineDeadlines, LoadDeadlines
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.plan import Prefill
 from p2pkv.transport.io_workers import CopyOperation
@@ -89,8 +89,8 @@ class RegionLoad(BlockReader):
         if not missing:
             return
         if self._prefill is not None:
-            deadlines_s = recompute_deadlines_s(service.plan(namespace, keys, self._prefill), len(keys), self._prefill)
-            self._deadlines = LoadDeadlines(race, deadlines_s, self._prefill, time.monotonic())
+            planned = service.plan(namespace, keys, self._prefill)
+            self._deadlines = LoadDeadlines(race, planned, len(keys), self._prefill, time.monotonic())
         self._fetch_into_region(missing)
 
     def _fetch_into_region(self, positions: Sequence[int]) -> None:
@@ -116,8 +116,7 @@ class RegionLoad(BlockReader):
             if self._lacks_capacity(status):
                 self._start_copy(positions, BlockOrigin.PEER)
         if self._deadlines is not None and status is Status.OK:
-            for position in positions:
-                self._deadlines.on_block_received(position)
+            self._deadlines.on_received(positions)
 
     def _mark_loaded(self, positions: Sequence[int], source: BlockOrigin) -> None:
         statuses, sources, ok = self._statuses, self._sources, Status.OK

@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import time
 from abc import ABC, abstractmethod
+from array import array
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -17,6 +18,7 @@ import msgspec
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.fetch.destination import Fetched
 from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
 from p2pkv.wire.fields import Extent
@@ -146,7 +148,7 @@ class BlockReader(ABC):
         known = service.holders.fetchable(namespace, self._keys_at(positions))
         if 0 in known:
             available = list(itertools.compress(positions, known))
-            self._on_fetched(Fetched(without(positions, available), Status.MISS, False))
+            self._on_fetched(Fetched(Ranges.of(without(positions, available)), Status.MISS, False))
             positions = available
         if positions:
             window = service.loans and service.loans.window(namespace, self._keys[positions[-1]])
@@ -173,7 +175,7 @@ class BlockReader(ABC):
                 self._on_fetched(fetched)
             if rest and fetched.status is Status.RECOMPUTE:  # the engine also recomputes everything after these blocks
                 skipped, rest = rest, ()
-                self._on_fetched(Fetched(skipped, Status.RECOMPUTE, False))
+                self._on_fetched(Fetched(Ranges.of(skipped), Status.RECOMPUTE, False))
 
         def on_done(fetching: asyncio.Future[None]) -> None:
             self._fetches.remove(fetching)  # the fetcher logs its own errors
@@ -187,12 +189,11 @@ class BlockReader(ABC):
 
         left_s = self._deadline - time.monotonic()
         fetching = self._service.fetcher.fetch(
-            self._namespace,
-            self._keys,
+            Chain.of(self._namespace, self._keys),
             left_s,
             on_fetched,
-            positions=part,
-            places=places,
+            positions=Ranges.of(part),
+            places=array("Q", places),
             until=until,
         )
         self._fetches.add(fetching)

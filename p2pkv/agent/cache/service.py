@@ -16,7 +16,7 @@ from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
 from p2pkv.fetch.cost_model import CostModel
-from p2pkv.fetch.fetcher import PROBE_DEADLINE_S, Fetcher
+from p2pkv.fetch.fetcher import Fetcher
 from p2pkv.fetch.plan import Plan, Prefill
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex, is_inferable
@@ -81,7 +81,7 @@ class CacheService:
         If a prefill rate is given, the fetch plan omits the trailing blocks that are faster to recompute than to fetch.
         """
         return self.cost_model.plan(
-            self.holders.anywhere(Chain.of(namespace, hashes)),
+            self.holders.nearest(Chain.of(namespace, hashes)),
             block_bytes=self.store.block_bytes(namespace),
             prefill=prefill,
             deadline_s=deadline_s,
@@ -129,14 +129,11 @@ class CacheService:
         """Return a copy of the per-block lookup results in which remote KV blocks are marked as absent if recomputing
         them is faster than fetching them.
         """
-        namespace, hashes = chain.namespace, chain.hashes
-        sources, block_bytes = self.holders.anywhere(chain), self.store.block_bytes(namespace)
+        sources, block_bytes = self.holders.nearest(chain), self.store.block_bytes(chain.namespace)
         planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         self.cost_model.preconnect(planned)
-        if counted and (
-            probe := self.cost_model.record_recompute(planned, namespace, hashes, sources, block_bytes=block_bytes)
-        ):
-            self.fetcher.fetch(namespace, probe, PROBE_DEADLINE_S, lambda fetched: None, background=True)
+        if counted:
+            self.cost_model.record_recompute(planned, chain, sources, block_bytes=block_bytes)
         tail = present[planned.stop :].replace(bytes([BlockOrigin.PEER]), bytes([BlockOrigin.NONE]))
         return present[: planned.stop] + tail
 

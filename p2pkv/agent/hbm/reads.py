@@ -101,7 +101,7 @@ class PageReads:
         moved = len(intact) * service.store.block_bytes(message.namespace)
         fetcher.peers.on_pull_started(source, moved)
         fetcher.peers.on_pull_ended(source, moved, RateSample(0.0, took_s, moved))
-        fetcher.on_pulled(Pulled(source, "direct", took_s, blocks, size, [Status.MISS] * intact.count(0)))
+        fetcher.on_pulled(Pulled(source, "direct", took_s, blocks, size, bytes([Status.MISS]) * intact.count(0)))
 
     async def _request(self, node: int, message: msgspec.Struct, kind: type[A]) -> A:
         return await self._network.call(node, message, kind, REQUEST_TIMEOUT_S)

@@ -20,6 +20,7 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.hbm.pools import Pool, Pools
 from p2pkv.agent.peers.staging import Stager
 from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.index.chain import Chain
 from p2pkv.types import Status
 from p2pkv.wire.pages import PAGES_MAX
 
@@ -196,7 +197,9 @@ class SaveQueue:
                 break
             if surplus:  # the arena may have fewer usable slots than its size implies
                 service.blocks.heads.protect_all(namespace, keys[:at])
-            results = await self._stager.stage(namespace, keys[at : at + fetch_blocks], SAVE_S, background=True)
+            part = Chain.of(namespace, keys[at : at + fetch_blocks])
+            staged = await self._stager.stage(part, SAVE_S, background=True)
+            results = {status: list(positions.pick(part.hashes)) for status, positions in staged.items()}
             saved = results.pop(Status.OK, [])
             service.stats.record_store(stored=len(saved))
             service.stats.record_copy(len(saved) * block_bytes)

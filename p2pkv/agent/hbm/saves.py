@@ -15,6 +15,7 @@ from typing import Final, cast
 
 from p2pkv.agent.hbm.pools import LocatedPages, Pools
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
+from p2pkv.ranges import Ranges
 from p2pkv.store.base import Reservation
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import CopyOperation, IoWorkers
@@ -60,7 +61,7 @@ class PagesTransport:
         began, moved, waited_s, ok = time.monotonic(), 0, 0.0, Status.OK
         statuses = [Status.MISS] * len(request.hashes)
         if not statuses:
-            return PullResult([], 0, waited_s=time.monotonic() - began)
+            return PullResult(b"", 0, waited_s=time.monotonic() - began)
         for found in self._orders(request):
             if request.cancel.cancelled or any(each.busy or not each.is_connected() for each in found.workers):
                 continue
@@ -72,7 +73,9 @@ class PagesTransport:
             await asyncio.wait([waiting], timeout=began + request.deadline_s - time.monotonic())
             if not saved.done():
                 token = self._clear_after(saved)
-                return PullResult(statuses, moved, "a worker timed out", frozenset(found.positions), token, waited_s)
+                return PullResult(
+                    bytes(statuses), moved, "a worker timed out", Ranges.of(found.positions), token, waited_s
+                )
             if not all(saved.result()):
                 continue
             waited_s = waited_s or time.monotonic() - began
@@ -84,8 +87,8 @@ class PagesTransport:
                 moved += await self._commit(list(itertools.compress(slots, intact)), offsets)
                 for at in good:
                     statuses[at] = ok
-                request.on_progress(good, bytes([ok]) * len(good), bytes(len(good)), moved)
-        return PullResult(statuses, moved, waited_s=waited_s or time.monotonic() - began)
+                request.on_progress(Ranges.of(good), bytes([ok]) * len(good), bytes(len(good)), moved)
+        return PullResult(bytes(statuses), moved, waited_s=waited_s or time.monotonic() - began)
 
     def _orders(self, request: PullRequest) -> Iterator[LocatedPages]:
         for found in self.pools.find(request.namespace, request.hashes):

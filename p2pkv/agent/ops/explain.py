@@ -12,7 +12,7 @@ from typing import Final
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
-from p2pkv.fetch.plan import IN_ARENA, IN_SHARED, ON_DISK, SHARED_NODE, Plan, PlanLimit, Prefill, Source
+from p2pkv.fetch.plan import IN_ARENA, IN_SHARED, ON_DISK, SHARED_NODE, Plan, PlanLimit, Prefill, Source, source_runs
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.query.coverage import Coverage
 from p2pkv.query.kv_groups import PromptKeys, leading, needed_range, usable_tokens
@@ -41,7 +41,9 @@ def _explain(service: CacheService, prompt: PromptKeys, prefill_ms: float | None
     layout, keys = prompt.lead
     prefill = _prefill(service, layout, prefill_ms)
     sources = _sources(service, layout, keys[: KEYS_MAX * KEY_BYTES])  # the most that an engine requests at once
-    planned = service.cost_model.plan(sources, block_bytes=layout.block_bytes, prefill=prefill, deadline_s=math.inf)
+    planned = service.cost_model.plan(
+        source_runs(sources), block_bytes=layout.block_bytes, prefill=prefill, deadline_s=math.inf
+    )
     return _response(service, layout, len(keys) // KEY_BYTES, sources, planned, prefill)
 
 
@@ -62,7 +64,7 @@ def _explain_parts(service: CacheService, prompt: PromptKeys, prefill_ms: float 
     def plan_part(at: int, tokens: int, rate: Prefill | None = None) -> Plan:
         wanted = needed_range(groups[at], tokens)
         return service.cost_model.plan(
-            sources[at][wanted.start : wanted.stop],
+            source_runs(sources[at][wanted.start : wanted.stop]),
             block_bytes=groups[at].block_bytes,
             prefill=rate,
             deadline_s=math.inf,
@@ -75,7 +77,7 @@ def _explain_parts(service: CacheService, prompt: PromptKeys, prefill_ms: float 
     possible = usable_tokens(groups, [(1 << len(keys) // KEY_BYTES) - 1 for keys in prompt.keys], limit)
     stop, first = tokens // lead.block_tokens, needed_range(lead, tokens).start
     planned = plans[lead_at]._replace(
-        runs=[run._replace(positions=[first + n for n in run.positions]) for run in plans[lead_at].runs],
+        runs=[run._replace(positions=run.positions.shift(first)) for run in plans[lead_at].runs],
         stop=stop,
         limit=PlanLimit.RECOMPUTE
         if tokens < cached

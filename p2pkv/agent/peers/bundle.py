@@ -23,7 +23,7 @@ from p2pkv.fetch.plan import IN_SHARED, ON_DISK, Source
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.identity import Identity
 from p2pkv.gossip.views import PeerState, PeerView
-from p2pkv.store.base import Reservation
+from p2pkv.index.chain import Chain
 from p2pkv.transport.base import Transport
 from p2pkv.types import Tier
 
@@ -85,9 +85,9 @@ class Transfers:
         self.pull_stats = PullStats(network)
         self.stager = Stager(network, tiers.blocks, tiers.holders, self.transports.for_source, self.sources.peers)
         exits.push_async_callback(self.stager.stop)
-        self.fetcher: Fetcher[Reservation] = Fetcher(
+        self.fetcher = Fetcher(
             destination=tiers.blocks,
-            holders=tiers.holders.for_fetch,
+            holders=tiers.holders.sources,
             lower_sources=self._lower_sources,
             transport=self.transports.for_source,
             peers=self.sources.peers,
@@ -115,7 +115,7 @@ class Transfers:
             self.sources.peers,
             link_bytes_per_s=known_link_bytes_per_s(host, self.transports.rdma) or math.inf,
             salt=node,
-            probe_block=self.fetcher.probe_block,
+            probe=self.fetcher.probe,
             prepare=self.transports.prepare,
         )
 
@@ -140,7 +140,7 @@ class Transfers:
         self, namespace: int, hashes: Sequence[bytes], timeout_s: float, source: Source | None
     ) -> None:
         await wait_for_fetch(
-            self.fetcher.fetch(namespace, hashes, timeout_s, lambda _: None, background=True, source=source)
+            self.fetcher.fetch(Chain.of(namespace, hashes), timeout_s, lambda _: None, background=True, source=source)
         )
 
     def _on_path_change(self, node: int) -> None:

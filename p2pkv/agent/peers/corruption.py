@@ -18,10 +18,11 @@ import msgspec
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.fetch.exclusions import Exclusions
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.ranges import Ranges
 from p2pkv.store.arena import Arena
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.io_workers import CopyOperation, IoWorkers
-from p2pkv.types import Status
+from p2pkv.types import CHECKSUM_BYTES, Status
 from p2pkv.wire.peer import SUSPECTS_MAX, Suspect, Suspected
 
 log = logging.getLogger(__name__)
@@ -141,21 +142,23 @@ class CorruptionReports:
         match. Return one status per block.
         """
         now, store = self._clock(), self._store
-        pinned = store.pin(suspect.namespace, suspect.hashes, self._lease_ttl_s, now, HOLDER)
-        found = [(i, block) for i, block in enumerate(pinned.blocks) if block is not None]
+        pinned = store.pin_range(suspect.namespace, suspect.hashes, self._lease_ttl_s, now, HOLDER)
+        found = pinned.blocks.compact()
         statuses = [Status.MISS] * len(suspect.hashes)
         try:
-            base = self._arena.base_address
-            items = [(0, base + block.offset, block.length) for _, block in found]
-            hashed = await self._io.copy(CopyOperation.HASH, items, deadline_s=VERIFY_TIMEOUT_S)
-            bad = 0
-            for n, (i, block) in enumerate(found):
+            addresses, checksums = found.offsets(self._arena.base_address), found.checksums()
+            hashed = await self._io.copy_blocks(
+                CopyOperation.HASH, b"", addresses, found.block_bytes, deadline_s=VERIFY_TIMEOUT_S
+            )
+            corrupt = []
+            for n, i in enumerate(Ranges.where(pinned.blocks.found)):
                 if not hashed.ok[n]:
                     continue  # timed out: the block is kept, and the reader keeps excluding it
-                if hashed.digest(n) == block.checksum:
+                if checksums.startswith(hashed.digest(n), n * CHECKSUM_BYTES):
                     statuses[i] = Status.OK
                 else:
-                    bad += store.delete(suspect.namespace, suspect.hashes[i])
+                    corrupt.append(suspect.hashes[i])
+            bad = store.delete_range(suspect.namespace, corrupt).count(1)
         finally:
             if pinned.lease_id:
                 store.release(pinned.lease_id, self._clock(), HOLDER)

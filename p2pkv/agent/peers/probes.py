@@ -9,15 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final
 
+from p2pkv._native import BlockRange
 from p2pkv.agent.peers.link_speed import BITS
 from p2pkv.agent.peers.transports import UNKNOWN_LINK_BYTES_PER_S, Transports, known_link_bytes_per_s, link_bytes_per_s
 from p2pkv.fetch.estimates import DEFAULT_SPREAD, NodeLocation, default_peer_estimate
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import ON_DISK, SHARED_NODE, Estimate, Source
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.ranges import Ranges
 from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.types import Tier
 
@@ -158,7 +160,7 @@ class SourceMonitor:
 
     async def _responds(self, node: int) -> bool:
         """Probe a peer with a block request that contains no blocks, and return whether the peer responded."""
-        request = PullRequest(node, 0, [], [], PROBE_S, _ignore, CancelToken())
+        request = PullRequest(node, 0, [], BlockRange(), PROBE_S, _ignore, CancelToken())
         try:
             return (await self._transports.pick(node).pull(request)).waited_s > 0
         except Exception:  # a bug in a transport: probing must continue, or the node would be skipped forever
@@ -166,5 +168,5 @@ class SourceMonitor:
             return False
 
 
-def _ignore(indices: Sequence[int], statuses: bytes, placed: bytes, moved_bytes: int) -> None:
+def _ignore(indices: Ranges, statuses: bytes, placed: bytes, moved_bytes: int) -> None:
     """Ignore progress reports: a probe transfers no blocks."""

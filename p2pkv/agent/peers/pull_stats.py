@@ -47,8 +47,8 @@ class PullStats:
         name = (_TIERS[tier], *where)
         self.blocks[name] += pulled.blocks
         self.bytes[name] += pulled.bytes_moved
-        if pulled.failed:
-            self.failed.update(pulled.failed)
+        for status in set(pulled.failed):
+            self.failed[Status(status)] += pulled.failed.count(status)
         if not pulled.source.is_peer:
             return
         self.peers[node] = self.peers.pop(node, 0) + pulled.bytes_moved

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 from p2pkv.agent.tiers.holders import KnownHolders
@@ -20,7 +20,8 @@ from p2pkv.fetch.fetcher import Fetcher, wait_for_fetch
 from p2pkv.fetch.health import PeerHealth
 from p2pkv.fetch.plan import IN_PAGES, Estimate, Source
 from p2pkv.gossip.driver import PeerNetwork
-from p2pkv.store.base import Reservation
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import PullRequest, PullResult, Transport, is_timeout
 from p2pkv.types import Status
 from p2pkv.wire.peer import Prepare, Prepared
@@ -73,14 +74,14 @@ class StagingTransport:
         request.cancel.on_cancel(preparing.cancel)
         await asyncio.wait([preparing])
         if preparing.cancelled():
-            return PullResult([Status.LOST] * count, 0, "cancelled")
+            return PullResult(bytes([Status.LOST]) * count, 0, "cancelled")
         status, reason, staged = preparing.result()
         took_s = time.monotonic() - began
         if status is not Status.OK:
-            return PullResult([status] * count, 0, reason, waited_s=0.0 if status is Status.TIMEOUT else took_s)
+            return PullResult(bytes([status]) * count, 0, reason, waited_s=0.0 if status is Status.TIMEOUT else took_s)
         pulled = await self._inner.pull(request._replace(deadline_s=max(0.001, request.deadline_s - took_s)))
         if staged:  # the holder may have evicted them again, or staged only some: retry until it stages none
-            pulled = pulled._replace(statuses=[Status.BUSY if s is Status.MISS else s for s in pulled.statuses])
+            pulled = pulled._replace(statuses=pulled.statuses.replace(bytes([Status.MISS]), bytes([Status.BUSY])))
         return pulled._replace(waited_s=pulled.waited_s + took_s if pulled.waited_s else 0.0)
 
     async def _prepare(self, request: PullRequest) -> tuple[Status, str, int]:
@@ -117,9 +118,9 @@ class Stager:
         peers: PeerHealth,
     ) -> None:
         self._blocks = blocks
-        self.fetcher: Fetcher[Reservation] = Fetcher(
+        self.fetcher = Fetcher(
             destination=blocks,
-            holders=holders.own,
+            holders=holders.own_sources,
             transport=transport,
             peers=peers,
             in_flight_bytes=blocks.arena.capacity_bytes // IN_FLIGHT_DIVISOR,
@@ -133,28 +134,27 @@ class Stager:
         """Cancel all in-progress copies from this node's other storage tiers into its arena."""
         await self.fetcher.stop()
 
-    async def stage(
-        self, namespace: int, hashes: Sequence[bytes], deadline_s: float, *, background: bool = False
-    ) -> dict[Status, list[bytes]]:
+    async def stage(self, chain: Chain, deadline_s: float, *, background: bool = False) -> dict[Status, Ranges]:
         """Copy KV blocks from this node's other tiers into its arena.
 
-        Return the hashes of the blocks that were not already in the arena, grouped by the status of their copy.
+        Return the positions of the blocks that were not already in the arena, grouped by the status of their copy.
         """
-        here = self._blocks.store.present(namespace, hashes)
-        missing = [key for key, there in zip(hashes, here, strict=True) if not there] if 1 in here else hashes
-        results: dict[Status, list[bytes]] = {}
+        missing = Ranges.where(self._blocks.store.present(chain.namespace, chain.hashes), 0)
+        results: dict[Status, Ranges] = {}
 
         def on_fetched(fetched: Fetched) -> None:
-            results.setdefault(fetched.status, []).extend([missing[i] for i in fetched.positions])
+            results[fetched.status] = results.get(fetched.status, EMPTY) | fetched.positions
 
         if missing:
-            await wait_for_fetch(self.fetcher.fetch(namespace, missing, deadline_s, on_fetched, background=background))
+            await wait_for_fetch(
+                self.fetcher.fetch(chain, deadline_s, on_fetched, positions=missing, background=background)
+            )
         return results
 
     async def _on_prepare(self, sender: object, message: Prepare) -> Prepared:
-        results = await self.stage(message.namespace, message.hashes, message.deadline_ms / 1000)
+        results = await self.stage(Chain.of(message.namespace, message.hashes), message.deadline_ms / 1000)
         store = self._blocks.store
-        here = sum(store.present(message.namespace, message.hashes))
+        here = store.present(message.namespace, message.hashes).count(1)
         # A block without an outcome was in the arena when the request came.
         evicted = Status.OK in results or sum(map(len, results.values())) < len(message.hashes)
         if not here and (evicted or Status.BUSY in results or (Status.NO_SPACE in results and store.evicts)):

@@ -137,7 +137,7 @@ class Prefetcher:
                 for position in fetched.positions:
                     statuses[position] = fetched.status
 
-            fetching = self._service.fetcher.fetch(namespace, keys, deadline_s, on_fetched, background=True)
+            fetching = self._service.fetcher.fetch(Chain.of(namespace, keys), deadline_s, on_fetched, background=True)
             await wait_for_fetch(fetching)
         return statuses
 

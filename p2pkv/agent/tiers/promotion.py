@@ -20,6 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Final, Generic
 
+from p2pkv.ranges import Ranges
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.tier import B, LowerTier
@@ -102,7 +103,7 @@ class TierTransport(Generic[B]):
         """Read the requested KV blocks from the storage tier into their arena slots."""
         count = len(request.hashes)
         if self.tier.paused:
-            return PullResult([Status.MISS] * count, 0, "the tier is paused after errors")
+            return PullResult(bytes([Status.MISS]) * count, 0, "the tier is paused after errors")
         pinned = self.tier.pin(request.namespace, request.hashes, request.deadline_s + LEASE_MARGIN_S)
         blocks = [
             None if (request.namespace, key) in self._deleting else block
@@ -153,13 +154,13 @@ class TierTransport(Generic[B]):
             read.add_done_callback(lambda read: loop.call_soon_threadsafe(partial(on_late, read)))
         if not late:
             self.tier.release(pinned.lease_id)
-        unsafe = frozenset(i for run in late.values() for i in run if i not in pull.settled)
+        unsafe = Ranges.of(i for run in late.values() for i in run if i not in pull.settled)
         for run in reads.values():
             for i in run:
                 if i not in pull.settled:
                     pull.statuses[i] = Status.TIMEOUT
         self._on_read(request.namespace, [request.hashes[i] for i in sorted(pull.settled)])
-        return PullResult(pull.statuses, pull.bytes_moved, "", unsafe, token, pull.waited_s)
+        return PullResult(bytes(pull.statuses), pull.bytes_moved, "", unsafe, token, pull.waited_s)
 
     def _delete_corrupt(self, namespace: int, key: bytes) -> None:
         """Delete a corrupt block from the storage tier in the background.
@@ -230,7 +231,7 @@ class _Pull(Generic[B]):
         report_at = time.monotonic() + REPORT_S
         for i in run:
             block, slot = self._blocks[i], self._request.slots[i]
-            assert block is not None  # runs contain only blocks that the tier has
+            assert block is not None and slot is not None  # runs contain only blocks that the tier has
             if self.ended or self._tier.paused:
                 break
             if checksum := self._tier.read(block, self._arena.view(slot.offset, slot_bytes_for(slot.length))):
@@ -247,7 +248,8 @@ class _Pull(Generic[B]):
 
     async def verify(self, found: list[tuple[int, bytes]]) -> None:
         """Verify the checksums of blocks that were read. Commit the intact ones, and delete the corrupt ones."""
-        read = [i for i, _ in found]
+        found.sort()
+        read = Ranges.of(i for i, _ in found)
         request = self._request
         self.waited_s = self.waited_s or time.monotonic() - self._began
         verified = await self._io.verify(
@@ -262,7 +264,7 @@ class _Pull(Generic[B]):
                 self._on_corrupt(request.namespace, request.hashes[i])
             self.statuses[i] = Status(statuses[n])
         self.settled.update(read)
-        self.bytes_moved += sum(request.slots[i].length for i in read)
+        self.bytes_moved += len(read) * request.slots.block_bytes
         request.on_progress(read, bytes(statuses), verified.placed, self.bytes_moved)
 
 

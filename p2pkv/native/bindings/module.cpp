@@ -88,33 +88,56 @@ CopyDeadline to_deadline(double deadline_s) {
     return deadline_s < 0 ? CopyDeadline::max() : Clock::now() + to_duration(deadline_s);
 }
 
-using Blocks = std::vector<store::Block*>;
-using Places = std::vector<uintptr_t>;  // one destination address per block, or empty
+std::vector<uint64_t> to_words(nb::handle packed) {
+    Buffer buffer(packed, false);
+    if (buffer.size() % sizeof(uint64_t) != 0) throw nb::value_error("addresses must be packed 64-bit words");
+    std::vector<uint64_t> words(buffer.size() / sizeof(uint64_t));
+    if (!words.empty()) std::memcpy(words.data(), buffer.data(), buffer.size());
+    return words;
+}
 
-std::vector<Destination> to_destinations(uintptr_t arena, const Blocks& blocks, const Places& places, double deadline_s) {
+void submit_blocks(Workers& workers, uint64_t job, int work, nb::handle to, nb::handle source, size_t length, uintptr_t to_base,
+                   uintptr_t source_base, double deadline_s) {
+    const auto targets = to_words(to), sources = to_words(source);
+    const bool writes = to_work(work) != Work::hash;
+    if (writes && targets.size() != sources.size()) throw nb::value_error("a copy needs one destination per block");
+    std::vector<WorkItem> items;
+    items.reserve(sources.size());
+    for (size_t i = 0; i < sources.size(); ++i) {
+        if (sources[i] == UINT64_MAX || (writes && targets[i] == UINT64_MAX)) throw nb::value_error("cannot copy a block without a slot");
+        items.push_back({reinterpret_cast<void*>(writes ? to_base + targets[i] : 0), reinterpret_cast<const void*>(source_base + sources[i]), length});
+    }
+    workers.submit(job, to_work(work), std::move(items), to_deadline(deadline_s));
+}
+
+// `addresses` has one packed destination address per block, or is empty. The caller keeps `slots` alive.
+std::vector<Destination> to_destinations(uintptr_t arena, const store::BlockRange& slots, nb::handle addresses, double deadline_s) {
+    const auto& blocks = slots.blocks;
+    const auto places = to_words(addresses);
+    if (std::ranges::any_of(blocks, [](const auto& block) { return !block; })) throw nb::value_error("every block needs a slot");
     if (!places.empty() && places.size() != blocks.size()) throw nb::value_error("places must be empty or have one address per block");
     const CopyDeadline until = to_deadline(deadline_s);
     std::vector<Destination> out;
     out.reserve(blocks.size());
     for (size_t i = 0; i < blocks.size(); ++i)
-        out.push_back({blocks[i], reinterpret_cast<unsigned char*>(arena) + blocks[i]->offset,
+        out.push_back({blocks[i].get(), reinterpret_cast<unsigned char*>(arena) + blocks[i]->offset,
                        reinterpret_cast<unsigned char*>(places.empty() ? 0 : places[i]), until});
     return out;
 }
 
 bool submit_receive(IoEngine& engine, uint64_t job, int fd, nb::bytes request, store::Store& store, uintptr_t arena,
-                    const Blocks& blocks, const Places& places, double deadline_s, uint64_t progress_bytes) {
+                    const store::BlockRange& slots, nb::handle places, double deadline_s, uint64_t progress_bytes) {
     return engine.submit(std::make_unique<Receive>(job, fd, to_deadline(deadline_s),
                                                    std::string(request.c_str(), request.size()), store,
-                                                   to_destinations(arena, blocks, places, deadline_s), progress_bytes));
+                                                   to_destinations(arena, slots, places, deadline_s), progress_bytes));
 }
 
-void submit_verify(Workers& workers, uint64_t job, store::Store& store, uintptr_t arena, const Blocks& blocks,
-                  const Places& places, nb::bytes checksums, double deadline_s) {
-    std::vector<Digest> expected(blocks.size());
+void submit_verify(Workers& workers, uint64_t job, store::Store& store, uintptr_t arena, const store::BlockRange& slots,
+                  nb::handle places, nb::bytes checksums, double deadline_s) {
+    std::vector<Digest> expected(slots.blocks.size());
     if (checksums.size() != expected.size() * sizeof(Digest)) throw nb::value_error("verification needs one checksum per block");
     std::memcpy(expected.data(), checksums.c_str(), checksums.size());
-    workers.verify(job, store, to_destinations(arena, blocks, places, deadline_s), std::move(expected));
+    workers.verify(job, store, to_destinations(arena, slots, places, deadline_s), std::move(expected));
 }
 
 }  // namespace
@@ -143,6 +166,8 @@ NB_MODULE(_native, m) {
                 self.submit(job, to_work(work), to_items(items), to_deadline(deadline_s));
             },
             "job"_a, "work"_a, "items"_a, "deadline_s"_a = -1.0)
+        .def("submit_blocks", submit_blocks, "job"_a, "work"_a, "to"_a, "source"_a, "length"_a, "to_base"_a, "source_base"_a,
+             "deadline_s"_a)
         .def("verify", submit_verify, "job"_a, "store"_a, "arena"_a, "blocks"_a, "places"_a, "checksums"_a,
              "deadline_s"_a)
         .def("drain",

@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from p2pkv.errors import Busy, DeadlineExceeded, P2PKVError, PeerUnavailable, TransportUnavailable
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import STATUSES, BlockSource, PullRequest, PullResult, is_timeout
 from p2pkv.transport.connect_time import SetupTime
 from p2pkv.transport.io_workers import IoWorkers
@@ -217,23 +218,25 @@ class NixlTransport:
         if not pinning.done():
             pinning.add_done_callback(functools.partial(self._release_late_lease, request.node))
             if cancel_signal.done():
-                return PullResult(all_lost, 0, "cancelled", setup_s=took_s)
+                return PullResult(bytes(all_lost), 0, "cancelled", setup_s=took_s)
             if overdue:
-                return PullResult(all_lost, 0, "NIXL is still connecting", setup_s=took_s)
-            return PullResult([Status.TIMEOUT] * len(all_lost), 0, "the peer did not answer in time", setup_s=took_s)
+                return PullResult(bytes(all_lost), 0, "NIXL is still connecting", setup_s=took_s)
+            return PullResult(
+                bytes([Status.TIMEOUT]) * len(all_lost), 0, "the peer did not answer in time", setup_s=took_s
+            )
         if pinning.cancelled():
-            return PullResult(all_lost, 0, "the transport is stopping", setup_s=took_s)
+            return PullResult(bytes(all_lost), 0, "the transport is stopping", setup_s=took_s)
         try:
             lease = pinning.result()
         except P2PKVError as error:
             status = self._status_of(request.node, error)
             waited_s = took_s if status is Status.BUSY else 0.0  # busy counts as a response
-            return PullResult([status] * len(all_lost), 0, str(error), waited_s=waited_s, setup_s=took_s)
+            return PullResult(bytes([status]) * len(all_lost), 0, str(error), waited_s=waited_s, setup_s=took_s)
         waited_s, setup_s = time.monotonic() - lease.asked_at, lease.asked_at - began
         progress = _PullProgress(self._io, request, lease, deadline)
         if not progress.runs:
             self._release(request.node, lease.pinned.lease)
-            return PullResult(progress.statuses, 0, progress.rejection, waited_s=waited_s, setup_s=setup_s)
+            return PullResult(bytes(progress.statuses), 0, progress.rejection, waited_s=waited_s, setup_s=setup_s)
 
         def on_received(some: range) -> None:
             if request.node in self._active_at:
@@ -252,9 +255,9 @@ class NixlTransport:
         await progress.verified()
         if failure is not None:
             progress.fail(self._status_of(request.node, failure))
-        unsafe = frozenset(progress.wanted[run] for run in read.leave())
+        unsafe = Ranges.of(progress.wanted[run] for run in read.leave())
         reason = str(failure or progress.rejection)
-        return PullResult(progress.statuses, progress.bytes, reason, unsafe, read.token, waited_s, setup_s)
+        return PullResult(bytes(progress.statuses), progress.bytes, reason, unsafe, read.token, waited_s, setup_s)
 
     def _watch(self, node: int, owner: NixlEndpoint, read: NixlRead, seen: object = None, quiet: int = 0) -> None:
         """Fail a read once no data arrives from its peer. A NIC retransmits for many seconds before it reports that.
@@ -468,6 +471,7 @@ class _PullProgress:
                 self.statuses[i] = STATUSES.get(status, Status.INVALID)
                 continue
             slot = request.slots[i]
+            assert slot is not None
             if extent.length != slot.length or lease.owner.base + extent.offset + extent.length > ADDRESS_MAX:
                 self.statuses[i] = Status.INVALID
                 self.rejection = "the length of the peer's blocks does not match the layout"
@@ -489,11 +493,13 @@ class _PullProgress:
                 del self._missing[block]
                 blocks.append(block)
         if blocks:
-            self._verifications.append(asyncio.get_running_loop().create_task(self._verify(blocks, self.bytes)))
+            self._verifications.append(
+                asyncio.get_running_loop().create_task(self._verify(Ranges.of(blocks), self.bytes))
+            )
         else:
-            self._request.on_progress([], b"", b"", self.bytes)
+            self._request.on_progress(EMPTY, b"", b"", self.bytes)
 
-    async def _verify(self, blocks: list[int], received_bytes: int) -> None:
+    async def _verify(self, blocks: Ranges, received_bytes: int) -> None:
         checksums = b"".join(self._checksums[i * CHECKSUM_BYTES : (i + 1) * CHECKSUM_BYTES] for i in blocks)
         left_s = max(0.0, self._deadline - time.monotonic())
         verified = await self._io.verify(*self._request.select(blocks), checksums, deadline_s=left_s)

@@ -19,14 +19,14 @@ import math
 import socket
 import time
 from collections.abc import Awaitable, Callable
-from itertools import repeat
 from typing import Final
 
 import msgspec
 
 from p2pkv import _native
 from p2pkv.errors import Busy, P2PKVError, PeerUnavailable, RemoteProtocolError
-from p2pkv.transport.base import STATUSES, CancelToken, PullRequest, PullResult, is_timeout
+from p2pkv.ranges import Ranges
+from p2pkv.transport.base import CancelToken, PullRequest, PullResult, is_timeout
 from p2pkv.transport.connect_time import SetupTime
 from p2pkv.transport.io_workers import IoWorkers, TransferCode, TransferResult
 from p2pkv.transport.tcp.congestion import avoid_bbr
@@ -133,18 +133,17 @@ class TcpTransport:
 
     async def pull(self, request: PullRequest) -> PullResult:
         """Pull the requested blocks, splitting a large request across parallel connections."""
-        statuses = [Status.MISS] * len(request.hashes)
-        blocks, block_bytes = len(request.hashes), request.slots[0].length if request.hashes else 0
-        groups = split(blocks, block_bytes, self._stream_bytes, self._streams)
+        statuses = bytearray([Status.MISS]) * len(request.hashes)
+        groups = split(len(request.hashes), request.slots.block_bytes, self._stream_bytes, self._streams)
         deadline = time.monotonic() + request.deadline_s
         received = [0] * len(groups)
         if len(groups) == 1:
             end = await self._pull_range(request, groups[0], deadline, statuses, received, 0)
-            return PullResult(statuses, end.bytes_moved, end.reason, waited_s=end.waited_s, setup_s=end.setup_s)
+            return PullResult(bytes(statuses), end.bytes_moved, end.reason, waited_s=end.waited_s, setup_s=end.setup_s)
         runs = [self._pull_range(request, run, deadline, statuses, received, n) for n, run in enumerate(groups)]
         ends = await asyncio.gather(*runs)
         return PullResult(
-            statuses,
+            bytes(statuses),
             sum(end.bytes_moved for end in ends),
             "; ".join(sorted({end.reason for end in ends if end.reason})),
             waited_s=min((end.waited_s for end in ends if end.waited_s), default=0.0),
@@ -156,7 +155,7 @@ class TcpTransport:
         request: PullRequest,
         run: range,
         deadline: float,
-        statuses: list[Status],
+        statuses: bytearray,
         received: list[int],
         stream: int,
     ) -> _StreamResult:
@@ -169,10 +168,10 @@ class TcpTransport:
 
         def on_received(first: int, settled: bytes, placed: bytes, moved: int) -> None:
             nonlocal settled_end
-            indices = range(run.start + first, run.start + first + len(settled))
-            settled_end, received[stream] = indices.stop, moved
-            request.on_progress(indices, settled, placed, sum(received))
-            statuses[indices.start : indices.stop] = map(STATUSES.get, settled, repeat(Status.INVALID))
+            start = run.start + first
+            settled_end, received[stream] = start + len(settled), moved
+            statuses[start:settled_end] = settled
+            request.on_progress(Ranges.span(start, settled_end), settled, placed, sum(received))
 
         moved, setup_s = TransferResult(TransferCode.CLOSED, 0, b""), 0.0
         for fresh in (False, True):
@@ -222,7 +221,7 @@ class TcpTransport:
         status = (
             _STATUS_OF_CODE[moved.code] if rejection is None else _STATUS_OF_ERROR.get(rejection.code, Status.INVALID)
         )
-        statuses[settled_end : run.stop] = [status] * (run.stop - settled_end)
+        statuses[settled_end : run.stop] = bytes([status]) * (run.stop - settled_end)
         reason = _describe(moved) if rejection is None else f"refused: {rejection.message}"
         return _StreamResult(moved.bytes_moved, reason, moved.waited_s, setup_s)
 

@@ -10,13 +10,27 @@ import pytest
 
 from p2pkv.agent.peers import probes as sources_module
 from p2pkv.agent.peers.probes import SourceMonitor
-from p2pkv.fetch.cost_model import PROBE_INTERVAL_S, PROBE_S, CostModel, recompute_deadlines_s
+from p2pkv.fetch.cost_model import PROBE_INTERVAL_S, PROBE_S, CostModel
 from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.health import PeerHealth
-from p2pkv.fetch.plan import IN_ARENA, IN_PAGES, ON_DISK, STEPS, Estimate, Plan, PlanLimit, Prefill, Source
+from p2pkv.fetch.plan import (
+    IN_ARENA,
+    IN_PAGES,
+    ON_DISK,
+    STRIPES,
+    Estimate,
+    Plan,
+    PlanLimit,
+    Prefill,
+    Source,
+    source_runs,
+)
 from p2pkv.fetch.schedule import BATCH_S, Schedule
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
 from p2pkv.transport.tcp.transport import split
 from p2pkv.types import Tier
+from tests.unit.fetch.test_cost_model import recompute_deadlines_s
 
 BLOCK = 5 << 20
 LONG = 12_500
@@ -35,22 +49,24 @@ class Node:
 
     def __init__(self, rates: dict[Source, float], spread: float = 0.0) -> None:
         self.now = 0.0
+        self.probes: list[Chain] = []
         self.peers = PeerHealth(
             lambda source: Estimate(0.001, rates[source], spread=spread),
             heard_at=lambda node: 0.0,
             clock=lambda: self.now,
         )
         self.model = CostModel(
-            self.peers, link_bytes_per_s=400e9, salt=1, probe_block=lambda namespace, key: None,
+            self.peers, link_bytes_per_s=400e9, salt=1, probe=self.probes.append,
             clock=lambda: self.now,
         )  # fmt: skip
 
     def plan(self, sources: list[list[Source]], prefill: Prefill = PREFILL, block_bytes: int = BLOCK) -> Plan:
-        return self.model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=float("inf"))
+        return self.model.plan(source_runs(sources), block_bytes=block_bytes, prefill=prefill, deadline_s=float("inf"))
 
     def probe(self, sources: list[list[Source]]) -> Sequence[bytes]:
         hashes = [position.to_bytes(8) for position in range(len(sources))]
-        return self.model.record_recompute(self.plan(sources), 1, hashes, sources, block_bytes=BLOCK)
+        self.model.record_recompute(self.plan(sources), Chain.of(1, hashes), source_runs(sources), block_bytes=BLOCK)
+        return self.probes.pop().hashes if self.probes else ()
 
 
 @pytest.mark.parametrize(("here", "blocks"), [(0, 2_000), (1_200, 2_000), (1_600, 2_000), (LONG - 20, LONG)])
@@ -80,7 +96,7 @@ def test_a_long_prompt_is_striped_evenly_in_a_bounded_number_of_steps() -> None:
     planned = Node(dict.fromkeys(holders, 12.5e9)).plan([holders] * LONG)
     assert sorted(position for run in planned.runs for position in run.positions) == list(range(LONG))
     assert planned.pull_s == pytest.approx(LONG * BLOCK / 50e9, rel=0.01)
-    assert len(set(planned.ends_s)) <= STEPS
+    assert len(planned.steps) <= 4 * STRIPES
 
 
 @pytest.mark.parametrize("blocks", [64, 256, 2_000, LONG])
@@ -142,7 +158,7 @@ def test_batches_from_an_unmeasured_peer_grow_to_full_size(block_bytes: int) -> 
     schedule = Schedule(
         lambda source: Estimate(0.001, 50e9, spread=0.5), block_bytes=block_bytes, batch_bytes_max=lambda: 1 << 39
     )
-    schedule.offer(range(LONG), [PEER])
+    schedule.offer(Ranges.span(0, LONG), [PEER])
     sizes = []
     for _ in range(7):
         piece = schedule.next(0.0)

@@ -12,16 +12,22 @@ from p2pkv.fetch.cost_model import (
     CostModel,
     EngineDeadlines,
     LoadDeadlines,
-    recompute_deadlines_s,
 )
 from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.health import PeerHealth
-from p2pkv.fetch.plan import IN_ARENA, Estimate, PlanLimit, Prefill, Source
+from p2pkv.fetch.plan import IN_ARENA, Estimate, Plan, PlanLimit, Prefill, Source, source_runs
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
 
 MIB = 1 << 20
 PEER = Source(7, Tier.DRAM)
 PREFILL = Prefill(0.1)
+
+
+def recompute_deadlines_s(planned: Plan, blocks: int, prefill: Prefill) -> list[float]:
+    """Return each block's deadline in a load that runs alone."""
+    return list(map(LoadDeadlines(EngineDeadlines(), planned, blocks, prefill, 0.0).until, range(blocks)))
 
 
 class Scene:
@@ -38,7 +44,7 @@ class Scene:
         )
         self.cost_model = CostModel(
             self.peers, link_bytes_per_s=1e10, salt=1,
-            probe_block=lambda namespace, key: self.tried.append((namespace, key)),
+            probe=lambda chain: self.tried.append((chain.namespace, *chain.hashes)),
             prepare=self.prepared.append, clock=lambda: self.now,
         )  # fmt: skip
 
@@ -48,9 +54,9 @@ class Scene:
             self.peers.on_pull_ended(PEER, 16 * MIB, RateSample(0.001, 0.001 + 16 * MIB / bytes_per_s, 16 * MIB))
 
     def plan(self, sources: list[list[Source]], prefill: Prefill | None = PREFILL) -> object:
-        planned = self.cost_model.plan(sources, block_bytes=MIB, prefill=prefill, deadline_s=60.0)
+        planned = self.cost_model.plan(source_runs(sources), block_bytes=MIB, prefill=prefill, deadline_s=60.0)
         self.cost_model.record_recompute(
-            planned, 3, [bytes([i]) * 16 for i in range(len(sources))], sources, block_bytes=MIB
+            planned, Chain.of(3, [bytes([i]) * 16 for i in range(len(sources))]), source_runs(sources), block_bytes=MIB
         )
         return planned
 
@@ -144,7 +150,7 @@ def test_unresponsive_peer_is_left_out_of_plans() -> None:
 
 def test_pull_may_lag_prefill_by_five_percent() -> None:
     scene = Scene()
-    planned = scene.cost_model.plan([[PEER]] * 10, block_bytes=MIB, prefill=Prefill(1.0), deadline_s=60.0)
+    planned = scene.cost_model.plan([(range(10), [PEER])], block_bytes=MIB, prefill=Prefill(1.0), deadline_s=60.0)
     until = recompute_deadlines_s(planned, 10, Prefill(1.0))
     assert until[0] == pytest.approx(LAG_SHARE * 10)
     assert [b - a for a, b in itertools.pairwise(until)] == pytest.approx([1.0] * 9)
@@ -153,9 +159,9 @@ def test_pull_may_lag_prefill_by_five_percent() -> None:
 def test_pull_may_take_half_as_long_again_as_planned() -> None:
     scene = Scene()
     scene.learn(2e7)
-    planned = scene.cost_model.plan([[PEER]] * 10, block_bytes=MIB, prefill=PREFILL, deadline_s=60.0)
+    planned = scene.cost_model.plan([(range(10), [PEER])], block_bytes=MIB, prefill=PREFILL, deadline_s=60.0)
     until = recompute_deadlines_s(planned, 10, PREFILL)
-    assert planned.stop == 10 and all(late > 1.4 * end for late, end in zip(until, planned.ends_s, strict=True))
+    assert planned.stop == 10 and all(late > 1.4 * planned.arrival_s(at) for at, late in enumerate(until))
 
 
 def test_own_pending_pulls_do_not_cause_recompute() -> None:
@@ -168,8 +174,8 @@ def test_own_pending_pulls_do_not_cause_recompute() -> None:
 
 def burst(race: EngineDeadlines, loads: int, blocks: int) -> list[LoadDeadlines]:
     """Return loads that start together from a source that is estimated to be fast."""
-    own_s = [0.01 * (i + 1) + LAG_SHARE * PREFILL.of(0, blocks) for i in range(blocks)]
-    return [LoadDeadlines(race, own_s, PREFILL, 0.0) for _ in range(loads)]
+    planned = Scene().plan([[PEER]] * blocks)
+    return [LoadDeadlines(race, planned, blocks, PREFILL, 0.0) for _ in range(loads)]
 
 
 def test_burst_served_faster_than_prefill_never_times_out() -> None:
@@ -180,7 +186,7 @@ def test_burst_served_faster_than_prefill_never_times_out() -> None:
         for runner in runners:
             now += PREFILL.block_s / 4
             assert now < min(other.until(position) for other in runners), (position, now)
-            runner.on_block_received(position)
+            runner.on_received(Ranges.of([position]))
 
 
 def test_burst_from_stalled_source_loses_five_percent_of_prefill() -> None:
@@ -191,12 +197,12 @@ def test_burst_from_stalled_source_loses_five_percent_of_prefill() -> None:
     for runner in runners:
         runner.leave()
     assert race.open_s == pytest.approx(0.0)
-    assert burst(race, 1, 4)[0].until(0) == pytest.approx(0.01 + LAG_SHARE * PREFILL.of(0, 4)), "as if alone again"
+    assert burst(race, 1, 4)[0].until(0) == pytest.approx(LAG_SHARE * PREFILL.of(0, 4)), "as if alone again"
 
 
 def test_received_blocks_extend_only_other_loads_deadlines() -> None:
     race = EngineDeadlines()
     first, second = burst(race, loads=2, blocks=4)
     before = first.until(1), second.until(1)
-    first.on_block_received(0)
+    first.on_received(Ranges.of([0]))
     assert (first.until(1), second.until(1)) == pytest.approx((before[0], before[1] + PREFILL.block_s))

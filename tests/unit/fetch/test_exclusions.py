@@ -11,8 +11,10 @@ KEY, OTHER = b"k" * 16, b"o" * 16
 def test_exclusion_applies_to_one_block() -> None:
     exclusions = Exclusions()
     exclusions.add(1, 7, KEY, 0.0)
-    assert exclusions.has(1, 7, KEY)
-    assert not exclusions.has(2, 7, KEY) and not exclusions.has(1, 8, KEY) and not exclusions.has(1, 7, OTHER)
+    assert exclusions.among(1, 7, [KEY])
+    assert (
+        not exclusions.among(2, 7, [KEY]) and not exclusions.among(1, 8, [KEY]) and not exclusions.among(1, 7, [OTHER])
+    )
 
 
 def test_exclusion_ends_when_lifted_or_expired() -> None:
@@ -22,9 +24,9 @@ def test_exclusion_ends_when_lifted_or_expired() -> None:
     exclusions.lift(1, 7, KEY)
     exclusions.lift(1, 7, KEY)
     exclusions.expire(TTL_S)
-    assert not exclusions.has(1, 7, KEY) and exclusions.has(2, 7, KEY)
+    assert not exclusions.among(1, 7, [KEY]) and exclusions.among(2, 7, [KEY])
     exclusions.expire(TTL_S + 1)
-    assert not exclusions.has(2, 7, KEY) and len(exclusions) == 0
+    assert not exclusions.among(2, 7, [KEY]) and len(exclusions) == 0
 
 
 def test_second_failure_restarts_the_ttl() -> None:
@@ -32,9 +34,9 @@ def test_second_failure_restarts_the_ttl() -> None:
     exclusions.add(1, 7, KEY, 0.0)
     exclusions.add(1, 7, KEY, 30.0)
     exclusions.expire(TTL_S + 1)
-    assert exclusions.has(1, 7, KEY) and len(exclusions) == 1
+    assert exclusions.among(1, 7, [KEY]) and len(exclusions) == 1
     exclusions.lift(1, 7, KEY)
-    assert not exclusions.has(1, 7, KEY)
+    assert not exclusions.among(1, 7, [KEY])
 
 
 def test_oldest_exclusion_is_dropped_when_full() -> None:
@@ -43,4 +45,4 @@ def test_oldest_exclusion_is_dropped_when_full() -> None:
         exclusions.add(i, 7, KEY, float(i))
     exclusions.add(module.BLOCKS_MAX, 7, KEY, 1e6)  # an existing entry needs no free space
     assert len(exclusions) == module.BLOCKS_MAX
-    assert not exclusions.has(9, 7, KEY) and exclusions.has(10, 7, KEY)
+    assert not exclusions.among(9, 7, [KEY]) and exclusions.among(10, 7, [KEY])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
+from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from unittest import mock
@@ -19,8 +20,10 @@ from p2pkv.fetch.estimates import Estimates
 from p2pkv.fetch.exclusions import Exclusions
 from p2pkv.fetch.fetcher import Fetcher
 from p2pkv.fetch.health import PeerHealth
-from p2pkv.fetch.plan import Estimate, Source
+from p2pkv.fetch.plan import Estimate, Source, SourceRuns, source_runs
 from p2pkv.fetch.schedule import BUSY_PAUSE_S, HORIZON_BLOCKS, TRIES_MAX
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.types import Status, Tier
 
@@ -35,6 +38,17 @@ class Slot:
     offset: int
     length: int = LENGTH
     end: str = ""  # "committed", "aborted" or "quarantined", once
+
+
+class Slots(list[Slot | None]):
+    """The fake store's range of slots."""
+
+    def select(self, flags: bytes) -> Slots:
+        assert len(flags) == len(self)
+        return Slots(itertools.compress(self, flags))
+
+    def compact(self) -> Slots:
+        return Slots(filter(None, self))
 
 
 class FakeStore:
@@ -52,9 +66,9 @@ class FakeStore:
     def block_bytes(self, namespace: int) -> int:
         return LENGTH
 
-    def reserve_all(self, namespace: int, keys: Sequence[bytes]) -> tuple[list[Slot], bytes]:
+    def reserve_range(self, namespace: int, keys: Sequence[bytes]) -> tuple[Slots, bytes]:
         given = [self.reserve(namespace, key) for key in keys]
-        slots = [each for each in given if isinstance(each, Slot)]
+        slots = Slots(each if isinstance(each, Slot) else None for each in given)
         return slots, bytes(Status.OK if isinstance(each, Slot) else each for each in given)
 
     def reserve(self, namespace: int, key: bytes) -> Slot | Status:
@@ -85,8 +99,14 @@ class FakeStore:
     def abort(self, place: Slot) -> None:
         self._end(place, "aborted")
 
-    def quarantine(self, place: Slot, token: tuple[str, int]) -> None:
-        self._end(place, "quarantined")
+    def abort_range(self, slots: Slots) -> None:
+        for slot in slots:
+            if not slot.end:
+                self.abort(slot)
+
+    def quarantine_range(self, slots: Slots, token: tuple[str, int]) -> None:
+        for slot in slots:
+            self._end(slot, "quarantined")
         self.tokens.append(token)
 
 
@@ -122,7 +142,9 @@ def settle(request: PullRequest, settled: dict[int, Status], placed: bool = Fals
         (slot.landing.commit if status is Status.OK else slot.landing.abort)(slot)
     there = bytes(placed and status is Status.OK for status in settled.values())
     came = list(settled.values()).count(Status.OK) * LENGTH
-    request.on_progress(list(settled), bytes(settled.values()), there, came)
+    request.on_progress(
+        Ranges.where(bytes(i in settled for i in range(len(request.hashes)))), bytes(settled.values()), there, came
+    )
 
 
 def responds(
@@ -134,12 +156,12 @@ def responds(
         if after_s:
             await asyncio.sleep(min(after_s, request.deadline_s))
             if after_s > request.deadline_s:
-                return PullResult([Status.TIMEOUT] * len(request.hashes), 0, "late")
+                return PullResult(bytes([Status.TIMEOUT]) * len(request.hashes), 0, "late")
         out = [statuses(key) for key in request.hashes]
         settled = {i: status for i, status in enumerate(out) if status in (Status.OK, Status.REJECTED, Status.MISS)}
         settle(request, settled)
         bad = frozenset(range(len(out))) - settled.keys()
-        return PullResult(out, 0, "some reason", bad if unsafe else frozenset(), 77)
+        return PullResult(bytes(out), 0, "some reason", Ranges.of(bad) if unsafe else EMPTY, 77)
 
     return pull
 
@@ -173,7 +195,7 @@ class Bench:
         self.peers = {node: Peer(behaviour) for node, behaviour in enumerate(behaviours, start=1)}
         self.held = held
         self.exclusions = Exclusions()
-        self.fetcher: Fetcher[Slot] = Fetcher(
+        self.fetcher = Fetcher(
             destination=self.landing,
             holders=self._holders,
             transport=lambda source: self.peers[source.node],
@@ -182,9 +204,9 @@ class Bench:
             exclusions=self.exclusions,
         )
 
-    def _holders(self, namespace: int, hashes: Sequence[bytes]) -> list[list[Source]]:
-        nodes = [list(self.peers) if self.held is None else self.held.get(key, []) for key in hashes]
-        return [[Source(node, Tier.DRAM) for node in some] for some in nodes]
+    def _holders(self, chain: Chain) -> SourceRuns:
+        nodes = [list(self.peers) if self.held is None else self.held.get(key, []) for key in chain.hashes]
+        return source_runs([Source(node, Tier.DRAM) for node in some] for some in nodes)
 
     async def fetch(self, keys: list[bytes], deadline_s: float = 5.0) -> list[Status]:
         reported: dict[int, Status] = {}
@@ -194,7 +216,7 @@ class Bench:
                 assert i not in reported, "reported twice"
                 reported[i] = status
 
-        await self.fetcher.fetch(NS, keys, deadline_s, on_fetched)
+        await self.fetcher.fetch(Chain.of(NS, keys), deadline_s, on_fetched)
         return [reported[i] for i in range(len(keys))]
 
     def is_clean(self) -> bool:
@@ -230,7 +252,7 @@ async def test_slow_connect_does_not_lower_the_throughput_estimate(connecting: b
         began = time.monotonic()
         await ended.wait()
         took_s = time.monotonic() - began
-        return PullResult([Status.LOST], 0, "cancelled", setup_s=took_s if connecting else 0.0)
+        return PullResult(bytes([Status.LOST]), 0, "cancelled", setup_s=took_s if connecting else 0.0)
 
     bench = Bench(never)
     bench.known.estimates = Estimates(lambda source: Estimate(0.1, 1e9))  # longer than any event loop stall
@@ -238,8 +260,7 @@ async def test_slow_connect_does_not_lower_the_throughput_estimate(connecting: b
     reported: list[Status] = []
     until = time.monotonic() + 0.3
     await bench.fetcher.fetch(
-        NS,
-        KEYS[:1],
+        Chain.of(NS, KEYS[:1]),
         5.0,
         lambda each: reported.extend(each.status for _ in each.positions),
         until=lambda _: until,
@@ -398,7 +419,7 @@ async def test_slightly_early_timeout_is_not_held_against_the_node() -> None:
     """The event loop's timers count whole milliseconds, and so may the transport's."""
 
     async def ends_early(request: PullRequest) -> PullResult:
-        return PullResult([Status.TIMEOUT] * len(request.hashes), 0, "cannot connect in time")
+        return PullResult(bytes([Status.TIMEOUT]) * len(request.hashes), 0, "cannot connect in time")
 
     bench = Bench(ends_early)
     assert Status.OK not in await bench.fetch(KEYS[:1], deadline_s=0.003)
@@ -411,7 +432,7 @@ async def test_blocks_after_a_slightly_early_timeout_are_timeouts_not_misses(
     monkeypatch,
 ) -> None:
     async def ends_early(request: PullRequest) -> PullResult:
-        return PullResult([Status.TIMEOUT] * len(request.hashes), 0, "no time left")
+        return PullResult(bytes([Status.TIMEOUT]) * len(request.hashes), 0, "no time left")
 
     monkeypatch.setattr("p2pkv.fetch.request.EARLY_S", 10.0)
     bench = Bench(ends_early, in_flight_bytes=LENGTH)
@@ -440,7 +461,7 @@ async def test_joined_fetch_retries_after_the_pull_fails() -> None:
         await asyncio.sleep(0.02)
         if first:
             first = False
-            return PullResult([Status.UNREACHABLE] * len(request.hashes), 0)
+            return PullResult(bytes([Status.UNREACHABLE]) * len(request.hashes), 0)
         return await responds()(request)
 
     bench = Bench(once_badly)
@@ -468,7 +489,9 @@ async def test_transport_exception_loses_no_slot_or_report() -> None:
 
     bench = Bench(broken)
     reported: list[Status] = []
-    task = bench.fetcher.fetch(NS, KEYS, 1.0, lambda each: reported.extend(each.status for _ in each.positions))
+    task = bench.fetcher.fetch(
+        Chain.of(NS, KEYS), 1.0, lambda each: reported.extend(each.status for _ in each.positions)
+    )
     await asyncio.wait([task])
     assert len(reported) == 6 and Status.OK not in reported
     assert bench.is_clean()
@@ -505,7 +528,7 @@ async def test_joined_background_fetch_gets_foreground_priority() -> None:
     bench = Bench(responds(), in_flight_bytes=room)
     admission = bench.fetcher.admission
     assert admission.take("first", room, lambda: None)
-    ahead = bench.fetcher.fetch(NS, KEYS[:2], 5.0, ignore_result, background=True)
+    ahead = bench.fetcher.fetch(Chain.of(NS, KEYS[:2]), 5.0, ignore_result, background=True)
     await asyncio.sleep(0)
     waiting = asyncio.ensure_future(bench.fetch(KEYS[:2]))
     for _ in range(10):
@@ -527,7 +550,7 @@ async def test_background_fetch_leaves_capacity_for_others() -> None:
     bench = Bench(waits)
     bench.fetcher.blocks_max = 4
     reported: dict[int, Status] = {}
-    ahead = bench.fetcher.fetch(NS, KEYS[:4], 5.0, record_into(reported), background=True)
+    ahead = bench.fetcher.fetch(Chain.of(NS, KEYS[:4]), 5.0, record_into(reported), background=True)
     waiting = asyncio.ensure_future(bench.fetch(KEYS[4:6]))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -548,11 +571,11 @@ async def test_cancel_stops_the_pulls_and_joined_fetches_take_over() -> None:
         called_off = asyncio.Event()
         request.cancel.on_cancel(called_off.set)
         await called_off.wait()
-        return PullResult([Status.LOST] * len(request.hashes), 0, "cancelled")
+        return PullResult(bytes([Status.LOST]) * len(request.hashes), 0, "cancelled")
 
     bench = Bench(hangs_once)
     reported: dict[int, Status] = {}
-    first = bench.fetcher.fetch(NS, KEYS[:2], 60.0, record_into(reported))
+    first = bench.fetcher.fetch(Chain.of(NS, KEYS[:2]), 60.0, record_into(reported))
     await asyncio.sleep(0)
     other = asyncio.ensure_future(bench.fetch(KEYS[:1], deadline_s=50.0))
     while not asked:
@@ -575,7 +598,7 @@ async def test_joined_fetch_can_be_cancelled() -> None:
     bench = Bench(when_told)
     first = asyncio.ensure_future(bench.fetch(KEYS[:2]))
     await asyncio.sleep(0)
-    second = bench.fetcher.fetch(NS, KEYS[:2], 60.0, ignore_result)
+    second = bench.fetcher.fetch(Chain.of(NS, KEYS[:2]), 60.0, ignore_result)
     await asyncio.sleep(0)
     bench.fetcher.cancel(second)
     await asyncio.wait_for(second, 5.0)
@@ -586,7 +609,7 @@ async def test_joined_fetch_can_be_cancelled() -> None:
 async def test_stop_ends_running_fetches_promptly() -> None:
     bench = Bench(responds(), in_flight_bytes=LENGTH)
     assert bench.fetcher.admission.take("whoever never gives it back", LENGTH, lambda: None)
-    fetching = bench.fetcher.fetch(NS, KEYS, 600.0, ignore_result)
+    fetching = bench.fetcher.fetch(Chain.of(NS, KEYS), 600.0, ignore_result)
     await asyncio.sleep(0)
     await asyncio.wait_for(bench.fetcher.stop(), 10.0)
     assert fetching.done() and bench.is_clean()
@@ -614,7 +637,7 @@ def paused(resumed: asyncio.Event, asked: asyncio.Event) -> Behaviour:
         for wait in waits:
             wait.cancel()
         if called_off.is_set():
-            return PullResult([Status.LOST] * len(request.hashes), 0, "cancelled")
+            return PullResult(bytes([Status.LOST]) * len(request.hashes), 0, "cancelled")
         return await responds()(request)
 
     return pull
@@ -661,7 +684,7 @@ async def test_bytes_reported_by_an_aborted_pull_do_not_close_the_breaker() -> N
 
     async def stalls_within_a_block(request: PullRequest) -> PullResult:
         result = await stuck(request)
-        request.on_progress([], b"", b"", LENGTH // 2)
+        request.on_progress(EMPTY, b"", b"", LENGTH // 2)
         return result
 
     bench = Bench(stalls_within_a_block)
@@ -752,10 +775,10 @@ async def test_fetch_outlasts_its_pulls_even_if_cancelling_raises() -> None:
         request.cancel.on_cancel(lambda: 1 // 0)
         asked.set()
         await ended.wait()
-        return PullResult([Status.LOST] * len(request.hashes), 0)
+        return PullResult(bytes([Status.LOST]) * len(request.hashes), 0)
 
     bench = Bench(pull)
-    fetching = bench.fetcher.fetch(NS, KEYS, 60.0, ignore_result)
+    fetching = bench.fetcher.fetch(Chain.of(NS, KEYS), 60.0, ignore_result)
     await asked.wait()
     bench.fetcher.cancel(fetching)
     done, _ = await asyncio.wait([fetching], timeout=0.05)
@@ -771,7 +794,7 @@ async def test_long_stall_counts_as_a_failed_pull() -> None:
     bench, published = Bench(paused(asyncio.Event(), asyncio.Event())), []
     bench.fetcher.stall_s, bench.fetcher.lost_s, bench.fetcher.on_pulled = 0.01, 0.05, published.append
     assert set(await asyncio.wait_for(bench.fetch(KEYS, deadline_s=60.0), 10.0)) != {Status.OK}
-    assert [pulled.failed for pulled in published] == [[Status.TIMEOUT] * len(KEYS)]
+    assert [pulled.failed for pulled in published] == [bytes([Status.TIMEOUT]) * len(KEYS)]
     assert not bench.fetcher.stats.pulls_taken_over
 
 
@@ -781,7 +804,7 @@ async def test_other_holders_take_over_from_a_stalled_one() -> None:
     bench.fetcher.stall_s = 0.01
     bench.held = {key: [1, 2] for key in KEYS} | {KEYS[5]: [1]}
     reported: dict[int, Status] = {}
-    fetching = bench.fetcher.fetch(NS, KEYS, 60.0, record_into(reported))
+    fetching = bench.fetcher.fetch(Chain.of(NS, KEYS), 60.0, record_into(reported))
     async with asyncio.timeout(10.0):
         while len(reported) < 5:
             await asyncio.sleep(0.001)
@@ -813,18 +836,17 @@ async def test_each_block_is_copied_to_the_place_of_its_position() -> None:
         seen.update(zip(request.hashes, request.places or [0], strict=True))
         await asyncio.sleep(0.01)
         settle(request, dict.fromkeys(range(len(request.hashes)), Status.OK), placed=True)
-        return PullResult([Status.OK] * len(request.hashes), 0)
+        return PullResult(bytes([Status.OK]) * len(request.hashes), 0)
 
     bench = Bench(places, places, held={key: [1 + i % 2] for i, key in enumerate(KEYS)}, in_flight_bytes=8 * LENGTH)
     other = asyncio.ensure_future(bench.fetch(KEYS[:1]))
     await asyncio.sleep(0)
     reported: dict[int, Fetched] = {}
     await bench.fetcher.fetch(
-        NS,
-        [*KEYS, KEYS[3]],
+        Chain.of(NS, [*KEYS, KEYS[3]]),
         5.0,
         lambda each: reported.update((i, each) for i in each.positions),
-        places=range(100, 107),
+        places=array("Q", range(100, 107)),
     )
     assert await other == [Status.OK]
     assert seen == {KEYS[0]: 0} | {key: 100 + i for i, key in enumerate(KEYS) if i}

@@ -39,8 +39,8 @@ def test_reported_load_adds_delay_and_own_pulls_count_once() -> None:
 def test_less_loaded_of_two_equal_holders_is_chosen(salt: int) -> None:
     scene = Scene()
     scene.load[1] = 100 * MIB
-    found = plan([[A, B]] * 4, scene.peers.estimate, block_bytes=MIB, deadline_s=9.0, salt=salt)
+    found = plan([(range(4), [A, B])], scene.peers.estimate, block_bytes=MIB, deadline_s=9.0, salt=salt)
     assert {run.source for run in found.runs} == {B}
     scene.load[1], scene.setup[2] = 0, 0.05
-    found = plan([[A, B]] * 4, scene.peers.estimate, block_bytes=MIB, deadline_s=9.0, salt=salt)
+    found = plan([(range(4), [A, B])], scene.peers.estimate, block_bytes=MIB, deadline_s=9.0, salt=salt)
     assert {run.source for run in found.runs} == {A}, "nor one that must be connected to first"

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.fetch.plan import ASK_S, SOURCES_MAX, Estimate, Plan, PlanLimit, Prefill, Source, plan
+from p2pkv.fetch.plan import ASK_S, SOURCES_MAX, STRIPES, Estimate, Plan, PlanLimit, Prefill, Source, plan, source_runs
 from p2pkv.types import Tier
 
 MIB = 1 << 20
@@ -21,7 +21,7 @@ def planned(
     sources: list[list[Source]], estimates: dict[Source, Estimate] | Estimate, deadline_s: float = 60.0, **more: object
 ) -> Plan:
     known = estimates if isinstance(estimates, dict) else dict.fromkeys(itertools.chain(*sources), estimates)
-    return plan(sources, known.__getitem__, block_bytes=MIB, deadline_s=deadline_s, **more)  # type: ignore[arg-type]
+    return plan(source_runs(sources), known.__getitem__, block_bytes=MIB, deadline_s=deadline_s, **more)  # type: ignore[arg-type]
 
 
 def test_four_equal_holders_each_get_a_quarter_in_chain_order() -> None:
@@ -29,9 +29,8 @@ def test_four_equal_holders_each_get_a_quarter_in_chain_order() -> None:
     four = planned([[A, B, C, D]] * 256, Estimate(0.001, GIGABIT))
     assert [len(run.positions) for run in four.runs] == [64] * 4
     assert one.pull_s / four.pull_s > 3.9
-    for run in four.runs:
-        gaps = {b - a for a, b in itertools.pairwise(run.positions)}
-        assert gaps == {4}, "what comes, comes in about the order in which it is needed"
+    for position in range(256):
+        assert four.arrival_s(position) <= one.arrival_s(position) / 4 + one.pull_s / STRIPES
 
 
 def test_a_slow_holder_costs_nothing() -> None:
@@ -49,7 +48,7 @@ def test_busy_holder_gets_fewer_blocks() -> None:
 
 def test_local_blocks_are_not_pulled() -> None:
     found = planned([[HERE, A]] * 4 + [[A]] * 4, {A: Estimate(0.01, GIGABIT), HERE: Estimate(0.0, float("inf"))})
-    assert {run.source: run.positions for run in found.runs} == {HERE: [0, 1, 2, 3], A: [4, 5, 6, 7]}
+    assert {run.source: list(run.positions) for run in found.runs} == {HERE: [0, 1, 2, 3], A: [4, 5, 6, 7]}
 
 
 def test_plan_ends_at_the_first_block_without_a_holder() -> None:
@@ -117,7 +116,9 @@ def test_each_source_is_estimated_once_however_long_the_chain_is() -> None:
         asked.append(source)
         return Estimate(0.0, 1e9)
 
-    plan([[Source(node, Tier.DRAM) for node in range(1, 101)]] * 512, estimate, block_bytes=MIB, deadline_s=60.0)
+    plan(
+        [(range(512), [Source(node, Tier.DRAM) for node in range(1, 101)])], estimate, block_bytes=MIB, deadline_s=60.0
+    )
     assert len(asked) == len(set(asked)) == 100
 
 
@@ -146,7 +147,6 @@ def test_plan_totals_are_consistent_with_its_runs(
     assigned = sorted(position for run in found.runs for position in run.positions)
     assert assigned == list(range(found.stop))
     for i, run in enumerate(found.runs):
-        assert run.positions == sorted(run.positions)
         assert all(run.source in sources[position] for position in run.positions)
         pace = paces[run.source]
         ends_s = (pace.start_s + len(run.positions) * MIB / pace.bytes_per_s) * pace.safety_factor
@@ -177,3 +177,13 @@ def test_failing_source_makes_recompute_win_sooner() -> None:
     chain, prefill = [[A]] * 10, Prefill(0.01)
     assert planned(chain, Estimate(0.0, MIB / 0.006), prefill=prefill).stop == 10
     assert planned(chain, Estimate(0.0, MIB / 0.006, failing=0.5), prefill=prefill).stop == 0
+
+
+def test_slow_source_contributes_the_blocks_that_arrive_during_the_prefix() -> None:
+    estimates = {A: Estimate(0.0, 1_000 * MIB), B: Estimate(0.0, 10.5 * MIB)}
+    assert planned([[A]] * 1_000 + [[B]] * 1_000, estimates, prefill=Prefill(0.01)).stop == 1_010
+
+
+def test_arrival_times_grow_within_a_range() -> None:
+    found = planned([[HERE]] * 10 + [[A]] * 1_000, Estimate(1.0, 100 * MIB))
+    assert [found.arrival_s(at) for at in (9, 10, 509, 1_009, 2_000)] == pytest.approx([0, 1.01, 6, 11, 11])

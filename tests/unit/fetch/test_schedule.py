@@ -15,6 +15,7 @@ from p2pkv.agent.peers.probes import DISK_ESTIMATE, SHARED_ESTIMATE
 from p2pkv.fetch.estimates import DEFAULT_SPREAD, Estimates, RateSample
 from p2pkv.fetch.plan import Estimate, Source
 from p2pkv.fetch.schedule import BUSY_PAUSE_MAX_S, TAKEOVERS_MAX, TRIES_MAX, Batch, Schedule
+from p2pkv.ranges import Ranges
 from p2pkv.types import Tier
 
 MIB = 1 << 20
@@ -54,7 +55,7 @@ class Simulation:
         self._count = itertools.count()
         self._over: set[Batch] = set()
         for position, sources in enumerate(holders):
-            self.schedule.offer([position], sources)
+            self.schedule.offer(Ranges.of([position]), sources)
 
     def _at(self, when: float, what: str, batch: Batch, position: int = -1) -> None:
         heapq.heappush(self._events, (when, next(self._count), what, batch, position))
@@ -77,8 +78,7 @@ class Simulation:
         self._over.add(batch)
         moved = (len(batch.positions) - len(batch.left)) * self.block_bytes
         left = len(batch.left) * self.block_bytes
-        for position in list(batch.left):
-            (self.schedule.cancelled if cancelled else self.schedule.failed)(batch, position)
+        (self.schedule.cancelled if cancelled else self.schedule.failed)(batch, batch.left)
         self.schedule.ended(batch)
         if down:
             self.schedule.exclude(batch.source.node)
@@ -89,7 +89,7 @@ class Simulation:
         for _ in range(100_000):
             for position in self.schedule.exhausted():
                 self.exhausted.add(position)
-                self.schedule.withdraw([position])
+                self.schedule.withdraw(Ranges.of([position]))
             while (batch := self.schedule.next(self.now)) is not None:
                 self._ask(batch)
             for batch in self.schedule.late(self.now):
@@ -107,8 +107,8 @@ class Simulation:
                     assert position not in self.landed_at, "a block has one writer"
                     self.landed_at[position] = self.now
                     self.estimates.on_bytes_received(batch.source, self.block_bytes)
-                    self.schedule.received(batch, [position], self.now)
-                    self.schedule.withdraw([position])
+                    self.schedule.received(batch, Ranges.of([position]), self.now)
+                    self.schedule.withdraw(Ranges.of([position]))
                 else:
                     self._end(batch, down=what == "broke")
             else:
@@ -175,7 +175,8 @@ def test_small_fetch_is_one_pull_however_many_holders() -> None:
     assert len(done.asked) == 1
 
 
-def test_long_fetch_is_assigned_one_horizon_at_a_time() -> None:
+def test_long_fetch_is_assigned_one_horizon_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.fetch.schedule.HORIZON_BLOCKS", 1_024)
     done = Simulation({A: Link(1.25e9), B: Link(1.25e9)}, [[A, B]] * 5000, block_bytes=64 << 10)
     took = done.to_end()
     assert len(done.landed_at) == 5000
@@ -185,7 +186,7 @@ def test_long_fetch_is_assigned_one_horizon_at_a_time() -> None:
 def test_scheduling_cost_per_block_does_not_grow_with_length() -> None:
     def lines_per_block(blocks: int) -> float:
         schedule = Schedule(lambda source: DEFAULT_ESTIMATE, block_bytes=MIB, batch_bytes_max=lambda: 1 << 30)
-        schedule.offer(range(blocks), [A])
+        schedule.offer(Ranges.span(0, blocks), [A])
         lines, before = itertools.count(), sys.gettrace()
 
         def count(*_):
@@ -227,7 +228,7 @@ def test_intermittently_busy_source_is_retried_until_done() -> None:
     schedule = Schedule(lambda source: DEFAULT_ESTIMATE, block_bytes=MIB, batch_bytes_max=lambda: MIB)
     now, waited = 0.0, []
     for position in range(20):
-        schedule.offer([position], [A])
+        schedule.offer(Ranges.of([position]), [A])
     for answers in [*[["busy"] * 3 + ["here"]] * 19, ["busy"] * 12 + ["here"]]:
         for answer in answers:
             batch = schedule.next(now)
@@ -235,9 +236,9 @@ def test_intermittently_busy_source_is_retried_until_done() -> None:
             schedule.requested(batch)
             [position] = batch.positions
             if answer == "busy":
-                schedule.busy(batch, position, now)
+                schedule.busy(batch, batch.positions, now)
             else:
-                schedule.received(batch, [position], now)
+                schedule.received(batch, Ranges.of([position]), now)
             schedule.ended(batch)
             assert not schedule.exhausted()
             if answer == "busy":
@@ -276,5 +277,16 @@ def test_the_first_read_of_a_lower_tier_is_small() -> None:
     """A batch's blocks are read concurrently, so in a large batch the first block would miss its deadline."""
     for estimate in DISK_ESTIMATE, SHARED_ESTIMATE:
         schedule = Schedule(lambda source, known=estimate: known, block_bytes=4 << 20, batch_bytes_max=lambda: 1 << 30)
-        schedule.offer(list(range(16)), [Source(1, Tier.SHARED)])
-        assert schedule.next(0.0).positions == [0, 1]
+        schedule.offer(Ranges.span(0, 16), [Source(1, Tier.SHARED)])
+        assert schedule.next(0.0).positions == Ranges.span(0, 2)
+
+
+def test_batch_is_not_taken_over_between_two_progress_reports() -> None:
+    schedule = Schedule(lambda source: Estimate(0.001, 50e9), block_bytes=MIB, batch_bytes_max=lambda: 1 << 40)
+    schedule.offer(Ranges.span(0, 4_000), [A, B])
+    schedule.pause(B.node)
+    schedule.requested(batch := schedule.next(0.0))
+    schedule.resume(B.node)
+    schedule.received(batch, batch.positions[:1_000], 0.02)
+    assert schedule.late(0.04) == []
+    assert schedule.late(0.05) == [batch]

@@ -8,6 +8,7 @@ import socket
 import struct
 import threading
 import time
+from array import array
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ import pytest
 import xxhash
 
 from p2pkv import _native
+from p2pkv._native import BlockRange
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import BlockState, Reservation
 from p2pkv.store.dram import DramStore
@@ -63,11 +65,10 @@ class Bench:
         self.memory.release()
         self.arena.close()
 
-    def reserve(self, length: int) -> Reservation:
+    def reserve(self, length: int) -> BlockRange:
         """Reserve another slot."""
-        slot = self.store.reserve(self.store.register(layout_of(length)), os.urandom(16), time.monotonic())
-        assert isinstance(slot, Reservation)
-        self.slots.append(slot)
+        slot, _ = self.store.reserve_range(self.store.register(layout_of(length)), [os.urandom(16)], time.monotonic())
+        self.slots += slot
         return slot
 
     def receive(
@@ -79,14 +80,24 @@ class Bench:
     def begin(
         self,
         fd: int,
-        slots: Sequence[Reservation],
+        slots: Sequence[BlockRange],
         job: int = 1,
         deadline_s: float = 60,
         progress_bytes: int = NEVER,
         places: Sequence[int] = (),
     ) -> bool:
         base = self.arena.base_address
-        return self.engine.receive(job, fd, REQUEST, self.store.core, base, slots, places, deadline_s, progress_bytes)
+        return self.engine.receive(
+            job,
+            fd,
+            REQUEST,
+            self.store.core,
+            base,
+            BlockRange.join(slots),
+            array("Q", places),
+            deadline_s,
+            progress_bytes,
+        )
 
     def content(self, index: int) -> bytes:
         """Return a slot's current bytes."""
@@ -165,7 +176,7 @@ def test_blocks_arrive_in_their_slots_and_are_committed(bench: Bench) -> None:
     assert end.statuses == dict.fromkeys(range(5), Status.OK)
     assert [bench.content(i) for i in range(5)] == blocks
     assert [slot.checksum for slot in bench.slots] == [xxhash.xxh3_128_digest(block) for block in blocks]
-    assert all(bench.store.lookup(slot.namespace, slot.key) is slot for slot in bench.slots)
+    assert all(bench.store.lookup_range(slot.namespace, [slot.key])[0] == slot for slot in bench.slots)
     assert sum(byte != 0xEE for byte in bytes(bench.memory)) <= 5 * LENGTH, "written to outside the slots"
 
 
@@ -215,6 +226,16 @@ def test_finished_blocks_are_reported_early(bench: Bench) -> None:
     assert end.events > 1 and end.statuses == dict.fromkeys(range(4), Status.OK)
 
 
+def test_blocks_are_reported_when_the_data_pauses(bench: Bench) -> None:
+    blocks = contents(2, 100)
+    bench.receive([100] * 2, deadline_s=600)
+    bench.asked()
+    bench.send(got(*blocks) + blocks[0])
+    assert select.select([bench.engine.fd], [], [], 30)[0]
+    [(_, final, _, first, statuses, *_)] = bench.engine.drain()
+    assert (final, first, statuses) == (False, 0, bytes([Status.OK]))
+
+
 def test_slow_peer_reports_progress(bench: Bench) -> None:
     """Even a few bytes must be reported, or the caller would consider the peer stalled."""
     [block] = contents(1)
@@ -239,7 +260,7 @@ def test_corrupt_byte_rejects_only_its_block(bench: Bench) -> None:
     bench.asked()
     bench.send(got(*blocks) + payload)
     assert bench.end().statuses == {0: Status.OK, 1: Status.REJECTED, 2: Status.OK}
-    assert bench.store.lookup(bench.slots[1].namespace, bench.slots[1].key) is None and bench.open == []
+    assert not any(bench.store.present(bench.slots[1].namespace, [bench.slots[1].key])) and bench.open == []
 
 
 @pytest.mark.parametrize(

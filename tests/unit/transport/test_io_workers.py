@@ -6,15 +6,18 @@ import asyncio
 import os
 import socket
 import time
+from array import array
 from collections.abc import AsyncIterator
 
 import pytest
 import xxhash
 
 from p2pkv import _native
+from p2pkv._native import BlockRange
 from p2pkv.store.arena import Arena
-from p2pkv.store.base import BlockState, Reservation
+from p2pkv.store.base import BlockState
 from p2pkv.store.dram import DramStore
+from p2pkv.transport.base import NO_PLACES
 from p2pkv.transport.io_workers import CopyOperation, IoWorkers, VerifyResult
 from p2pkv.types import Layout, Status
 
@@ -31,15 +34,13 @@ class Bench:
         self.namespace = self.store.register(LAYOUT)
         self.io = IoWorkers(self.store.core, self.arena.base_address, copy_threads=2, io_threads=1)
 
-    def reserve(self) -> Reservation:
-        slot = self.store.reserve(self.namespace, os.urandom(16), time.monotonic())
-        assert isinstance(slot, Reservation)
-        return slot
+    def reserve(self) -> BlockRange:
+        return self.store.reserve_range(self.namespace, [os.urandom(16)], time.monotonic())[0]
 
-    def land(self, content: bytes) -> Reservation:
+    def land(self, content: bytes) -> BlockRange:
         """Reserve a slot and fill it, as a transfer would."""
         slot = self.reserve()
-        self.arena.view(slot.offset, SIZE)[:] = content
+        self.arena.view(slot[0].offset, SIZE)[:] = content
         return slot
 
 
@@ -55,13 +56,13 @@ async def bench() -> AsyncIterator[Bench]:
 
 async def test_received_blocks_are_verified_committed_and_placed(bench: Bench) -> None:
     contents = [os.urandom(SIZE) for _ in range(4)]
-    slots = [bench.land(content) for content in contents]
+    slots = BlockRange.join([bench.land(content) for content in contents])
     region = bytearray(4 * SIZE)
     base = _native.address_of(region)
     checksums = [xxhash.xxh3_128_digest(content) for content in contents]
     checksums[2] = bytes(16)  # does not match the received bytes
     places = [base, 0, base + 2 * SIZE, base + 3 * SIZE]
-    proven = await bench.io.verify(slots, places, b"".join(checksums), deadline_s=10.0)
+    proven = await bench.io.verify(slots, array("Q", places), b"".join(checksums), deadline_s=10.0)
     assert proven == VerifyResult(bytes([Status.OK, Status.OK, Status.REJECTED, Status.OK]), bytes([1, 0, 0, 1]))
     assert [slot.state == BlockState.LIVE for slot in slots] == [True, True, False, True]
     assert region[:SIZE] == contents[0] and region[3 * SIZE :] == contents[3] and not any(region[SIZE : 2 * SIZE])
@@ -71,7 +72,7 @@ async def test_block_too_late_for_its_place_is_still_committed(bench: Bench) -> 
     content = os.urandom(SIZE)
     region = bytearray(SIZE)
     block, place = bench.land(content), _native.address_of(region)
-    proven = await bench.io.verify([block], [place], xxhash.xxh3_128_digest(content), deadline_s=0.0)
+    proven = await bench.io.verify(block, array("Q", [place]), xxhash.xxh3_128_digest(content), deadline_s=0.0)
     assert proven == VerifyResult(bytes([Status.OK]), bytes([0])) and not any(region)
 
 
@@ -93,11 +94,11 @@ async def test_a_transfer_ends_although_its_callback_raises(bench: Bench, caplog
     with near:
         block = bench.reserve()
         receiving = asyncio.create_task(
-            bench.io.receive(near, b"please", [block], (), deadline_s=60.0, on_received=broken)
+            bench.io.receive(near, b"please", block, NO_PLACES, deadline_s=60.0, on_received=broken)
         )
         await asyncio.wait([receiving], timeout=10.0)
         assert receiving.done() and "a bug" in caplog.text
-        bench.store.abort(block)
+        bench.store.abort_range(block)
 
 
 async def test_cancelled_receive_returns_once_memory_and_socket_are_free(bench: Bench) -> None:
@@ -106,7 +107,7 @@ async def test_cancelled_receive_returns_once_memory_and_socket_are_free(bench: 
     with near, far:
         block = bench.reserve()
         receiving = asyncio.create_task(
-            bench.io.receive(near, b"please", [block], (), deadline_s=60.0, on_received=lambda *_: None)
+            bench.io.receive(near, b"please", block, NO_PLACES, deadline_s=60.0, on_received=lambda *_: None)
         )
         loop = asyncio.get_running_loop()
         far.setblocking(False)
@@ -116,4 +117,21 @@ async def test_cancelled_receive_returns_once_memory_and_socket_are_free(bench: 
         assert receiving.cancelled()
         far.send(b"x")  # the I/O thread must no longer read the socket
         assert near.recv(10) == b"x"
-        bench.store.abort(block)
+        bench.store.abort_range(block)
+
+
+async def test_blocks_are_copied_between_packed_offsets(bench: Bench) -> None:
+    source, target = bytearray(b"aabbcc"), bytearray(b"......")
+    bases = {"to_base": _native.address_of(target), "source_base": _native.address_of(source)}
+    copied = await bench.io.copy_blocks(CopyOperation.COPY_HASH, array("Q", [4, 0]), array("Q", [0, 2]), 2, **bases)
+    assert target == b"bb..aa" and copied.digest(1) == xxhash.xxh3_128_digest(b"bb")
+    with pytest.raises(ValueError, match="one destination per block"):
+        await bench.io.copy_blocks(CopyOperation.COPY, b"", array("Q", [0]), 2, **bases)
+
+
+async def test_range_with_a_hole_is_refused(bench: Bench) -> None:
+    hole = bench.store.lookup_range(bench.namespace, [bytes(16)])
+    with pytest.raises(ValueError, match="slot"):
+        await bench.io.verify(hole, NO_PLACES, bytes(16), deadline_s=10.0)
+    with pytest.raises(ValueError, match="slot"):
+        await bench.io.copy_blocks(CopyOperation.HASH, b"", hole.offsets(), SIZE)

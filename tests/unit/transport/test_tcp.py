@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pkv._native import BlockRange
 from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.transport.io_workers import TransferCode, TransferResult
 from p2pkv.transport.tcp import pool
@@ -74,7 +75,9 @@ async def test_bursts_reuse_connections_and_the_surplus_is_closed_later(monkeypa
 
     reader = transport(open_data, receive=receive)
     for _ in range(5):
-        await asyncio.gather(*(reader.pull(PullRequest(1, 7, [], [], 10.0, print, CancelToken())) for _ in range(40)))
+        await asyncio.gather(
+            *(reader.pull(PullRequest(1, 7, [], BlockRange(), 10.0, print, CancelToken())) for _ in range(40))
+        )
     assert len(dialed) == 40
     async with asyncio.timeout(20.0):
         while (left := sum(ours.fileno() >= 0 for ours, _ in dialed)) > 8:
@@ -120,7 +123,7 @@ async def test_release_is_sent_unless_another_get_follows_soon(
 
     reader = transport(open_data, receive=receive)
     await reader.prepare(1)
-    await reader.pull(PullRequest(1, 7, [], [], 10.0, lambda *news: None, CancelToken()))
+    await reader.pull(PullRequest(1, 7, [], BlockRange(), 10.0, lambda *news: None, CancelToken()))
     async with asyncio.timeout(10.0):
         assert await asyncio.get_running_loop().sock_recv(owners, 100) == pool.RELEASE_NOW
     reader.peer_gone(1)
@@ -136,8 +139,8 @@ async def test_dial_can_be_cancelled_just_as_it_times_out() -> None:
         finally:
             call_off()
 
-    request = PullRequest(1, 7, [b"k" * 16], [SimpleNamespace(length=1)], 0.01, print, call_off)  # type: ignore[list-item]
-    assert (await transport(open_data).pull(request)).statuses == [Status.TIMEOUT]
+    request = PullRequest(1, 7, [b"k" * 16], BlockRange(), 0.01, print, call_off)
+    assert (await transport(open_data).pull(request)).statuses == bytes([Status.TIMEOUT])
 
 
 @pytest.mark.parametrize(

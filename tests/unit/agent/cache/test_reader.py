@@ -56,8 +56,7 @@ class FakeFetcher:
 
     def fetch(
         self,
-        namespace: int,
-        hashes: Sequence[bytes],
+        chain: Chain,
         deadline_s: float,
         on_fetched: OnFetched,
         *,
@@ -65,7 +64,7 @@ class FakeFetcher:
         places: Sequence[int],
         until: Callable[[int], float] | None,
     ) -> asyncio.Task[object]:
-        self.keys, self.places = [hashes[i] for i in positions], [places[i] for i in positions]
+        self.keys, self.places = [chain.hashes[i] for i in positions], [places[i] for i in positions]
         self.on_fetched = on_fetched
         self.asked.set()
         return asyncio.create_task(self.end.wait())

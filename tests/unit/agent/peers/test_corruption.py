@@ -30,7 +30,7 @@ class Reader:
         )
 
     def excluded(self, node: int) -> list[bytes]:
-        return [key for key in KEYS if self.corruption.exclusions.has(node, NS, key)]
+        return [key for key in KEYS if self.corruption.exclusions.among(node, NS, [key])]
 
 
 @pytest.fixture

@@ -53,13 +53,13 @@ class Scene:
             assert self.disk.write(LAYOUT.namespace, key, memory(bytes(SIZE)), b"another checksum", lambda: True)
 
     async def pull(self, keys: list[bytes]) -> list[Status]:
-        slots, _ = self.store.reserve_all(LAYOUT.namespace, keys, 0.0)
+        slots, _ = self.store.reserve_range(LAYOUT.namespace, keys, 0.0)
         pulled = await self.transport.pull(
             PullRequest(0, LAYOUT.namespace, keys, slots, 10.0, lambda *news: None, CancelToken())
         )
         for slot in slots:
             self.store.core.abort(slot)
-        return pulled.statuses
+        return list(pulled.statuses)
 
 
 @pytest.fixture

@@ -114,7 +114,7 @@ def test_router_predicts_what_the_agent_fetches(memory_gain: float, disk_gain: f
     windowed = predict([here], Request("m", TOKENS, BLOCKS), match._replace(windows=[(16, 1.0)]))
     assert windowed[0].pulled in (0, TOKENS), "a shorter prefix lacks its window"
     in_memory = plan(
-        [[Source(3, Tier.DRAM)]] * half,
+        [(range(half), [Source(3, Tier.DRAM)])],
         lambda source: Estimate(0, rates[source]),
         block_bytes=160_000,
         deadline_s=60,

@@ -145,7 +145,7 @@ async def test_blocks_are_settled_while_others_are_in_flight(reader: Reader) -> 
         assert len(reader.news) < landed
         reader.script.say((wire.Ended(), request_id))
     result = await pull
-    assert (result.statuses, result.bytes_moved, result.unsafe) == ([Status.OK] * 3, 3 * length, frozenset())
+    assert (list(result.statuses), result.bytes_moved, set(result.unsafe)) == ([Status.OK] * 3, 3 * length, frozenset())
     assert reader.news == [([0], length), ([1], 2 * length), ([2], 3 * length)]
     assert reader.owner.pins[0].serve, "without RDMA hardware the owner's process has to take part"
     await asyncio.wait_for(reader.owner.released.wait(), 30)
@@ -157,7 +157,7 @@ async def test_local_process_death_during_a_read_is_not_a_peer_failure(reader: R
     await reader.read()
     reader.die()
     result = await pull
-    assert result.statuses == [Status.LOST]
+    assert list(result.statuses) == [Status.LOST]
     assert "the NIXL process died" in result.reason
 
 
@@ -165,7 +165,7 @@ async def test_local_process_death_while_connecting_is_not_a_peer_failure(reader
     pull = reader.pull()
     await reader.script.hear()
     reader.die()
-    assert (await pull).statuses == [Status.LOST]
+    assert list((await pull).statuses) == [Status.LOST]
 
 
 async def test_local_process_restart_is_not_a_peer_failure(reader: Reader) -> None:
@@ -174,7 +174,7 @@ async def test_local_process_restart_is_not_a_peer_failure(reader: Reader) -> No
     reader.die()
     await pull
     assert not reader.transport.ready
-    assert (await reader.pull()).statuses == [Status.LOST]
+    assert list((await reader.pull()).statuses) == [Status.LOST]
 
 
 async def test_failed_transfer_is_unreachable_and_reconnects(reader: Reader) -> None:
@@ -183,7 +183,7 @@ async def test_failed_transfer_is_unreachable_and_reconnects(reader: Reader) -> 
     request_id = await reader.read()
     reader.script.say((wire.Failed("because"), request_id))
     result = await pull
-    assert (result.statuses, result.unsafe) == ([Status.UNREACHABLE], {0}), "parts of it may still land"
+    assert (list(result.statuses), set(result.unsafe)) == ([Status.UNREACHABLE], {0}), "parts of it may still land"
     assert "because" in result.reason
     reader.script.say((wire.Ended(), request_id))
     async with asyncio.timeout(30):
@@ -199,7 +199,7 @@ async def test_unresponsive_peer_times_out_at_the_deadline(reader: Reader) -> No
     await reader.connect()
     await reader.read()
     result = await pull
-    assert (result.statuses, result.unsafe) == ([Status.TIMEOUT], {0})
+    assert (list(result.statuses), set(result.unsafe)) == ([Status.TIMEOUT], {0})
     assert reader.transport.setup_s(NODE) == 0, "it may only be slow"
 
 
@@ -207,7 +207,7 @@ async def test_a_busy_peer_is_busy(reader: Reader) -> None:
     reader.owner.busy = True
     pull = reader.pull()
     await reader.connect()
-    assert (await pull).statuses == [Status.BUSY]
+    assert list((await pull).statuses) == [Status.BUSY]
 
 
 async def test_cancelled_pull_ends_at_once_and_lists_unsafe_slots(reader: Reader) -> None:
@@ -215,7 +215,7 @@ async def test_cancelled_pull_ends_at_once_and_lists_unsafe_slots(reader: Reader
     await reader.connect()
     await reader.read()
     reader.cancel()
-    assert (await pull).unsafe == {0}
+    assert set((await pull).unsafe) == {0}
 
 
 @pytest.mark.parametrize("status", [Status.TIMEOUT, Status.LOST])
@@ -225,7 +225,7 @@ async def test_late_lease_is_released(reader: Reader, status: Status) -> None:
     await reader.connect()
     if status is Status.LOST:
         reader.cancel()
-    assert (await pull).statuses == [status]
+    assert list((await pull).statuses) == [status]
     assert not reader.owner.released.is_set()
     reader.owner.answers.set()
     await asyncio.wait_for(reader.owner.released.wait(), 30)
@@ -235,7 +235,7 @@ async def test_blocks_of_another_length_are_not_read(reader: Reader) -> None:
     reader.owner.length = 2 * LENGTH
     pull = reader.pull()
     await reader.connect()
-    assert (await pull).statuses == [Status.INVALID]
+    assert list((await pull).statuses) == [Status.INVALID]
 
 
 async def test_replaced_owner_process_is_reconnected_and_retried(reader: Reader) -> None:
@@ -248,7 +248,7 @@ async def test_replaced_owner_process_is_reconnected_and_retried(reader: Reader)
     assert await reader.script.hear() == (wire.Disconnect(OWNER.name), 0)
     await reader.connect()
     reader.script.say((wire.Ended(), await reader.read()))
-    assert (await pull).statuses == [Status.OK]
+    assert list((await pull).statuses) == [Status.OK]
 
 
 async def test_huge_block_reports_progress_and_is_verified_when_complete(reader: Reader) -> None:
@@ -264,7 +264,7 @@ async def test_huge_block_reports_progress_and_is_verified_when_complete(reader:
             [(OWNER.base + n * part, part, 0)],
         )
         reader.script.say((wire.Ended(), request_id))
-    assert (await pull).statuses == [Status.OK]
+    assert list((await pull).statuses) == [Status.OK]
     assert reader.news == [([], n * part) for n in range(1, 16)] + [([0], 1 << 30)]
 
 
@@ -274,7 +274,7 @@ async def test_partly_received_block_fails_and_is_quarantined(reader: Reader) ->
     await reader.connect()
     reader.script.say((wire.Ended(), await reader.read()), (wire.Failed("because"), await reader.read()))
     result = await pull
-    assert (result.statuses, result.unsafe) == ([Status.UNREACHABLE], {0})
+    assert (list(result.statuses), set(result.unsafe)) == ([Status.UNREACHABLE], {0})
 
 
 @pytest.mark.parametrize("fault", ["fails", "stalls", "stalls after the pull ended", "local"])
@@ -293,9 +293,9 @@ async def test_a_broken_path_is_reported_for_failover(monkeypatch: pytest.Monkey
     elif fault != "stalls":
         reader.cancel()
     result = await pulling
-    assert reader.cancel.cancelled or result.statuses == [Status.LOST]
+    assert reader.cancel.cancelled or list(result.statuses) == [Status.LOST]
     if fault != "local":
-        assert result.unsafe == {0}
+        assert set(result.unsafe) == {0}
         await asyncio.wait_for(failed.wait(), 60)
     assert reader.transport.avoids(NODE) == (fault != "local")
     await reader.transport.stop()

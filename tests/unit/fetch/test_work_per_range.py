@@ -1,0 +1,111 @@
+"""The fetcher's work follows ranges and time, and fragmented requests still get each block's own result."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pkv.fetch import request as request_module
+from p2pkv.fetch.destination import Fetched
+from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
+from p2pkv.transport.base import PullRequest, PullResult
+from p2pkv.types import Status
+from tests.unit.fetch.test_fetcher import KEYS, NS, Bench, paused, record_into, responds, settle
+
+NEVER_S = 600.0
+
+
+@pytest.mark.parametrize("first_holder", [Status.OK, Status.MISS])
+async def test_python_work_does_not_grow_with_the_prompt(first_holder: Status, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
+
+    async def lines(blocks: int) -> int:
+        bench = Bench(responds(lambda _: first_holder), responds(), room=blocks)
+        keys, count, before = [n.to_bytes(8) for n in range(blocks)], itertools.count(), sys.gettrace()
+
+        def trace(frame, *_):
+            if frame.f_globals["__name__"].startswith("p2pkv."):
+                next(count)
+                return trace
+            return None
+
+        sys.settrace(trace)
+        try:
+            results = await asyncio.gather(bench.fetch(keys, NEVER_S), bench.fetch(keys[7:], NEVER_S))
+        finally:
+            sys.settrace(before)
+        assert {*results[0], *results[1]} == {Status.OK} and bench.is_clean()
+        return next(count)
+
+    assert await lines(6_144) < 1.2 * await lines(1_536)
+
+
+async def test_progress_reports_are_delivered_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
+    monkeypatch.setattr(request_module, "DELIVERY_DELAY_S", NEVER_S)
+
+    async def one_by_one(request: PullRequest) -> PullResult:
+        for i in reversed(range(len(KEYS))):
+            settle(request, {i: Status.OK})
+            await asyncio.sleep(0)
+        return PullResult(bytes(len(KEYS)), 0)
+
+    reports: list[Fetched] = []
+    await Bench(one_by_one).fetcher.fetch(Chain.of(NS, KEYS), NEVER_S, reports.append)
+    assert reports == [Fetched(Ranges.span(0, len(KEYS)), Status.OK, False)]
+
+
+async def stalls_after_one_block(request: PullRequest) -> PullResult:
+    settle(request, {0: Status.OK})
+    return await paused(asyncio.Event(), asyncio.Event())(request)
+
+
+async def test_received_block_does_not_wait_for_a_stalled_pull(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
+    bench, reports = Bench(stalls_after_one_block), asyncio.Queue[Fetched]()
+    bench.fetcher.fetch(Chain.of(NS, KEYS), NEVER_S, reports.put_nowait)
+    assert await reports.get() == Fetched(Ranges.span(0, 1), Status.OK, False)
+    await bench.fetcher.stop()
+    assert bench.is_clean()
+
+
+async def test_block_that_awaits_delivery_is_not_recomputed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(request_module, "DELIVERY_DELAY_S", NEVER_S)
+    bench, reported = Bench(stalls_after_one_block), {}
+    await bench.fetcher.fetch(
+        Chain.of(NS, KEYS[:2]), NEVER_S, record_into(reported), until=lambda _: 0.0 if bench.landing.here else math.inf
+    )
+    assert reported == {0: Status.OK, 1: Status.RECOMPUTE} and bench.is_clean()
+
+
+async def test_exception_in_the_callback_leaks_no_slot_or_claim() -> None:
+    bench = Bench(responds())
+    with pytest.raises(ZeroDivisionError):
+        await bench.fetcher.fetch(Chain.of(NS, KEYS), NEVER_S, lambda _: 1 // 0)
+    assert bench.is_clean() and bench.fetcher.admission.used_bytes == 0
+
+
+async def test_unknown_status_from_a_peer_is_invalid() -> None:
+    assert await Bench(responds(lambda _: 200)).fetch(KEYS[:2]) == [Status.INVALID] * 2
+
+
+@given(st.lists(st.lists(st.sampled_from(KEYS), max_size=8), min_size=2, max_size=4), st.sets(st.sampled_from(KEYS)))
+def test_overlapping_fetches_in_any_order_get_their_own_results(prompts: list[list[bytes]], held: set[bytes]) -> None:
+    def status_of(key: bytes) -> Status:
+        return Status.OK if key in held else Status.MISS
+
+    async def run() -> None:
+        bench = Bench(responds(status_of))
+        results = await asyncio.gather(*(bench.fetch(keys, NEVER_S) for keys in prompts))
+        assert results == [list(map(status_of, keys)) for keys in prompts]
+        pulled = [key for asked in bench.peers[1].asked for key in asked if key in held]
+        assert len(pulled) == len(set(pulled)) and bench.is_clean()
+
+    asyncio.run(run())
