@@ -134,6 +134,11 @@ class Fetcher:
         """Return the current maximum size, in bytes, of the batch of blocks in one request to a source."""
         return self.admission.limit_bytes // (self._batch_limit_divisor if len(self._fetches) > 1 else 1)
 
+    def deliver_received(self) -> None:
+        """Make all fetches report the blocks that they have received, without waiting for more."""
+        for fetch in list(self._fetches.values()):
+            fetch.deliver()
+
     def on_peer_recovered(self, node: int) -> None:
         """Close the circuit breaker of a node that responds again, and let running fetches resume using the node."""
         self.peers.record_success(node)

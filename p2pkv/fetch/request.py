@@ -42,9 +42,13 @@ CHECK_DELAY_S: Final = 0.002
 """Delay in seconds before a fetch checks for slow or stalled block requests. The delay lets one check cover several
 state changes, and lets a fast fetch finish without any check.
 """
-DELIVERY_DELAY_S: Final = 0.01
-"""Maximum time in seconds that received blocks wait for the rest of their request. Each delivery costs a lease, replies
-and an announcement, so the number of deliveries must follow time instead of bytes.
+DELIVERY_DELAY_S: Final = 0.1
+"""Maximum time in seconds that received blocks wait for the rest of their request. Each delivery costs a lease, a reply
+to every rank and an announcement, so the number of deliveries must not follow the number of bytes.
+"""
+EARLY_DELIVERY_BYTES: Final = 128 << 20
+"""Received blocks of at least this size, which a GPU takes milliseconds to copy, are delivered once they make up half
+of what the caller still awaits. The caller's copies thus overlap the transfer, and the last copy is short.
 """
 DEAD_CONNECTION_FACTOR: Final = 6
 """Multiplier for the stall timeout of a KV block request whose peer still responds on other connections. The request is
@@ -182,8 +186,7 @@ class FetchRequest:
             if handle is not None:
                 handle.cancel()
         self._next = self._timer = self._delivery = None
-        for pull in self._pulls.values():  # first, so that no deadline applies to a block that has arrived
-            self._deliver(pull)
+        self.deliver()  # first, so that no deadline applies to a block that has arrived
         if not self._ending:
             try:
                 if self._advance(time.monotonic()):
@@ -211,6 +214,8 @@ class FetchRequest:
         """
         if not self._claims.left or self._cancelled or now >= self._deadline:
             return False
+        if now >= self._recompute_deadline():
+            self._fetcher.deliver_received()  # the progress of the engine's other loads extends this deadline
         if now >= self._recompute_deadline():
             self._recompute = True
             self._fetcher.stats.blocks_overtaken += len(self._claims.left)
@@ -411,7 +416,7 @@ class FetchRequest:
         request's bytes are released from the in-flight limit.
         """
         fetcher, batch = self._fetcher, pull.batch
-        self._deliver(pull)
+        self.deliver()
         if pull.unsettled:
             if result is not None and result.unsafe:
                 unsafe = pull.slots.select(result.unsafe.flags(len(pull.keys)))
@@ -433,16 +438,19 @@ class FetchRequest:
         if time.monotonic() > self._deadline + OVERRUN_GRACE_S:
             log.warning("%s pull from node %s overran its deadline", transport.name, fetcher.label(batch.source.node))
 
-    def _deliver(self, pull: Pull) -> None:
-        """Report the blocks that a request has received since the last call, and announce them to peers."""
-        if not pull.arrived:
+    def deliver(self) -> None:
+        """Report the blocks that were received since the last call, and announce them to peers."""
+        fetcher, arrived = self._fetcher, EMPTY
+        for batch, pull in self._pulls.items():
+            if pull.arrived:
+                positions, own = batch.positions.at(pull.arrived), batch.source.node == 0
+                self._claims.report(batch.positions.at(pull.placed), Status.OK, True, own=own)
+                self._claims.report(positions, Status.OK, own=own)
+                self.schedule.received(batch, positions, pull.arrived_at)
+                arrived |= positions
+                pull.arrived = pull.placed = EMPTY
+        if not arrived:
             return
-        fetcher, batch, own = self._fetcher, pull.batch, pull.batch.source.node == 0
-        arrived, placed = batch.positions.at(pull.arrived), batch.positions.at(pull.placed)
-        pull.arrived = pull.placed = EMPTY
-        self._claims.report(placed, Status.OK, True, own=own)
-        self._claims.report(arrived, Status.OK, own=own)
-        self.schedule.received(batch, arrived, pull.arrived_at)
         fetcher.stats.blocks_pulled += len(arrived)
         fetcher.stats.bytes_pulled += len(arrived) * self._block_bytes
         try:
@@ -462,8 +470,11 @@ class FetchRequest:
             pull.arrived |= verified
             pull.placed |= indices.having(placed) & verified
             pull.arrived_at = now
+            waiting = sum(len(each.arrived) for each in self._pulls.values())
             if not pull.unsettled or self._ending:
-                self._deliver(pull)
+                self.deliver()
+            elif 2 * waiting >= len(self._claims.left) and waiting * self._block_bytes >= EARLY_DELIVERY_BYTES:
+                self._schedule_step()
             elif self._delivery is None:
                 self._delivery = self._loop.call_later(DELIVERY_DELAY_S, self._step)
         if moved_bytes > pull.received_bytes:

@@ -17,7 +17,7 @@ from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.types import Status
-from tests.unit.fetch.test_fetcher import KEYS, NS, Bench, paused, record_into, responds, settle
+from tests.unit.fetch.test_fetcher import KEYS, LENGTH, NS, Bench, paused, record_into, responds, settle
 
 NEVER_S = 600.0
 
@@ -47,19 +47,23 @@ async def test_python_work_does_not_grow_with_the_prompt(first_holder: Status, m
     assert await lines(6_144) < 1.2 * await lines(1_536)
 
 
-async def test_progress_reports_are_delivered_together(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("early_blocks", "sizes"), [(100, [64]), (8, [32, 16, 8, 8])])
+async def test_progress_is_delivered_in_a_few_shrinking_parts(
+    early_blocks: int, sizes: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(request_module, "EARLY_DELIVERY_BYTES", early_blocks * LENGTH)
     monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
     monkeypatch.setattr(request_module, "DELIVERY_DELAY_S", NEVER_S)
 
     async def one_by_one(request: PullRequest) -> PullResult:
-        for i in reversed(range(len(KEYS))):
+        for i in reversed(range(64)):
             settle(request, {i: Status.OK})
             await asyncio.sleep(0)
-        return PullResult(bytes(len(KEYS)), 0)
+        return PullResult(bytes(64), 0)
 
     reports: list[Fetched] = []
-    await Bench(one_by_one).fetcher.fetch(Chain.of(NS, KEYS), NEVER_S, reports.append)
-    assert reports == [Fetched(Ranges.span(0, len(KEYS)), Status.OK, False)]
+    await Bench(one_by_one).fetcher.fetch(Chain.of(NS, [n.to_bytes(8) for n in range(64)]), NEVER_S, reports.append)
+    assert [len(each.positions) for each in reports] == sizes
 
 
 async def stalls_after_one_block(request: PullRequest) -> PullResult:
@@ -83,6 +87,17 @@ async def test_block_that_awaits_delivery_is_not_recomputed(monkeypatch: pytest.
         Chain.of(NS, KEYS[:2]), NEVER_S, record_into(reported), until=lambda _: 0.0 if bench.landing.here else math.inf
     )
     assert reported == {0: Status.OK, 1: Status.RECOMPUTE} and bench.is_clean()
+
+
+async def test_undelivered_blocks_of_another_fetch_extend_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
+    monkeypatch.setattr(request_module, "DELIVERY_DELAY_S", NEVER_S)
+    bench, first, second = Bench(stalls_after_one_block), {}, {}
+    bench.fetcher.fetch(Chain.of(NS, KEYS[:2]), NEVER_S, record_into(first))
+    await asyncio.sleep(0)
+    bench.fetcher.fetch(Chain.of(NS, KEYS[2:]), NEVER_S, record_into(second), until=lambda _: math.inf if first else 0)
+    assert not second
+    await bench.fetcher.stop()
 
 
 async def test_exception_in_the_callback_leaks_no_slot_or_claim() -> None:
