@@ -42,7 +42,7 @@ function(add_extension name directory)
   install(TARGETS ${name} LIBRARY DESTINATION ${directory})
 endfunction()
 
-file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/native/bindings/*.cpp p2pkv/store/core/*.cpp)
+file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS p2pkv/native/*.cpp p2pkv/native/bindings/*.cpp p2pkv/native/disk/*.cpp p2pkv/store/core/*.cpp)
 list(APPEND NATIVE_SOURCES p2pkv/index/core/index_key.cpp)
 add_extension(_native p2pkv ${NATIVE_SOURCES})
 target_include_directories(_native SYSTEM PRIVATE third_party/xxhash)

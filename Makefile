@@ -46,7 +46,7 @@ UNIT := not e2e and not cluster and not nixl and not root and not deep
 
 # Directories are included, because adding or removing a file changes their modification time.
 NATIVE_SOURCES := CMakeLists.txt p2pkv/native p2pkv/store/core p2pkv/index/core p2pkv/gossip/core p2pkv/gossip/simulator \
-  $(wildcard p2pkv/native/* p2pkv/native/bindings/* p2pkv/store/core/* p2pkv/index/core/* p2pkv/gossip/core/* p2pkv/gossip/simulator/* third_party/xxhash/*)
+  $(wildcard p2pkv/native/* p2pkv/native/bindings/* p2pkv/native/disk/* p2pkv/store/core/* p2pkv/index/core/* p2pkv/gossip/core/* p2pkv/gossip/simulator/* third_party/xxhash/*)
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export NO_MKDOCS_2_WARNING := 1

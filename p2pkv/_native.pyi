@@ -43,6 +43,79 @@ class Mapping:
     def __len__(self) -> int: ...
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
+class JournalFile:
+    """The open file of a disk's journal, to which native threads append too. Thread-safe."""
+
+    def switch_to(self, fd: int) -> None:
+        """Continue in an empty file, or in none if ``fd`` is -1. The caller may then close the previous one."""
+
+    def append(self, records: bytes | memoryview) -> None:
+        """Append all of the records, or none and raise OSError."""
+
+    @property
+    def size(self) -> int: ...
+
+class BlockFile:
+    """One disk's block file, metadata and journal, as native threads use them. The caller closes ``fd``."""
+
+    def __init__(self, fd: int, metadata: Store, journal: JournalFile) -> None: ...
+    def busy_since(self, writing: bool) -> float:
+        """Return the monotonic time at which the oldest write or read in flight began, or infinity."""
+
+    def counters(self) -> tuple[int, int, int, int]:
+        """Return the blocks and bytes written, and the blocks and bytes read."""
+
+    def take_results(self) -> list[tuple[int, int]]:
+        """Return (operation, errno) for each error since the last call, and errno 0 for each run of successes."""
+
+def write_to_disks(
+    writable: Sequence[BlockFile], disks: Sequence[BlockFile], blocks: BlockRange, memory: memoryview, seconds: float
+) -> bytes:
+    """Write the blocks that none of ``disks`` has, without the GIL. See ``LowerTier.write_range``."""
+
+class DiskRead:
+    """A request to :class:`DiskReaders`. See ``p2pkv.store.tier.RangeRead``."""
+
+    @property
+    def checksums(self) -> bytes: ...
+    @property
+    def first_block_at(self) -> float: ...
+
+class DiskReaders:
+    """``threads`` native threads per disk that read blocks into ``memory``. See native/disk/readers.hpp."""
+
+    def __init__(
+        self, files: tuple[BlockFile, ...], memory: memoryview, threads: int, report_bytes: int, errors_max: int
+    ) -> None: ...
+    @property
+    def fd(self) -> int:
+        """A descriptor that is readable when :meth:`drain` has jobs to report."""
+
+    def drain(self) -> list[int]: ...
+    def start(self, job: int, slots: BlockRange, wanted: bytes, usable: bytes, ttl_s: float) -> DiskRead: ...
+    def states(self, read: DiskRead) -> bytes: ...
+    def cancel(self, read: DiskRead) -> None: ...
+    def stop(self, timeout_s: float) -> bool:
+        """End the threads. Return False if one is still reading; freeing this object would then wait for it."""
+
+class WriteQueue:
+    """The arena blocks that wait to be written to a lower tier. See native/disk/write_queue.hpp."""
+
+    def __len__(self) -> int: ...
+    @property
+    def tracked(self) -> int: ...
+    def add(self, blocks: BlockRange) -> None: ...
+    def cancel(self, blocks: BlockRange) -> None: ...
+    def clear(self) -> None: ...
+    def next_block_bytes(self) -> int:
+        """Return the size of the next block that is still in memory, or 0 if there is none."""
+
+    def take(self, most: int) -> BlockRange: ...
+    def finish(self, blocks: BlockRange, follow_ups: bytes) -> None: ...
+    def rotate(self) -> None: ...
+    def sweep(self) -> None: ...
+    def take_lost(self) -> list[BlockRange]: ...
+
 class Workers:
     """A thread pool that copies and checksums memory. ``fd`` becomes readable when :meth:`drain` has results."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import mmap
 import os
 import random
+import select
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -25,8 +26,11 @@ from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Target, Times, at_least, at_most
 from p2pkv.errors import P2PKVError
 from p2pkv.store.base import LeaseLimits, extent_bytes_for
-from p2pkv.store.disk import SLOT_BYTES_MIN, DiskStore
+from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
+from p2pkv.store.disks import Disks
+from p2pkv.store.dram import DramStore
 from p2pkv.store.journal import Journal
+from p2pkv.store.tier import ReadState, WriteOutcome, has_ended
 
 BLOCK_BYTES: Final = 8 << 20
 BLOCKS: Final = 64
@@ -38,6 +42,7 @@ RECORDS: Final = 1_000_000
 RECORDS_QUICK: Final = 20_000
 WRITE_LIMIT: Final = 0.85
 READ_LIMIT: Final = 0.9
+TIMEOUT_S: Final = 600.0
 RECOVERY_S: Final = 2.0
 
 
@@ -64,34 +69,40 @@ def _check_target(rows: Sequence[Times], way: str, limit: float) -> Target:
 
 def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:
     layout = layout_of(BLOCK_BYTES)
-    disk = DiskStore.open(directory / "tier", (2 * BLOCKS + 8) * BLOCK_BYTES)
+    disk = Disks([str(directory / "tier")], (2 * BLOCKS + 8) * BLOCK_BYTES)
     if not disk.register(layout):
         raise P2PKVError("the disk tier rejected the benchmark's layout")
     rng = random.Random(0)
-    pages = [memoryview(mmap.mmap(-1, BLOCK_BYTES)) for _ in range(DEPTH)]
+    memory, store = memoryview(mmap.mmap(-1, BLOCKS * BLOCK_BYTES)), DramStore(BLOCKS * BLOCK_BYTES)
+    pages = [memory[i * BLOCK_BYTES : (i + 1) * BLOCK_BYTES] for i in range(BLOCKS)]
+    content, keys = rng.randbytes(BLOCK_BYTES), [rng.randbytes(32) for _ in range(BLOCKS)]
     for each in pages:
-        each[:] = rng.randbytes(BLOCK_BYTES)
-    checksums = [xxhash.xxh3_128_digest(each) for each in pages]
+        each[:] = content
+    blocks, _ = store.reserve_range(store.register(layout), keys, 0.0)
+    store.commit_range(blocks, xxhash.xxh3_128_digest(content) * BLOCKS, 0.0)
+    readers = _native.DiskReaders(disk.files, memory, DEPTH, len(memory), 1)
     fd = os.open(directory / "loop", os.O_RDWR | os.O_CREAT | os.O_DIRECT)
     os.posix_fallocate(fd, 0, BLOCKS * BLOCK_BYTES)
-    keys: list[bytes] = []
+    shares = [range(n * BLOCKS // DEPTH, (n + 1) * BLOCKS // DEPTH) for n in range(DEPTH)]
 
-    def write(i: int) -> None:
-        at = i % DEPTH
-        if not disk.write(layout.namespace, keys[i], pages[at], checksums[at], lambda: True):
+    def write(share: range) -> None:
+        if set(disk.write_range(blocks[share.start : share.stop], memory, TIMEOUT_S)) != {WriteOutcome.WRITTEN}:
             raise P2PKVError("the disk tier failed to write a block")
 
-    def read(i: int) -> None:
-        pinned = disk.pin(layout.namespace, [keys[i]], 10.0)
-        [block] = pinned.blocks
-        if block is None or not disk.read(block, pages[i % DEPTH]):
+    def read() -> None:
+        job = readers.start(0, blocks, blocks.found, b"\1", TIMEOUT_S)
+        while not has_ended(readers.states(job)) and select.select([readers.fd], [], [], TIMEOUT_S)[0]:
+            readers.drain()
+        if set(readers.states(job)) != {ReadState.READ}:
             raise P2PKVError("the disk tier failed to read a block")
-        disk.release(pinned.lease_id)
 
-    ways: dict[str, Callable[[int], object]] = {
-        "loop write": lambda i: os.pwrite(fd, pages[i % DEPTH], i * BLOCK_BYTES),
-        "write": write,
-        "loop read": lambda i: os.preadv(fd, [pages[i % DEPTH]], i * BLOCK_BYTES),
+    def loop(call: Callable[[int, list[memoryview], int], int]) -> None:
+        list(threads.map(lambda share: [call(fd, [pages[i]], i * BLOCK_BYTES) for i in share], shares))
+
+    ways: dict[str, Callable[[], object]] = {
+        "loop write": lambda: loop(os.pwritev),
+        "write": lambda: list(threads.map(write, shares)),
+        "loop read": lambda: loop(os.preadv),
         "read": read,
     }
     took: dict[str, list[float]] = {way: [] for way in ways}
@@ -99,11 +110,9 @@ def _blocks(directory: Path, rounds: int, progress: Progress) -> list[Times]:
         for n in range(rounds):
             progress.step("rounds of reads and writes", n, rounds)
             disk.delete(layout.namespace, keys)
-            keys[:] = [rng.randbytes(32) for _ in range(BLOCKS)]
             for way, do in ways.items():
                 began = time.perf_counter()
-                # Thread i uses buffer i and handles every DEPTH-th block.
-                list(threads.map(lambda first, do=do: [do(i) for i in range(first, BLOCKS, DEPTH)], range(DEPTH)))
+                do()
                 took[way].append(time.perf_counter() - began)
     progress.step("rounds of reads and writes", rounds, rounds)
     os.close(fd)
@@ -125,11 +134,8 @@ def _recovery(directory: Path, records: int) -> float:
     """Return the seconds needed to restore the metadata of ``records`` blocks from a journal."""
     layout, rng = layout_of(SLOT_BYTES_MIN), random.Random(1)
     written = _new_store(records, layout.namespace)
-    for _ in range(records):
-        slot = written.reserve(layout.namespace, rng.randbytes(32), 0.0)
-        if isinstance(slot, int):
-            raise P2PKVError("cannot reserve a slot in the benchmark's store", status=slot)
-        written.commit(slot, bytes(16), 0.0)
+    slots, _ = written.reserve_range(layout.namespace, [rng.randbytes(32) for _ in range(records)], 0.0)
+    written.commit_range(slots, bytes(16 * records), 0.0)
     (directory / "journal").mkdir()
     Journal(directory / "journal").begin(written.records)
     recovered = _new_store(records, layout.namespace)

@@ -8,7 +8,8 @@
 * :mod:`.memory`: the host's memory and CPU limits.
 * :mod:`.directory`: the shared-memory index through which engines read local blocks without a request to the agent.
 * :mod:`.tier`, :mod:`.backoff`, :mod:`.mounts`: the interface, error tracking and mount checks of the tiers below DRAM.
-* :mod:`.disks`, :mod:`.disk`, :mod:`.disk_files`, :mod:`.journal`: the disk tier.
+* :mod:`.disks`, :mod:`.disk`, :mod:`.disk_reader`: the disk tier, one of its devices, and its reader threads.
+* :mod:`.disk_files`, :mod:`.disk_manifest`, :mod:`.journal`, :mod:`.disk_recovery`: a disk's files and their recovery.
 * :mod:`.shared`: the shared-storage tier and its backends.
 * :mod:`.eviction`: eviction policies.
 """

@@ -6,6 +6,7 @@ Reads and writes are tracked separately, so a tier that is full or read-only can
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -92,12 +93,13 @@ class Backoff:
         finally:
             del self._watched[token]
 
-    def check_hangs(self) -> None:
+    def check_hangs(self, writing_since: float = math.inf) -> None:
         """Record an error for the operations registered with :meth:`watch` that have been running for longer than
-        ``HUNG_S`` seconds. Must be called periodically.
+        ``HUNG_S`` seconds. Must be called periodically. ``writing_since`` is the start of the oldest native write.
         """
         hung_before = time.monotonic() - HUNG_S
-        for operation, write in {each[1:] for each in list(self._watched.values()) if each[0] <= hung_before}:
+        running = [*self._watched.values(), (writing_since, "write to", True)]
+        for operation, write in {each[1:] for each in running if each[0] <= hung_before}:
             self.record_failure(operation, f"no response for {HUNG_S:.0f} s", write=write)
 
     def record_success(self, *, write: bool = False) -> None:

@@ -102,3 +102,11 @@ def open_blocks(path: Path, size: int) -> int:
         os.close(fd)
         raise
     return fd
+
+
+def replace_fd(fd: int, new_fd: int) -> None:
+    """Atomically make ``fd`` refer to the same file as ``new_fd``, and close ``new_fd``. Other threads never observe
+    ``fd`` as closed.
+    """
+    os.dup2(new_fd, fd, inheritable=False)
+    os.close(new_fd)

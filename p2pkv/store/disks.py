@@ -8,29 +8,23 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import zlib
+import math
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import reduce
+from operator import or_
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import msgspec
 
-from p2pkv._native import Block
-from p2pkv.store.base import Pinned, StoreStats
+from p2pkv import _native
+from p2pkv.store.base import BlockRange, StoreStats
 from p2pkv.store.disk import DiskStats, DiskStore
 from p2pkv.store.dram import StoreChanges
 from p2pkv.types import Layout
 
 _Stats = TypeVar("_Stats", DiskStats, StoreStats)
-
-
-class OnDisk(NamedTuple):
-    """A pinned block and the disk that holds it."""
-
-    disk: DiskStore
-    block: Block
-    length: int
 
 
 class Disks:
@@ -55,9 +49,7 @@ class Disks:
             ]
             self.close = opened.pop_all().close
         self.capacity_bytes = capacity_bytes * len(self.all)
-        self._leases: dict[int, list[tuple[DiskStore, int]]] = {}
-        self._lease_ids = itertools.count(1)
-        self._reading: dict[object, DiskStore] = {}  # the oldest read first
+        self.files = tuple(disk.file for disk in self.all)
 
     @property
     def paused(self) -> bool:
@@ -90,47 +82,24 @@ class Disks:
     def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         return _on_any([disk.spare_unevictable(namespace, keys) for disk in self.all])
 
-    def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[OnDisk]:
-        pins = {disk: disk.pin(namespace, keys, ttl_s) for disk in self.all if not disk.paused}
-        blocks: list[OnDisk | None] = [None] * len(keys)
-        for disk, pinned in pins.items():
-            for i, block in enumerate(pinned.blocks):
-                if block is not None:
-                    blocks[i] = OnDisk(disk, block, block.length)
-        lease_id = next(self._lease_ids)
-        self._leases[lease_id] = [(disk, pinned.lease_id) for disk, pinned in pins.items()]
-        expires_at = min((pinned.expires_at for pinned in pins.values() if pinned.lease_id), default=0.0)
-        considered = min((pinned.considered for pinned in pins.values()), default=len(keys))
-        return Pinned(lease_id, ttl_s, expires_at, blocks, considered)
-
-    def release(self, lease_id: int) -> None:
-        for disk, own_id in self._leases.pop(lease_id, ()):
-            disk.release(own_id)
-
-    def read(self, block: OnDisk, into: memoryview) -> bytes:
-        self._reading[read := object()] = block.disk
-        try:
-            return block.disk.read(block.block, into)
-        finally:
-            del self._reading[read]
-
     def record_timeout(self) -> None:
         """Record a read timeout against the disk with the oldest read in flight."""
-        for disk in list(self._reading.values())[:1]:
-            disk.record_timeout()
+        began = {disk.file.busy_since(writing=False): disk for disk in self.all}
+        if (oldest := min(began)) < math.inf:
+            began[oldest].record_timeout()
 
     def discard_corrupt(self, namespace: int, key: bytes) -> None:
         for disk in self.all:
             if any(disk.present(namespace, [key])):
                 disk.discard_corrupt(namespace, key)
 
-    def write(
-        self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
-    ) -> bool:
+    def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
         disks = self._writable()
-        if not disks or any(self.present(namespace, [key])):
-            return False
-        return disks[zlib.crc32(key) % len(disks)].write(namespace, key, data, checksum, still_good)
+        outcomes = _native.write_to_disks([disk.file for disk in disks], self.files, blocks, memory, seconds)
+        for disk in disks:
+            disk.record_results()
+            disk.update_journal()
+        return outcomes
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         return [key for disk in self.all for key in disk.delete(namespace, keys)]
@@ -169,7 +138,7 @@ class Disks:
 
 
 def _on_any(flags: Sequence[bytes]) -> bytes:
-    return bytes(map(any, zip(*flags, strict=True)))
+    return flags[0] if len(flags) == 1 else reduce(or_, map(int.from_bytes, flags)).to_bytes(len(flags[0]))
 
 
 def _total(stats: Sequence[_Stats]) -> _Stats:

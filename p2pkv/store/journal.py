@@ -16,6 +16,8 @@ from typing import Final
 
 import xxhash
 
+from p2pkv._native import JournalFile
+
 RECORD_BYTES: Final = 128
 PREFIX: Final = "journal-"
 NAME: Final = re.compile(rf"{PREFIX}([0-9]{{8,}})")
@@ -57,8 +59,8 @@ class Journal:
         self._number = 0
         self._lock = threading.Lock()
         self._fd = -1
-        self.bytes = 0
-        """The size of the current journal file in bytes."""
+        self.file = JournalFile()
+        """The newest file. After a failed append it stays valid, but lacks the records until :meth:`begin`."""
 
     def _files(self) -> list[Path]:
         return sorted(path for path in self._directory.iterdir() if NAME.fullmatch(path.name) and path.is_file())
@@ -67,8 +69,9 @@ class Journal:
     def intact(self) -> bool:
         """Whether the current journal file still exists and has not been truncated."""
         with self._lock:
+            appended = self.file.size  # first, because other threads keep appending
             status = os.fstat(self._fd)
-            return status.st_nlink > 0 and status.st_size >= self.bytes
+            return status.st_nlink > 0 and status.st_size >= appended
 
     def read(self) -> bytes:
         """Return all complete records of the journal files that existed at startup."""
@@ -77,16 +80,6 @@ class Journal:
             data = path.read_bytes()
             parts.append(data[: len(data) // RECORD_BYTES * RECORD_BYTES])
         return b"".join(parts)
-
-    def add(self, record: bytes) -> None:
-        """Append a record to the journal.
-
-        Raises:
-            OSError: the write failed. The journal stays valid, but lacks the record until :meth:`begin` rewrites the
-                journal.
-        """
-        with self._lock:
-            self._write(record)
 
     def begin(self, records: Callable[[], bytes]) -> None:
         """Compact the journal: write the result of ``records()`` to a new journal file, then delete the older files.
@@ -101,29 +94,23 @@ class Journal:
             self._number = max([self._number, *taken]) + 1
             path = self._directory / f"{PREFIX}{self._number:08}"
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
-            before, self._fd, self.bytes = self._fd, fd, 0
+            before, self._fd = self._fd, fd
+            self.file.switch_to(fd)
         if before >= 0:
             os.close(before)
         data = memoryview(records())
         for start in range(0, len(data), CHUNK_BYTES):
-            with self._lock:
-                self._write(data[start : start + CHUNK_BYTES])
+            self.file.append(data[start : start + CHUNK_BYTES])
         os.fsync(fd)
         for old in self._files():
             if old != path:
                 old.unlink(missing_ok=True)
 
-    def _write(self, data: bytes | memoryview) -> None:
-        written = os.write(self._fd, data)
-        if written != len(data):  # a partial record would misalign all later ones
-            os.ftruncate(self._fd, self.bytes)
-            raise OSError(28, "No space left on device")
-        self.bytes += written
-
     def close(self) -> None:
         """Sync and close the journal file."""
         with self._lock:
             if self._fd >= 0:
+                self.file.switch_to(-1)
                 os.fsync(self._fd)
                 os.close(self._fd)
                 self._fd = -1

@@ -1,30 +1,87 @@
-"""The interface of a storage tier below DRAM: local disk or shared storage.
+"""The interface of a storage tier below DRAM: local disk or shared storage. Reads and writes cover ranges of blocks.
 
-Methods documented as blocking perform I/O and must be called from worker threads. All other methods return immediately
-and may be called from any thread.
+Methods documented as blocking perform I/O and must be called from worker threads. All other methods return immediately.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Final, Protocol
 
-from p2pkv.store.base import Pinned
+from p2pkv.store.base import BlockRange
 from p2pkv.types import Layout
 
+REPORT_BYTES: Final = 128 << 20
+"""Number of bytes after which a read reports progress. A report costs the event loop about 0.5 ms."""
 
-class StoredBlock(Protocol):
-    """A block in the disk or shared-storage tier. The interface exposes only the block's length in bytes."""
+
+class WriteOutcome(enum.IntEnum):
+    """The result of writing one block of a range. Mirrors native/disk/block_file.hpp."""
+
+    POSTPONED = 0  # not attempted
+    WRITTEN = 1
+    DECLINED = 2  # the tier has the block already, or has no room for it
+    EVICTED = 3  # the block left memory before its write ended
+    FAILED = 4
+
+
+class ReadState(enum.IntEnum):
+    """The state of one block of a :class:`RangeRead`. Mirrors native/disk/readers.hpp."""
+
+    MISSING = 0  # absent or unreadable
+    QUEUED = 1
+    READING = 2  # a thread may write to the slot
+    READ = 3  # in its slot, but not verified
+    BUSY = 4  # other reads have used up the tier's pin limit
+    CANCELLED = 5
+
+
+def has_ended(states: bytes | bytearray) -> bool:
+    """Return whether no block of a read is queued or being read."""
+    return ReadState.QUEUED not in states and ReadState.READING not in states
+
+
+class RangeRead(Protocol):
+    """A read of blocks into their arena slots."""
 
     @property
-    def length(self) -> int: ...
+    def checksums(self) -> bytes | bytearray:
+        """The stored checksum of each block that is READ, by position. The caller must verify the slots with them."""
+        ...
+
+    @property
+    def first_block_at(self) -> float:
+        """The monotonic time at which the first block had been read, or 0."""
+        ...
+
+    def poll(self) -> bytes:
+        """Return a :class:`ReadState` per block. The caller must poll after each report, until the read has ended."""
+        ...
+
+    def cancel(self) -> None:
+        """Cancel the queued blocks. Those that are being read continue."""
+        ...
 
 
-B = TypeVar("B", bound=StoredBlock)
+class TierReader(Protocol):
+    """The threads that read a tier's blocks into the arena. Used from the event loop thread."""
+
+    def start(self, slots: BlockRange, wanted: bytes, ttl_s: float, on_report: Callable[[], None]) -> RangeRead:
+        """Start reading the blocks for which ``slots`` are reserved, except those whose flag in ``wanted`` is 0.
+
+        A tier that can do so protects them from eviction for up to ``ttl_s`` seconds. ``on_report`` is called on the
+        event loop after every :data:`REPORT_BYTES`, and when a thread ends the read.
+        """
+        ...
+
+    async def stop(self, timeout_s: float) -> None:
+        """End the threads. Abandon those that are still reading after the timeout."""
+        ...
 
 
-class LowerTier(Protocol[B]):
-    """A storage tier below DRAM. Blocks are demoted to it, and read back from it on a DRAM miss."""
+class LowerTier(Protocol):
+    """A storage tier below DRAM. Blocks are demoted to it, and read back from it on a DRAM miss. Thread-safe."""
 
     @property
     def paused(self) -> bool:
@@ -51,22 +108,6 @@ class LowerTier(Protocol[B]):
         """Return one byte per key: 1 if the tier has the block, else 0."""
         ...
 
-    def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[B]:
-        """Look up blocks for reading and, if the tier supports it, protect them from eviction until :meth:`release`."""
-        ...
-
-    def release(self, lease_id: int) -> None:
-        """Release a lease once its blocks have been read."""
-        ...
-
-    def read(self, block: B, into: memoryview) -> bytes:
-        """Read a KV block into a buffer whose length is a multiple of the memory page size. Performs blocking I/O.
-
-        Return the checksum that was computed when the block was first stored, or ``b""`` if the read failed. The caller
-        must verify the data against this checksum.
-        """
-        ...
-
     def record_timeout(self) -> None:
         """Record a read timeout: a read missed its deadline and took more than a second."""
         ...
@@ -75,12 +116,10 @@ class LowerTier(Protocol[B]):
         """Delete a block that failed checksum verification, and increment the corrupt block counter. Blocking."""
         ...
 
-    def write(
-        self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
-    ) -> bool:
-        """Write a block to the tier, and return whether it was written. Blocking.
+    def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
+        """Write blocks of the arena ``memory`` in order, and return a :class:`WriteOutcome` for each. Blocking.
 
-        The length of ``data`` must be a multiple of the page size. ``still_good`` is called after ``data`` has been
-        read, to check that the source is still valid. If it returns False, the write is discarded.
+        The blocks need no lease: a write is discarded if its block is evicted meanwhile. After an error, or after
+        ``seconds``, the remaining blocks are postponed.
         """
         ...

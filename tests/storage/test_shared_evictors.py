@@ -18,7 +18,7 @@ TIMES = int(os.environ.get("SHARED_TIMES", "2"))
 _WORK = """
 import mmap, os, random, sys
 import xxhash
-from p2pkv.store.shared.blocks import SharedStore
+from p2pkv.store.shared.blocks import SharedBlock, SharedStore
 from p2pkv.store.shared.urls import open_backend
 
 role, url = sys.argv[1:3]
@@ -37,7 +37,7 @@ while hits * size < times * capacity // 4 if role == "write" else not os.path.ex
         pages[:] = data
         hits += store.write(7, key, pages, xxhash.xxh3_128_digest(data), lambda: True)
     else:
-        checksum = store.read(store.pin(7, [key], 1.0).blocks[0], pages)
+        checksum = store.read(SharedBlock(7, key, size), pages)
         hits += bool(checksum)
         wrong += bool(checksum) and (bytes(pages) != data or xxhash.xxh3_128_digest(pages) != checksum)
 assert not store.backoff.errors and not store.counters.bad_blocks, store.backoff.errors

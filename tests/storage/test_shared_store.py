@@ -20,7 +20,7 @@ import xxhash
 
 from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedStore, object_name
+from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedBlock, SharedStore, object_name
 from p2pkv.store.shared.objects import WrongLength
 from p2pkv.store.shared.urls import open_backend
 from tests.cluster.agents import eventually
@@ -62,8 +62,7 @@ def put(store: SharedStore, i: int, space: int = SPACE) -> bool:
 
 def get(store: SharedStore, i: int, space: int = SPACE) -> bytes | None:
     """Read block ``i``. Return its bytes, or None on a miss or checksum mismatch."""
-    [block] = store.pin(space, [key(i)], 1.0).blocks
-    assert block is not None
+    block = SharedBlock(space, key(i), store._block_bytes(space))
     pages = memory(bytes(block.length))
     checksum = store.read(block, pages)
     data = bytes(pages[: block.length])
@@ -82,8 +81,7 @@ def test_block_is_readable_from_another_node(url: str, store: SharedStore) -> No
 def test_large_block_round_trips(url: str) -> None:
     store, data = open_store(url, 9 * MIB + 5), content(3, 9 * MIB + 5)
     assert store.write(SPACE, key(3), memory(data), xxhash.xxh3_128_digest(data), lambda: True)
-    [block] = store.pin(SPACE, [key(3)], 1.0).blocks
-    assert block is not None
+    block = SharedBlock(SPACE, key(3), store._block_bytes(SPACE))
     pages = memory(bytes(len(data)))
     assert store.read(block, pages) == xxhash.xxh3_128_digest(data) and pages[: len(data)] == data
 
@@ -264,8 +262,7 @@ def test_a_storage_of_format_1_opens(url: str) -> None:
     objects = open_backend(url)
     objects.write(name, head + xxhash.xxh3_64_digest(head), memoryview(b"hello"), lambda: True)
     store = open_store(url, 5)
-    [block] = store.pin(SPACE, [bytes.fromhex("a0a1a2a3a4a5a6a7")], 1.0).blocks
-    assert block is not None
+    block = SharedBlock(SPACE, bytes.fromhex("a0a1a2a3a4a5a6a7"), store._block_bytes(SPACE))
     pages = memory(bytes(5))
     assert store.read(block, pages) == xxhash.xxh3_128_digest(b"hello") and pages[:5] == b"hello"
     assert store.list_and_evict(0, 0).blocks == 1

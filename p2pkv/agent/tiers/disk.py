@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -19,7 +19,8 @@ from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import TierHealth
 from p2pkv.store.disk import DiskStore
-from p2pkv.store.disks import Disks, OnDisk
+from p2pkv.store.disk_reader import DiskReader
+from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore, StoreChanges
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Tier
@@ -28,6 +29,8 @@ FEATURE: Final = "disk"
 """The feature flag that a node advertises if it has a disk tier."""
 REORDER_S: Final = 0.05
 """Minimum interval in seconds between updates of the disks' eviction order."""
+BATCH_BYTES_MIN: Final = 32 << 20
+"""Amount of queued blocks that one thread writes alone. An NVMe disk takes about 10 ms for it."""
 _SELF = 0
 
 
@@ -38,7 +41,7 @@ class DiskTier:
 
     tier = Tier.SSD
 
-    def __init__(self, disk: Disks, transport: TierTransport[OnDisk], demotion: Demotion, quotas: Quotas) -> None:
+    def __init__(self, disk: Disks, transport: TierTransport, demotion: Demotion, quotas: Quotas) -> None:
         self.store = disk
         self.transport = transport
         self.demotion = demotion
@@ -60,7 +63,7 @@ class DiskTier:
         recently_evicted: RecentlyEvicted,
         prompts: PromptOrder,
         on_clear: Callable[[tuple[str, int]], None],
-        on_peer_disks: Callable[[bytes], Sequence[int]],
+        on_peer_disks: Callable[[bytes], bytes],
     ) -> DiskTier:
         """Open the disk tier's directories, and recover the blocks in them.
 
@@ -69,8 +72,9 @@ class DiskTier:
         """
         capacity = parse_size(settings.capacity, key="disk.capacity")
         disk = await asyncio.to_thread(Disks, settings.path, capacity, state_dir)
-        order, threads = TierOrder(prompts, disk.touch, REORDER_S), settings.threads * len(disk.all)
-        transport = TierTransport("disk", disk, io, arena, threads=threads, on_clear=on_clear, on_read=order.on_used)
+        order = TierOrder(prompts, disk.touch, REORDER_S)
+        reader = DiskReader(disk, arena.view(0, arena.capacity_bytes), settings.threads)
+        transport = TierTransport("disk", disk, reader, io, on_clear=on_clear, on_read=order.on_used)
         quotas = Quotas(settings.quotas, disk.capacity_bytes, key="disk.quotas")
         demotion = Demotion(
             store,
@@ -81,6 +85,7 @@ class DiskTier:
             write_max=parse_size(settings.write_max_per_day or "0", key="disk.write_max_per_day"),
             stop_s=settings.stop_s,
             devices=len(disk.all),
+            batch_bytes_min=BATCH_BYTES_MIN,
             capacity_bytes=disk.capacity_bytes,
             quotas=quotas,
             order=order,
@@ -93,7 +98,7 @@ class DiskTier:
         """The error state of each disk."""
         return [disk.backoff.health for disk in self.store.all]
 
-    def has(self, keys: bytes) -> Sequence[int]:
+    def has(self, keys: bytes) -> bytes:
         """Return one flag per KV block, which is true if the block is on disk. ``keys`` holds the blocks' 8-byte index
         keys, concatenated.
         """
@@ -109,7 +114,7 @@ class DiskTier:
     def tick(self) -> None:
         """Check the disks and their files, and enforce the tenants' quotas. Called about once a second."""
         for disk in self.store.all:
-            disk.backoff.check_hangs()
+            disk.check_hangs()
             if (last := self._checks.get(disk)) is None or last.done():
                 self._checks[disk] = self._checkers.submit(disk.check_files)
                 if last is not None:

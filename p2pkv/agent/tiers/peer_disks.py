@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import compress
 from typing import Final
 
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import KEY_BYTES, unpack_keys
+from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.index.key_map import RecentKeys
 from p2pkv.index.prefix import Holder, PrefixIndex
 from p2pkv.types import Tier
 from p2pkv.wire.pool import FEATURE
@@ -30,36 +30,36 @@ class PeerDisks:
     def __init__(self, index: PrefixIndex, network: PeerNetwork) -> None:
         self._index = index
         self._network = network
-        self._seen: set[int] = set()
-        self._seen_earlier: set[int] = set()
+        self._seen = RecentKeys[bool](SEEN_MAX)
 
     def on_lookup(self, chain: Chain) -> None:
         """Remember which blocks of a prompt are on a peer's disk, before this node fetches them."""
         if self._enabled:
-            if len(self._seen) >= SEEN_MAX:
-                self._seen, self._seen_earlier = set(), self._seen
-            self._seen.update(compress(chain.unpacked, (Tier.SSD in tiers for tiers in self._tiers(chain.keys))))
+            for run, tiers in self._tiers(chain.keys):
+                if Tier.SSD in tiers:
+                    self._seen.assign(chain.keys[run.start * KEY_BYTES : run.stop * KEY_BYTES], True)
 
-    def have(self, keys: bytes) -> Sequence[int]:
+    def have(self, keys: bytes) -> bytes:
         """Return one flag per index key, which is true if a member of this node's pool has the block on its disk."""
-        if not self._enabled:
-            return bytes(len(keys) // KEY_BYTES)
-        return [
-            Tier.SSD in tiers or (bool(tiers) and (key in self._seen or key in self._seen_earlier))
-            for key, tiers in zip(unpack_keys(keys), self._tiers(keys), strict=True)
-        ]
+        flags = bytearray(len(keys) // KEY_BYTES)
+        for run, tiers in self._tiers(keys) if self._enabled else ():
+            if Tier.SSD in tiers:
+                flags[run.start : run.stop] = b"\1" * len(run)
+            elif tiers:
+                flags[run.start : run.stop] = self._seen.has(keys[run.start * KEY_BYTES : run.stop * KEY_BYTES])
+        return bytes(flags)
 
     @property
     def _enabled(self) -> bool:
         return not self._index.sampled_nodes and FEATURE in self._network.card.features
 
-    def _tiers(self, keys: bytes) -> Sequence[set[Tier]]:
-        """Return for each index key the tiers in which other members announce the block."""
+    def _tiers(self, keys: bytes) -> list[tuple[range, set[Tier]]]:
+        """Return runs of index keys, each with the tiers in which other members announce its blocks."""
 
         def of_members(holders: Sequence[Holder]) -> set[Tier]:
             return {tier for slot, tier in holders if tier is not Tier.SHARED and self._is_member(slot)}
 
-        return self._index.holders(keys).map(of_members)
+        return [(run, of_members(holders)) for run, holders in self._index.holders(keys).runs()]
 
     def _is_member(self, slot: int) -> bool:
         node = None if slot == SELF_SLOT else self._network.slot_node(slot)

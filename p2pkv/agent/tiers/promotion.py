@@ -14,27 +14,23 @@ import contextlib
 import itertools
 import logging
 import time
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Final, Generic
+from operator import not_
+from typing import Final
 
-from p2pkv.ranges import Ranges
-from p2pkv.store.arena import Arena
-from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.tier import B, LowerTier
+from p2pkv.ranges import EMPTY, Ranges
+from p2pkv.store.tier import LowerTier, ReadState, TierReader, has_ended
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import IoWorkers
-from p2pkv.types import Status
+from p2pkv.types import CHECKSUM_BYTES, Status
 
 log = logging.getLogger(__name__)
 
-RUN_BYTES: Final = 4 << 20
-"""Target size in bytes of a batch of consecutive small blocks that one reader thread reads sequentially."""
 REPORT_S: Final = 0.05
-"""Seconds between progress reports while a thread reads a batch of blocks. Without the reports, the fetch would treat a
-slow but working tier as stalled.
+"""Maximum interval in seconds between progress reports while blocks arrive. Without the reports, the fetch would treat
+a slow but working tier as stalled.
 """
 LEASE_MARGIN_S: Final = 1.0
 LATE_S: Final = 1.0
@@ -48,6 +44,10 @@ DELETING_MAX: Final = 256
 """Maximum number of corrupt blocks queued for deletion. A corrupt block that does not fit in the queue is deleted the
 next time it is read.
 """
+_UNVERIFIED_STATUS: Final = bytes(
+    {ReadState.MISSING: Status.MISS, ReadState.BUSY: Status.BUSY}.get(state, Status.TIMEOUT) for state in ReadState
+).ljust(256)
+"""Translates the read state of a block that was not verified when its pull ended."""
 
 
 async def shutdown_pool(threads: ThreadPoolExecutor) -> None:
@@ -58,13 +58,11 @@ async def shutdown_pool(threads: ThreadPoolExecutor) -> None:
     await asyncio.wait([ending], timeout=SHUTDOWN_TIMEOUT_S)
 
 
-class TierTransport(Generic[B]):
-    """A transport that reads KV blocks from a lower storage tier. Runs on the event loop, and performs the reads in a
-    thread pool.
+class TierTransport:
+    """A transport that reads KV blocks from a lower storage tier. Runs on the event loop.
 
     Args:
         name: the name of the storage tier.
-        threads: the maximum number of concurrent reads.
         on_clear: callback invoked once all reads that outlived a request have finished. It receives a token that
             identifies the arena slots of those reads, which are now safe to reuse.
         on_read: callback invoked with the namespace and hashes of the blocks that a request has read.
@@ -73,11 +71,10 @@ class TierTransport(Generic[B]):
     def __init__(
         self,
         name: str,
-        tier: LowerTier[B],
+        tier: LowerTier,
+        reader: TierReader,
         io: IoWorkers,
-        arena: Arena,
         *,
-        threads: int,
         on_clear: Callable[[tuple[str, int]], None],
         on_read: Callable[[int, Sequence[bytes]], None] = lambda namespace, keys: None,
     ) -> None:
@@ -85,8 +82,9 @@ class TierTransport(Generic[B]):
         self.name = name
         self.tier = tier
         self._io = io
-        self._arena = arena
-        self._threads = ThreadPoolExecutor(threads, thread_name_prefix=f"p2pkv-{name}")
+        self._reader = reader
+        self._pulls: set[_Pull] = set()
+        self._stopping = False
         self._on_clear = on_clear
         self._tokens = itertools.count(1)
         self._delete_threads = ThreadPoolExecutor(DELETE_THREADS, thread_name_prefix=f"p2pkv-{name}-bad")
@@ -97,70 +95,43 @@ class TierTransport(Generic[B]):
 
     async def stop(self) -> None:
         """Stop the transport, waiting a bounded time for in-flight reads and deletes to finish."""
-        await asyncio.gather(shutdown_pool(self._threads), shutdown_pool(self._delete_threads))
+        self._stopping = True
+        for pull in self._pulls:
+            pull.interrupt()
+        await asyncio.gather(self._reader.stop(SHUTDOWN_TIMEOUT_S), shutdown_pool(self._delete_threads))
 
     async def pull(self, request: PullRequest) -> PullResult:
         """Read the requested KV blocks from the storage tier into their arena slots."""
-        count = len(request.hashes)
-        if self.tier.paused:
-            return PullResult(bytes([Status.MISS]) * count, 0, "the tier is paused after errors")
-        pinned = self.tier.pin(request.namespace, request.hashes, request.deadline_s + LEASE_MARGIN_S)
-        blocks = [
-            None if (request.namespace, key) in self._deleting else block
-            for key, block in zip(request.hashes, pinned.blocks, strict=False)
-        ]
-        pull = _Pull(request, blocks, self.tier, self._arena, self._io, self._delete_corrupt)
-        loop, until = asyncio.get_running_loop(), time.monotonic() + request.deadline_s
-        progress = asyncio.Event()
-        for i in range(pinned.considered, count):  # other reads have used up the tier's pin limit
-            pull.statuses[i] = Status.BUSY
-        wake = partial(loop.call_soon_threadsafe, progress.set)
-        reads: dict[Future[None], list[int]] = {}
-        for run in _runs(blocks):
-            read = self._threads.submit(pull.read, run, wake)
-            reads[read] = run
-            read.add_done_callback(lambda _: wake())
-        request.cancel.on_cancel(progress.set)
-        verifications = []
-        while reads and not request.cancel.cancelled and (left_s := until - time.monotonic()) > 0:
-            timer = loop.call_later(left_s, progress.set)
-            await progress.wait()
-            timer.cancel()
-            progress.clear()
-            for read in [read for read in reads if read.done()]:
-                del reads[read]
-                read.result()
-            if found := pull.take_found():
-                verifications.append(loop.create_task(pull.verify(found)))
-        pull.ended = True
-        late = {read: run for read, run in reads.items() if not read.cancel() and not read.done()}
-        for verification in verifications:
-            await verification
-        token = next(self._tokens) if late else 0
-        waiting = set(late)
-        if late and not request.cancel.cancelled:
+        if self.tier.paused or self._stopping:
+            reason = "the agent is stopping" if self._stopping else "the tier is paused after errors"
+            return PullResult(bytes([Status.MISS]) * len(request.hashes), 0, reason)
+        pull = _Pull(request, self._reader, self._wanted(request), self._io, self._delete_corrupt)
+        self._pulls.add(pull)
+        try:
+            result = await pull.run()
+        finally:
+            self._pulls.remove(pull)
+        self._on_read(request.namespace, pull.taken.pick(request.hashes))
+        if not result.unsafe:
+            return result
+        if not pull.interrupted:
             if request.deadline_s >= LATE_S:
                 self.tier.record_timeout()
             else:
-                loop.call_later(LATE_S - request.deadline_s, lambda: self.tier.record_timeout() if waiting else None)
+                asyncio.get_running_loop().call_later(LATE_S - request.deadline_s, self._record_if_late, pull)
+        token = next(self._tokens)
+        pull.call_when_ended(partial(self._on_clear, (self.name, token)))
+        return result._replace(token=token)
 
-        def on_late(read: Future[None]) -> None:
-            waiting.discard(read)
-            if not waiting:
-                self.tier.release(pinned.lease_id)
-                self._on_clear((self.name, token))
+    def _wanted(self, request: PullRequest) -> bytes:
+        """Return a flag per block: 0 if the block is corrupt and about to be deleted."""
+        if corrupt := {key for namespace, key in self._deleting if namespace == request.namespace}:
+            return bytes(map(not_, map(corrupt.__contains__, request.hashes)))
+        return b"\1" * len(request.hashes)
 
-        for read in late:
-            read.add_done_callback(lambda read: loop.call_soon_threadsafe(partial(on_late, read)))
-        if not late:
-            self.tier.release(pinned.lease_id)
-        unsafe = Ranges.of(i for run in late.values() for i in run if i not in pull.settled)
-        for run in reads.values():
-            for i in run:
-                if i not in pull.settled:
-                    pull.statuses[i] = Status.TIMEOUT
-        self._on_read(request.namespace, [request.hashes[i] for i in sorted(pull.settled)])
-        return PullResult(bytes(pull.statuses), pull.bytes_moved, "", unsafe, token, pull.waited_s)
+    def _record_if_late(self, pull: _Pull) -> None:
+        if not pull.ended:
+            self.tier.record_timeout()
 
     def _delete_corrupt(self, namespace: int, key: bytes) -> None:
         """Delete a corrupt block from the storage tier in the background.
@@ -195,91 +166,100 @@ class TierTransport(Generic[B]):
         """Do nothing: this transport has no per-peer state."""
 
 
-class _Pull(Generic[B]):
-    """The state of one request to read KV blocks from a lower storage tier. The blocks are read into arena slots,
-    verified, and copied to their destination.
-    """
+class _Pull:
+    """One request to a lower tier. Its blocks are read into arena slots, verified, and copied to their destination."""
 
     def __init__(
         self,
         request: PullRequest,
-        blocks: Sequence[B | None],
-        tier: LowerTier[B],
-        arena: Arena,
+        reader: TierReader,
+        wanted: bytes,
         io: IoWorkers,
         on_corrupt: Callable[[int, bytes], None],
     ) -> None:
         self._request = request
-        self._blocks = blocks
-        self._tier = tier
-        self._arena = arena
         self._io = io
         self._on_corrupt = on_corrupt
         self._began = time.monotonic()
-        self.statuses = [Status.MISS] * len(blocks)
-        self._found: deque[tuple[int, bytes]] = deque()
-        self.settled: set[int] = set()
-        self.bytes_moved = 0
-        self.waited_s = 0.0
-        self.ended = False
-        """Whether the read request has ended. Once this is set, reader threads do not start reading any more blocks."""
+        self._wake = asyncio.Event()
+        self._on_ended: Callable[[], None] | None = None
+        self._statuses = bytearray(len(wanted))
+        self._bytes_moved = 0
+        self._read = reader.start(request.slots, wanted, request.deadline_s + LEASE_MARGIN_S, self._on_report)
+        self.taken = EMPTY
+        """The blocks that have been read and passed on for verification."""
+        self._interrupted = self.ended = False
+        request.cancel.on_cancel(self._wake.set)
 
-    def read(self, run: Sequence[int], wake: Callable[[], object]) -> None:
-        """Read a batch of blocks into their arena slots, calling ``wake`` periodically to report progress. Runs in a
-        reader thread.
-        """
-        report_at = time.monotonic() + REPORT_S
-        for i in run:
-            block, slot = self._blocks[i], self._request.slots[i]
-            assert block is not None and slot is not None  # runs contain only blocks that the tier has
-            if self.ended or self._tier.paused:
-                break
-            if checksum := self._tier.read(block, self._arena.view(slot.offset, slot_bytes_for(slot.length))):
-                self._found.append((i, checksum))
-            if (now := time.monotonic()) >= report_at and not self.ended:
-                report_at = now + REPORT_S
-                wake()
+    @property
+    def interrupted(self) -> bool:
+        """Whether the pull was cancelled, or the transport is stopping."""
+        return self._interrupted or self._request.cancel.cancelled
 
-    def take_found(self) -> list[tuple[int, bytes]]:
-        """Return the (index in the request, checksum) pair of each block that was read from the tier since the last
-        call.
-        """
-        return [self._found.popleft() for _ in range(len(self._found))]
+    @property
+    def _left_s(self) -> float:
+        return max(0.0, self._began + self._request.deadline_s - time.monotonic())
 
-    async def verify(self, found: list[tuple[int, bytes]]) -> None:
-        """Verify the checksums of blocks that were read. Commit the intact ones, and delete the corrupt ones."""
-        found.sort()
-        read = Ranges.of(i for i, _ in found)
-        request = self._request
-        self.waited_s = self.waited_s or time.monotonic() - self._began
-        verified = await self._io.verify(
-            *request.select(read),
-            b"".join(checksum for _, checksum in found),
-            deadline_s=max(0.0, self._began + request.deadline_s - time.monotonic()),
+    def interrupt(self) -> None:
+        """Make :meth:`run` return before its deadline."""
+        self._interrupted = True
+        self._wake.set()
+
+    def call_when_ended(self, callback: Callable[[], None]) -> None:
+        """Call back when the reads that outlived :meth:`run` have ended. Call this before yielding to the loop."""
+        self._on_ended = callback
+
+    def _on_report(self) -> None:
+        self._wake.set()
+        if self._on_ended is not None and not self.ended and has_ended(self._read.poll()):
+            self.ended = True
+            self._on_ended()
+
+    async def run(self) -> PullResult:
+        """Verify blocks as they arrive, until all have, the deadline passes or the pull is interrupted."""
+        states = self._read.poll()
+        try:
+            while not has_ended(states) and not self.interrupted and self._left_s:
+                timer = asyncio.get_running_loop().call_later(min(REPORT_S, self._left_s), self._wake.set)
+                await self._wake.wait()
+                timer.cancel()
+                self._wake.clear()
+                if not has_ended(states := self._read.poll()):
+                    await self._verify(self._next_blocks(states))
+        finally:
+            self._read.cancel()
+        await self._verify(Ranges.where(states, ReadState.READ) - self.taken)
+        if not has_ended(states):
+            states = self._read.poll()
+        rest = Ranges.span(0, len(states)) - self.taken
+        rest.scatter(self._statuses, rest.pick_bytes(states).translate(_UNVERIFIED_STATUS))
+        return PullResult(
+            bytes(self._statuses),
+            self._bytes_moved,
+            unsafe=Ranges.where(states, ReadState.READING),
+            waited_s=max(0.0, self._read.first_block_at - self._began),
         )
-        statuses = bytearray(verified.statuses)
-        for n, i in enumerate(read):
-            if statuses[n] == Status.REJECTED:
-                statuses[n] = Status.MISS
-                self._on_corrupt(request.namespace, request.hashes[i])
-            self.statuses[i] = Status(statuses[n])
-        self.settled.update(read)
-        self.bytes_moved += len(read) * request.slots.block_bytes
-        request.on_progress(read, bytes(statuses), verified.placed, self.bytes_moved)
 
+    def _next_blocks(self, states: bytes) -> Ranges:
+        """Return the blocks to verify while others are pending.
 
-def _runs(blocks: Sequence[B | None]) -> Iterator[list[int]]:
-    """Group the indices of the blocks found in the tier into batches of about :data:`RUN_BYTES` bytes. Each batch is
-    read by one thread.
-    """
-    run: list[int] = []
-    size = 0
-    for i, block in enumerate(blocks):
-        if block is not None:
-            run.append(i)
-            size += block.length
-            if size >= RUN_BYTES:
-                yield run
-                run, size = [], 0
-    if run:
-        yield run
+        Reads end out of order. Waiting for the gaps keeps the ranges long, but a hung read must not hold up the rest.
+        """
+        arrived = Ranges.where(states, ReadState.READ) - self.taken
+        first_pending = min(at for state in (ReadState.QUEUED, ReadState.READING) if (at := states.find(state)) >= 0)
+        return arrived & Ranges.span(0, first_pending) or arrived
+
+    async def _verify(self, blocks: Ranges) -> None:
+        """Verify the checksums of blocks that were read. Commit the intact ones, and delete the corrupt ones."""
+        if not blocks:
+            return
+        request, checksums = self._request, blocks.pick_bytes(self._read.checksums, CHECKSUM_BYTES)
+        self.taken |= blocks
+        statuses, placed = await self._io.verify(*request.select(blocks), checksums, deadline_s=self._left_s)
+        if Status.REJECTED in statuses:
+            for key in blocks.having(statuses, Status.REJECTED)[:DELETING_MAX].pick(request.hashes):
+                self._on_corrupt(request.namespace, key)
+            statuses = statuses.replace(bytes([Status.REJECTED]), bytes([Status.MISS]))
+        blocks.scatter(self._statuses, statuses)
+        self._bytes_moved += len(blocks) * request.slots.block_bytes
+        request.on_progress(blocks, statuses, placed, self._bytes_moved)

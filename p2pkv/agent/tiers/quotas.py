@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from p2pkv.config import parse_size
 from p2pkv.store.base import StoreStats, slot_bytes_for
-from p2pkv.store.disk import SLOT_BYTES_MIN
+from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
 from p2pkv.types import DEFAULT_TENANT, Layout
 

@@ -39,9 +39,10 @@ from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.backoff import PAUSE_S, TierHealth
 from p2pkv.store.dram import DramStore
-from p2pkv.store.shared.blocks import ANNOUNCED_BLOCKS_MAX, SharedBlock, SharedListing, SharedStore
+from p2pkv.store.shared.blocks import ANNOUNCED_BLOCKS_MAX, SharedListing, SharedStore
 from p2pkv.store.shared.changes import ChangeSignals, ListingSchedule
 from p2pkv.store.shared.objects import Touchable
+from p2pkv.store.shared.reader import SharedReader
 from p2pkv.store.shared.urls import open_backend
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import NodeId, Tier
@@ -177,7 +178,7 @@ class SharedTier:
     ) -> None:
         def present(namespace: int, keys: Sequence[bytes]) -> bytes:
             holders = index.holders(index_keys(namespace, keys))
-            return bytes(any(each.tier == Tier.SHARED for each in some) for some in holders)
+            return holders.flags(lambda some: any(each.tier == Tier.SHARED for each in some))
 
         def on_written(namespace: int, keys: Sequence[bytes]) -> None:
             announcements.wrote(index_keys(namespace, keys))
@@ -198,12 +199,11 @@ class SharedTier:
         )
         reorders = isinstance(self.store.objects, Touchable) and settings.write != "none"
         order = TierOrder(prompts, self.store.touch, REORDER_S) if reorders else None
-        self.transport: TierTransport[SharedBlock] = TierTransport(
+        self.transport = TierTransport(
             "shared",
             self.store,
+            SharedReader(self.store, arena.view(0, arena.capacity_bytes), settings.threads),
             io,
-            arena,
-            threads=settings.threads,
             on_clear=on_clear,
             on_read=order.on_used if order else lambda namespace, keys: None,
         )
@@ -263,7 +263,7 @@ class SharedTier:
         """
         return self.is_leader and self._too_many
 
-    def has(self, keys: bytes) -> Sequence[int]:
+    def has(self, keys: bytes) -> bytes:
         """Return one flag per KV block, which is true if this node announces the block to its peers as present in
         shared storage. ``keys`` holds the blocks' 8-byte index keys, concatenated.
         """

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from p2pkv.index.hashing import pack_keys, unpack_keys
@@ -49,7 +48,7 @@ class SharedAnnouncements:
         self._removed = array("Q")  # these two are unordered: `_announced` decides when a key is taken
         self._added = array("Q")
 
-    def has(self, keys: bytes) -> Sequence[int]:
+    def has(self, keys: bytes) -> bytes:
         """Return one flag per KV block, which is true if this node announces the block to its peers as present in
         shared storage. ``keys`` holds the blocks' 8-byte index keys, concatenated.
         """

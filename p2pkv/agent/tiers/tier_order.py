@@ -10,13 +10,16 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.chain import Chain
+from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
 
 USED_MAX: Final = 1 << 17
-"""Maximum number of uses that wait for the next round. Older ones are dropped."""
+"""Maximum number of used blocks that wait for the next round. Older ones are dropped."""
 STEP_BLOCKS: Final = 1_024
-"""Number of KV blocks to process per event loop iteration, rounded up to a whole prompt."""
+"""Number of KV blocks per ``touch`` call, which locks the tier's metadata."""
+STEP_S: Final = 0.001
+"""Seconds after which the search for prompts yields to the event loop."""
 REORDER_STOP_S: Final = 2.0
 
 
@@ -33,16 +36,20 @@ class TierOrder:
         self._touch = touch
         self._pause_s = pause_s
         self._prompts = prompts
-        self._used: deque[tuple[int, bytes]] = deque(maxlen=USED_MAX)
+        self._used: deque[Chain] = deque()
+        self._used_blocks = 0
+        self._stopped = False
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-order")
         self._task: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
 
     def on_used(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Schedule marking the blocks as used, followed by all known blocks before them."""
-        self._used.extend((namespace, key) for key in reversed(keys))
-        if len(keys) > 1 and _index_key(namespace, keys[-1]) in self._prompts:
-            self._used.append((namespace, keys[-1]))  # taken first, so that one search finds the whole prompt
+        if keys:
+            self._used.append(Chain.of(namespace, keys[:USED_MAX]))
+            self._used_blocks += len(self._used[-1])
+        while self._used_blocks > USED_MAX:
+            self._used_blocks -= len(self._used.popleft())
         if self._used and (self._task is None or self._task.done()) and not self._stopping.is_set():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -50,34 +57,51 @@ class TierOrder:
         loop, took_s = asyncio.get_running_loop(), 0.0
         while self._used:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), max(self._pause_s, took_s))
+                async with asyncio.timeout(max(self._pause_s, took_s)):
+                    await self._stopping.wait()
             began = time.monotonic()
-            for namespace, keys in (await self._take_prompts()).items():
-                for end in range(len(keys), 0, -STEP_BLOCKS):
-                    batch = keys[max(0, end - STEP_BLOCKS) : end]
-                    await loop.run_in_executor(self._thread, self._touch, namespace, batch)
+            await loop.run_in_executor(self._thread, self._touch_all, await self._take_prompts())
             took_s = time.monotonic() - began
+
+    def _touch_all(self, prompts: dict[int, list[bytes]]) -> None:
+        for namespace, keys in prompts.items():
+            for end in range(len(keys), 0, -STEP_BLOCKS):
+                if not self._stopped:
+                    self._touch(namespace, keys[max(0, end - STEP_BLOCKS) : end])
 
     async def _take_prompts(self) -> dict[int, list[bytes]]:
         """Return the used blocks and their predecessors: recent prompts first, and each prompt from its start."""
-        used, self._used = self._used, deque(maxlen=USED_MAX)
-        ordered: dict[int, dict[bytes, None]] = defaultdict(dict)
-        visited = 0
-        for namespace, key in reversed(used):
-            if key in (taken := ordered[namespace]):
-                continue
-            path = []
-            for part in self._prompts.ranges_to(_index_key(namespace, key)):
-                path.append(part.hashes)
-                if part.hashes[0] in taken:
-                    break
-            for hashes in reversed(path or [[key]]):
-                taken.update(dict.fromkeys(hashes))
-                visited += len(hashes)
-            if visited >= STEP_BLOCKS:
-                visited = 0
+        used, self._used, self._used_blocks = self._used, deque(), 0
+        ordered: dict[int, list[bytes]] = defaultdict(list)
+        taken: dict[int, int] = {}  # by the first key of a recorded range, how many of its blocks are in ``ordered``
+        yield_at = time.monotonic() + STEP_S
+        for blocks in reversed(used):
+            hashes, visited, is_used = ordered[blocks.namespace], set[Chain](), KeyMap[bool]()
+            is_used.assign(blocks.keys, True)
+            for run, known in self._prompts.runs(blocks.keys):
+                if known is None:
+                    hashes += blocks.hashes[run.start : run.stop]
+                elif known not in visited and taken.get(known.unpacked[0], 0) < len(known):
+                    visited.add(known)
+                    hashes += self._take_path(known.unpacked[is_used.has(known.keys).rindex(1)], taken)
+            if time.monotonic() >= yield_at:
                 await asyncio.sleep(0)
-        return {namespace: list(taken) for namespace, taken in ordered.items()}
+                yield_at = time.monotonic() + STEP_S
+        return ordered
+
+    def _take_path(self, key: int, taken: dict[int, int]) -> list[bytes]:
+        """Return the blocks of the prompt that ends with ``key``, except those already taken, and mark them taken."""
+        parts = []
+        for part in self._prompts.ranges_to(key):
+            before = taken.get(first := part.unpacked[0], 0)
+            taken[first] = max(before, len(part))
+            parts.append(part.hashes[before:] if before else part.hashes)
+            if before:
+                break
+        path: list[bytes] = []
+        for hashes in reversed(parts):
+            path += hashes
+        return path
 
     async def stop(self) -> None:
         """Apply the pending uses, for at most :data:`REORDER_STOP_S` seconds."""
@@ -85,8 +109,5 @@ class TierOrder:
         if self._task is not None:
             await asyncio.wait([self._task], timeout=REORDER_STOP_S)
             self._task.cancel()
+        self._stopped = True
         self._thread.shutdown(wait=False, cancel_futures=True)
-
-
-def _index_key(namespace: int, block: bytes) -> int:
-    return unpack_keys(index_keys(namespace, [block]))[0]

@@ -19,6 +19,7 @@ using namespace p2pkv;
 void bind_store(nb::module_& m);
 void bind_server(nb::module_& m);
 void bind_directory(nb::module_& m);
+void bind_disk(nb::module_& m);
 void bind_mapping(nb::module_& m);
 void bind_policy(nb::module_& m);
 void bind_page_table(nb::module_& m);
@@ -153,6 +154,7 @@ NB_MODULE(_native, m) {
     bind_store(m);
     bind_server(m);
     bind_directory(m);
+    bind_disk(m);
     bind_mapping(m);
     bind_policy(m);
     bind_page_table(m);

@@ -22,11 +22,12 @@ import xxhash
 
 from p2pkv.index.hashing import index_keys
 from p2pkv.store.backoff import Backoff
-from p2pkv.store.base import Pinned
+from p2pkv.store.base import Block, BlockRange, BlockState
 from p2pkv.store.shared.changes import ChangeSignals, read_marker, write_marker
 from p2pkv.store.shared.listing import index_of, newest, time_reaching, without
 from p2pkv.store.shared.objects import FORMAT, ObjectInfo, StorageBackend, Touchable, WrongLength, WrongType
 from p2pkv.store.shared.room import CapacityNote, WriteAllowance, read_note, write_note
+from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, BLOCK_HASH_BYTES_MIN, Layout
 
 log = logging.getLogger(__name__)
@@ -269,22 +270,11 @@ class SharedStore:
         self._layouts.add(layout.namespace)
         return True
 
-    def pin(self, namespace: int, keys: Sequence[bytes], ttl_s: float) -> Pinned[SharedBlock]:
-        """Return a reference for reading each requested KV block from shared storage.
-
-        The blocks are not locked. If a block is deleted concurrently, reading it results in a cache miss.
-        """
-        length = self._block_bytes(namespace)  # 0: the layout is not known here, and good objects would seem too long
-        blocks = [SharedBlock(namespace, key, length) if length else None for key in keys]
-        return Pinned(0, ttl_s, time.monotonic() + ttl_s, blocks, len(keys))
-
-    def release(self, lease_id: int) -> None:
-        """Do nothing: shared storage has no leases."""
-
     def record_timeout(self) -> None:
         self.backoff.record_failure("read", "timed out")
 
     def read(self, block: SharedBlock, into: memoryview) -> bytes:
+        """Read one block. Return its stored checksum, which the caller must verify, or ``b""`` on a miss. Blocking."""
         head, body = memoryview(bytearray(HEAD_BYTES)), into[: block.length]
         name = object_name(block.namespace, block.key)
         try:
@@ -314,9 +304,32 @@ class SharedStore:
         self.counters.read_bytes += block.length
         return checksum
 
+    def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
+        outcomes, until = bytearray([WriteOutcome.POSTPONED]) * len(blocks), time.monotonic() + seconds
+        for at, block in enumerate(blocks):
+            assert block is not None
+            outcomes[at] = self._write_block(block, memory)
+            if outcomes[at] == WriteOutcome.FAILED or self.paused or self.full or time.monotonic() >= until:
+                break
+        return bytes(outcomes)
+
+    def _write_block(self, block: Block, memory: memoryview) -> WriteOutcome:
+        def is_intact() -> bool:
+            return block.verified and block.state == BlockState.LIVE
+
+        if is_intact() and self.write(block.namespace, block.key, memory[block.offset :], block.checksum, is_intact):
+            return WriteOutcome.WRITTEN
+        if not is_intact():
+            return WriteOutcome.EVICTED
+        return WriteOutcome.FAILED if self.write_failing else WriteOutcome.DECLINED
+
     def write(
         self, namespace: int, key: bytes, data: memoryview, checksum: bytes, still_good: Callable[[], bool]
     ) -> bool:
+        """Write one block, and return whether it was written. Blocking.
+
+        ``still_good`` is called after ``data`` has been read. If it returns False, the write is discarded.
+        """
         block = SharedBlock(namespace, key, self._block_bytes(namespace))
         name = object_name(namespace, key)
         try:

@@ -6,6 +6,7 @@ import errno
 import mmap
 import os
 import random
+import select
 import shutil
 import zipfile
 from collections.abc import Callable
@@ -16,13 +17,17 @@ import msgspec
 import pytest
 import xxhash
 
+from p2pkv import _native
 from p2pkv.errors import ConfigError
 from p2pkv.store.backoff import ERRORS_IN_A_ROW
-from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.disk import FORMAT, DiskStore
-from p2pkv.store.disk_files import BLOCKS, LOCK, MANIFEST
+from p2pkv.store.base import BlockRange, slot_bytes_for
+from p2pkv.store.disk import DiskStore
+from p2pkv.store.disk_files import BLOCKS, LOCK, MANIFEST, replace_fd
+from p2pkv.store.disk_manifest import FORMAT
 from p2pkv.store.disks import Disks
+from p2pkv.store.dram import DramStore
 from p2pkv.store.journal import RECORD_BYTES
+from p2pkv.store.tier import ReadState, WriteOutcome, has_ended
 from p2pkv.types import Layout
 
 MIB = 1 << 20
@@ -42,21 +47,42 @@ def content(i: int, size: int = SIZE) -> bytes:
     return random.Random(i).randbytes(size)
 
 
-def put(disk: DiskStore | Disks, namespace: int, key: bytes, data: bytes) -> bool:
-    return disk.write(namespace, key, memory(data), xxhash.xxh3_128_digest(data), lambda: True)
+def reserve(namespace: int, key: bytes, size: int) -> tuple[_native.Store, BlockRange]:
+    """Return a store with a single slot, and that slot."""
+    core = DramStore(slot_bytes_for(size), extent_bytes=slot_bytes_for(size)).core
+    assert core.open(namespace, size, slot_bytes_for(size))
+    return core, core.reserve_range(namespace, [key], 0.0)[0]
+
+
+def as_disks(disk: DiskStore | Disks) -> Disks:
+    if isinstance(disk, Disks):
+        return disk
+    disks = Disks([], 0)
+    disks.all, disks.files = [disk], (disk.file,)
+    return disks
+
+
+def put(disk: DiskStore | Disks, namespace: int, key: bytes, data: bytes, checksum: bytes = b"") -> bool:
+    core, block = reserve(namespace, key, len(data))
+    core.commit_range(block, checksum or xxhash.xxh3_128_digest(data), 0.0)
+    return as_disks(disk).write_range(block, memory(data), 0.0)[0] == WriteOutcome.WRITTEN
 
 
 def get(disk: DiskStore | Disks, namespace: int, key: bytes, size: int = SIZE) -> bytes | None:
-    """Read a block, and return its bytes if they pass verification."""
-    pinned = disk.pin(namespace, [key], 1.0)
-    [block] = pinned.blocks
-    if block is None:
+    """Read a block. Return its bytes, ``b""`` if they fail verification, or None on a miss."""
+    if not any(disk.present(namespace, [key])):
         return None
-    pages = memory(bytes(size))
-    checksum = disk.read(block, pages)
-    disk.release(pinned.lease_id)
-    data = bytes(pages[:size])
-    return data if xxhash.xxh3_128_digest(data) == checksum else b""
+    disks, pages = as_disks(disk), memory(bytes(size))
+    readers = _native.DiskReaders(disks.files, pages, 1, size, ERRORS_IN_A_ROW)
+    read = readers.start(0, reserve(namespace, key, size)[1], b"\1", bytes(not each.paused for each in disks.all), 60)
+    if not has_ended(readers.states(read)):
+        (poll := select.poll()).register(readers.fd, select.POLLIN)
+        poll.poll()
+    for each in disks.all:
+        each.record_results()
+    if readers.states(read)[0] != ReadState.READ:
+        return None
+    return bytes(pages[:size]) if xxhash.xxh3_128_digest(pages[:size]) == read.checksums else b""
 
 
 def test_blocks_survive_restart(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
@@ -124,7 +150,7 @@ def test_a_torn_block_is_never_served(tmp_path: Path, layout: MakeLayout, key: K
     disk.register(ours)
     for i in range(3):
         put(disk, ours.namespace, key(i), content(i))
-    offset = disk.pin(ours.namespace, [key(1)], 1.0).blocks[0].offset
+    offset = disk._core.lookup_range(ours.namespace, [key(1)])[0].offset
     with open(tmp_path / BLOCKS, "r+b") as file:
         file.seek(offset + 50_000)
         file.write(b"somebody else's")
@@ -134,13 +160,11 @@ def test_a_torn_block_is_never_served(tmp_path: Path, layout: MakeLayout, key: K
     assert get(again, ours.namespace, key(1)) is None and again.counters.bad_blocks == 1
 
 
-def test_block_invalidated_during_write_is_discarded(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
-    ours = layout(SIZE)
-    disk = DiskStore.open(tmp_path, 16 * MIB)
-    disk.register(ours)
-    assert not disk.write(ours.namespace, key(1), memory(content(1)), bytes(16), lambda: False)
-    assert disk.present(ours.namespace, [key(1)]) == b"\0"
-    assert put(disk, ours.namespace, key(1), content(1)) and not put(disk, ours.namespace, key(1), content(1))
+def test_a_block_is_written_once(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
+    ours, paths = layout(SIZE), [str(tmp_path / name) for name in "ab"]
+    for order, written in (paths, True), (paths[::-1], False):
+        with closing(Disks(order, 16 * MIB)) as disks:
+            assert disks.register(ours) and put(disks, ours.namespace, key(1), content(1)) == written
 
 
 def test_two_agents_do_not_share_a_directory(tmp_path: Path) -> None:
@@ -183,7 +207,7 @@ def test_unwritable_device_is_still_read(
     ours = layout(SIZE)
     disk = DiskStore.open(tmp_path, 16 * MIB)
     assert disk.register(ours) and put(disk, ours.namespace, key(9), content(9))
-    monkeypatch.setattr(os, "pwritev", failing(number))
+    replace_fd(disk._fd, os.open(tmp_path / BLOCKS, os.O_RDONLY))
     monkeypatch.setattr(os, "replace", failing(number))
     for i in range(ERRORS_IN_A_ROW):
         assert not disk.full
@@ -196,7 +220,7 @@ def test_unwritable_device_is_still_read(
 def test_a_new_layout_displaces_an_empty_one_or_else_the_least_recently_written(
     tmp_path: Path, layout: MakeLayout, key: Key, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.store.disk.NAMESPACES_MAX", 4)
+    monkeypatch.setattr("p2pkv.store.disk_manifest.NAMESPACES_MAX", 4)
     a, empty, b, c, d, e = (layout(SIZE, revision=str(step)) for step in range(6))
     disk = DiskStore.open(tmp_path, 16 * MIB)
     for each in a, empty, b, c:
@@ -342,7 +366,7 @@ def test_damaged_files_are_recreated(tmp_path: Path, layout: MakeLayout, key: Ke
 def test_blocks_truncated_while_stopped_are_not_announced(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
     ours = layout(SIZE)
     with closing(filled(tmp_path, ours, key)) as disk:
-        offsets = sorted(block.offset for block in disk.pin(ours.namespace, [key(i) for i in range(10)], 1.0).blocks)
+        offsets = sorted(block.offset for block in disk._core.lookup_range(ours.namespace, [key(i) for i in range(10)]))
     os.truncate(tmp_path / BLOCKS, offsets[4] + 1)
     with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
         found = [block for i in range(10) if (block := get(disk, ours.namespace, key(i))) is not None]

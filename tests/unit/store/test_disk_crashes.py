@@ -6,7 +6,6 @@ Set ``DISK_CRASHES=10000`` for a long run.
 from __future__ import annotations
 
 import itertools
-import mmap
 import os
 import random
 import signal
@@ -15,11 +14,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import xxhash
 
-from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.disk import BLOCKS, DiskStore
 from p2pkv.types import Layout
+from tests.unit.store.test_disk import get, put
 
 CRASHES = int(os.environ.get("DISK_CRASHES", "60"))
 CAPACITY = 16 << 20
@@ -43,7 +41,6 @@ def live(path: Path, layout: Layout, seed: int, said: int) -> None:
     rng, size = random.Random(seed), layout.block_bytes
     disk = DiskStore.open(path, CAPACITY)
     disk.register(layout)
-    pages = memoryview(mmap.mmap(-1, slot_bytes_for(size)))
     for step in itertools.count():
         if step == STEPS_BEFORE_TIMER:  # so that every process writes something, however busy the machine is
             signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.0001, LIFE_S))
@@ -52,10 +49,8 @@ def live(path: Path, layout: Layout, seed: int, said: int) -> None:
             os.write(said, struct.pack("<Bq", 2, key))  # from now on it may be gone
             disk.delete(layout.namespace, [name(key)])
             os.write(said, struct.pack("<Bq", 0, key))
-        else:
-            pages[:size] = content(key, size)
-            if disk.write(layout.namespace, name(key), pages, xxhash.xxh3_128_digest(pages[:size]), lambda: True):
-                os.write(said, struct.pack("<Bq", 1, key))
+        elif put(disk, layout.namespace, name(key), content(key, size)):
+            os.write(said, struct.pack("<Bq", 1, key))
 
 
 def one_life(path: Path, layout: Layout, seed: int) -> list[tuple[int, int]]:
@@ -78,7 +73,6 @@ def one_life(path: Path, layout: Layout, seed: int) -> list[tuple[int, int]]:
 @pytest.mark.timeout(120 + CRASHES // 5)
 def test_a_killed_process_loses_nothing_that_was_written(tmp_path: Path, layout: Callable[..., Layout]) -> None:
     ours, here, rng = layout(40_000), set[int](), random.Random(1)
-    pages = memoryview(mmap.mmap(-1, slot_bytes_for(ours.block_bytes)))
     written = damaged = 0
     for life in range(CRASHES):
         unsure = set()
@@ -96,16 +90,11 @@ def test_a_killed_process_loses_nothing_that_was_written(tmp_path: Path, layout:
         disk = DiskStore.open(tmp_path, CAPACITY)
         found = set()
         for key in range(KEYS):
-            pinned = disk.pin(ours.namespace, [name(key)], 1.0)
-            [block] = pinned.blocks
-            if block is not None and disk.read(block, pages):
-                data = bytes(pages[: ours.block_bytes])
-                if xxhash.xxh3_128_digest(data) == block.checksum:
-                    assert data == content(key, ours.block_bytes), "the bytes of another block"
-                    found.add(key)
-                else:
-                    disk.discard_corrupt(ours.namespace, name(key))
-            disk.release(pinned.lease_id)
+            if data := get(disk, ours.namespace, name(key), ours.block_bytes):
+                assert data == content(key, ours.block_bytes), "the bytes of another block"
+                found.add(key)
+            elif data is not None:
+                disk.discard_corrupt(ours.namespace, name(key))
         disk.close()
         assert torn or here - unsure <= found, "a block that was written is lost"
         here = found

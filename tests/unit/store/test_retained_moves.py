@@ -97,15 +97,14 @@ def test_random_traffic_damages_no_retained_or_pinned_block(layout, key, seed):
     assert all(memory.pages[memory.span(block)] == [block.key] for block in pinned)
 
 
-def test_blocks_moved_on_a_disk_survive_a_crash(tmp_path, layout, key, monkeypatch):
+def test_blocks_moved_on_a_disk_survive_a_crash(tmp_path, layout, key):
     small, large, kept = layout(MIB // 4, model="small"), layout(MIB, model="large"), range(0, 56, 8)
     with closing(DiskStore.open(tmp_path / "disk", 16 * MIB)) as disk:
         assert disk.register(small) and disk.register(large)
         assert all(put(disk, small.namespace, key(i), content(i, MIB // 4)) for i in range(56))
         assert all(disk.retain(small.namespace, [key(i) for i in kept], True))
-        monkeypatch.setattr("p2pkv.store.disk.time.monotonic", lambda: 1e12)
+        disk._core.touch(small.namespace, [key(i) for i in reversed(range(56))], -1e12)
         assert all(put(disk, large.namespace, key(i), bytes(MIB)) for i in range(10))
-        monkeypatch.undo()
         shutil.copytree(tmp_path / "disk", tmp_path / "crashed")
     with closing(DiskStore.open(tmp_path / "crashed", 16 * MIB)) as disk:
         assert disk.count(large.namespace) == 10

@@ -10,8 +10,9 @@ from typing import Any
 
 from p2pkv.agent.cache.delete import delete_local
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
-from p2pkv.store.base import Reservation
+from p2pkv.store.base import BlockRange
 from p2pkv.store.dram import DramStore
+from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import Layout
 
 PAGE = 4096
@@ -35,11 +36,11 @@ class SlowTier:
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         return bytes(key in self.keys for key in keys)
 
-    def write(self, namespace: int, key: bytes, *_: object) -> bool:
+    def write_range(self, blocks: BlockRange, *_: object) -> bytes:
         self.uploading.set()
         assert self.finish.wait(30)
-        self.keys.add(key)
-        return True
+        self.keys.update(blocks.hashes())
+        return bytes([WriteOutcome.WRITTEN]) * len(blocks)
 
     def delete(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         gone = [key for key in keys if key in self.keys]
@@ -49,14 +50,12 @@ class SlowTier:
 
 
 def put(store: DramStore) -> None:
-    slot = store.reserve(store.register(LAYOUT), KEY, 0.0)
-    assert isinstance(slot, Reservation)
-    store.commit(slot, bytes(16), 0.0)
+    store.commit_range(store.reserve_range(store.register(LAYOUT), [KEY], 0.0)[0], bytes(16), 0.0)
 
 
 async def test_a_deletion_outlasts_transfers_in_flight() -> None:
     store, tier = DramStore(1_000 * PAGE), SlowTier()
-    arena: Any = SimpleNamespace(view=lambda offset, length: memoryview(bytes(length)))
+    arena: Any = SimpleNamespace(capacity_bytes=PAGE, view=lambda offset, length: memoryview(bytes(length)))
     demotion = Demotion(store, arena, tier, RecentlyEvicted(), write="through", stop_s=0.0)
     blocks: Any = SimpleNamespace(
         store=store, disk=None, shared=SimpleNamespace(store=tier, demotion=demotion), publish=lambda: None

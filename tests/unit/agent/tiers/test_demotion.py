@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,8 +16,9 @@ from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.agent.tiers.tier_order import TierOrder
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
-from p2pkv.store.base import Reservation
+from p2pkv.store.base import BlockRange, BlockState
 from p2pkv.store.dram import DramStore
+from p2pkv.store.tier import WriteOutcome
 from p2pkv.types import Layout
 from tests.unit.agent.tiers.test_promotion_and_demotion import until
 
@@ -40,7 +41,7 @@ class Node:
         self.writes: list[bytes] = []
         self.store = DramStore(MEMORY * SIZE)
         self.store.register(LAYOUT)
-        arena: Any = SimpleNamespace(view=lambda offset, length: None)
+        arena: Any = SimpleNamespace(capacity_bytes=0, view=lambda offset, length: None)
         tier: Any = self
         self.demotion = Demotion(self.store, arena, tier, RecentlyEvicted(), write=write, stop_s=10, **limits)
 
@@ -50,22 +51,23 @@ class Node:
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         return bytes(key in self.writes[-8:] for key in keys)
 
-    def write(self, namespace: int, key: bytes, *_: object) -> bool:
-        self.writes.append(key)
-        return True
+    def write_range(self, blocks: BlockRange, *_: object) -> bytes:
+        self.writes += blocks.hashes()
+        return bytes([WriteOutcome.WRITTEN]) * len(blocks)
+
+    def commit(self, keys: Sequence[bytes]) -> None:
+        self.store.commit_range(self.store.reserve_range(LAYOUT.namespace, keys, 0.0)[0], bytes(16 * len(keys)), 0.0)
 
     async def put(self, keys: Sequence[bytes]) -> None:
         for key in keys:
-            slot = self.store.reserve(LAYOUT.namespace, key, 0.0)
-            assert isinstance(slot, Reservation)
-            self.store.commit(slot, bytes(16), 0.0)
+            self.commit([key])
             self.demotion.offer(cold_blocks(self.store))
             self.demotion.stored(LAYOUT.namespace, [key])
             await until(lambda: self.full or not self.demotion.waiting)
 
     async def resume(self) -> None:
         self.full = False
-        self.demotion.offer({})
+        self.demotion.offer([])
         await until(lambda: not self.demotion.waiting)
 
 
@@ -78,7 +80,7 @@ def sweep_always(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_small_tier_is_written_through_once(limits: dict[str, Any]) -> None:
     node = Node(**limits)
     await node.put(KEYS)
-    assert len(node.demotion._outcomes) <= MEMORY
+    assert node.demotion._queue.tracked <= MEMORY
     await node.demotion.stop()
     assert node.writes == KEYS and node.demotion.missed_blocks == 0
 
@@ -97,9 +99,7 @@ async def test_a_stop_leaves_the_hottest_blocks_in_a_small_tier(limits: dict[str
     assert sorted(node.writes) == KEYS[-8:]
 
 
-@pytest.mark.parametrize("queue", [4, 4_096])
-async def test_each_lost_block_is_missed_once(queue: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demotion_module, "WAITING_MAX", queue)
+async def test_each_lost_block_is_missed_once() -> None:
     node = Node()
     node.full = True
     await node.put(KEYS)
@@ -135,11 +135,11 @@ async def test_a_write_that_fails_at_shutdown_is_repeated(monkeypatch: pytest.Mo
     node = Node("reused")
     await node.put(KEYS[:1])
 
-    def fail_once(namespace: int, key: bytes, *_: object) -> bool:
+    def fail_once(blocks: BlockRange, *_: object) -> bytes:
         node.write_failing = not node.write_failing
-        return not node.write_failing and Node.write(node, namespace, key)
+        return bytes([WriteOutcome.FAILED]) if node.write_failing else Node.write_range(node, blocks)
 
-    monkeypatch.setattr(node, "write", fail_once)
+    monkeypatch.setattr(node, "write_range", fail_once)
     await node.demotion.stop()
     assert node.writes == KEYS[:1]
 
@@ -157,24 +157,45 @@ async def test_a_new_turn_marks_the_whole_conversation_as_used_from_its_end() ->
 
 async def test_writes_get_ahead_of_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory evicts two blocks during each write."""
-    monkeypatch.setattr(demotion_module, "WAITING_MAX", 4)
+    monkeypatch.setattr(demotion_module, "BATCH_BLOCKS_MAX", 1)
     monkeypatch.setattr(demotion_module, "THREADS", 1)
     node, left = Node(), list(KEYS)
 
     def store(count: int) -> list[bytes]:
         keys, left[:count] = left[:count], []
-        for slot in node.store.reserve_all(LAYOUT.namespace, keys, 0.0)[0]:
-            node.store.commit(slot, bytes(16), 0.0)
+        node.commit(keys)
         return keys
 
-    def write(namespace: int, key: bytes, data: object, checksum: bytes, still_good: Callable[[], bool]) -> bool:
-        loop.call_soon_threadsafe(node.demotion.stored, namespace, store(2))
-        if still_good() and left:
-            node.writes.append(key)
-        return still_good()
+    def write(block: BlockRange, *_: object) -> bytes:
+        loop.call_soon_threadsafe(node.demotion.stored, block.namespace, store(2))
+        if not any(block.in_state(BlockState.LIVE)):
+            return bytes([WriteOutcome.EVICTED])
+        return Node.write_range(node, block) if left else bytes([WriteOutcome.WRITTEN])
 
     loop = asyncio.get_running_loop()
-    monkeypatch.setattr(node, "write", write)
+    monkeypatch.setattr(node, "write_range", write)
     node.demotion.stored(LAYOUT.namespace, store(MEMORY))
     await until(lambda: not node.demotion.waiting)
     assert node.writes
+
+
+async def test_postponed_blocks_keep_their_order_and_their_daily_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(write_max=5 * SIZE, batch_bytes_min=MEMORY * SIZE)
+    monkeypatch.setattr(
+        node, "write_range", lambda blocks, *_: Node.write_range(node, blocks[:1]) + bytes(len(blocks) - 1)
+    )
+    node.commit(KEYS[:8])
+    node.demotion.stored(LAYOUT.namespace, KEYS[:8])
+    await until(lambda: not node.demotion.is_writing(LAYOUT.namespace))
+    assert node.writes == KEYS[:5] and node.demotion.write_limit_reached
+
+
+async def test_a_use_does_not_reach_beyond_the_shared_prefix_of_another_prompt() -> None:
+    touched: list[bytes] = []
+    order = TierOrder(prompts := PromptOrder(), lambda namespace, keys: touched.extend(keys), 600.0)
+    prompts.record(Chain.of(1, KEYS[:8]))
+    prompts.record(Chain.of(1, KEYS[:2] + KEYS[8:12]))
+    order.on_used(1, [KEYS[3], KEYS[5], KEYS[4], KEYS[20]])
+    order.on_used(1, [KEYS[10]])
+    await order.stop()
+    assert touched == [*KEYS[:2], *KEYS[8:11], *KEYS[2:6], KEYS[20]]

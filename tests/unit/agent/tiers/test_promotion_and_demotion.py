@@ -14,13 +14,14 @@ from p2pkv.agent.tiers import promotion
 from p2pkv.agent.tiers.demotion import Demotion, RecentlyEvicted
 from p2pkv.agent.tiers.promotion import TierTransport
 from p2pkv.store.arena import Arena
+from p2pkv.store.disk_reader import DiskReader
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import CancelToken, PullRequest
 from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.types import Layout, Status
 from tests.unit.store.kept_memory import Kept
-from tests.unit.store.test_disk import memory, put
+from tests.unit.store.test_disk import put
 
 MIB = 1 << 20
 SIZE = 4096
@@ -46,19 +47,19 @@ class Scene:
     def __init__(self, path: Path) -> None:
         self.arena, self.store, self.disk = Arena.create(16 * MIB), DramStore(16 * MIB), SlowToDelete(path)
         self.io = IoWorkers(self.store.core, self.arena.base_address)
-        self.transport = TierTransport("disk", self.disk, self.io, self.arena, threads=1, on_clear=lambda token: None)
+        reader = DiskReader(self.disk, self.arena.view(0, 16 * MIB), threads=1)
+        self.transport = TierTransport("disk", self.disk, reader, self.io, on_clear=lambda token: None)
         self.store.register(LAYOUT)
         self.disk.register(LAYOUT)
         for key in KEYS:
-            assert self.disk.write(LAYOUT.namespace, key, memory(bytes(SIZE)), b"another checksum", lambda: True)
+            assert put(self.disk, LAYOUT.namespace, key, bytes(SIZE), b"another checksum")
 
-    async def pull(self, keys: list[bytes]) -> list[Status]:
+    async def pull(self, keys: list[bytes]) -> list[int]:
         slots, _ = self.store.reserve_range(LAYOUT.namespace, keys, 0.0)
         pulled = await self.transport.pull(
             PullRequest(0, LAYOUT.namespace, keys, slots, 10.0, lambda *news: None, CancelToken())
         )
-        for slot in slots:
-            self.store.core.abort(slot)
+        self.store.abort_range(slots)
         return list(pulled.statuses)
 
 
@@ -118,8 +119,7 @@ async def test_rejected_layout_counts_as_missed_and_is_logged_once(
 ) -> None:
     arena, store = Arena.create(32 * MIB), DramStore(32 * MIB)
     namespace = store.register(LAYOUT.replace(block_bytes=6 * MIB))
-    for slot in store.reserve_all(namespace, KEYS, 0.0)[0]:
-        store.commit(slot, bytes(16), 0.0)
+    store.commit_range(store.reserve_range(namespace, KEYS, 0.0)[0], bytes(16 * len(KEYS)), 0.0)
     with closing(Disks([str(tmp_path)], 4 * MIB)) as disk:
         demotion = Demotion(store, arena, disk, RecentlyEvicted(), write="through", stop_s=0)
         demotion.stored(namespace, KEYS)

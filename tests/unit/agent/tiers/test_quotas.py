@@ -9,7 +9,7 @@ import pytest
 
 from p2pkv.agent.tiers.quotas import Quotas, used_by_tenant
 from p2pkv.errors import ConfigError
-from p2pkv.store.disk import SLOT_BYTES_MIN
+from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status

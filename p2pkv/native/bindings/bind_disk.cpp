@@ -1,0 +1,132 @@
+// Python bindings of the disk tier's I/O and of the demotion queue, documented in p2pkv/_native.pyi.
+#include <nanobind/nanobind.h>
+#include <nanobind/stl/shared_ptr.h>
+#include <nanobind/stl/vector.h>
+
+#include "buffer.hpp"
+#include "bytes_view.hpp"
+#include "disk/readers.hpp"
+#include "disk/write_queue.hpp"
+#include "packed.hpp"
+
+namespace nb = nanobind;
+using namespace nb::literals;
+using namespace p2pkv::disk;
+using p2pkv::Buffer;
+using p2pkv::bytes_view;
+using p2pkv::packed::pack;
+using p2pkv::store::BlockRange;
+
+namespace {
+
+using Files = std::vector<BlockFile*>;
+using WithoutGil = nb::call_guard<nb::gil_scoped_release>;
+
+void check_inside(const BlockRange& range, const Buffer& arena) {
+    for (const auto& block : range.blocks)
+        if (block == nullptr || block->offset + whole_pages(block->length) > arena.size())
+            throw nb::value_error("each entry of the range must be a block in the arena");
+}
+
+void append(JournalFile& journal, nb::handle records) {
+    const Buffer buffer(records, false);
+    int error;
+    {
+        nb::gil_scoped_release unlocked;
+        error = journal.append({static_cast<const char*>(buffer.data()), buffer.size()});
+    }
+    if (error == 0) return;
+    errno = error;
+    PyErr_SetFromErrno(PyExc_OSError);
+    throw nb::python_error();
+}
+
+nb::bytes write_to_disks(const Files& writable, const Files& all, const BlockRange& range, nb::handle memory, double seconds) {
+    const Buffer arena(memory, false);
+    check_inside(range, arena);
+    std::vector<WriteOutcome> outcomes;
+    {
+        nb::gil_scoped_release unlocked;
+        outcomes = write_blocks(writable, all, range.blocks, static_cast<const char*>(arena.data()), seconds);
+    }
+    return pack(outcomes);
+}
+
+// The readers, with the Python objects that must outlive their threads.
+struct DiskReaders {
+    DiskReaders(nb::tuple files, nb::handle memory, unsigned threads, uint64_t report_bytes, unsigned errors_max)
+        : files(files),
+          arena(memory, true),
+          readers(nb::cast<Files>(files), static_cast<char*>(arena.data()), {threads, report_bytes, errors_max}) {}
+    nb::tuple files;
+    Buffer arena;
+    Readers readers;
+};
+
+}  // namespace
+
+void bind_disk(nb::module_& m) {
+    nb::class_<JournalFile>(m, "JournalFile")
+        .def(nb::init<>())
+        .def("switch_to", &JournalFile::switch_to, "fd"_a, WithoutGil())
+        .def("append", &append, "records"_a)
+        .def_prop_ro("size", &JournalFile::bytes);
+
+    nb::class_<BlockFile>(m, "BlockFile")
+        .def(nb::init<int, p2pkv::store::Store&, JournalFile&>(), "fd"_a, "metadata"_a, "journal"_a, nb::keep_alive<1, 3>(),
+             nb::keep_alive<1, 4>())
+        .def("busy_since", &BlockFile::busy_since, "writing"_a)
+        .def("counters",
+             [](const BlockFile& file) {
+                 return nb::make_tuple(file.written_blocks.load(), file.written_bytes.load(), file.read_blocks.load(),
+                                       file.read_bytes.load());
+             })
+        .def("take_results", [](BlockFile& file) {
+            nb::list out;
+            for (const IoResult& each : file.take_results()) out.append(nb::make_tuple(static_cast<int>(each.operation), each.error));
+            return out;
+        });
+
+    m.def("write_to_disks", &write_to_disks, "writable"_a, "disks"_a, "blocks"_a, "memory"_a, "seconds"_a);
+
+    nb::class_<Read>(m, "DiskRead")
+        .def_prop_ro("checksums", [](const Read& read) { return pack(read.checksums); })
+        .def_prop_ro("first_block_at", [](const Read& read) { return read.first_block_at.load(); });
+
+    nb::class_<DiskReaders>(m, "DiskReaders")
+        .def(nb::init<nb::tuple, nb::handle, unsigned, uint64_t, unsigned>(), "files"_a, "memory"_a, "threads"_a,
+             "report_bytes"_a, "errors_max"_a)
+        .def_prop_ro("fd", [](const DiskReaders& self) { return self.readers.reports.fd(); })
+        .def("drain", [](DiskReaders& self) { return self.readers.reports.drain(); })
+        .def(
+            "start",
+            [](DiskReaders& self, uint64_t job, const BlockRange& slots, nb::bytes wanted, nb::bytes usable, double ttl_s) {
+                check_inside(slots, self.arena);
+                return self.readers.start(job, slots.blocks, bytes_view(wanted), bytes_view(usable), ttl_s);
+            },
+            "job"_a, "slots"_a, "wanted"_a, "usable"_a, "ttl_s"_a)
+        .def("states", [](DiskReaders& self, const Read& read) { return pack(self.readers.states(read)); }, "read"_a)
+        .def("cancel", [](DiskReaders& self, Read& read) { self.readers.cancel(read); }, "read"_a)
+        .def("stop", [](DiskReaders& self, double timeout_s) { return self.readers.stop(timeout_s); }, "timeout_s"_a, WithoutGil());
+
+    nb::class_<WriteQueue>(m, "WriteQueue")
+        .def(nb::init<>())
+        .def("__len__", &WriteQueue::size)
+        .def_prop_ro("tracked", &WriteQueue::tracked)
+        .def("add", [](WriteQueue& self, const BlockRange& range) { self.add(range.blocks); }, "blocks"_a)
+        .def("cancel", [](WriteQueue& self, const BlockRange& range) { self.cancel(range.blocks); }, "blocks"_a)
+        .def("clear", &WriteQueue::clear)
+        .def("next_block_bytes",
+             [](WriteQueue& self) {
+                 const auto* block = self.front();
+                 return block == nullptr ? 0 : block->length;
+             })
+        .def("take", [](WriteQueue& self, size_t most) { return BlockRange{self.take(most)}; }, "most"_a)
+        .def(
+            "finish",
+            [](WriteQueue& self, const BlockRange& range, nb::bytes follow_ups) { self.finish(range.blocks, bytes_view(follow_ups)); },
+            "blocks"_a, "follow_ups"_a)
+        .def("rotate", &WriteQueue::rotate)
+        .def("sweep", &WriteQueue::sweep)
+        .def("take_lost", &WriteQueue::take_lost);
+}

@@ -1,0 +1,67 @@
+// Blocking reads and writes of one disk's blocks, which keep its metadata and its journal current. Thread-safe.
+#pragma once
+#include <array>
+#include <atomic>
+#include <list>
+#include <mutex>
+#include <span>
+#include <vector>
+
+#include "journal_file.hpp"
+#include "store.hpp"
+
+namespace p2pkv::disk {
+
+enum class WriteOutcome : uint8_t { postponed, written, declined, evicted, failed };  // as in p2pkv.store.tier
+enum class Operation : uint8_t { read, write, move, journal };                        // as in p2pkv.store.disk
+
+struct IoResult {
+    Operation operation;
+    int error;  // an errno, or 0
+};
+
+double monotonic_s();
+// Direct I/O transfers whole pages.
+constexpr uint64_t kPageBytes = 4096;
+constexpr uint64_t whole_pages(uint64_t bytes) { return (bytes + kPageBytes - 1) / kPageBytes * kPageBytes; }
+
+class BlockFile {
+  public:
+    // The caller keeps all three open for as long as any thread uses this object.
+    BlockFile(int fd, store::Store& metadata, JournalFile& journal) : metadata(metadata), fd_(fd), journal_(journal) {}
+
+    // Read the pinned copy at `offset` into an arena slot. A copy that cannot be read is deleted.
+    bool read(uint64_t offset, const store::Block& slot, char* arena);
+    // Write an arena block. It needs no lease: the copy is discarded if the block is evicted meanwhile.
+    WriteOutcome write(const store::Block& block, const char* arena);
+
+    // Return the errors since the last call, and the first success after each, in order.
+    std::vector<IoResult> take_results();
+    // Return when the oldest read or write in flight began, or infinity if there is none.
+    double busy_since(bool writing) const;
+
+    store::Store& metadata;
+    std::atomic<uint64_t> written_blocks{0}, written_bytes{0}, read_blocks{0}, read_bytes{0};
+
+  private:
+    class InFlight;
+    store::BlockRef reserve(const store::Block& block);
+    void move(const store::Move& move);
+    void append_to_journal(std::string_view record);
+    void report(Operation operation, int error);
+
+    const int fd_;
+    JournalFile& journal_;
+    std::mutex reserve_mutex_;  // or several writers would move the same retained blocks
+    mutable std::mutex mutex_;  // guards the rest, and is never held during I/O
+    std::vector<IoResult> results_;
+    std::array<bool, 2> success_reported_{};  // this and the next: for reads, then for writes
+    std::array<std::list<double>, 2> began_;
+};
+
+// Write blocks in order, each to the `writable` disk that its hash selects, unless one of `all` has it. Stops after an
+// error or after `seconds`, and postpones the rest.
+std::vector<WriteOutcome> write_blocks(std::span<BlockFile* const> writable, std::span<BlockFile* const> all,
+                                       const store::Blocks& blocks, const char* arena, double seconds);
+
+}  // namespace p2pkv::disk
