@@ -379,18 +379,21 @@ class PageTable:
 _Usage = tuple[int, int, int, int, float, float, bool]
 
 class LeafPolicy:
-    """The native implementation of the reuse-aware eviction policy, ``p2pkv.store.eviction.reuse``."""
+    """The native implementation of the reuse-aware eviction policy, ``p2pkv.store.eviction.reuse``. Keys are packed."""
 
     def __init__(self, known_max: int) -> None: ...
-    def use(self, chain: Sequence[int], now: float) -> None: ...
-    def evict(self, count: int, now: float) -> list[int]:
+    def use(self, chain: Buffer, now: float) -> None: ...
+    def evict(self, count: int, now: float) -> bytes:
         """Remove and return ``count`` victims, or all cached blocks if there are fewer."""
 
-    def snapshot(self) -> bytes:
-        """Return the history of the cached blocks."""
+    def begin_snapshot(self) -> None:
+        """Start a snapshot of the cached blocks' history as of now. The policy may be used while it is read."""
+
+    def read_snapshot(self, size: int) -> bytes | None:
+        """Return roughly the next ``size`` bytes of the snapshot, which may be none, or None after its end."""
 
     def restore(self, snapshot: bytes, observations: bytes, now: float) -> None:
-        """Load a :meth:`snapshot` and :meth:`observations` into an empty policy. After a ValueError, discard it."""
+        """Load a snapshot and :meth:`observations` into an empty policy. After a ValueError, discard it."""
 
     def reconcile(self, stored: bytes, now: float) -> bytes:
         """Cut each prompt after its last block among the packed keys. Return a byte per key: 1 if it is cached."""
@@ -398,7 +401,7 @@ class LeafPolicy:
     def follow_lru(self, follow: bool) -> None:
         """Evict in LRU order instead of the learned order, or stop doing so."""
 
-    def cached_prefix(self, chain: Sequence[int]) -> int:
+    def cached_prefix(self, chain: Buffer) -> int:
         """Return the number of leading blocks of a chain that the policy considers cached."""
 
     def price(self, count: int, now: float) -> float:
@@ -406,7 +409,7 @@ class LeafPolicy:
 
     def next_victims(
         self, count: int, value_min: float, most: int, now: float
-    ) -> list[tuple[list[int], list[_Usage], int, float]]:
+    ) -> list[tuple[bytes, list[_Usage], int, float]]:
         """Return up to ``most`` prompts with blocks worth more than ``value_min`` among the next ``count`` victims.
 
         Each is its chain, its usage history, the number of leading blocks that other prompts share, and its value.
@@ -421,10 +424,10 @@ class LeafPolicy:
     def learn_from(self, others: bytes) -> None:
         """Replace the reuse counts of other caches, given as their concatenated :meth:`observations`."""
 
-    def adopt(self, chain: Sequence[int], usage: Sequence[_Usage], now: float) -> None:
+    def adopt(self, chain: Buffer, usage: Sequence[_Usage], now: float) -> None:
         """Cache a chain with the history that it had in another cache. Raise ValueError if the history is invalid."""
 
-    def release(self, chain: Sequence[int], first: int, now: float) -> None:
+    def release(self, chain: Buffer, first: int, now: float) -> None:
         """Stop caching the blocks of a chain from position ``first``, because another cache keeps them."""
 
     @property
@@ -439,7 +442,7 @@ class ShadowCaches:
     """Two small simulated caches that compare the learned eviction order with LRU."""
 
     def __init__(self, capacity: int, known_max: int) -> None: ...
-    def use(self, chain: Sequence[int], now: float) -> None: ...
+    def use(self, chain: Buffer, now: float) -> None: ...
     def shrink(self, cached: int, now: float) -> None:
         """Shrink both caches to match a real cache that now holds ``cached`` blocks."""
 
@@ -447,6 +450,27 @@ class ShadowCaches:
     @property
     def lead(self) -> float:
         """The recent hits of the learned order minus those of LRU, in blocks."""
+
+class TrackedBlocks:
+    """The eviction advisor's table of blocks, documented in ``store/core/tracked_blocks.hpp``. Keys are packed."""
+
+    kept: int
+    expected: int
+    rejected: int
+    latest_awaited: int
+    def __init__(self, store: Store) -> None: ...
+    def track(self, namespace: int, hashes: Sequence[bytes], keys: Buffer, until: float) -> int: ...
+    def forget(self, keys: Buffer) -> None: ...
+    def on_stored(self, keys: Buffer) -> None: ...
+    def expire(self, now: float) -> None: ...
+    def queue_untracked(self, namespace: int, count: int) -> int: ...
+    def queue_victims(self, keys: Buffer, now: float) -> int: ...
+    def keeps(self, keys: Buffer) -> bytes: ...
+    def is_kept(self, key: int) -> bool: ...
+    def is_rejected(self, key: int) -> bool: ...
+    def hashes(self, keys: Buffer) -> tuple[int, list[bytes]]: ...
+    def begin_restore(self, policy: LeafPolicy, namespaces: Sequence[int], now: float) -> None: ...
+    def restore(self, count: int) -> bool: ...
 
 _Mover = Callable[[list[tuple[Block, Block]]], None]
 

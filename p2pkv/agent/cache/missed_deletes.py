@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -175,6 +176,6 @@ class MissedDeletes:
         if self._journal is not None:
             self._journal.append(record)
 
-    def _snapshot(self) -> list[Logged | Cursor]:
-        cursors = (Cursor(node, owed.start) for node, owed in self._owed.items())
-        return [*map(Logged, self._log, self._log.values()), *cursors]
+    def _snapshot(self) -> Iterable[Logged | Cursor]:
+        log, cursors = self._log.copy(), [Cursor(node, owed.start) for node, owed in self._owed.items()]
+        return chain(map(Logged, log, log.values()), cursors)

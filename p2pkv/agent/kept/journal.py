@@ -1,7 +1,7 @@
 """A list of records in a kept file that is consistent whenever the agent dies. See ``docs/memory-format.md``.
 
 Records are written beside the valid range, and then one write of the header moves that range. A signal cannot interrupt
-a write within one page.
+a write within one page. Compaction runs in short steps, during which the old range stays valid and up to date.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import asyncio
 import contextlib
 import os
 import struct
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -24,8 +25,14 @@ HEADER: Final = struct.Struct("<8sIIQQQ")  # magic, format, records, start, end,
 BYTES_MAX: Final = 1 << 30
 SLACK_BYTES: Final = 1 << 20
 """A journal is compacted when it exceeds twice its last snapshot by this much."""
+STEP_BYTES: Final = 256 << 10
+STEP_RECORDS: Final = 512
+"""One step of a compaction encodes or writes about this much, in under a millisecond."""
+TRUNCATE_STEP_BYTES: Final = 4 << 20
 
 Record = TypeVar("Record")
+Records = Iterable[Record | Iterator[bytes]]
+"""Records. A large one is given as the parts of its MessagePack encoding, where an empty part ends a step."""
 
 
 class UnreadableJournal(P2PKVError):
@@ -48,8 +55,11 @@ class Journal(Generic[Record]):
         self.on_problem = on_problem
         self._count, self._start, self._end = 0, HEADER.size, HEADER.size
         self._checksum = xxhash.xxh3_64()
-        self._snapshot: Callable[[], Sequence[Record]] | None = None
+        self._snapshot: Callable[[], Records[Record]] | None = None
         self._compact_at: int | None = None
+        self._rewriting: Iterator[None] | None = None  # the remaining steps of a rewrite
+        self._appended: list[bytes] | None = None  # the records that its new range must end with
+        self._end_max: int | None = None  # how far the valid range may grow while the new one is written
 
     def read(self) -> list[Record]:
         """Return the records. An empty file has none.
@@ -84,51 +94,132 @@ class Journal(Generic[Record]):
             self.replace([])
             return []
 
-    def follow(self, snapshot: Callable[[], Sequence[Record]]) -> None:
-        """Replace the records with ``snapshot()``, now and on the event loop whenever they have outgrown it."""
+    def follow(self, snapshot: Callable[[], Records[Record]]) -> None:
+        """Replace the records with ``snapshot()``, now and on the event loop whenever they have outgrown it.
+
+        Its result is consumed in steps, and followed by the records that were appended after the call.
+        """
         self._snapshot = snapshot
-        self._compact()
+        self.replace(snapshot())
 
     def append(self, record: Record) -> None:
         """Add a record."""
         content = msgspec.msgpack.encode(record)
-        self._count += 1
-        self._commit(content)
+        if self._end_max is not None and self._end + len(content) > self._end_max:
+            self._finish()  # appends have outrun the compaction
+        if self._fd is None:
+            return
+        try:
+            self._end = self._write(content, self._end)
+            self._count += 1
+            self._checksum.update(content)
+            self._write_header()
+        except OSError as error:
+            self._fail(error)
+        if self._appended is not None:
+            self._appended.append(content)
         if self._compact_at is not None and self._end > self._compact_at:
             self._compact_at = None
             asyncio.get_running_loop().call_soon(self._compact)  # the caller may be in the middle of a change
 
-    def replace(self, records: Sequence[Record]) -> None:
+    def replace(self, records: Records[Record]) -> None:
         """Replace all records at once."""
-        content = b"".join(map(msgspec.msgpack.encode, records))
-        self._start = self._end = HEADER.size if HEADER.size + len(content) <= self._start else self._end
-        self._count = len(records)
-        self._checksum.reset()
-        self._commit(content)
-        if self._fd is not None:
-            os.ftruncate(self._fd, self._end)
+        self._rewriting = self._rewrite(records, in_steps=False)
+        self._finish()
 
     def close(self) -> None:
         """Ignore all further changes."""
-        self._fd = None
+        self._fd = self._rewriting = self._appended = self._compact_at = None
 
     def _compact(self) -> None:
         if self._fd is not None and self._snapshot is not None:
-            self.replace(self._snapshot())
-            self._compact_at = 2 * self._end - self._start + SLACK_BYTES
+            self._rewriting = self._rewrite(self._snapshot(), in_steps=True)
+            self._continue()
 
-    def _commit(self, content: bytes) -> None:
-        if self._fd is None:
-            return
+    def _continue(self) -> None:
+        if self._step():
+            asyncio.get_running_loop().call_soon(self._continue)
+
+    def _finish(self) -> None:
+        while self._step():
+            pass
+
+    def _step(self) -> bool:
+        """Run one step of the current rewrite, and return whether another follows."""
+        steps, self._rewriting = self._rewriting, None
         try:
-            if self._end + len(content) > BYTES_MAX or os.pwrite(self._fd, content, self._end) < len(content):
-                raise OSError("the file is too large")
-            self._end += len(content)
-            self._checksum.update(content)
-            header = HEADER.pack(MAGIC, FORMAT, self._count, self._start, self._end, self._checksum.intdigest())
-            os.pwrite(self._fd, header, 0)
+            if self._fd is not None and steps is not None:
+                next(steps)
+                self._rewriting = steps
+        except StopIteration:
+            pass
         except OSError as error:
-            with contextlib.suppress(OSError):
-                os.ftruncate(self._fd, 1)  # the next run must not trust outdated records
-            self.close()
-            self.on_problem(f"cannot write the kept file {self._name!r}, so the next restart loses it: {error}")
+            self._fail(error)
+        finally:
+            if self._rewriting is None:
+                self._appended = self._end_max = None
+        return self._rewriting is not None
+
+    def _rewrite(self, records: Records[Record], *, in_steps: bool) -> Iterator[None]:
+        """Write a new range beside the valid one, and switch to it. Yields between steps."""
+        appended: list[bytes] = []
+        self._appended, self._compact_at = appended, None
+        count, chunks = yield from _encode(records)
+        snapshot_bytes = sum(map(len, chunks))
+        # Both ranges need room for the records that arrive while the chunks are written.
+        room = snapshot_bytes // 4 + SLACK_BYTES if in_steps and len(chunks) > 1 else 0
+        self._end_max = self._end + room
+        fits_in_front = HEADER.size + snapshot_bytes + sum(map(len, appended)) + room <= self._start
+        start = end = HEADER.size if fits_in_front else self._end_max
+        checksum, pause_at = xxhash.xxh3_64(), start + STEP_BYTES
+        while chunks:
+            checksum.update(chunk := chunks.popleft())
+            end = self._write(chunk, end)
+            if appended:
+                chunks.append(b"".join(appended))
+                count += len(appended)
+                appended.clear()
+            if len(chunks) > 1 and end >= pause_at:
+                pause_at = end + STEP_BYTES
+                yield
+        self._count, self._start, self._end, self._checksum = count, start, end, checksum
+        self._write_header()
+        self._appended = self._end_max = None
+        while self._fd is not None and (size := os.fstat(self._fd).st_size) > self._end:
+            os.ftruncate(self._fd, size := max(self._end, size - TRUNCATE_STEP_BYTES))
+            if size > self._end:
+                yield
+        if self._snapshot is not None:
+            self._compact_at = start + 2 * snapshot_bytes + SLACK_BYTES
+
+    def _write(self, content: bytes, offset: int) -> int:
+        """Write to the file, and return the offset after the content."""
+        assert self._fd is not None
+        if offset + len(content) > BYTES_MAX or os.pwrite(self._fd, content, offset) < len(content):
+            raise OSError("the file is too large")
+        return offset + len(content)
+
+    def _write_header(self) -> None:
+        self._write(HEADER.pack(MAGIC, FORMAT, self._count, self._start, self._end, self._checksum.intdigest()), 0)
+
+    def _fail(self, error: OSError) -> None:
+        assert self._fd is not None
+        with contextlib.suppress(OSError):
+            os.ftruncate(self._fd, 1)  # the next run must not trust outdated records
+        self.close()
+        self.on_problem(f"cannot write the kept file {self._name!r}, so the next restart loses it: {error}")
+
+
+def _encode(records: Records[Record]) -> Generator[None, None, tuple[int, deque[bytes]]]:
+    """Return the number of records, and their encoding in at least one chunk. Yields between steps."""
+    count, chunks, chunk = 0, deque[bytes](), bytearray()
+    for count, record in enumerate(records, 1):
+        for part in record if isinstance(record, Iterator) else [msgspec.msgpack.encode(record)]:
+            chunk += part
+            if full := len(chunk) >= STEP_BYTES:
+                chunks.append(bytes(chunk))
+                chunk.clear()
+            if full or not part or count % STEP_RECORDS == 0:
+                yield
+    chunks.append(bytes(chunk))
+    return count, chunks

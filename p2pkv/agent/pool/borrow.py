@@ -81,7 +81,7 @@ class Borrower:
             self._eviction.on_lookup(chain)
             return
         keys, holders = chain.unpacked.tolist(), self._peers.holders(chain.keys, infer=True)
-        own = advisor.tracked_depth(keys)
+        own = advisor.tracked_depth(chain)
         cached = max(own, holders[0][1] if holders else 0)
         hot = self._hot.on_lookup(namespace, keys, cached, advisor.room(namespace).capacity)
         local = max(own, hot)
@@ -114,7 +114,7 @@ class Borrower:
         """Return the blocks without those that a peer has promised to keep, and that this node need not store."""
         if not self._loan_of or (advisor := self._eviction.pooled(namespace)) is None:
             return hashes
-        keys, kept = unpack_keys(index_keys(namespace, hashes)), advisor.tracks(namespace, hashes)
+        keys, kept = unpack_keys(index_keys(namespace, hashes)), advisor.tracks(Chain.of(namespace, hashes))
         return [
             block
             for key, block, own in zip(keys, hashes, kept, strict=True)
@@ -208,4 +208,4 @@ class Borrower:
 
     def _mark(self, namespace: int, hashes: Sequence[bytes]) -> None:
         if hashes and (advisor := self._eviction.pooled(namespace)) is not None:
-            advisor.borrow(namespace, hashes)
+            advisor.borrow(Chain.of(namespace, hashes))

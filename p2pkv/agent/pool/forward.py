@@ -12,7 +12,6 @@ from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
-from p2pkv.index.hashing import index_keys
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.policy import Key
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
@@ -118,10 +117,10 @@ class Forwarder:
         return response
 
     def _is_last_copy(self, victim: Victim) -> bool:
-        exclusive = victim.chain[victim.shared :]
+        exclusive = victim.chain.hashes[victim.shared :]
         if len(victim.chain) > KEYS_MAX or not any(self._store.present(victim.namespace, exclusive)):
             return False
-        holders = self._peers.holders(index_keys(victim.namespace, victim.chain))
+        holders = self._peers.holders(victim.chain.keys)
         return not holders or holders[0][1] < len(victim.chain)
 
     async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
@@ -129,7 +128,7 @@ class Forwarder:
 
         The peer's entry in ``prices`` is updated, or removed if the peer fails.
         """
-        namespace, chain = victim.namespace, victim.chain
+        namespace, chain = victim.namespace, list(victim.chain.hashes)
         self._outgoing = outgoing = namespace, frozenset(chain[victim.shared :])
         try:
             response = await self._peers.request(node, Offer(namespace, chain, victim.usage))
@@ -143,7 +142,7 @@ class Forwarder:
             if len(moved) < len(stored):
                 del prices[node]
             elif self._outgoing is outgoing:
-                advisor.release(namespace, chain, victim.shared, self._eviction.clock())
+                advisor.release(victim.chain, victim.shared, self._eviction.clock())
                 return True
         except P2PKVError:
             self._stats.failed_requests += 1

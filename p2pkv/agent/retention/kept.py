@@ -34,7 +34,7 @@ class KeptLeases:
 
     def follow(self, entries: Callable[[], Iterable[Entry]]) -> None:
         """Replace the records with the current entries, and record changes from now on."""
-        self._journal.follow(lambda: [(id(entry), entry) for entry in entries()])
+        self._journal.follow(lambda: ((id(entry), entry) for entry in list(entries())))
         self._following = True
 
     def record(self, entry: Entry, *, ended: bool) -> None:

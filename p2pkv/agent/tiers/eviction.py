@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from array import array
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -28,7 +29,7 @@ LRU: Final = "lru"
 NONE: Final = "none"
 STEP_BLOCKS: Final = 512
 """Number of KV blocks passed to the eviction policy per event loop iteration, rounded up to a whole prompt. One batch
-takes about 2 ms.
+takes under a millisecond.
 """
 RESTORE_STEP_BLOCKS: Final = 8_192
 """Number of adopted blocks that the policy takes over per event loop iteration, in about 2 ms."""
@@ -74,7 +75,7 @@ class Eviction:
         self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
         self._waiting: deque[tuple[Chain, int | None, float]] = deque()  # a store has its first position
         self._waiting_blocks = 0
-        self._arrived: list[int] = []
+        self._arrived = array("Q")
         self._next_step: asyncio.Handle | None = None
 
     @property
@@ -132,7 +133,7 @@ class Eviction:
     def on_blocks_stored(self, keys: Sequence[int]) -> None:
         """Notify the eviction policy of KV blocks that were just stored in the arena, given their index keys."""
         if self._advisor is not None:
-            self._arrived += keys
+            self._arrived.extend(keys)
             self.schedule_step()
 
     def schedule_step(self) -> None:
@@ -146,7 +147,7 @@ class Eviction:
             self.schedule_step()
             return
         self._restoring = None
-        arrived, self._arrived = self._arrived, []
+        arrived, self._arrived = self._arrived, array("Q")
         try:
             self._feed_lookups()
             now = self._waiting[0][2] if self._waiting else self.clock()

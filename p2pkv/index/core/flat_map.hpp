@@ -48,7 +48,7 @@ class FlatMap {
     if (--size_ < cells_.size() / 64 && cells_.size() > kCellsKept) resize(cells_.size() / 8);
   }
 
-  void prefetch(Key key) const { __builtin_prefetch(&cells_[home(key)]); }
+  [[gnu::always_inline]] void prefetch(Key key) const { __builtin_prefetch(&cells_[home(key)]); }
 
  private:
   static constexpr std::size_t kCellsKept = 1 << 16;  // 1 MiB, so that ordinary bursts cause no resizing

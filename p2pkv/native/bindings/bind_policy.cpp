@@ -1,4 +1,4 @@
-// Python bindings of the reuse-aware eviction policy. Callers use it through p2pkv/store/eviction/reuse.py.
+// Python bindings of the reuse-aware eviction policy and the advisor's table. Callers use them through p2pkv/store/eviction.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/tuple.h>
 #include <nanobind/stl/vector.h>
@@ -6,18 +6,24 @@
 #include <cstring>
 
 #include "leaf_policy.hpp"
+#include "packed.hpp"
 #include "shadow.hpp"
+#include "tracked_blocks.hpp"
 
 namespace nb = nanobind;
 using namespace nb::literals;
+using namespace p2pkv::packed;
 using p2pkv::store::LeafPolicy;
 using p2pkv::store::Observation;
 using p2pkv::store::ShadowCaches;
+using p2pkv::store::TrackedBlocks;
 
 namespace {
 
 using Chain = std::vector<LeafPolicy::Key>;
 using UsageFields = std::tuple<uint32_t, uint32_t, uint32_t, uint32_t, double, double, bool>;
+
+Chain to_chain(nb::handle keys) { return unpack<LeafPolicy::Key>(keys); }
 
 LeafPolicy::Usage to_usage(const UsageFields& fields) {
     const auto& [blocks, uses, put, generation, gap_s, idle_s, ends_prompt] = fields;
@@ -25,7 +31,8 @@ LeafPolicy::Usage to_usage(const UsageFields& fields) {
     return {blocks, uses, put, generation, gap_s, idle_s, ends_prompt};
 }
 
-void adopt(LeafPolicy& policy, const Chain& chain, const std::vector<UsageFields>& parts, double now) {
+void adopt(LeafPolicy& policy, nb::handle keys, const std::vector<UsageFields>& parts, double now) {
+    const Chain chain = to_chain(keys);
     std::vector<LeafPolicy::Usage> usage;
     uint64_t blocks = 0;
     for (const UsageFields& part : parts) blocks += usage.emplace_back(to_usage(part)).blocks;
@@ -50,14 +57,14 @@ nb::list next_victims(LeafPolicy& policy, size_t count, double value_min, size_t
         std::vector<UsageFields> usage;
         for (const auto& [blocks, uses, put, generation, gap_s, idle_s, ends_prompt] : branch.usage)
             usage.emplace_back(blocks, uses, put, generation, gap_s, idle_s, ends_prompt);
-        out.append(nb::make_tuple(branch.chain, usage, branch.shared, branch.value));
+        out.append(nb::make_tuple(pack(branch.chain), usage, branch.shared, branch.value));
     }
     return out;
 }
 
-nb::bytes snapshot(const LeafPolicy& policy) {
-    const std::string saved = policy.snapshot();
-    return nb::bytes(saved.data(), saved.size());
+nb::object read_snapshot(LeafPolicy& policy, size_t bytes) {
+    const std::optional<std::string> part = policy.read_snapshot(bytes);
+    return part ? nb::object(to_bytes(*part)) : nb::none();
 }
 
 void restore(LeafPolicy& policy, const nb::bytes& saved, const nb::bytes& observed, double now) {
@@ -65,11 +72,11 @@ void restore(LeafPolicy& policy, const nb::bytes& saved, const nb::bytes& observ
     policy.restore({saved.c_str(), saved.size()}, now);
 }
 
-nb::bytes reconcile(LeafPolicy& policy, const nb::bytes& packed, double now) {
-    Chain stored(packed.size() / sizeof(LeafPolicy::Key));
-    if (!stored.empty()) std::memcpy(stored.data(), packed.data(), stored.size() * sizeof(LeafPolicy::Key));
-    const std::vector<uint8_t> cached = policy.reconcile(stored, now);
-    return nb::bytes(cached.data(), cached.size());
+nb::tuple hashes(const TrackedBlocks& tracked, nb::handle keys) {
+    uint64_t space = 0;
+    nb::list out;
+    for (const std::string_view hash : tracked.hashes(to_chain(keys), &space)) out.append(to_bytes(hash));
+    return nb::make_tuple(space, out);
 }
 
 }  // namespace
@@ -77,26 +84,53 @@ nb::bytes reconcile(LeafPolicy& policy, const nb::bytes& packed, double now) {
 void bind_policy(nb::module_& m) {
     nb::class_<LeafPolicy>(m, "LeafPolicy")
         .def(nb::init<size_t>(), "known_max"_a)
-        .def("use", &LeafPolicy::use, "chain"_a, "now"_a)
-        .def("evict", &LeafPolicy::evict, "count"_a, "now"_a)
+        .def("use", [](LeafPolicy& policy, nb::handle chain, double now) { policy.use(to_chain(chain), now); }, "chain"_a, "now"_a)
+        .def("evict", [](LeafPolicy& policy, size_t count, double now) { return pack(policy.evict(count, now)); }, "count"_a, "now"_a)
         .def("follow_lru", &LeafPolicy::follow_lru, "follow"_a)
-        .def("cached_prefix", &LeafPolicy::cached_prefix, "chain"_a)
+        .def("cached_prefix", [](const LeafPolicy& policy, nb::handle chain) { return policy.cached_prefix(to_chain(chain)); }, "chain"_a)
         .def("price", &LeafPolicy::price, "count"_a, "now"_a)
         .def("next_victims", &next_victims, "count"_a, "value_min"_a, "most"_a, "now"_a)
         .def("value", [](const LeafPolicy& policy, const UsageFields& usage) { return policy.value(to_usage(usage)); }, "usage"_a)
         .def("observations", &observations)
         .def("learn_from", [](LeafPolicy& policy, const nb::bytes& others) { policy.model().learn_from(to_observations(others)); }, "others"_a)
         .def("adopt", &adopt, "chain"_a, "usage"_a, "now"_a)
-        .def("release", &LeafPolicy::release, "chain"_a, "first"_a, "now"_a)
-        .def("snapshot", &snapshot)
+        .def("release", [](LeafPolicy& policy, nb::handle chain, size_t first, double now) { policy.release(to_chain(chain), first, now); },
+             "chain"_a, "first"_a, "now"_a)
+        .def("begin_snapshot", &LeafPolicy::begin_snapshot)
+        .def("read_snapshot", &read_snapshot, "size"_a)
         .def("restore", &restore, "snapshot"_a, "observations"_a, "now"_a)
-        .def("reconcile", &reconcile, "stored"_a, "now"_a)
+        .def("reconcile", [](LeafPolicy& policy, nb::handle stored, double now) { return pack(policy.reconcile(to_chain(stored), now)); },
+             "stored"_a, "now"_a)
         .def_prop_ro("cached", &LeafPolicy::cached)
         .def_prop_ro("known", &LeafPolicy::known);
     nb::class_<ShadowCaches>(m, "ShadowCaches")
         .def(nb::init<size_t, size_t>(), "capacity"_a, "known_max"_a)
-        .def("use", &ShadowCaches::use, "chain"_a, "now"_a)
+        .def("use", [](ShadowCaches& caches, nb::handle chain, double now) { caches.use(to_chain(chain), now); }, "chain"_a, "now"_a)
         .def("shrink", &ShadowCaches::shrink, "cached"_a, "now"_a)
         .def("learn_from", [](ShadowCaches& caches, const nb::bytes& others) { caches.learn_from(to_observations(others)); }, "others"_a)
         .def_prop_ro("lead", &ShadowCaches::lead);
+    nb::class_<TrackedBlocks>(m, "TrackedBlocks")
+        .def(nb::init<p2pkv::store::Store&>(), "store"_a, nb::keep_alive<1, 2>())
+        .def(
+            "track",
+            [](TrackedBlocks& self, uint64_t space, nb::handle hashes, nb::handle keys, double until) {
+                return self.track(space, Keys(hashes).views(), to_chain(keys), until);
+            },
+            "namespace"_a, "hashes"_a, "keys"_a, "until"_a)
+        .def("forget", [](TrackedBlocks& self, nb::handle keys) { self.forget(to_chain(keys)); }, "keys"_a)
+        .def("on_stored", [](TrackedBlocks& self, nb::handle keys) { self.on_stored(to_chain(keys)); }, "keys"_a)
+        .def("expire", &TrackedBlocks::expire, "now"_a)
+        .def("queue_untracked", &TrackedBlocks::queue_untracked, "namespace"_a, "count"_a)
+        .def("queue_victims", [](TrackedBlocks& self, nb::handle keys, double now) { return self.queue_victims(to_chain(keys), now); },
+             "keys"_a, "now"_a)
+        .def("keeps", [](const TrackedBlocks& self, nb::handle keys) { return pack(self.keeps(to_chain(keys))); }, "keys"_a)
+        .def("is_kept", [](const TrackedBlocks& self, uint64_t key) { return self.keeps({&key, 1})[0] != 0; }, "key"_a)
+        .def("is_rejected", &TrackedBlocks::is_rejected, "key"_a)
+        .def("hashes", &hashes, "keys"_a)
+        .def("begin_restore", &TrackedBlocks::begin_restore, "policy"_a, "namespaces"_a, "now"_a)
+        .def("restore", &TrackedBlocks::restore, "count"_a)
+        .def_prop_ro("kept", &TrackedBlocks::kept)
+        .def_prop_ro("expected", &TrackedBlocks::expected)
+        .def_prop_ro("rejected", &TrackedBlocks::rejected)
+        .def_prop_ro("latest_awaited", &TrackedBlocks::latest_awaited);
 }

@@ -1,10 +1,32 @@
 #include "events.hpp"
 
 #include <algorithm>
-#include <unordered_map>
+#include <bit>
 #include <utility>
 
+#include "lease_ids.hpp"
+
 namespace p2pkv::store {
+
+namespace {
+
+// Maps keys to a position among the events, plus 1. Unlike a node-based map, it does not allocate per key.
+class Positions {
+  public:
+    Positions(const Events& events, size_t keys_max) : keys_(events.keys), cells_(std::bit_ceil(4 * keys_max + 1)) {}
+    uint32_t& operator[](uint64_t key) {
+        size_t at = mix64(key ^ kSeed);
+        while (cells_[at &= cells_.size() - 1] != 0 && keys_[cells_[at] - 1] != key) ++at;
+        return cells_[at];
+    }
+
+  private:
+    static inline const uint64_t kSeed = random64();  // prevents clients from choosing keys that collide
+    const std::vector<uint64_t>& keys_;
+    std::vector<uint32_t> cells_;
+};
+
+}  // namespace
 
 void EventQueue::add(uint64_t key, Tier tier, uint64_t space) {
     waiting_.keys.push_back(key);
@@ -19,19 +41,21 @@ Events EventQueue::take() {
 }
 
 void EventQueue::compact() {
-    struct Seen {
-        Tier first;
-        size_t last;
-    };
-    std::unordered_map<uint64_t, Seen> seen;
-    seen.reserve(waiting_.keys.size());
-    for (size_t i = 0; i < waiting_.keys.size(); ++i)
-        seen.try_emplace(waiting_.keys[i], Seen{waiting_.tiers[i], i}).first->second.last = i;
     // A key's events alternate between stored and gone. If the first and last differ, the consumer's state is current.
+    Positions last(waiting_, waiting_.keys.size());
+    std::vector<Tier> first = waiting_.tiers;
+    std::vector<uint8_t> needed(waiting_.keys.size());
+    for (uint32_t i = 0; i < needed.size(); ++i) {
+        const uint32_t before = std::exchange(last[waiting_.keys[i]], i + 1);
+        if (before != 0) {
+            first[i] = first[before - 1];
+            needed[before - 1] = false;
+        }
+        needed[i] = first[i] == waiting_.tiers[i];
+    }
     Events kept;
-    for (size_t i = 0; i < waiting_.keys.size(); ++i) {
-        const Seen& of = seen.find(waiting_.keys[i])->second;
-        if (of.last != i || of.first != waiting_.tiers[i]) continue;
+    for (size_t i = 0; i < needed.size(); ++i) {
+        if (!needed[i]) continue;
         kept.keys.push_back(waiting_.keys[i]);
         kept.tiers.push_back(waiting_.tiers[i]);
         kept.spaces.push_back(waiting_.spaces[i]);
@@ -51,19 +75,12 @@ Changes latest_changes(const Events& events) {
             out.dram_spaces.push_back(events.spaces[i]);
         }
     };
-    if (count <= 16) {  // the common case, such as one commit and one eviction, needs no hash table
-        for (size_t i = 0; i < count; ++i) {
-            const auto rest = events.keys.begin() + static_cast<ptrdiff_t>(i) + 1;
-            if (std::find(rest, events.keys.end(), events.keys[i]) == events.keys.end()) emit(i);
-        }
-        return out;
-    }
     // A key's events alternate, so only a removed key can have several. After an adoption, those are few among millions.
-    std::unordered_map<uint64_t, size_t> last;
-    for (size_t i = 0; i < count; ++i)
-        if (events.tiers[i] == Tier::gone || last.contains(events.keys[i])) last[events.keys[i]] = i;
-    for (size_t i = 0; i < count; ++i)
-        if (const auto found = last.find(events.keys[i]); found == last.end() || found->second == i) emit(i);
+    Positions last(events, static_cast<size_t>(std::ranges::count(events.tiers, Tier::gone)));
+    for (uint32_t i = 0; i < count; ++i)
+        if (uint32_t& at = last[events.keys[i]]; at != 0 || events.tiers[i] == Tier::gone) at = i + 1;
+    for (uint32_t i = 0; i < count; ++i)
+        if (const uint32_t at = last[events.keys[i]]; at == 0 || at == i + 1) emit(i);
     return out;
 }
 

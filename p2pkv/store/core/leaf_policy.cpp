@@ -144,6 +144,7 @@ void LeafPolicy::undo(const std::vector<Eviction>& evictions, double now) {
 }
 
 void LeafPolicy::set_cached(Run& run, size_t cached, double now) {
+    save(run);
     if (run.cached == 0 && cached != 0) {
         not_cached_.erase(run.use_seq);
         ++run.before->cached_children;
@@ -252,6 +253,7 @@ LeafPolicy::Run* LeafPolicy::add(std::vector<Key> keys, Run* before, uint32_t ge
 LeafPolicy::Run* LeafPolicy::descend(Run* run, KeyAt begin, KeyAt end) {
     Run* next = child(run, *begin);
     if (next == nullptr) return nullptr;
+    save(*next);
     const auto same = static_cast<size_t>(std::mismatch(begin, end, next->keys.begin(), next->keys.end()).first - begin);
     return same < next->keys.size() ? split(next, same) : next;
 }
@@ -350,6 +352,7 @@ void LeafPolicy::add_leaf(Run& run, size_t step) {
 }
 
 void LeafPolicy::remove_leaf(Run& run) {
+    save(run);
     const auto leaves = leaves_.find({run.kind, run.step});
     leaves->second.erase({run.used_s, run.use_seq, &run});
     if (leaves->second.empty()) leaves_.erase(leaves);

@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <map>
 #include <memory>
+#include <optional>
 #include <set>
 #include <string>
 #include <string_view>
@@ -76,8 +77,10 @@ class LeafPolicy {
 
     // ---- surviving a restart (leaf_snapshot.cpp)
 
-    // Return the history of the cached blocks.
-    std::string snapshot() const;
+    // Start a snapshot of the cached blocks' history as of now. The policy may be used while the snapshot is read.
+    void begin_snapshot();
+    // Return roughly the next `bytes` of the snapshot, which may be none, or nullopt after its end.
+    std::optional<std::string> read_snapshot(size_t bytes);
     // Load a snapshot into an empty policy. Throws std::invalid_argument if it is damaged; discard the policy then.
     void restore(std::string_view snapshot, double now);
     // Stop caching the end of each prompt, back to its last stored block. Returns one byte per key: 1 if it is cached.
@@ -103,6 +106,8 @@ class LeafPolicy {
         bool adopted = false;  // another cache gave it up, and it has not been used since
         Kind kind = kEverything;
         int step = kNoLeaf;  // the age step of the run's leaf group
+        uint32_t snapshot = 0;  // the latest snapshot that has the run
+        uint32_t number = 0;  // its number in that snapshot
     };
     static constexpr int kNoLeaf = -1;
     using Leaf = std::tuple<double, uint64_t, Run*>;  // ordered by last use
@@ -121,6 +126,17 @@ class LeafPolicy {
         size_t cached;
         double value;
     };
+
+    // A snapshot visits the leaves in order. It is copy-on-write: `save` must precede any change of a run.
+    struct Snapshot {
+        uint64_t last_id;  // later runs are left out
+        Group group;
+        Leaf leaf;  // with `group`, the next position to visit
+        uint32_t runs;
+        std::string unread;
+        bool complete;
+    };
+    void save(Run& run);
 
     static Kind kind_of(const Usage& usage);
     static Usage usage_of(const Run& run, double now);
@@ -157,6 +173,8 @@ class LeafPolicy {
     uint64_t use_seq_ = 0;
     size_t requests_ = 0;
     size_t learn_at_ = 64;
+    std::optional<Snapshot> snapshot_;
+    uint32_t snapshots_ = 0;
 };
 
 }  // namespace p2pkv::store

@@ -24,25 +24,46 @@ void require(bool valid) {
 
 }  // namespace
 
-std::string LeafPolicy::snapshot() const {
-    std::string out;
-    out.reserve(2 * cached_ * sizeof(Key));
-    std::unordered_map<const Run*, uint32_t> numbers{{&root_, 0}};
-    std::vector<const Run*> path;
-    for (const auto& [group, leaves] : leaves_)
-        for (const Leaf& leaf : leaves) {
-            for (const Run* run = std::get<Run*>(leaf); !numbers.contains(run); run = run->before) path.push_back(run);
-            for (; !path.empty(); path.pop_back()) {
-                const Run& run = *path.back();
-                const SavedRun saved{numbers.at(run.before), static_cast<uint32_t>(run.keys.size()),
-                                     static_cast<uint32_t>(run.cached), run.uses, static_cast<uint32_t>(run.put),
-                                     run.generation, run.ends_prompt, run.adopted, run.used_s, run.gap_s};
-                out.append(reinterpret_cast<const char*>(&saved), sizeof saved);
-                out.append(reinterpret_cast<const char*>(run.keys.data()), run.keys.size() * sizeof(Key));
-                numbers.emplace(&run, static_cast<uint32_t>(numbers.size()));
+void LeafPolicy::begin_snapshot() {
+    snapshot_ = Snapshot{last_id_, {0, kNoLeaf}, {}, 0, {}, false};
+    root_.snapshot = ++snapshots_;
+}
+
+// Add a run and its predecessors to the snapshot in progress, unless it has them or they are newer.
+void LeafPolicy::save(Run& last) {
+    if (!snapshot_ || snapshot_->complete || last.id > snapshot_->last_id) return;
+    std::vector<Run*> path;
+    for (Run* run = &last; run->snapshot != snapshots_; run = run->before) path.push_back(run);
+    for (; !path.empty(); path.pop_back()) {
+        Run& run = *path.back();
+        const SavedRun saved{run.before->number, static_cast<uint32_t>(run.keys.size()),
+                             static_cast<uint32_t>(run.cached), run.uses, static_cast<uint32_t>(run.put),
+                             run.generation, run.ends_prompt, run.adopted, run.used_s, run.gap_s};
+        snapshot_->unread.append(reinterpret_cast<const char*>(&saved), sizeof saved);
+        snapshot_->unread.append(reinterpret_cast<const char*>(run.keys.data()), run.keys.size() * sizeof(Key));
+        run.snapshot = snapshots_;
+        run.number = ++snapshot_->runs;
+    }
+}
+
+std::optional<std::string> LeafPolicy::read_snapshot(size_t bytes) {
+    if (!snapshot_ || snapshot_->complete) return std::nullopt;
+    Snapshot& at = *snapshot_;
+    const size_t bytes_max = at.unread.size() + bytes;
+    size_t visits = 1 + bytes / sizeof(SavedRun);  // leaves that were saved earlier take time too
+    for (auto group = leaves_.lower_bound(at.group); group != leaves_.end(); ++group) {
+        const std::set<Leaf>& leaves = group->second;
+        for (auto leaf = group->first == at.group ? leaves.lower_bound(at.leaf) : leaves.begin(); leaf != leaves.end(); ++leaf) {
+            if (visits-- == 0 || at.unread.size() > bytes_max) {
+                at.group = group->first;
+                at.leaf = *leaf;
+                return std::exchange(at.unread, {});
             }
+            save(*std::get<Run*>(*leaf));
         }
-    return out;
+    }
+    at.complete = true;
+    return std::exchange(at.unread, {});
 }
 
 void LeafPolicy::restore(std::string_view snapshot, double now) {

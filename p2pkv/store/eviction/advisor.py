@@ -12,12 +12,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from itertools import compress, groupby
 from typing import Final, NamedTuple
 
+from p2pkv._native import TrackedBlocks
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import unpack_keys
+from p2pkv.index.hashing import pack_keys
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.policy import Key, Policy
@@ -37,15 +36,13 @@ STORE_BATCH_BLOCKS: Final = 256
 ARRIVAL_TIMEOUT_S: Final = 60.0
 """Timeout in seconds for an engine to compute and store a block after a cache miss on that block."""
 VICTIMS_PER_STEP: Final = 1024
-"""Maximum number of blocks selected for eviction in one step. Selecting this many takes about 2 ms."""
+"""Maximum number of blocks selected for eviction in one step. Selecting this many takes about 0.2 ms."""
 ROUNDS_PER_STEP: Final = 32
 ATTEMPTS_PER_STEP: Final = 4
 """Maximum number of calls to the eviction policy in one round of selecting blocks to evict.
 
 Several calls may be needed because the policy can return blocks that are no longer stored.
 """
-
-_INVERT_FLAGS: Final = bytes([1, 0]) + bytes(254)
 
 
 class Room(NamedTuple):
@@ -73,22 +70,13 @@ class Room(NamedTuple):
         return min(STORE_BATCH_BLOCKS, self.capacity // 4)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Arrival:
-    """The blocks of a prompt from its first missing one, which an engine is expected to store before ``until``."""
-
-    blocks: Chain
-    until: float
-
-
 class EvictionAdvisor:
     """Applies one eviction policy to all KV blocks of a store, whatever their size. Not thread-safe.
 
     The KV groups of a model are used together, so one policy gives them the same lifetime.
 
     Memory use is bounded by the policy's own limits and the store's capacity. The policy identifies a block by its
-    64-bit index key. The store identifies a block by an ID (called ``place`` in the code) that consists of the 8-byte
-    namespace followed by the block hash.
+    64-bit index key, and the store by its namespace and hash. A native table translates between the two.
 
     Args:
         namespace: the namespace whose block size determines the capacity that the policy is told.
@@ -101,32 +89,31 @@ class EvictionAdvisor:
         self._policy = policy(store.stats().capacity_bytes // slot_bytes_for(store.block_bytes(namespace)))
         self._now = 0.0
         self._latest_missing = 0  # blocks of the latest prompt that were not stored
-        self._latest_awaited: set[Key] = set()  # those of them that have yet to arrive, even if they were rejected
         self._sizes: dict[int, tuple[int, float]] = {}
         """Maps each slot size to the namespace that used it last, and to the time of that use."""
-        self._kept: dict[Key, bytes] = {}
-        """Maps the index key of each block that the eviction policy considers cached to the block's ID in the store."""
-        self._expected: dict[Key, _Arrival] = {}
-        """Blocks that missed the cache and that an engine is expected to store soon."""
-        self._rejected: dict[Key, _Arrival] = {}
-        """Blocks that the eviction policy evicted before they were stored."""
+        self._tracked = TrackedBlocks(store.core)
 
     def use(self, chain: Chain, now: float) -> None:
         """Report an engine's lookup of a prompt's blocks to the eviction policy.
 
         Blocks that are not in the store are recorded as expected, because the engine will compute and store them soon.
         """
-        self._policy.use(self._track(chain, now), self._now)
+        self._track(chain, now)
+        self._policy.use(self._policy_keys(chain), self._now)
+
+    def knows(self, key: Key) -> bool:
+        """Return whether the policy keeps a block, or has rejected it before its arrival."""
+        return self._tracked.is_kept(key) or self._tracked.is_rejected(key)
 
     def extend(self, prompt: Chain, start: int, now: float) -> None:
         """Report a store of a prompt's blocks from position ``start``, if they go beyond the prompt's lookup."""
         keys = prompt.unpacked
-        if keys[-1] in self._kept or keys[-1] in self._rejected:
+        if self.knows(keys[-1]):
             return
-        kept = bisect_left(keys, True, key=lambda key: key not in self._kept)
-        if all(self._store.owned(prompt.namespace, prompt.hashes[kept:start])):
+        kept = bisect_left(keys, True, key=lambda key: not self._tracked.is_kept(key))
+        if 0 not in self._store.owned(prompt.namespace, prompt.hashes[kept:start]):
             self._track(prompt[kept:], now)
-            self._policy.extend(keys.tolist(), kept, self._now)
+            self._policy.extend(self._policy_keys(prompt), kept, self._now)
 
     def room(self, namespace: int) -> Room:
         """Return the block counts of a namespace's slot size."""
@@ -135,44 +122,28 @@ class EvictionAdvisor:
     def _arriving(self, room: Room, share: float = 1.0) -> int:
         """Return the number of slots to set aside for a slot size's ``share`` of the expected blocks."""
         one_prompt = min(self._latest_missing, ONE_PROMPT_FRACTION * room.capacity)
-        return int(min(share * len(self._expected), max(EXPECTED_FRACTION * room.capacity, one_prompt)))
+        return int(min(share * self._tracked.expected, max(EXPECTED_FRACTION * room.capacity, one_prompt)))
 
     def _advance(self, now: float) -> float:
         """Return the policy's time, which never runs backwards, although queued lookups carry their arrival time."""
         self._now = max(self._now, now)
         return self._now
 
-    def _track(self, chain: Chain, now: float) -> list[Key]:
-        """Take a prompt's blocks out of the eviction queues, expect those that are missing, and return their keys."""
+    def _policy_keys(self, chain: Chain) -> Sequence[Key]:
+        """Return a chain's keys in the form that suits the policy."""
+        return chain.unpacked.tolist()
+
+    def _track(self, chain: Chain, now: float) -> None:
+        """Take a prompt's blocks out of the eviction queues, and expect those that are missing."""
         now = self._advance(now)
         self._sizes[slot_bytes_for(self._dram.block_bytes(chain.namespace))] = chain.namespace, now
-        keys, places = chain.unpacked.tolist(), _places(chain)
-        missing = self._store.spare(places).translate(_INVERT_FLAGS)
-        self._latest_missing = missing.count(1)
-        self._latest_awaited = set(compress(keys, missing))
-        arrival = _Arrival(chain[missing.find(1) :], now + ARRIVAL_TIMEOUT_S)
-        for key in self._latest_awaited:
-            self._expected.pop(key, None)
-            self._expected[key] = arrival
-            self._rejected.pop(key, None)
-        self._kept.update(zip(keys, places, strict=True))
-        return keys
+        self._latest_missing = self._tracked.track(chain.namespace, chain.hashes, chain.keys, now + ARRIVAL_TIMEOUT_S)
 
     def on_blocks_stored(self, keys: Sequence[Key]) -> None:
         """Handle newly stored KV blocks. If the eviction policy selected a block for eviction before the block was
         stored, queue that block for eviction now.
         """
-        self._latest_awaited.difference_update(keys)
-        rejected: dict[_Arrival, None] = {}
-        for key in keys:
-            if self._expected.pop(key, None) is None and (found := self._rejected.pop(key, None)) is not None:
-                rejected[found] = None
-        for arrival in rejected:
-            # Blocks arrive from the head and must leave from the tail, so the earlier ones are queued again.
-            unwanted = (key not in self._kept for key in arrival.blocks.unpacked)
-            places = list(compress(_places(arrival.blocks), unwanted))
-            self._store.spare(places)
-            self._store.choose(places[::-1])
+        self._tracked.on_stored(pack_keys(keys))
 
     def select_victims(self, now: float) -> bool:
         """Select blocks to evict if too few slots are free or already queued for eviction.
@@ -180,19 +151,14 @@ class EvictionAdvisor:
         The work per call is limited. Return True if the caller should call again to select more blocks.
         """
         now = self._advance(now)
-        while self._expected and next(iter(self._expected.values())).until < now:
-            del self._expected[key := next(iter(self._expected))]
-            self._latest_awaited.discard(key)
-        while self._rejected and next(iter(self._rejected.values())).until < now:
-            del self._rejected[key := next(iter(self._rejected))]
-            self._latest_awaited.discard(key)
+        self._tracked.expire(now)
         # Rejected blocks free no slot for the rest of their prompt, which may arrive before the next call.
-        rejected_max = len(self._rejected) + VICTIMS_PER_STEP
+        rejected_max = self._tracked.rejected + VICTIMS_PER_STEP
         for _ in range(ROUNDS_PER_STEP):
-            rejected, more = len(self._rejected), self._select_round(now)
-            if len(self._rejected) == rejected:
+            rejected, more = self._tracked.rejected, self._select_round(now)
+            if self._tracked.rejected == rejected:
                 return more
-            if more or len(self._rejected) >= rejected_max:
+            if more or self._tracked.rejected >= rejected_max:
                 break
         return True
 
@@ -201,12 +167,12 @@ class EvictionAdvisor:
         total = sum(shortfalls.values())
         shortfall = min(total, VICTIMS_PER_STEP)
         for namespace, count in shortfalls.items():
-            shortfall -= self._queue_untracked(namespace, min(count, shortfall))
+            shortfall -= self._tracked.queue_untracked(namespace, min(count, shortfall))
         for _ in range(ATTEMPTS_PER_STEP):
-            count = min(shortfall, len(self._kept))
+            count = min(shortfall, self._tracked.kept)
             if count <= 0:
                 break
-            shortfall -= self._queue_victims(self._policy.evict(count, now))
+            shortfall -= self._tracked.queue_victims(pack_keys(self._policy.evict(count, now)), now)
         # The victims may have had other sizes than the one that is short.
         return total > VICTIMS_PER_STEP or (total > 0 >= shortfall and len(self._sizes) > 1)
 
@@ -222,7 +188,7 @@ class EvictionAdvisor:
             headroom = max(room.headroom, room.batch)
             share, available = room.live / live, room.free + room.queued
             # Rejected blocks need slots too, or they evict their own predecessors before a lower tier has those.
-            needed = int(min(share * len(self._latest_awaited), ONE_PROMPT_FRACTION * room.capacity))
+            needed = int(min(share * self._tracked.latest_awaited, ONE_PROMPT_FRACTION * room.capacity))
             wanted = max(needed, headroom + self._arriving(room, share))
             wanted_bytes += wanted * room.slot_bytes
             in_use = self._sizes[room.slot_bytes][1] > latest - ARRIVAL_TIMEOUT_S
@@ -230,36 +196,3 @@ class EvictionAdvisor:
                 shortfalls[room.namespace] = wanted - available
         queued_bytes = sum(room.queued * room.slot_bytes for room in rooms)
         return shortfalls if queued_bytes < SURPLUS_FACTOR * wanted_bytes else {}
-
-    def _queue_untracked(self, namespace: int, count: int) -> int:
-        """Scan the least recently used blocks, and queue for eviction those that the eviction policy does not track.
-
-        Blocks that the policy wants to keep are marked as recently used. Return the number of blocks queued.
-        """
-        packed, places = self._store.next(namespace, count)
-        kept = [key in self._kept for key in unpack_keys(packed)]
-        self._store.spare(list(compress(places, kept))[::-1])
-        return sum(self._store.choose([place for place, known in zip(places, kept, strict=True) if not known]))
-
-    def _queue_victims(self, victims: Sequence[Key]) -> int:
-        """Queue the given KV blocks for eviction, and return the number of arena slots that evicting them will free.
-
-        A block that an engine has yet to store is queued later, when it is stored.
-        """
-        # A policy has a block twice if one lookup began in the middle of its prompt.
-        places = [self._kept.pop(key, b"") for key in victims]
-        for name, run in groupby(filter(None, places), key=lambda place: place[:8]):
-            # Apply earlier direct reads now. Otherwise they spare a prompt's tail, and its head is evicted instead.
-            self._store.reused(int.from_bytes(name, "little"), [place[8:] for place in run], self._now)
-        queued = self._store.choose(places)
-        slots = sum(queued)
-        for key in compress(victims, queued.translate(_INVERT_FLAGS)):
-            if (arrival := self._expected.pop(key, None)) is not None:
-                self._rejected[key] = arrival
-                slots += 1
-        return slots
-
-
-def _places(chain: Chain) -> list[bytes]:
-    name = chain.namespace.to_bytes(8, "little")
-    return [name + block for block in chain.hashes]

@@ -6,19 +6,22 @@ per second, and a node's *price* is the value of the blocks that it would evict 
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from itertools import compress, islice
-from typing import NamedTuple, cast
+from itertools import compress
+from typing import Final, NamedTuple, cast
 
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.hashing import unpack_keys
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Key
-from p2pkv.store.eviction.reuse import History, ReuseAware, Snapshot, Use
+from p2pkv.store.eviction.reuse import History, ReuseAware, Use
 from p2pkv.wire.pool import Usage
+
+_NOT: Final = bytes([1]) + bytes(255)
 
 
 class Victim(NamedTuple):
@@ -27,7 +30,7 @@ class Victim(NamedTuple):
     key: Key
     """The index key of its last block."""
     namespace: int
-    chain: list[bytes]
+    chain: Chain
     usage: list[Usage]
     shared: int
 
@@ -39,29 +42,23 @@ class PooledAdvisor(EvictionAdvisor):
         super().__init__(store, namespace, partial(ReuseAware, on_use=on_use))
         self._reuse = cast(ReuseAware, self._policy)
         self._leaves = self._reuse.leaves
-        self._restored: Iterator[tuple[Key, bytes]] = iter(())
 
-    def snapshot(self) -> Snapshot:
-        """Return what the policy knows about the cached blocks."""
+    def _policy_keys(self, chain: Chain) -> Sequence[Key]:
+        return array("Q", chain.keys)
+
+    def snapshot(self) -> Iterator[bytes]:
+        """Return what the policy knows about the cached blocks. See :meth:`ReuseAware.snapshot`."""
         return self._reuse.snapshot(self._now)
 
     def restore(self, history: Sequence[History], now: float) -> None:
         """Give a new advisor the history of the stored blocks. Finish with :meth:`track_restored` before any use."""
         self._reuse.restore(history, self._advance(now))
         self._sizes = {slot_bytes_for(each.block_bytes): (each.namespace, now) for each in self._dram.layouts()}
-        keys, places = b"", list[bytes]()
-        for namespace, _ in self._sizes.values():
-            owned = self._store.next(namespace, self.room(namespace).live)
-            keys += owned[0]
-            places += owned[1]
-        self._restored = compress(zip(unpack_keys(keys), places, strict=True), self._leaves.reconcile(keys, now))
+        self._tracked.begin_restore(self._leaves, [namespace for namespace, _ in self._sizes.values()], now)
 
     def track_restored(self, count: int) -> bool:
         """Track up to ``count`` more of the restored blocks, and return whether any may be left."""
-        self._kept.update(batch := dict(islice(self._restored, count)))
-        if not batch:
-            self._restored = iter(())
-        return bool(batch)
+        return self._tracked.restore(count)
 
     @property
     def lead(self) -> float:
@@ -91,13 +88,13 @@ class PooledAdvisor(EvictionAdvisor):
         room = self.room(namespace)
         return room.free + min(room.queued, self._store.borrowed_bytes() // room.slot_bytes) - self._arriving(room)
 
-    def tracked_depth(self, keys: Sequence[Key]) -> int:
+    def tracked_depth(self, chain: Chain) -> int:
         """Return the number of leading blocks of a prompt that the policy keeps."""
-        return self._leaves.cached_prefix(keys)
+        return self._leaves.cached_prefix(chain.keys)
 
-    def tracks(self, namespace: int, hashes: Sequence[bytes]) -> list[bool]:
-        """Return for each block whether the policy keeps it, or will keep it when it arrives."""
-        return [key in self._kept for key in unpack_keys(index_keys(namespace, hashes))]
+    def tracks(self, chain: Chain) -> bytes:
+        """Return a byte per block: 1 if the policy keeps it, or will keep it when it arrives."""
+        return self._tracked.keeps(chain.keys)
 
     def price(self, namespace: int, blocks: int, now: float) -> float:
         """Return the highest value among the blocks that would be evicted to store ``blocks`` more."""
@@ -116,24 +113,23 @@ class PooledAdvisor(EvictionAdvisor):
         for keys, usage, shared, _ in self._leaves.next_victims(
             blocks, value_min, len(skipped) + 1, self._advance(now)
         ):
-            if keys[-1] not in skipped and all(places := [self._kept.get(key, b"") for key in keys]):
-                namespace = int.from_bytes(places[0][:8], "little")
-                return Victim(keys[-1], namespace, [place[8:] for place in places], usage, shared)
+            if (last := unpack_keys(keys)[-1]) not in skipped:
+                namespace, hashes = self._tracked.hashes(keys)
+                if hashes:
+                    return Victim(last, namespace, Chain(namespace, hashes, keys), usage, shared)
         return None
 
-    def adopt(self, namespace: int, chain: Sequence[bytes], usage: Sequence[Usage], now: float) -> None:
+    def adopt(self, chain: Chain, usage: Sequence[Usage], now: float) -> None:
         """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""
-        self._reuse.adopt(self._track(Chain.of(namespace, chain), now), usage, self._now)
+        self._track(chain, now)
+        self._reuse.adopt(self._policy_keys(chain), usage, self._now)
 
-    def release(self, namespace: int, chain: Sequence[bytes], first: int, now: float) -> None:
+    def release(self, chain: Chain, first: int, now: float) -> None:
         """Give up the blocks of a prompt from position ``first``, because another node now owns them."""
-        keys = unpack_keys(index_keys(namespace, chain)).tolist()
-        self._leaves.release(keys, first, self._advance(now))
-        for key in keys[first:]:
-            self._kept.pop(key, None)
-        self._store.borrow(namespace, chain[first:])
+        self._leaves.release(chain.keys, first, self._advance(now))
+        self._tracked.forget(chain.unpacked[first:])
+        self._store.borrow(chain.namespace, chain.hashes[first:])
 
-    def borrow(self, namespace: int, hashes: Sequence[bytes]) -> None:
+    def borrow(self, chain: Chain) -> None:
         """Mark blocks as copies of a peer's blocks, except those that the policy keeps."""
-        spare = [key for key, kept in zip(hashes, self.tracks(namespace, hashes), strict=True) if not kept]
-        self._store.borrow(namespace, spare)
+        self._store.borrow(chain.namespace, list(compress(chain.hashes, self.tracks(chain).translate(_NOT))))

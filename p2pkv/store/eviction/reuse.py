@@ -9,13 +9,15 @@ have had more hits recently, it evicts in LRU order. The implementation is in ``
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from array import array
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 
 from p2pkv._native import LeafPolicy, ShadowCaches
-from p2pkv.index.hashing import pack_keys, unpack_keys
+from p2pkv.index.hashing import pack_keys
 from p2pkv.store.eviction.policy import Key, Policy
 from p2pkv.wire.pool import Usage
 
@@ -26,6 +28,8 @@ The history includes evicted blocks. Each key takes 30 to 60 bytes.
 """
 KNOWN_MIN: Final = 1 << 16
 LONG_AGO_S: Final = 1e9
+SNAPSHOT_STEP_BYTES: Final = 128 << 10
+"""Bytes of a snapshot that are collected at once, in under a millisecond."""
 
 
 class Snapshot(msgspec.Struct, array_like=True, tag=0):
@@ -72,11 +76,11 @@ class ReuseAware(Policy):
 
     def use(self, chain: Sequence[Key], now: float) -> None:
         """Record that a request used the KV blocks of a prompt, and update the eviction policy's reuse statistics."""
-        self.leaves.use(chain, now)
-        self.shadows.use(chain, now)
+        self.leaves.use(keys := pack_keys(chain), now)
+        self.shadows.use(keys, now)
         self.choose_order(self._peers_lead)
         if self._on_use is not None:
-            self._on_use(Use(now, pack_keys(chain)))
+            self._on_use(Use(now, keys))
 
     def extend(self, chain: Sequence[Key], first: int, now: float) -> None:
         """Append blocks to a prompt without counting a use of its earlier blocks."""
@@ -87,13 +91,28 @@ class ReuseAware(Policy):
 
     def adopt(self, chain: Sequence[Key], usage: Sequence[Usage], now: float) -> None:
         """Cache a prompt with a given history, which must cover it exactly."""
-        self.leaves.adopt(chain, usage, now)
+        self.leaves.adopt(keys := pack_keys(chain), usage, now)
         if self._on_use is not None:
-            self._on_use(Use(now, pack_keys(chain), list(usage)))
+            self._on_use(Use(now, keys, list(usage)))
 
-    def snapshot(self, now: float) -> Snapshot:
-        """Return what the policy knows, without the evicted blocks and the comparison with LRU."""
-        return Snapshot(now, self.leaves.snapshot(), self.leaves.observations())
+    def snapshot(self, now: float) -> Iterator[bytes]:
+        """Return the MessagePack encoding of a :class:`Snapshot` of this moment, in parts.
+
+        The policy may be used between parts. An empty part follows each step of work that has no output yet.
+        """
+        self.leaves.begin_snapshot()
+        return self._encode_snapshot(now, self.leaves.observations())
+
+    def _encode_snapshot(self, now: float, observations: bytes) -> Iterator[bytes]:
+        runs = deque[bytes]()
+        while (part := self.leaves.read_snapshot(SNAPSHOT_STEP_BYTES)) is not None:
+            runs.append(part)
+            yield b""
+        # An array of four, the tag, the time, and the header of a binary string.
+        yield b"\x94\x00" + msgspec.msgpack.encode(now) + b"\xc6" + sum(map(len, runs)).to_bytes(4, "big")
+        while runs:
+            yield runs.popleft()
+        yield msgspec.msgpack.encode(observations)
 
     def restore(self, history: Sequence[History], now: float) -> None:
         """Replay a history into a new policy. The history omits evictions, so call ``leaves.reconcile`` next."""
@@ -102,12 +121,12 @@ class ReuseAware(Policy):
             if isinstance(each, Snapshot):
                 self.leaves.restore(each.runs, each.observations, at)
             elif each.usage is None:
-                self.leaves.use(unpack_keys(each.keys).tolist(), at)
+                self.leaves.use(each.keys, at)
             else:
-                self.leaves.adopt(unpack_keys(each.keys).tolist(), each.usage, at)
+                self.leaves.adopt(each.keys, each.usage, at)
 
-    def evict(self, count: int, now: float) -> list[Key]:
+    def evict(self, count: int, now: float) -> Sequence[Key]:
         """Remove and return the ``count`` leaf blocks with the lowest expected hit rate."""
-        victims = self.leaves.evict(count, now)
+        victims = array("Q", self.leaves.evict(count, now))
         self.shadows.shrink(self.leaves.cached, now)
         return victims

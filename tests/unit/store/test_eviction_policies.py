@@ -111,7 +111,7 @@ def test_untrained_policy_evicts_oldest_first() -> None:
     policy = ReuseAware(9)
     for number in range(9):
         policy.use([number], 10.0 * number)
-    assert policy.evict(9, 100.0) == list(range(9))
+    assert list(policy.evict(9, 100.0)) == list(range(9))
 
 
 def test_a_block_is_worth_most_just_before_its_reuse() -> None:

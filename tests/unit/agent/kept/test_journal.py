@@ -5,9 +5,11 @@ import contextlib
 import errno
 import os
 import random
+import struct
 import zipfile
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from p2pkv import memfd
@@ -21,6 +23,7 @@ from p2pkv.agent.retention.kept import Change
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.store.eviction import reuse
 from p2pkv.store.eviction.reuse import History, ReuseAware, Snapshot
 from p2pkv.wire.fields import Delete
 from tests.unit.agent.nodes import BLUE
@@ -73,6 +76,32 @@ async def test_compaction_bounds_the_file(new_file, monkeypatch):
     assert os.fstat(fd).st_size < 400 and journal(fd).read()[-1] == 999
 
 
+@pytest.mark.parametrize("burst", [1, 60])
+async def test_compaction_in_steps_keeps_every_record_readable(new_file, monkeypatch, burst):
+    """A burst of 60 records outruns the compaction, which must then finish before the ranges overlap."""
+    for name in "SLACK_BYTES", "STEP_BYTES", "TRUNCATE_STEP_BYTES":
+        monkeypatch.setattr(journals, name, 64)
+    kind, state, pwrite, written, starts = list[tuple[int, int]], dict.fromkeys(range(200), 0), os.pwrite, [], set()
+    (writer := journal(fd := new_file(), kind)).follow(lambda: list(state.items()))
+
+    def observed(fd, content, offset):
+        assert dict(journal(fd, kind).read()) == state
+        written.append(len(content))
+        return pwrite(fd, content, offset)
+
+    monkeypatch.setattr(os, "pwrite", observed)
+    for number in range(3_000):
+        writer.append((number % 200, number))
+        state[number % 200] = number
+        if number % burst == 0:
+            await asyncio.sleep(0)
+            assert burst > 1 or (sum(written) < 400 and os.fstat(fd).st_size < 7_000)
+            written.clear()
+            starts.add(journals.HEADER.unpack(os.pread(fd, journals.HEADER.size, 0))[3])
+    writer.close()
+    assert len(starts) > 1
+
+
 def test_every_damaged_byte_is_detected(new_file):
     journal(fd := new_file()).replace([1, 2, 3])
     for at, byte in enumerate(os.pread(fd, 100, 0)):
@@ -107,6 +136,10 @@ def test_prompt_order_is_the_same_with_restarts(new_file):
             order.record(Chain.of(1, prompts[-1]))
 
 
+def decoded(parts):
+    return msgspec.msgpack.decode(b"".join(parts), type=Snapshot)
+
+
 def trained(history):
     """Return a policy that has learned that prompts of 4 blocks return, and those of 20 do not."""
     policy = ReuseAware(100_000, history.append)
@@ -114,7 +147,7 @@ def trained(history):
         for name, blocks in (2 * now, 4), (2 * now + 1, 20), (2 * max(0, now - 50), 4):
             policy.use(range(100 * name, 100 * name + blocks), now)
         if now == 390:
-            history[:] = [policy.snapshot(now)]
+            history[:] = [decoded(policy.snapshot(now))]
     return policy
 
 
@@ -132,11 +165,34 @@ def test_restored_policy_keeps_the_learned_order():
         assert place[100 * (2 * 380 + 1)] < place[100 * 2 * 360], "unlike with LRU, the prompt that will return stays"
 
 
+def test_snapshot_shows_its_start_although_the_policy_is_used_meanwhile(monkeypatch):
+    def runs(snapshot):
+        """Return each cached run's keys, with its predecessor's keys and its history."""
+        found, content = [(b"", None, 0, b"")], snapshot.runs
+        while content:
+            before, blocks, cached = struct.unpack_from("<III", content)
+            found.append((content[48 : 48 + 8 * blocks], found[before][0], cached, content[12:48]))
+            content = content[48 + 8 * blocks :]
+        return sorted(run for run in found if run[2])
+
+    monkeypatch.setattr(reuse, "SNAPSHOT_STEP_BYTES", 500)
+    policy, rng, parts = trained([]), random.Random(1), []
+    expected = decoded(policy.snapshot(400))
+    for now, part in enumerate(policy.snapshot(400), 400):
+        parts.append(part)
+        first = 100 * rng.randrange(900)
+        policy.use(range(first, first + rng.randrange(1, 30)), now)
+        policy.leaves.price(50, now)
+        policy.evict(10, now)
+    assert runs(decoded(parts)) == runs(expected)
+    assert parts.count(b"") > 20
+
+
 def test_damaged_snapshot_is_rejected_or_harmless():
     policy = ReuseAware(100)
     for chain in [1, 2, 3], [1, 4]:
         policy.use(chain, 0)
-    runs = policy.snapshot(0).runs
+    runs = decoded(policy.snapshot(0)).runs
     with pytest.raises(ValueError, match="damaged"):
         ReuseAware(100).restore([Snapshot(0, runs[:-1], b"")], 0)
     for at in range(len(runs)):
@@ -158,5 +214,5 @@ def test_stored_sample_of_format_1_opens(new_file):
     assert (lease.layout, lease.lease_id, lease.hashes, lease.expires_at) == (BLUE, "chat", prompt.hashes, 60)
     assert ended == (2, None)
     policy.restore(read("eviction", list[History]), 10)
-    assert policy.evict(10, 10) == prompt.unpacked.tolist()[::-1]
+    assert list(policy.evict(10, 10)) == prompt.unpacked.tolist()[::-1]
     assert read("deletes", list[Logged | Cursor]) == [Logged(3, Delete(7, [b"k" * 16])), Cursor(9, 3)]
