@@ -290,9 +290,9 @@ class DiskStore:
         """Exempt blocks from eviction, or end the exemption. Return a byte per key: 1 if the block is on this disk."""
         return self._core.retain(namespace, keys, retained)
 
-    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Return a byte per key: 1 if its block is retained or pinned. Mark retained ones as most recently used."""
-        return self._core.spare_unevictable(namespace, keys)
+    def evictable(self, namespace: int, most: int) -> list[bytes]:
+        """Return the hashes of up to ``most`` blocks that are neither pinned nor retained, coldest first."""
+        return self._core.evictable(namespace, most).hashes()
 
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return one byte per key: 1 if the block is on this disk, else 0."""
@@ -310,14 +310,6 @@ class DiskStore:
         """Return a page of block hashes, most recently used first. See :meth:`p2pkv.store.dram.DramStore.hot_page`."""
         found = self._core.hot(namespace, limit, place)
         return HotBlocksPage(found[:-1], found[-1]) if found else None
-
-    def coldest(self, namespace: int, most: int) -> Sequence[bytes]:
-        """Return up to ``most`` blocks that are next in line for eviction from this disk, in eviction order.
-
-        Namespaces with the same slot size share one eviction order, so the result may include blocks of other
-        namespaces. Each block is identified by its 8-byte namespace ID followed by its hash.
-        """
-        return self._core.next(namespace, most)[1]
 
     def take_changes(self) -> StoreChanges | None:
         """Return the index keys of the blocks removed and added since the last call, or None if nothing changed."""

@@ -79,9 +79,6 @@ class Disks:
     def retain(self, namespace: int, keys: Sequence[bytes], retained: bool) -> bytes:
         return _on_any([disk.retain(namespace, keys, retained) for disk in self.all])
 
-    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        return _on_any([disk.spare_unevictable(namespace, keys) for disk in self.all])
-
     def record_timeout(self) -> None:
         """Record a read timeout against the disk with the oldest read in flight."""
         began = {disk.file.busy_since(writing=False): disk for disk in self.all}
@@ -113,9 +110,9 @@ class Disks:
     def count(self, namespace: int) -> int:
         return sum(disk.count(namespace) for disk in self.all)
 
-    def coldest(self, namespace: int, most: int) -> Sequence[bytes]:
-        interleaved = itertools.zip_longest(*(disk.coldest(namespace, most) for disk in self.all))
-        return [place for places in interleaved for place in places if place][:most]
+    def evictable(self, namespace: int, most: int) -> list[bytes]:
+        interleaved = itertools.zip_longest(*(disk.evictable(namespace, most) for disk in self.all))
+        return list(itertools.islice(filter(None, itertools.chain.from_iterable(interleaved)), most))
 
     def take_changes(self) -> StoreChanges:
         total = StoreChanges(array("Q"), array("Q"), array("Q"))

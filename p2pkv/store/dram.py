@@ -540,13 +540,9 @@ class DramStore:
         """Return the hashes of at most ``limit`` blocks of a namespace, in insertion order."""
         return self.core.keys(namespace, limit)
 
-    def coldest(self, namespace: int, most: int) -> Sequence[bytes]:
-        """Return up to ``most`` blocks that are next in line for eviction from the DRAM tier, in eviction order.
-
-        Namespaces with the same arena slot size share one eviction order, so the result may include blocks of other
-        namespaces. Each block is identified by its 8-byte namespace ID followed by its hash (see :meth:`place_of`).
-        """
-        return self.core.next(namespace, most, queued=True)[1]
+    def evictable(self, namespace: int, most: int) -> list[bytes]:
+        """Return the hashes of up to ``most`` blocks that are neither pinned nor retained, coldest first."""
+        return self.core.evictable(namespace, most).hashes()
 
     def hot(self, namespace: int, limit: int, after: bytes = b"") -> list[bytes]:
         """Return at most ``limit`` block hashes of a namespace, most recently used first, starting after the hash

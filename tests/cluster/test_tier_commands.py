@@ -316,4 +316,4 @@ def test_the_first_turn_of_a_conversation_is_evicted_last(
     used_at = [(storage / object_name(LAYOUT.namespace, key)).stat().st_mtime_ns for key in keys]
     assert used_at == sorted(used_at, reverse=True)
     with closing(DiskStore.open(str(disk["disk.path"]), 256 * SIZE)) as stopped:
-        assert [place[8:] for place in stopped.coldest(LAYOUT.namespace, 12)] == keys[::-1]
+        assert stopped.evictable(LAYOUT.namespace, 12) == keys[::-1]

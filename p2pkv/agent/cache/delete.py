@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from itertools import compress
 from typing import Final
 
 from p2pkv.agent.cache.missed_deletes import MissedDeletes
@@ -47,14 +48,14 @@ async def delete_local(
     for each in blocks.disk, blocks.shared:
         if each is not None:
             each.demotion.cancel(namespace, keys)
-    deleted = {key for key in keys if blocks.store.delete(namespace, key)}
+    deleted = set(compress(keys, blocks.store.delete_range(namespace, keys)))
     for tier in (blocks.disk, blocks.shared) if tiers is None else tiers:
         if tier is not None and keys:
             deadline = time.monotonic() + WRITE_WAIT_S
             while tier.demotion.is_writing(namespace, keys) and time.monotonic() < deadline:
                 await asyncio.sleep(POLL_S)
             deleted.update(await asyncio.to_thread(tier.store.delete, namespace, keys))
-    deleted.update(key for key in keys if blocks.store.delete(namespace, key))  # read back from a lower tier meanwhile
+    deleted.update(compress(keys, blocks.store.delete_range(namespace, keys)))  # read back from a lower tier meanwhile
     blocks.publish()
     return deleted
 

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from array import array
 from collections import defaultdict
-from itertools import compress
 from typing import Final
 
+from p2pkv._native import group_keys
 from p2pkv.index._core import split_sample
-from p2pkv.index.hashing import pack_keys, unpack_keys
+from p2pkv.index.hashing import KEY_BYTES, pack_keys, unpack_keys
 from p2pkv.store.dram import DramStore, StoreChanges
 
 SAMPLE_MAX: Final = 1_024
 """Maximum number of sampled blocks. Thinning keeps about half, so a fraction has a standard error of about 2 points."""
-PRESELECT_FROM: Final = 16 * SAMPLE_MAX
+THIN_FIRST_FROM: Final = 16 * SAMPLE_MAX
 
 
 class ArenaSample:
@@ -27,22 +26,21 @@ class ArenaSample:
         self._store = store
         self._block_bytes: dict[int, int] = {}  # by index key
         self._bytes_per_key = 0
+        self._size_max = 1
 
     def on_changes(self, changes: StoreChanges) -> None:
         """Record the blocks that were added to and removed from the arena."""
-        if removed := self._block_bytes.keys() & changes.gone:
+        candidates, _ = split_sample(changes.gone.tobytes(), self._stride(self._size_max))
+        if removed := self._block_bytes.keys() & unpack_keys(candidates):
             for key in removed:
                 del self._block_bytes[key]
             if not self._block_bytes and self._store.stats().blocks_live <= len(changes.dram):
                 self._bytes_per_key = 0  # the arena was emptied, so a finer sample misses no older block
-        namespaces = set(changes.namespaces)
-        if len(changes.dram) > PRESELECT_FROM and (sizes := set(map(self._store.block_bytes, namespaces)) - {0}):
-            changes = self._preselect(changes, sizes)
-        for namespace in namespaces:
-            added = changes.dram.tobytes()
-            if len(namespaces) > 1:
-                added = pack_keys(compress(changes.dram, map(namespace.__eq__, changes.namespaces)))
+        for namespace, added in group_keys(changes.dram, changes.namespaces).items():
             if size := self._store.block_bytes(namespace):
+                while len(added) > KEY_BYTES * THIN_FIRST_FROM * self._stride(size):  # after an adoption
+                    self._thin(size)
+                self._size_max = max(self._size_max, size)
                 self._add(added, size)
         while len(self._block_bytes) > SAMPLE_MAX:
             self._thin(min(self._block_bytes.values()))
@@ -52,16 +50,6 @@ class ArenaSample:
         self._bytes_per_key = 2 * max(self._bytes_per_key, size_min)
         for size, keys in by_size.items():
             self._add(keys, size)
-
-    def _preselect(self, changes: StoreChanges, sizes: set[int]) -> StoreChanges:
-        """Return the changes without most of the added blocks that thinning would remove."""
-        while len(changes.dram) > 2 * SAMPLE_MAX * self._stride(min(sizes)):
-            self._thin(min(sizes))
-        selected = set(unpack_keys(split_sample(changes.dram.tobytes(), self._stride(max(sizes)))[0]))
-        flags = bytes(map(selected.__contains__, changes.dram))
-        return StoreChanges(
-            changes.gone, array("Q", compress(changes.dram, flags)), array("Q", compress(changes.namespaces, flags))
-        )
 
     def weights(self, stride_min: float = 1.0) -> dict[int, float]:
         """Return the sampled index keys that ``stride_min`` also selects, with the bytes that each one stands for."""

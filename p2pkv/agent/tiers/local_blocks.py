@@ -12,11 +12,10 @@ import contextlib
 import logging
 import time
 from array import array
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
-from itertools import compress
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from p2pkv._native import PageTable
+from p2pkv._native import PageTable, group_keys, select_keys
 from p2pkv.agent.tiers.arena_sample import ArenaSample
 from p2pkv.agent.tiers.demotion import COLD_SHARE, Demotion, RecentlyEvicted, cold_blocks
 from p2pkv.agent.tiers.layouts import Layouts
@@ -24,7 +23,7 @@ from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import hbm_keys, pack_keys, unpack_keys
+from p2pkv.index.hashing import hbm_keys, pack_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
@@ -53,6 +52,9 @@ CATCH_UP_BLOCKS: Final = 1_024
 CATCH_UP_PAUSE_S: Final = 0.02
 
 _NOT: Final = bytes([1]) + bytes(255)
+_SAME: Final = {tier: bytes(other == tier for other in range(256)) for tier in Tier}
+_SLOWER: Final = {tier: bytes(other == Tier.GONE or other > tier for other in range(256)) for tier in Tier}
+"""Translation tables that flag the blocks that are announced in a tier, and in a slower one or not at all."""
 
 
 class TierBelow(Protocol):
@@ -65,7 +67,7 @@ class TierBelow(Protocol):
     @property
     def demotion(self) -> Demotion: ...
 
-    def has(self, keys: bytes) -> Sequence[int]:
+    def has(self, keys: bytes) -> bytes:
         """Return one flag per KV block, which is true if the storage tier has the block. ``keys`` holds the blocks'
         8-byte index keys, concatenated.
         """
@@ -121,7 +123,7 @@ class LocalBlocks:
         self._recently_evicted = RecentlyEvicted() if recently_evicted is None else recently_evicted
         self._on_stored = on_stored
         self._on_published = on_published
-        self._published: list[int] = []
+        self._published = array("Q")
         self.pages = PageTable()
         """The table of KV blocks held in GPU pages that local engines have made available to the agent. These blocks
         are announced to peers as being in HBM, even if a slower tier also has a copy.
@@ -133,8 +135,11 @@ class LocalBlocks:
 
     def present(self, namespace: int, hashes: Sequence[bytes]) -> bytes:
         """Return a flag per block: whether it is in this node's arena or on its disk."""
-        in_arena, disk = self.store.present(namespace, hashes), self.disk
-        return in_arena if disk is None else bytes(map(max, in_arena, disk.store.present(namespace, hashes)))
+        in_arena = self.store.present(namespace, hashes)
+        if self.disk is None or 0 not in in_arena:
+            return in_arena
+        on_disk = self.disk.store.present(namespace, hashes)
+        return (int.from_bytes(in_arena) | int.from_bytes(on_disk)).to_bytes(len(hashes))
 
     # --- for peers
 
@@ -258,8 +263,7 @@ class LocalBlocks:
         """
         if self._quotas:
             for namespace, keys in self._quotas.excess(self.store, self._excess_max).items():
-                for key in keys:
-                    self.store.delete(namespace, key)
+                self.store.delete_range(namespace, keys)
         changes = self.store.take_changes()
         named: list[tuple[Sequence[int], Sequence[int]]] = (
             [] if changes is None else [(changes.dram, changes.namespaces)]
@@ -267,22 +271,23 @@ class LocalBlocks:
         below = self.below
         if changes is not None:
             self.sample.on_changes(changes)
-            self._advertise_next_tier(changes.gone, below)
-            self._advertise(changes.dram, Tier.DRAM)
+            self._advertise_next_tier(changes.gone.tobytes(), below)
+            self._advertise(changes.dram.tobytes(), Tier.DRAM)
             self._on_stored(changes.dram)
         for n, each in enumerate(below, 1):
             gone, added, namespaces = each.take_changes()
             if self._foreign and namespaces:
-                served = [namespace not in self._foreign for namespace in namespaces]
-                added, namespaces = list(compress(added, served)), list(compress(namespaces, served))
-            self._advertise_next_tier([key for key, now in self._tiers(gone) if now == each.tier], below[n:])
-            self._advertise([key for key, now in self._tiers(added) if now == Tier.GONE or now > each.tier], each.tier)
+                added, namespaces = self._without_foreign(added, namespaces)
+            if gone:
+                self._advertise_next_tier(self._announced_in(gone, _SAME[each.tier]), below[n:])
+            if added:
+                self._advertise(self._announced_in(added, _SLOWER[each.tier]), each.tier)
             if namespaces:
                 named.append((added, namespaces))
         if self._published:
             assert self._on_published is not None
             self._on_published(self._published, named)
-            self._published = []
+            self._published = array("Q")
         if below:
             blocks = cold_blocks(self.store, self._cold_share)
             for each in below:
@@ -299,15 +304,15 @@ class LocalBlocks:
         An added block is announced as being in HBM. A removed block is announced as being in the fastest tier that
         still has a copy. If no tier has a copy, the block's announcement is withdrawn.
         """
-        self._announce(array("Q", added), Tier.HBM)
-        if left := array("Q", gone):
+        self._announce(added, Tier.HBM)
+        if gone:
             in_arena = self.store.present(namespace, removed_hashes)
-            self._announce(array("Q", compress(left, in_arena)), Tier.DRAM)
+            self._announce(select_keys(gone, in_arena), Tier.DRAM)
             if 0 in in_arena:
-                self._advertise_next_tier(array("Q", compress(left, in_arena.translate(_NOT))), self.below)
+                self._advertise_next_tier(select_keys(gone, in_arena.translate(_NOT)), self.below)
         if self._on_published is not None:
-            self._on_published(self._published, [(left, [namespace] * len(left))])
-            self._published = []
+            self._on_published(self._published, [(array("Q", gone), array("Q", [namespace]) * len(removed_hashes))])
+            self._published = array("Q")
 
     def on_hbm_events(self, gone: Sequence[int], added: Sequence[int]) -> None:
         """Announce to peers the HBM blocks that local engines' KV events reported as added or removed.
@@ -317,7 +322,7 @@ class LocalBlocks:
         for keys, tier in ((gone, Tier.GONE), (added, Tier.HBM)):
             if keys:
                 packed = hbm_keys(pack_keys(keys))
-                self._ownership.record(unpack_keys(packed), tier, time.monotonic())
+                self._ownership.record(array("Q", packed), tier, time.monotonic())
                 self._index.apply(SELF_SLOT, packed, tier)
 
     @property
@@ -328,7 +333,7 @@ class LocalBlocks:
     def _kept_below(self, prompt: Chain) -> bool:
         return any(each.demotion.writes_all or any(each.has(prompt[:1].keys)) for each in self.below)
 
-    def _advertise_next_tier(self, keys: Sequence[int], below: Sequence[TierBelow]) -> None:
+    def _advertise_next_tier(self, keys: bytes, below: Sequence[TierBelow]) -> None:
         """Announce to peers the new location of KV blocks that were removed from a storage tier.
 
         Each block is announced in the fastest of the tiers ``below`` that has a copy. If none of those tiers has a
@@ -337,30 +342,39 @@ class LocalBlocks:
         for each in below:
             if not keys:
                 return
-            present = each.has(pack_keys(keys))
-            self._advertise([key for key, is_present in zip(keys, present, strict=True) if is_present], each.tier)
-            keys = [key for key, is_present in zip(keys, present, strict=True) if not is_present]
+            present = each.has(keys)
+            self._advertise(select_keys(keys, present), each.tier)
+            keys = select_keys(keys, present.translate(_NOT))
         if below and keys:
-            self._recently_evicted.add(pack_keys(keys))
+            self._recently_evicted.add(keys)
         self._advertise(keys, Tier.GONE)
 
-    def _advertise(self, keys: Sequence[int], tier: Tier) -> None:
+    def _advertise(self, keys: bytes, tier: Tier) -> None:
         """Announce that the given KV blocks are in ``tier``. Blocks that are also in an engine's GPU page are skipped,
         because they stay announced as being in HBM.
         """
         if keys:
-            self._announce(array("Q", self.pages.without(pack_keys(keys))) if self.pages else keys, tier)
+            self._announce(self.pages.without(keys) if self.pages else keys, tier)
 
-    def _announce(self, keys: Sequence[int], tier: Tier) -> None:
+    def _announce(self, keys: bytes, tier: Tier) -> None:
         if keys:
-            self._ownership.record(keys, tier, time.monotonic())
-            self._index.apply(SELF_SLOT, pack_keys(keys), tier)
+            self._ownership.record(array("Q", keys), tier, time.monotonic())
+            self._index.apply(SELF_SLOT, keys, tier)
             if self._on_published is not None:
-                self._published.extend(keys)
+                self._published.frombytes(keys)
 
-    def _tiers(self, keys: Sequence[int]) -> Iterable[tuple[int, int]]:
-        """Return (key, tier) pairs with the tier that the block index currently records for each key on this node."""
-        return zip(keys, self._index.tiers(SELF_SLOT, pack_keys(keys)) if keys else b"", strict=True)
+    def _announced_in(self, keys: Sequence[int], tiers: bytes) -> bytes:
+        """Return the keys whose announced tier the translation table ``tiers`` flags."""
+        packed = pack_keys(keys)
+        return select_keys(packed, self._index.tiers(SELF_SLOT, packed).translate(tiers))
+
+    def _without_foreign(self, keys: Sequence[int], namespaces: Sequence[int]) -> tuple[array[int], array[int]]:
+        served, labels = array("Q"), array("Q")
+        for namespace, group in group_keys(pack_keys(keys), pack_keys(namespaces)).items():
+            if namespace not in self._foreign:
+                served.frombytes(group)
+                labels += array("Q", [namespace]) * (len(served) - len(labels))
+        return served, labels
 
     def tick(self) -> None:
         """Expire leases, run the lower tiers' maintenance, and publish the changes. Called about once a second."""

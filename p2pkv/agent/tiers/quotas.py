@@ -6,8 +6,8 @@ quotas therefore stays available to the tenants that have no quota.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Iterable, Mapping
+from typing import Protocol
 
 from p2pkv.config import parse_size
 from p2pkv.store.base import StoreStats, slot_bytes_for
@@ -15,31 +15,14 @@ from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
 from p2pkv.types import DEFAULT_TENANT, Layout
 
-SCAN_BLOCKS_MAX: Final = 16_384
-"""Maximum number of cold blocks scanned to find eviction candidates for one tenant. If the scan finds too few,
-arbitrary blocks of the tenant are evicted.
-"""
-NAMESPACE_BYTES: Final = 8
-"""The size of the namespace id that precedes the hash in a block's identifier."""
-
 
 class QuotaStore(Protocol):
     """The methods that a storage tier's block store must provide for per-tenant quotas to be enforced."""
 
     def layouts(self) -> list[Layout]: ...
     def count(self, namespace: int) -> int: ...
-    def keys(self, namespace: int, limit: int) -> list[bytes]: ...
     def stats(self) -> StoreStats: ...
-    def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
-
-    def coldest(self, namespace: int, limit: int) -> Sequence[bytes]:
-        """Return the identifiers of the next KV blocks to be evicted, in eviction order. Each identifier is a namespace
-        ID followed by a block hash.
-
-        The result covers every namespace whose blocks occupy storage slots of the same size as the blocks of
-        ``namespace``.
-        """
-        ...
+    def evictable(self, namespace: int, most: int) -> list[bytes]: ...
 
 
 class Quotas:
@@ -93,7 +76,7 @@ class Quotas:
                 slot_bytes = slot_bytes_in(store, layout)
                 if most is not None:
                     excess = min(excess, most * slot_bytes)
-                keys = _coldest(store, layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
+                keys = store.evictable(layout.namespace, min(store.count(layout.namespace), -(-excess // slot_bytes)))
                 victims[layout.namespace] = keys
                 excess -= len(keys) * slot_bytes
         if not any(victims.values()):
@@ -115,30 +98,3 @@ def used_by_tenant(store: QuotaStore) -> Mapping[str, int]:
 def slot_bytes_in(store: QuotaStore, layout: Layout) -> int:
     """Return the space that one block of a layout takes in the arena or on disk."""
     return max(slot_bytes_for(layout.block_bytes), SLOT_BYTES_MIN if isinstance(store, Disks) else 0)
-
-
-def _coldest(store: QuotaStore, namespace: int, wanted: int) -> list[bytes]:
-    name, limit = namespace.to_bytes(NAMESPACE_BYTES, "little"), 4 * wanted
-    while True:
-        block_ids = store.coldest(namespace, min(limit, SCAN_BLOCKS_MAX))
-        own = [block_id[NAMESPACE_BYTES:] for block_id in block_ids if block_id.startswith(name)]
-        found = _evictable(store, namespace, own)[:wanted]
-        if len(found) == wanted:
-            return found
-        if len(block_ids) < limit:  # the scan reached the end of the store, or its limit
-            return found + _any_others(store, namespace, wanted - len(found), set(found))
-        limit *= 4
-
-
-def _any_others(store: QuotaStore, namespace: int, wanted: int, chosen: set[bytes]) -> list[bytes]:
-    limit = wanted + len(chosen)
-    while True:
-        keys = store.keys(namespace, limit)
-        found = _evictable(store, namespace, [key for key in keys if key not in chosen])
-        if len(found) >= wanted or len(keys) < limit:
-            return found[:wanted]
-        limit *= 4
-
-
-def _evictable(store: QuotaStore, namespace: int, keys: list[bytes]) -> list[bytes]:
-    return [key for key, spared in zip(keys, store.spare_unevictable(namespace, keys), strict=True) if not spared]

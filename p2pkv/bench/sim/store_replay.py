@@ -7,7 +7,7 @@ from typing import Final
 
 from p2pkv.bench.harness.trace import Request
 from p2pkv.index.chain import Chain
-from p2pkv.store.base import PAGE_BYTES, Reservation
+from p2pkv.store.base import PAGE_BYTES
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS, EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy
@@ -35,12 +35,10 @@ class StoreReplay:
             while self._advisor.select_victims(now):
                 pass
         found = (store.present(namespace, keys) + b"\0").index(0)
-        store.release(store.pin(namespace, keys[:found], 1.0, now, 1).lease_id, now)
+        store.release(store.pin_range(namespace, keys[:found], 1.0, now, 1).lease_id, now)
         for begin in range(found, len(keys), STORE_BATCH_BLOCKS):
-            for key in keys[begin : begin + STORE_BATCH_BLOCKS]:
-                place = store.reserve(namespace, key, now)
-                if isinstance(place, Reservation):
-                    store.commit(place, bytes(CHECKSUM_BYTES), now)
+            slots, _ = store.reserve_range(namespace, keys[begin : begin + STORE_BATCH_BLOCKS], now)
+            store.commit_range(slots, bytes(CHECKSUM_BYTES * len(slots)), now)
             changes = store.take_changes()
             if self._advisor is not None and changes is not None:
                 self._advisor.on_blocks_stored(changes.dram)

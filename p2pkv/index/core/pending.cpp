@@ -46,7 +46,8 @@ std::vector<Pending::Groups> Pending::take(double now, std::size_t room, std::si
     list.erase(change);
   };
   for (std::size_t left = std::min(removals_.size(), room - due.size()); left > 0; --left) publish(removals_, removals_.begin());
-  for (const auto change : due) publish(additions_, change);
+  // A prompt keeps its order, so that indexes store it as runs and look it up with one probe per page.
+  for (auto change = due.rbegin(); change != due.rend(); ++change) publish(additions_, *change);
   return batches;
 }
 

@@ -84,7 +84,7 @@ class Kept:
 
     def order(self, layout: Layout = SMALL) -> list[int]:
         """Return the numbers of a layout's blocks in eviction order."""
-        return [int.from_bytes(place[8:], "little") for place in self.store.coldest(layout.namespace, SLOTS)]
+        return [int.from_bytes(place[8:], "little") for place in self.store.core.next(layout.namespace, SLOTS, True)[1]]
 
     def close(self) -> None:
         self.table.close()

@@ -446,9 +446,9 @@ def test_a_touched_prompt_is_evicted_from_its_end(tmp_path: Path, layout: MakeLa
     ours, prompt = layout(SIZE), [key(i) for i in range(10)]
     with closing(filled(tmp_path, ours, key)) as disk:
         disk.touch(ours.namespace, prompt)
-        assert [place[8:] for place in disk.coldest(ours.namespace, 10)] == prompt[::-1]
+        assert disk.evictable(ours.namespace, 10) == prompt[::-1]
     with closing(DiskStore.open(tmp_path, 16 * MIB)) as disk:
-        assert [place[8:] for place in disk.coldest(ours.namespace, 10)] == prompt[::-1]
+        assert disk.evictable(ours.namespace, 10) == prompt[::-1]
 
 
 def test_a_shutdown_keeps_the_blocks_of_every_size(tmp_path: Path, layout: MakeLayout, key: Key) -> None:
