@@ -16,6 +16,7 @@ nav:
       - vLLM models: models.md
       - P2PKVConnector in detail: hbm.md
       - RDMA: rdma.md
+      - Large nodes: large-nodes.md
       - vLLM offloading connector: offloading-connector.md
       - Replicas on several hosts: multi-node.md
       - Running on GPUs: gpu.md

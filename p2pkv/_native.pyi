@@ -22,6 +22,9 @@ def memfd_create(name: str, flags: int) -> int:
 def populate(address: int, length: int) -> int:
     """Fault in a range of pages for writing. Return 0 or an errno (EINVAL if the kernel is too old)."""
 
+def interleave(address: int, length: int, nodes: Sequence[int]) -> int:
+    """Interleave a range's future pages across NUMA nodes (mbind). Return 0 or an errno."""
+
 def collapse(address: int, length: int) -> int:
     """Collapse a range into huge pages (MADV_COLLAPSE), preserving its contents. Return the bytes now in huge pages.
 

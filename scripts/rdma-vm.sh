@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs a command in a virtual machine that has two soft-RoCE devices, rxe0 (10.0.0.1) and rxe1 (10.0.1.1).
+# Runs a command in a virtual machine that has two NUMA nodes and eight soft-RoCE devices, rxe0 (10.0.0.1) to rxe7 (10.0.7.1).
 #
 #   scripts/rdma-vm.sh COMMAND...
 #   scripts/rdma-vm.sh --packages      list the required Debian packages
@@ -34,9 +34,9 @@ modules=$(modprobe --dirname "$kernel" --set-version "$(ls "$kernel/lib/modules"
 cp $modules "$root"
 cat >"$root/command" <<END
 set -e
-export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/run TMPDIR=/run PYTHONPATH=/run/python HYPOTHESIS_STORAGE_DIRECTORY=/run
+export TEST_VM=1 PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/run TMPDIR=/run PYTHONPATH=/run/python HYPOTHESIS_STORAGE_DIRECTORY=/run
 ip link set lo up
-for n in 0 1; do
+for n in {0..7}; do
   ip link add rail\$n mtu 9000 type dummy
   ip address add 10.0.\$n.1/24 dev rail\$n
   ip link set rail\$n up
@@ -52,7 +52,7 @@ cat >"$root/init" <<END
 #!/busybox sh
 for module in $(basename -a $modules | xargs); do /busybox insmod /\$module; done
 /busybox mount -t 9p -o ro,trans=virtio,cache=loose,msize=512000 host /host
-for each in proc:proc sysfs:sys devtmpfs:dev tmpfs:dev/shm tmpfs:run; do
+for each in proc:proc sysfs:sys cgroup2:sys/fs/cgroup devtmpfs:dev tmpfs:dev/shm tmpfs:run; do
   /busybox mkdir -p /host/\${each#*:}
   /busybox mount -t \${each%:*} none /host/\${each#*:}
 done
@@ -64,7 +64,9 @@ END
 chmod +x "$root/init"
 (cd "$root" && find . | busybox cpio -o -H newc 2>/dev/null) >"$scratch/initrd"
 
-timeout 1200 qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 3G -nodefaults -display none -serial stdio -no-reboot \
+timeout 1200 qemu-system-x86_64 -accel tcg -cpu max -smp 2,sockets=2 -m 3G -nodefaults -display none -serial stdio -no-reboot \
+  -object memory-backend-ram,id=m0,size=1536M -numa node,cpus=0,memdev=m0 \
+  -object memory-backend-ram,id=m1,size=1536M -numa node,cpus=1,memdev=m1 \
   -kernel "$kernel"/boot/vmlinuz-* -initrd "$scratch/initrd" -append "console=ttyS0 quiet panic=-1 mitigations=off TERM=dumb" \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap </dev/null | tee "$scratch/log"
 grep -qF "the command ended with 0." "$scratch/log"

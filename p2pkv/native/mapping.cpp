@@ -1,6 +1,9 @@
 #include "mapping.hpp"
 
+#include <linux/mempolicy.h>
 #include <sys/mman.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cerrno>
@@ -21,6 +24,16 @@ int advise(uintptr_t address, size_t length, int advice) {
 }
 
 uintptr_t align_up(uintptr_t address) { return (address + kHugePageBytes - 1) / kHugePageBytes * kHugePageBytes; }
+
+// Returns the small page to populate before a huge page is collapsed, which also decides the huge page's NUMA node.
+// Interleaving takes the node from the small page's number, so all first pages would be on one node. The numbers of
+// these pages increase by one instead, modulo any usual number of nodes.
+uintptr_t seed_page(uintptr_t huge_page) {
+    constexpr uintptr_t kPeriod = 240;  // a multiple of 2 to 6, 8, 12 and 16
+    const auto page_bytes = static_cast<uintptr_t>(getpagesize());
+    const uintptr_t ahead = (huge_page / kHugePageBytes + kPeriod - huge_page / page_bytes % kPeriod) % kPeriod;
+    return huge_page + ahead * page_bytes % kHugePageBytes;
+}
 
 }  // namespace
 
@@ -49,11 +62,21 @@ Mapping::~Mapping() { munmap(data_, length_); }
 
 int populate(uintptr_t address, size_t length) { return advise(address, length, kPopulateWrite); }
 
+int interleave(uintptr_t address, size_t length, const std::vector<uint16_t>& nodes) {
+    constexpr size_t kNodesMax = 1024;
+    uint64_t mask[kNodesMax / 64] = {};
+    for (const size_t node : nodes) {
+        if (node >= kNodesMax) return EINVAL;
+        mask[node / 64] |= uint64_t{1} << node % 64;
+    }
+    return syscall(SYS_mbind, address, length, long{MPOL_INTERLEAVE}, mask, kNodesMax + 1, 0L) == 0 ? 0 : errno;
+}
+
 size_t collapse(uintptr_t address, size_t length) {
     size_t done = 0;
     for (uintptr_t at = align_up(address); at + kHugePageBytes <= address + length; at += kHugePageBytes) {
         // MADV_COLLAPSE needs at least one populated page in the range.
-        if (populate(at, kPageBytes) != 0) break;
+        if (populate(seed_page(at), kPageBytes) != 0) break;
         if (advise(at, kHugePageBytes, kCollapse) == 0) done += kHugePageBytes;
     }
     return done;

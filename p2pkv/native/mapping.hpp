@@ -2,6 +2,7 @@
 #pragma once
 #include <cstddef>
 #include <cstdint>
+#include <vector>
 
 namespace p2pkv {
 
@@ -29,6 +30,9 @@ class Mapping {
 
 // Fault in a range of pages without changing their contents. Returns 0 or an errno.
 int populate(uintptr_t address, size_t length);
+
+// Interleave a range's future pages across NUMA nodes (mbind). Returns 0 or an errno.
+int interleave(uintptr_t address, size_t length, const std::vector<uint16_t>& nodes);
 
 // Collapse a range into huge pages with MADV_COLLAPSE (Linux 6.1), which ignores the system's transparent huge page
 // settings and preserves the contents. Returns the number of bytes now in huge pages.

@@ -5,6 +5,7 @@
   threads call directly.
 * :mod:`.arena`: the shared memory that holds the blocks.
 * :mod:`.prefault`: the process that faults in the arena's pages.
+* :mod:`.numa`: the arena's placement on NUMA nodes.
 * :mod:`.memory`: the host's memory and CPU limits.
 * :mod:`.directory`: the shared-memory index through which engines read local blocks without a request to the agent.
 * :mod:`.tier`, :mod:`.backoff`, :mod:`.mounts`: the interface, error tracking and mount checks of the tiers below DRAM.

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import ctypes
 import enum
+import logging
 import mmap
 import os
 from pathlib import Path
@@ -24,7 +25,10 @@ import msgspec
 
 from p2pkv import _native, fence, memfd
 from p2pkv.errors import ConfigError, InvalidArgument, LocalProtocolError
+from p2pkv.store import numa
 from p2pkv.store.memory import HUGE_PAGE_BYTES, available_memory, free_huge_pages, shared_thp_allowed
+
+log = logging.getLogger(__name__)
 
 HugeMode = Literal["auto", "huge", "thp", "none"]
 HUGE_MODES: Final = ("auto", "huge", "thp", "none")
@@ -44,15 +48,19 @@ class ArenaPages(enum.Enum):
     SMALL = "small"
 
 
-class ArenaBacking(msgspec.Struct, frozen=True):
+class ArenaBacking(msgspec.Struct, frozen=True, omit_defaults=True):
     """The type of memory pages that back an arena, as reported by ``p2pkv doctor`` and in metrics.
 
     ``note`` explains why huge pages were unavailable and how to enable them. It is empty if there is nothing to fix.
+    ``numa_nodes`` are the nodes across which the arena should be interleaved. If ``numa_refusal`` is set, the kernel
+    refused that policy, and only prefaulting spreads the pages.
     """
 
     pages: ArenaPages
     page_bytes: int
     note: str
+    numa_nodes: tuple[int, ...] = ()
+    numa_refusal: str = ""
 
 
 class Arena:
@@ -89,13 +97,22 @@ class Arena:
                 "unknown huge page mode for the arena", huge=huge, hint=f"Use one of {', '.join(HUGE_MODES)}"
             )
         reasons: list[str] = []
-        if huge in ("auto", "huge"):
-            arena = cls._on_hugetlb(capacity_bytes, root, reasons)
-            if arena is not None:
-                return arena
-            if huge == "huge":
-                raise ConfigError("no huge pages for the arena: " + reasons[-1], hint=_hugetlb_hint(capacity_bytes))
-        return cls._on_shmem(capacity_bytes, root, huge, reasons)
+        arena = cls._on_hugetlb(capacity_bytes, root, reasons) if huge in ("auto", "huge") else None
+        if arena is None and huge == "huge":
+            raise ConfigError("no huge pages for the arena: " + reasons[-1], hint=_hugetlb_hint(capacity_bytes))
+        arena = arena or cls._on_shmem(capacity_bytes, root, huge, reasons)
+        arena._interleave(numa.choose(root))
+        return arena
+
+    def _interleave(self, placement: numa.Placement) -> None:
+        assert self._memory is not None
+        refusal = numa.interleave(self._memory, placement.cpus)
+        self._backing = msgspec.structs.replace(self._backing, numa_nodes=tuple(placement.cpus), numa_refusal=refusal)
+        if placement.cpus:
+            how = f" by prefaulting it on each, because mbind failed: {refusal}" if refusal else ""
+            log.info("interleaving the arena across NUMA nodes %s%s", list(placement.cpus), how)
+        elif placement.why_not:
+            log.info("the arena's NUMA placement is left to the kernel: %s", placement.why_not)
 
     @classmethod
     def attach(cls, fd: int, backing: ArenaBacking, run: int) -> Arena:

@@ -9,6 +9,7 @@ closes the helper's standard input.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import sys
@@ -17,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from p2pkv import _native
+from p2pkv.store import numa
 
 STEP_BYTES = 16 << 20
 WINDOW_BYTES = 4 << 30
@@ -48,6 +50,9 @@ def make_pages(
 ) -> int:
     """Prefault the first ``wanted_bytes`` of the arena without changing their contents.
 
+    The pages are interleaved across NUMA nodes. If the kernel refuses that policy, each step runs on the next node's
+    CPUs, because a page is allocated on the node that first touches it.
+
     Return 0 on success, or the errno of the first failure.
 
     Args:
@@ -57,11 +62,15 @@ def make_pages(
         cancelled: called before each chunk. If it returns True, the remaining pages are skipped.
     """
     failures: list[int] = []
+    nodes = numa.choose().cpus
 
-    def work(memory: _native.Mapping, steps: Iterator[int]) -> None:
+    def work(memory: _native.Mapping, steps: Iterator[int], cpus: list[set[int]]) -> None:
         for offset in steps:  # the iterator is shared, so each step goes to one thread
             if failures or cancelled():
                 return
+            if cpus:
+                with contextlib.suppress(OSError):  # the cpuset has changed; the agent reports an uneven result
+                    os.sched_setaffinity(0, cpus[offset // STEP_BYTES % len(cpus)])
             began = time.monotonic()
             length = min(STEP_BYTES, wanted_bytes - offset)
             if huge:
@@ -80,8 +89,10 @@ def make_pages(
 
     def work_on_window(start: int) -> None:
         memory = _native.Mapping(fd, arena_bytes, True)
+        refusal = numa.interleave(memory, nodes)
+        cpus = list(nodes.values()) if refusal else []
         steps = iter(range(start, min(start + WINDOW_BYTES, wanted_bytes), STEP_BYTES))
-        workers = [threading.Thread(target=work, args=(memory, steps)) for _ in range(threads)]
+        workers = [threading.Thread(target=work, args=(memory, steps, cpus)) for _ in range(threads)]
         for worker in workers:
             worker.start()
         for worker in workers:

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path("/")
-RAILS_MAX: Final = 4
-"""Maximum number of RDMA ports across which one transfer is striped. Each port costs one queue pair per peer."""
+RAILS_MAX: Final = 16
+"""The most RDMA ports across which UCX can stripe one transfer. Each port costs one queue pair per peer."""
 NVIDIA: Final = "0x10de"
 GPU_VENDORS: Final = (NVIDIA, "0x1002")
 GPU_CLASSES: Final = ("0x03", "0x12")

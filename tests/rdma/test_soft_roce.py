@@ -81,21 +81,21 @@ def pull(cache, keys):
     assert out == blocks_of(keys, MIB.block_bytes)
 
 
-def test_doctor_registers_memory_with_both_devices():
+def test_doctor_registers_memory_with_every_device():
     said = subprocess.run(
         [sys.executable, "-m", "p2pkv.cli", "doctor", "--json"], capture_output=True, text=True
     ).stdout
     assert "uses rxe0:1 (registers memory, MTU 4096), rxe1:1 (registers memory" in json.dumps(json.loads(said))
 
 
-def test_agents_choose_rdma_and_stripe_a_pull_over_both_rails(cell):
+def test_agents_choose_rdma_and_stripe_a_pull_over_all_rails(cell):
     a, b, _ = cell
     assert sorted(transports_of(a)) == ["nixl", "tcp"]
     cache, keys = offered(b, a)
     eventually(lambda: all(cache.get_into(keys[:1], [bytearray(1 << 20)], PATIENCE_MS)), 120, why="a handshake in time")
     with over_rdma(8 << 20) as sent:
         pull(*offered(b, a))
-    assert min(sent) > sum(sent) / 4
+    assert min(sent) > sum(sent) / len(DEVICES) / 2, sent
 
 
 def test_the_check_fails_for_an_agent_that_is_forced_off_rdma(cell):

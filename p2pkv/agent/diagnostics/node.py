@@ -92,6 +92,9 @@ def _node(plane: DataPlane) -> Iterator[Finding]:
             f"only {memory.bytes >> 20} MiB of memory are available ({memory.limited_by}): the agent may be OOM-killed"
         )
         yield Finding("memory-short", ERROR, text, "Lower store.capacity, or raise the container's limit.")
+    if text := plane.tiers.prefaulter.numa_problem:
+        todo = "Prefault the whole arena while every NUMA node has free memory (docs/large-nodes.md)."
+        yield Finding("numa-uneven", WARNING, text, todo)
     if not plane.engines.connections:
         text = "no engine is connected, so no blocks are stored or requested on this node"
         todo = f"Check that the engine is configured with a p2pkv connector and the socket {plane.engines.path}."

@@ -17,6 +17,7 @@ from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.tiers.disk import DiskTier
+from p2pkv.agent.tiers.prefault import Prefaulter
 from p2pkv.agent.tiers.quotas import used_by_tenant
 from p2pkv.agent.tiers.shared import SharedTier
 from p2pkv.store.disk import DiskStats
@@ -77,6 +78,15 @@ def _saved(service: CacheService) -> Iterator[Metric]:
     text = "Estimated prefill time saved by cache hits. Absent until an engine reports its prefill rate."
     seconds: dict[tuple[()], float] = {} if saved.seconds is None else {(): saved.seconds}
     yield counter("p2pkv_saved_gpu_seconds_estimated", text, seconds)
+
+
+def numa(prefaulter: Prefaulter) -> Iterator[Metric]:
+    """Yield the metrics of the arena's NUMA placement."""
+    text = "Prefaulted arena bytes by NUMA node, sampled at startup. Absent unless the arena is interleaved."
+    placed = {str(node): count for node, count in prefaulter.numa_bytes.items()}
+    yield gauge("p2pkv_arena_numa_bytes", text, placed, by="numa_node")
+    text = "1 if the arena should be interleaved across NUMA nodes, but is not."
+    yield gauge("p2pkv_arena_numa_uneven", text, int(bool(prefaulter.numa_problem)))
 
 
 def arena(store: DramStore) -> Iterator[Metric]:

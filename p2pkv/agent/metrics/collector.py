@@ -43,6 +43,7 @@ class AgentCollector(Collector):
         yield from _node(plane, self._diagnostics.layouts)
         yield from blocks.cache(plane.service)
         yield from blocks.arena(plane.store)
+        yield from blocks.numa(plane.tiers.prefaulter)
         yield from _kept(plane)
         yield from blocks.tenants(plane.store, plane.tiers.blocks.disk)
         yield from blocks.hbm(plane.hbm)

@@ -67,7 +67,7 @@ class Transfers:
             lease_ttl_s=lease_ttl_s,
             on_change=on_transports_changed,
             on_path_change=self._on_path_change,
-            arena_ready=tiers.prefaulter.wait_for_huge_pages,
+            arena_ready=tiers.prefaulter.wait_until_placed,
             encrypted=bool(config.peer.tls_certificate),
         )
         self.sources = SourceMonitor(network, self.transports, host, on_answer=self._on_probe_answered)

@@ -119,10 +119,10 @@ async def open_tiers(
         verifier = Verifier(
             store, arena, on_dropped=publish, threads=config.store.copy_threads or default_thread_count()
         )
-    if config.store.lock_memory:
-        arena.lock()
     eviction = Eviction(store, config.store.eviction, on_chosen=publish, journal=history)
     populator = Prefaulter(arena, config.store.prefault)
+    if config.store.lock_memory:
+        populator.lock()
     populator.start()
     exits.push_async_callback(populator.stop)
     io = IoWorkers(store.core, arena.base_address, copy_threads=config.store.copy_threads)

@@ -4,6 +4,9 @@ writes.
 A low-priority process (:mod:`p2pkv.store.prefault`) touches the pages in the background when the agent starts, using
 one thread for every two CPUs. Prefaulting also claims the arena's memory before an engine or another process can
 allocate it. A kept arena already has its pages, so they are only mapped.
+
+The placement of an interleaved arena is measured afterwards, because the kernel silently uses another NUMA node when
+one is full.
 """
 
 from __future__ import annotations
@@ -16,12 +19,14 @@ import sys
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 import p2pkv
 from p2pkv import _native
 from p2pkv.config import parse_size
 from p2pkv.store.arena import Arena, ArenaPages
 from p2pkv.store.memory import available_memory, usable_cpus
-from p2pkv.store.prefault import thread_count
+from p2pkv.store.prefault import STEP_BYTES, make_pages, thread_count
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +46,9 @@ MAP_BYTES: Final = 256 << 10
 """Number of arena bytes prefaulted per system call. The value is small because each call blocks the agent's other
 threads from mapping memory.
 """
+MEASURE_S: Final = 60.0
+EVEN_SHARE_MIN: Final = 0.75
+"""The arena is reported as uneven if a NUMA node has less than this fraction of an equal share."""
 
 
 class Prefaulter:
@@ -49,6 +57,10 @@ class Prefaulter:
     Args:
         wanted: how much to prefault (the ``store.prefault`` setting), as a size or a percentage. ``auto`` prefaults the
             whole arena as long as enough memory is available.
+
+    Attributes:
+        numa_bytes: the prefaulted bytes on each NUMA node. Empty until an interleaved arena has been measured.
+        numa_problem: why the arena is not interleaved as intended, or an empty string.
     """
 
     def __init__(self, arena: Arena, wanted: str) -> None:
@@ -58,27 +70,71 @@ class Prefaulter:
             arena.capacity_bytes,
             parse_size("100%" if self._auto else wanted, key="store.prefault", percent_of=arena.capacity_bytes),
         )
+        self.numa_bytes: dict[int, int] = {}
+        self.numa_problem = ""
+        self._allocated_bytes = arena.capacity_bytes if arena.run else 0
+        self._allocated = asyncio.Event()
         self._stopping = False
         self._task: asyncio.Task[None] | None = None
 
+    def lock(self) -> None:
+        """Allocate the whole arena now, and lock it in memory. Raise ConfigError if RLIMIT_MEMLOCK is too low."""
+        arena, size = self._arena, self._arena.capacity_bytes
+        if arena.backing.numa_refusal and not arena.run:  # locking would allocate every page on this thread's node
+            huge = arena.backing.pages is ArenaPages.THP
+            make_pages(arena.fd, size, size, thread_count(usable_cpus()), huge=huge, rest=False)
+        arena.lock()
+        self._allocated_bytes = size
+
     def start(self) -> None:
         """Start prefaulting in the background."""
-        if not self._wanted_bytes:
-            return
-        if not self._arena.run:
-            self._task = asyncio.get_running_loop().create_task(self._run())
-        elif self._arena.backing.pages is ArenaPages.SMALL:
-            self._task = asyncio.get_running_loop().create_task(asyncio.to_thread(self._map))
+        self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def wait_for_huge_pages(self) -> None:
-        """Wait until the arena may be pinned. A page that is pinned first stays small, as the kernel cannot move it."""
-        if self._task is None or self._arena.backing.pages is not ArenaPages.THP:
+    async def wait_until_placed(self) -> None:
+        """Wait until the arena may be pinned. A pinned page can neither become huge nor change its NUMA node."""
+        if self._arena.backing.pages is not ArenaPages.THP and not self._arena.backing.numa_nodes:
             return
-        await asyncio.wait([self._task], timeout=WAIT_S + self._wanted_bytes / WAIT_BYTES_PER_S)
-        if not self._task.done():
+        try:
+            await asyncio.wait_for(self._allocated.wait(), WAIT_S + self._wanted_bytes / WAIT_BYTES_PER_S)
+        except TimeoutError:
             log.warning("prefaulting is slow, so NIXL registers the arena now; the rest of it may get small pages")
 
     async def _run(self) -> None:
+        if self._wanted_bytes and not self._arena.run:
+            await self._allocate()
+        self._allocated.set()
+        if self._arena.backing.numa_nodes:
+            self.numa_problem = await self._check_placement()
+            if self.numa_problem:
+                log.warning("%s", self.numa_problem)
+        if self._allocated_bytes and self._arena.backing.pages is ArenaPages.SMALL:
+            await asyncio.to_thread(self._map)
+
+    async def _check_placement(self) -> str:
+        """Measure the arena's bytes on each NUMA node. Return a description of the problem, if there is one."""
+        backing, size = self._arena.backing, self._allocated_bytes
+        if size < self._arena.capacity_bytes and (backing.numa_refusal or backing.pages is ArenaPages.HUGETLB):
+            cause = f"mbind failed ({backing.numa_refusal})" if backing.numa_refusal else "it has reserved huge pages"
+            return f"the arena is not interleaved across NUMA nodes: it is not fully prefaulted, and {cause}"
+        if not size:
+            return ""
+        try:
+            measured = await asyncio.to_thread(self._measure)
+        except (OSError, subprocess.SubprocessError, msgspec.DecodeError) as error:
+            return f"cannot measure the arena's NUMA placement: {error}"
+        self.numa_bytes = dict.fromkeys(backing.numa_nodes, 0) | measured
+        least = min(self.numa_bytes[node] for node in backing.numa_nodes)
+        if least + STEP_BYTES >= EVEN_SHARE_MIN * size / len(backing.numa_nodes):
+            return ""
+        shares = ", ".join(f"{count / size:.0%} on node {node}" for node, count in self.numa_bytes.items())
+        return f"the arena is spread unevenly across NUMA nodes: {shares}"
+
+    def _measure(self) -> dict[int, int]:
+        command = [sys.executable, "-m", "p2pkv.store.numa", str(self._arena.fd), str(self._allocated_bytes)]
+        output = subprocess.check_output(command, env=_environment(), pass_fds=[self._arena.fd], timeout=MEASURE_S)
+        return msgspec.json.decode(output, type=dict[int, int])
+
+    async def _allocate(self) -> None:
         try:
             process = self._spawn()
         except OSError as error:
@@ -97,18 +153,17 @@ class Prefaulter:
         if process.returncode:
             reason = os.strerror(process.returncode) if process.returncode > 0 else f"signal {-process.returncode}"
             log.warning("cannot prefault the arena: %s", reason)
-        elif self._arena.backing.pages is ArenaPages.SMALL:
-            await asyncio.to_thread(self._map)
+        else:
+            self._allocated_bytes = max(self._allocated_bytes, self._wanted_bytes)
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         cpus = usable_cpus()
         threads = thread_count(cpus)
         kind = "huge" if self._arena.backing.pages is ArenaPages.THP else "small"
         numbers = (self._arena.fd, self._arena.capacity_bytes, self._wanted_bytes, threads)
-        paths = [str(Path(p2pkv.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
         return subprocess.Popen(
             [sys.executable, "-m", "p2pkv.store.prefault", *map(str, numbers), kind + ",rest" * (cpus < 2)],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+            env=_environment(),
             pass_fds=[self._arena.fd],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -129,3 +184,9 @@ class Prefaulter:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task], timeout=STOP_S)
+
+
+def _environment() -> dict[str, str]:
+    """Return the environment in which a child process imports this same package."""
+    paths = [str(Path(p2pkv.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}

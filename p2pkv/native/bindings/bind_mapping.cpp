@@ -1,5 +1,6 @@
 // Python bindings of memfds, of file mappings, exposed as buffers, and of page population.
 #include <nanobind/nanobind.h>
+#include <nanobind/stl/vector.h>
 #include <sys/mman.h>
 
 #include <cerrno>
@@ -50,5 +51,6 @@ void bind_mapping(nb::module_& m) {
         .def("__len__", &Mapping::size);
     m.def("memfd_create", create_memfd, "name"_a, "flags"_a);
     m.def("populate", populate, "address"_a, "length"_a, nb::call_guard<nb::gil_scoped_release>());
+    m.def("interleave", interleave, "address"_a, "length"_a, "nodes"_a);
     m.def("collapse", collapse, "address"_a, "length"_a, nb::call_guard<nb::gil_scoped_release>());
 }

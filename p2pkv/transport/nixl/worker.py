@@ -33,6 +33,7 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv.transport.nixl import messages as wire
+from p2pkv.transport.nixl.slices import slices
 from p2pkv.transport.rails import load_verbs
 from p2pkv.wire.frame import FrameDecoder
 
@@ -277,6 +278,7 @@ def describe_package(package: str) -> str:
 
 def start(options: argparse.Namespace, send: Callable[[msgspec.Struct, int], None]) -> NixlWorker:
     """Create the NIXL agent, register the arena, and send READY to the p2pkv agent."""
+    os.environ["UCX_RCACHE_ENABLE"] = "n"  # UCX's registration cache would merge the overlapping slices
     module = load_nixl()
     logging.getLogger("nixl").setLevel(logging.WARNING)
     if (actual_bytes := os.fstat(options.arena_fd).st_size) < options.arena_bytes:
@@ -286,7 +288,8 @@ def start(options: argparse.Namespace, send: Callable[[msgspec.Struct, int], Non
     scratch_base = ctypes.addressof(ctypes.c_char.from_buffer(scratch))
     nixl = module.nixl_agent(options.name, module.nixl_agent_config(enable_prog_thread=False, backends=[]))
     create_backend(nixl, options.backend)
-    regions = [(arena.address, options.arena_bytes, 0, ""), (scratch_base, len(scratch), 0, "")]
+    regions = [(arena.address + each.start, len(each), 0, "") for each in slices(options.arena_bytes)]
+    regions.append((scratch_base, len(scratch), 0, ""))
     registered = nixl.register_memory(regions, "DRAM")
     globals()["_kept"] = arena, scratch, registered  # must never be freed, because peers know the addresses
     send(wire.Ready(nixl.get_agent_metadata(), arena.address, describe_package(module.__name__)), 0)
