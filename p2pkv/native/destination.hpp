@@ -22,7 +22,7 @@ struct Destination {
     bool placed = true;          // whether every copy to `place` has succeeded so far
 };
 
-// Verifies blocks one at a time. Each chunk is hashed, and copied to the engine, while it is still in the CPU cache.
+// Verifies blocks one at a time. One pass over each chunk hashes it and copies it to the engine.
 class BlockVerifier {
   public:
     BlockVerifier() { hash_ops().reset(&hash_); }
@@ -30,9 +30,11 @@ class BlockVerifier {
     // Process the next `length` bytes of the block, which have arrived in its slot.
     void take(Destination& destination, size_t length) {
         unsigned char* const at = destination.slot + got_;
-        hash_ops().update(&hash_, at, length);
-        if (destination.place != nullptr && destination.placed)
-            destination.placed = guarded_copy(destination.place + got_, at, length, destination.copy_deadline, true);
+        if (destination.place != nullptr && destination.placed) {
+            destination.placed = guarded_update_and_copy(&hash_, destination.place + got_, at, length, destination.copy_deadline);
+        } else {
+            hash_ops().update(&hash_, at, length);
+        }
         got_ += length;
     }
     size_t got() const { return got_; }

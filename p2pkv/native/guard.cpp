@@ -99,6 +99,11 @@ void copy_hash_body(void* argument) {
     }
 }
 
+void update_and_copy_body(void* argument) {
+    auto* job = static_cast<Job*>(argument);
+    if (!expired(job)) hash_ops().update_and_copy(job->state, job->dst, job->src, job->length);
+}
+
 void hash_body(void* argument) {
     auto* job = static_cast<Job*>(argument);
     hash_ops().update(job->state, job->src, job->length);
@@ -122,6 +127,15 @@ bool guarded_copy_hash(void* dst, const void* src, size_t length, CopyDeadline d
     if (!run_guarded(copy_hash_body, &job) || job.expired) return false;
     *digest = hash_ops().digest(&state);
     return true;
+}
+
+bool guarded_update_and_copy(HashState* state, void* dst, const void* src, size_t length, CopyDeadline deadline) {
+    const HashState before = *state;
+    Job job{static_cast<char*>(dst), static_cast<const char*>(src), length, deadline, state, false};
+    if (run_guarded(update_and_copy_body, &job) && !job.expired) return true;
+    *state = before;
+    hash_ops().update(state, src, length);
+    return false;
 }
 
 bool guarded_hash(const void* src, size_t length, Digest* digest) {

@@ -27,6 +27,10 @@ bool guarded_copy(void* dst, const void* src, size_t length, CopyDeadline deadli
 // it matches the copy even if the source changes concurrently.
 bool guarded_copy_hash(void* dst, const void* src, size_t length, CopyDeadline deadline, Digest* digest);
 
+// Add one chunk of `src`, which must be readable, to a checksum, and copy it in the same pass. Returns whether the copy
+// is complete. The checksum covers the whole chunk in either case.
+bool guarded_update_and_copy(HashState* state, void* dst, const void* src, size_t length, CopyDeadline deadline);
+
 bool guarded_hash(const void* src, size_t length, Digest* digest);
 
 }  // namespace p2pkv

@@ -2,7 +2,7 @@
 
 namespace p2pkv {
 
-const HashOps hash_ops_baseline{reset, update, digest, "baseline"};
+const HashOps hash_ops_baseline{reset, update, update_and_copy, digest, "baseline"};
 
 const HashOps& hash_ops() {
 #if defined(__x86_64__)

@@ -16,6 +16,8 @@ struct alignas(64) HashState {
 struct HashOps {
     void (*reset)(HashState*);
     void (*update)(HashState*, const void* data, size_t length);
+    // Like update(), but also copies the data to `dst` in the same pass, with non-temporal stores on x86.
+    void (*update_and_copy)(HashState*, void* dst, const void* data, size_t length);
     Digest (*digest)(const HashState*);
     const char* name;
 };

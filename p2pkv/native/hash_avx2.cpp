@@ -1,5 +1,5 @@
 #include "hash_impl.hpp"
 
 namespace p2pkv {
-const HashOps hash_ops_avx2{reset, update, digest, "avx2"};
+const HashOps hash_ops_avx2{reset, update, update_and_copy, digest, "avx2"};
 }  // namespace p2pkv

@@ -2,6 +2,7 @@
 #pragma once
 #define XXH_INLINE_ALL
 #define XXH_STATIC_LINKING_ONLY
+#define XXH_PREFETCH_DIST 2048  // blocks usually come from DRAM, for which the default is 10% slower
 #include <cstring>
 #include <new>
 
@@ -22,6 +23,60 @@ void reset(HashState* state) {
 void update(HashState* state, const void* data, size_t length) {
     XXH3_128bits_update(reinterpret_cast<XXH3_state_t*>(state->bytes), data, length);
 }
+
+#if defined(__x86_64__)
+
+constexpr size_t kLineBytes = XXH_STRIPE_LEN;
+
+// The cache lines that update_and_copy() has yet to copy. xxHash passes no context to accumulate_and_copy().
+struct PendingCopy {
+    char* dst;
+    const char* src;
+    size_t lines;
+
+    void copy_line() {
+#if defined(__AVX2__)
+        for (int i = 0; i < 2; ++i)
+            _mm256_stream_si256(reinterpret_cast<__m256i*>(dst) + i, _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src) + i));
+#else
+        for (int i = 0; i < 4; ++i)
+            _mm_stream_si128(reinterpret_cast<__m128i*>(dst) + i, _mm_loadu_si128(reinterpret_cast<const __m128i*>(src) + i));
+#endif
+        dst += kLineBytes, src += kLineBytes, --lines;
+    }
+};
+thread_local PendingCopy pending;
+
+// Copies one line per hashed stripe, so that the CPU multiplies while the stores drain to memory.
+XXH_FORCE_INLINE void accumulate_and_copy(xxh_u64* XXH_RESTRICT sums, const xxh_u8* XXH_RESTRICT input,
+                                          const xxh_u8* XXH_RESTRICT secret, size_t stripes) {
+    PendingCopy copy = pending;
+    for (size_t i = 0; i < stripes; ++i) {
+        XXH3_accumulate(sums, input + i * XXH_STRIPE_LEN, secret + i * XXH_SECRET_CONSUME_RATE, 1);
+        if (copy.lines != 0) copy.copy_line();
+    }
+    pending = copy;
+}
+
+void update_and_copy(HashState* state, void* dst, const void* data, size_t length) {
+    const size_t unaligned = -reinterpret_cast<uintptr_t>(dst) % kLineBytes, head = unaligned < length ? unaligned : length;
+    std::memcpy(dst, data, head);
+    pending = {static_cast<char*>(dst) + head, static_cast<const char*>(data) + head, (length - head) / kLineBytes};
+    XXH3_update(reinterpret_cast<XXH3_state_t*>(state->bytes), static_cast<const xxh_u8*>(data), length, accumulate_and_copy,
+                XXH3_scrambleAcc);
+    while (pending.lines != 0) pending.copy_line();  // xxHash only buffers the last stripes
+    std::memcpy(pending.dst, pending.src, (length - head) % kLineBytes);
+    _mm_sfence();
+}
+
+#else
+
+void update_and_copy(HashState* state, void* dst, const void* data, size_t length) {
+    update(state, data, length);
+    std::memcpy(dst, data, length);
+}
+
+#endif
 
 Digest digest(const HashState* state) {
     XXH128_canonical_t bytes;

@@ -70,11 +70,7 @@ void Workers::enqueue(std::shared_ptr<Job> job) {
         std::lock_guard lock(mutex_);
         jobs_.push_back(std::move(job));
     }
-    if (count > 1) {
-        wake_.notify_all();
-    } else {
-        wake_.notify_one();
-    }
+    wake_.notify_one();  // that thread wakes the others, because each wakeup costs the caller microseconds
 }
 
 // Needs no lock, because each item writes to its own elements of the result.
@@ -96,18 +92,24 @@ void Workers::run() {
     while (true) {
         wake_.wait(lock, [this] { return stopping_ || !jobs_.empty(); });
         if (stopping_) return;
-        // Serve jobs round-robin, one item at a time, so that a small job does not wait for a large one.
+        // Serve jobs round-robin, a chunk of small items or one large item at a time, so that a small job does not wait for a large one.
         const std::shared_ptr<Job> job = jobs_.front();
-        const size_t index = job->next++;
+        const size_t first = job->next;
+        for (size_t bytes = 0; bytes < kChunkBytes && job->next < job->count; ++job->next)
+            bytes += job->work == Work::verify ? job->blocks[job->next].block->length : job->items[job->next].length;
+        const size_t end = job->next;
         if (job->next == job->count) {
             jobs_.pop_front();
         } else {
             jobs_.splice(jobs_.end(), jobs_, jobs_.begin());
         }
+        const bool more = !jobs_.empty();
         lock.unlock();
-        run_one(*job, index);
+        for (int i = 0; more && i < 2; ++i) wake_.notify_one();  // doubles the number of running threads
+        for (size_t index = first; index < end; ++index) run_one(*job, index);
         lock.lock();
-        if (++job->finished == job->count) completions_.push(std::move(job->result));
+        job->finished += end - first;
+        if (job->finished == job->count) completions_.push(std::move(job->result));
     }
 }
 

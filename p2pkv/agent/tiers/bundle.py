@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -29,9 +30,9 @@ from p2pkv.store.base import Block, LeaseLimits, Reservation
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.reuse import History
-from p2pkv.store.memory import available_memory
+from p2pkv.store.memory import available_memory, usable_cpus
 from p2pkv.store.verifier import Verifier
-from p2pkv.transport.io_workers import IoWorkers, default_thread_count
+from p2pkv.transport.io_workers import IoWorkers, copy_thread_count
 from p2pkv.wire.limits import HOLD_S
 
 
@@ -104,6 +105,7 @@ async def open_tiers(
     def clear_quarantine(token: tuple[str, int]) -> None:
         store.clear_quarantine(token)
 
+    copy_threads = config.store.copy_threads or copy_thread_count(os.cpu_count() or 1, usable_cpus())
     directory, verifier, history = None, None, None
     if adoption is None:
         capacity = parse_size(config.store.capacity, key="store.capacity", percent_of=available_memory().bytes)
@@ -116,16 +118,14 @@ async def open_tiers(
         arena, store, directory = adoption.memory.arena, adoption.store, adoption.table.directory
         prompts = KeptPromptOrder([adoption.journal(name, list[Range]) for name in FILES])
         history = adoption.journal("eviction", list[History])
-        verifier = Verifier(
-            store, arena, on_dropped=publish, threads=config.store.copy_threads or default_thread_count()
-        )
+        verifier = Verifier(store, arena, on_dropped=publish, threads=copy_threads)
     eviction = Eviction(store, config.store.eviction, on_chosen=publish, journal=history)
     populator = Prefaulter(arena, config.store.prefault)
     if config.store.lock_memory:
         populator.lock()
     populator.start()
     exits.push_async_callback(populator.stop)
-    io = IoWorkers(store.core, arena.base_address, copy_threads=config.store.copy_threads)
+    io = IoWorkers(store.core, arena.base_address, copy_threads=copy_threads)
     io.start()
     exits.callback(io.stop)
     quotas = Quotas(config.store.quotas, arena.capacity_bytes, key="store.quotas")

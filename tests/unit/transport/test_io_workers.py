@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import socket
 import time
@@ -12,14 +13,15 @@ from collections.abc import AsyncIterator
 import pytest
 import xxhash
 
-from p2pkv import _native
+from p2pkv import _native, memfd
 from p2pkv._native import BlockRange
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import BlockState
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import NO_PLACES
-from p2pkv.transport.io_workers import CopyOperation, IoWorkers, VerifyResult
+from p2pkv.transport.io_workers import CopyOperation, IoWorkers, VerifyResult, copy_thread_count
 from p2pkv.types import Layout, Status
+from tests.cluster.agents import make_layout
 
 SIZE = 300_000
 LAYOUT = Layout(model="m", revision="r", kv_dtype="float16", block_tokens=16, block_bytes=SIZE)
@@ -40,7 +42,7 @@ class Bench:
     def land(self, content: bytes) -> BlockRange:
         """Reserve a slot and fill it, as a transfer would."""
         slot = self.reserve()
-        self.arena.view(slot[0].offset, SIZE)[:] = content
+        self.arena.view(slot[0].offset, len(content))[:] = content
         return slot
 
 
@@ -66,6 +68,34 @@ async def test_received_blocks_are_verified_committed_and_placed(bench: Bench) -
     assert proven == VerifyResult(bytes([Status.OK, Status.OK, Status.REJECTED, Status.OK]), bytes([1, 0, 0, 1]))
     assert [slot.state == BlockState.LIVE for slot in slots] == [True, True, False, True]
     assert region[:SIZE] == contents[0] and region[3 * SIZE :] == contents[3] and not any(region[SIZE : 2 * SIZE])
+
+
+@pytest.mark.parametrize("size", [1, 63, 64, 257, 1025, (256 << 10) + 1, SIZE])
+async def test_exactly_the_block_is_placed_at_any_alignment(bench: Bench, size: int) -> None:
+    bench.namespace = bench.store.register(make_layout(size))
+    content = os.urandom(size)
+    for shift in range(64):
+        region = bytearray(size + 128)
+        places = array("Q", [_native.address_of(region) + shift])
+        proven = await bench.io.verify(bench.land(content), places, xxhash.xxh3_128_digest(content), deadline_s=600)
+        assert proven == VerifyResult(bytes([Status.OK]), bytes([1]))
+        assert region == bytes(shift) + content + bytes(128 - shift)
+
+
+async def test_block_whose_place_was_truncated_is_still_committed(bench: Bench) -> None:
+    content = os.urandom(SIZE)
+    with open(memfd.create("region"), "wb") as file:  # noqa: ASYNC230
+        file.truncate(SIZE)
+        region = mmap.mmap(file.fileno(), SIZE)
+        file.truncate(SIZE // 2)
+    places = array("Q", [_native.address_of(region)])
+    proven = await bench.io.verify(bench.land(content), places, xxhash.xxh3_128_digest(content), deadline_s=600)
+    assert proven == VerifyResult(bytes([Status.OK]), bytes([0]))
+
+
+@pytest.mark.parametrize(("host", "usable", "threads"), [(2, 2, 2), (64, 64, 16), (224, 224, 32), (224, 16, 14)])
+def test_copy_threads_follow_the_host_within_the_cpu_limit(host: int, usable: int, threads: int) -> None:
+    assert copy_thread_count(host, usable) == threads
 
 
 async def test_block_too_late_for_its_place_is_still_committed(bench: Bench) -> None:
