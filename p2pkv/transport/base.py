@@ -32,32 +32,23 @@ STATUSES: Final = {int(status): status for status in Status}
 """Maps the status byte in a peer's response to its :class:`Status`."""
 
 
-class PinnedBlock(NamedTuple):
-    """A pinned block in the local arena: its offset, length, slot generation (a reuse counter) and 16-byte checksum."""
+class PinnedBlocks(Protocol):
+    """The result of pinning KV blocks for a peer. See :class:`p2pkv.store.base.PinnedRange`."""
 
-    offset: int
-    length: int
-    generation: int
-    checksum: bytes
-
-
-class PinnedBlocks(NamedTuple):
-    """The result of pinning KV blocks for a peer: the lease ID, its TTL, and a block or None for each requested hash.
-
-    ``lease`` is 0 if nothing was pinned. ``considered`` is the number of hashes that were looked up, counted from the
-    start of the request. The lookup stops early if the peer reaches its quota of pinned blocks.
-    """
-
-    lease: int
-    ttl_s: float
-    blocks: Sequence[PinnedBlock | None]
-    considered: int
+    @property
+    def lease_id(self) -> int: ...
+    @property
+    def ttl_s(self) -> float: ...
+    @property
+    def blocks(self) -> BlockRange: ...
+    @property
+    def considered(self) -> int: ...
 
 
 class BlockSource(Protocol):
     """The store operations that a transport needs to serve blocks to peers."""
 
-    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
+    def pin_range(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
         """Pin locally stored KV blocks for at most ``ttl_s`` seconds. The blocks count against the lease quota of
         ``holder``, the ID of the requesting node.
 

@@ -189,18 +189,24 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
 
     If ``serve`` is true, the owner's NIXL worker process keeps polling while the blocks are pinned. Without RDMA
     hardware, NIXL reads make progress only while the owner polls.
+
+    ``packed`` asks for the packed form of PINNED. Agents of 1.1.0 and earlier ignore it.
     """
 
     namespace: U64
     hashes: Hashes
     ttl_ms: U32
     serve: bool = False
+    packed: bool = False
 
 
 class Pinned(msgspec.Struct, frozen=True, array_like=True):
     """Response to PIN, with the status, arena byte range and checksum of each requested KV block.
 
     A missing block has a byte range of length 0. The lease ID ``lease`` is 0 if no block was found.
+
+    In the packed form, ``offsets`` (a little-endian uint64 per block) and ``block_bytes`` replace ``extents``, and
+    ``generations`` is empty.
     """
 
     lease: U64
@@ -210,6 +216,8 @@ class Pinned(msgspec.Struct, frozen=True, array_like=True):
     generations: Annotated[list[U64], Meta(max_length=KEYS_MAX)]
     checksums: Annotated[bytes, Meta(max_length=KEYS_MAX * 16)]
     nixl: Name  # name of the owner's NIXL process at this moment
+    offsets: Annotated[bytes, Meta(max_length=KEYS_MAX * 8)] = b""
+    block_bytes: U64 = 0
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True):

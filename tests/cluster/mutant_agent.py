@@ -18,6 +18,7 @@ from __future__ import annotations
 import ctypes
 import sys
 import time
+from array import array
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -35,7 +36,6 @@ from p2pkv.transport.io_workers import IoWorkers
 from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Status
-from p2pkv.wire.fields import Extent
 from p2pkv.wire.peer import Pin, Pinned, Release, Released
 
 
@@ -102,9 +102,9 @@ def misreport_leases(change: Callable[[Pinned], Pinned]) -> None:
 
 def moved(pinned: Pinned, by: int) -> Pinned:
     """Shift each block's extent by ``by`` bytes, or use the next block's extent if ``by`` is 0."""
-    places = pinned.extents
-    elsewhere = [Extent(e.offset + by, e.length) for e in places] if by else [*places[1:], *places[:1]]
-    return replace(pinned, extents=elsewhere)
+    places = array("Q", pinned.offsets)
+    elsewhere = array("Q", [(offset + by) % (1 << 64) for offset in places]) if by else places[1:] + places[:1]
+    return replace(pinned, offsets=elsewhere.tobytes())
 
 
 def hasty() -> None:

@@ -28,7 +28,6 @@ from p2pkv.store.base import LeaseLimits, Reservation
 from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import (
     CancelToken,
-    PinnedBlock,
     PinnedBlocks,
     PullRequest,
     PullResult,
@@ -79,18 +78,15 @@ class Source:
 
     def __init__(self, store: DramStore) -> None:
         self.store = store
-        self.on_pin: Callable[[Sequence[PinnedBlock | None]], None] = lambda _: None
+        self.on_pin: Callable[[_native.BlockRange], None] = lambda _: None
         self.ttl_max_s = LEASE_TTL_S
 
-    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
-        pinned = self.store.pin(namespace, hashes, min(ttl_s, self.ttl_max_s), time.monotonic(), holder)
+    def pin_range(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
+        pinned = self.store.pin_range(namespace, hashes, min(ttl_s, self.ttl_max_s), time.monotonic(), holder)
         if pinned.considered < len(hashes) and not pinned.lease_id:
             raise Busy("this peer holds as much as it may")
-        blocks = [
-            None if b is None else PinnedBlock(b.offset, b.length, b.generation, b.checksum) for b in pinned.blocks
-        ]
-        self.on_pin(blocks)
-        return PinnedBlocks(pinned.lease_id, pinned.ttl_s, blocks, pinned.considered)
+        self.on_pin(pinned.blocks)
+        return pinned
 
     def release(self, lease: int, holder: int) -> bool:
         return self.store.release(lease, time.monotonic(), holder)

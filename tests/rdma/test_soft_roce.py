@@ -1,20 +1,28 @@
 """Block transfers over RDMA, verified by kernel packet counters. ``make test-rdma`` runs them in a virtual machine."""
 
 import contextlib
+import functools
 import json
+import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from p2pkv import memfd
 from p2pkv.connectors.pages import direct
+from p2pkv.transport.nixl import environment, worker
+from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, SLICES_MAX, slices
+from p2pkv.transport.rails import RAILS_MAX
 from p2pkv.types import Status
 from tests.cluster import agents
 from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import blocks_of, new_keys
 from tests.pages.engine import LAYOUT, Engine
+from tests.rdma.test_numa import run, unconfined
 
 DEVICES = sorted(Path("/sys/class/infiniband").glob("rxe*"))
 pytestmark = [pytest.mark.timeout(600), pytest.mark.skipif(not DEVICES, reason="NO SOFT-ROCE: run `make test-rdma`")]
@@ -51,7 +59,9 @@ def _cell():
     with Cluster() as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setattr(agents, "READY_S", 240.0)
         patch.setattr(direct, "PROBE_S", 30.0)
+        patch.setenv("UCX_MAX_RMA_RAILS", "4")  # the first agent stripes as 1.1.0 does
         seeds = (f"{HOST}:{cluster.launch(transport='auto', settings=SETTINGS).ready().peer_port}",)
+        patch.delenv("UCX_MAX_RMA_RAILS")
         for kind in ("auto", "tcp"):
             cluster.launch(transport=kind, seeds=seeds, settings=SETTINGS).ready()
         cluster.connected(deadline_s=60)
@@ -88,6 +98,25 @@ def test_doctor_registers_memory_with_every_device():
     assert "uses rxe0:1 (registers memory, MTU 4096), rxe1:1 (registers memory" in json.dumps(json.loads(said))
 
 
+def register_in_slices(count):
+    """Return the size of NIXL's metadata, and the lengths of the kernel's memory regions."""
+    size, fd, said = DESCRIPTOR_BYTES_MAX + (count << 20), memfd.create("arena"), []
+    os.ftruncate(fd, size)
+    os.environ.update(environment.for_agent({"UCX_TLS": "rc_v"}, {}))
+    worker.slices = functools.partial(slices, stride_bytes=1 << 20)
+    options = SimpleNamespace(arena_fd=fd, arena_bytes=size, name="a", backend="ucx")
+    _running = worker.start(options, lambda ready, _: said.append(ready))
+    regions = json.loads(subprocess.check_output(["rdma", "-j", "resource", "show", "mr"]))
+    return len(said[0].metadata), [region["mrlen"] for region in regions]
+
+
+def test_each_slice_is_a_region_and_the_most_slices_fit_the_metadata():
+    (one, _), (three, lengths) = (run(unconfined, register_in_slices, count) for count in (1, 3))
+    assert lengths.count(DESCRIPTOR_BYTES_MAX + (1 << 20)) == 3 * len(DEVICES), lengths
+    print(f"metadata: {one} bytes with one slice, {three} with three")
+    assert (one + (three - one) / 2 * SLICES_MAX) * RAILS_MAX / len(DEVICES) < 65_536
+
+
 def test_agents_choose_rdma_and_stripe_a_pull_over_all_rails(cell):
     a, b, _ = cell
     assert sorted(transports_of(a)) == ["nixl", "tcp"]
@@ -96,6 +125,8 @@ def test_agents_choose_rdma_and_stripe_a_pull_over_all_rails(cell):
     with over_rdma(8 << 20) as sent:
         pull(*offered(b, a))
     assert min(sent) > sum(sent) / len(DEVICES) / 2, sent
+    with over_rdma(8 << 20):
+        pull(*offered(a, b))
 
 
 def test_the_check_fails_for_an_agent_that_is_forced_off_rdma(cell):

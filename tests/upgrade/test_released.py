@@ -13,6 +13,7 @@ from p2pkv.connectors.pages.attached import request_deadline
 from tests.cluster import test_pool
 from tests.cluster.agents import Cluster, eventually, visible
 from tests.cluster.blocks import new_keys
+from tests.cluster.transports import NIXL, TCP
 from tests.pages.engine import LAYOUT, Engine
 from tests.upgrade import stored
 from tests.upgrade.conftest import only_1_0, since_1_0, since_1_1
@@ -86,14 +87,16 @@ def test_cell_upgrades_and_rolls_back_under_a_released_engine(released, tmp_path
 
 
 @since_1_0
-def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released, tmp_path):
+@pytest.mark.parametrize("transport", [TCP, NIXL])
+def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released, tmp_path, transport):
     with Cluster() as cluster:
-        [old] = cluster.start(program=agent_of(released))
-        [new] = cluster.start(seeds=(old.address,))
+        [old] = cluster.start(transport=transport, program=agent_of(released))
+        [new] = cluster.start(transport=transport, seeds=(old.address,))
         cluster.connected()
         for writer, reader in ((old, new), (new, old)):
             with engine(released, writer, reader, tmp_path / "rounds") as hits:
                 hits()
+            assert [peer["transport"] for peer in reader.nodes()["peers"]] == [transport]
         assert not any("Traceback" in agent.log_path.read_text() for agent in (old, new))
 
 

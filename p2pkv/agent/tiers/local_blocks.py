@@ -30,7 +30,6 @@ from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import BlockRange, PinnedRange, Reservation
 from p2pkv.store.dram import DramStore
-from p2pkv.transport.base import PinnedBlock, PinnedBlocks
 from p2pkv.types import DEFAULT_TENANT, Status, Tier
 
 if TYPE_CHECKING:
@@ -142,18 +141,6 @@ class LocalBlocks:
         return (int.from_bytes(in_arena) | int.from_bytes(on_disk)).to_bytes(len(hashes))
 
     # --- for peers
-
-    def pin(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedBlocks:
-        """Pin KV blocks under a lease, so that they are not evicted while a peer reads them. Implements
-        :class:`p2pkv.transport.base.BlockSource`.
-        """
-        pinned = self.store.pin(namespace, hashes, ttl_s, time.monotonic(), holder)
-        if pinned.considered < len(hashes) and not pinned.lease_id:
-            raise Busy("the peer has reached its lease limit at this node", node=f"{holder:016x}")
-        blocks = [
-            None if b is None else PinnedBlock(b.offset, b.length, b.generation, b.checksum) for b in pinned.blocks
-        ]
-        return PinnedBlocks(pinned.lease_id, pinned.ttl_s, blocks, pinned.considered)
 
     def pin_range(self, namespace: int, hashes: Sequence[bytes], ttl_s: float, holder: int) -> PinnedRange:
         """Pin KV blocks under a lease while a peer reads them. Raises Busy if the peer may pin none of them."""

@@ -19,10 +19,7 @@ import msgspec
 
 from p2pkv.wire.codec import Codec
 
-Descriptors = list[tuple[int, int, int]]
-"""Memory ranges in NIXL's format: (address, length in bytes, device 0)."""
-
-
+ADDRESS_MAX: Final = (1 << 64) - 1
 TEST_READ_BYTES: Final = 64 << 10
 """Maximum size of the read that tests a connection. It spans several packets, so that an MTU mismatch fails it."""
 
@@ -62,11 +59,18 @@ class Disconnect(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True):
-    """Request for one NIXL transfer from a peer, which copies each range ``remote[i]`` to ``local[i]``."""
+    """Request for one NIXL transfer from a peer.
+
+    ``local`` and ``remote`` are packed uint64 offsets. The transfer copies ``length`` bytes from each
+    ``remote_base + remote[i]`` to ``local_base + local[i]``.
+    """
 
     peer: str
-    local: Descriptors
-    remote: Descriptors
+    length: int
+    local_base: int
+    local: bytes
+    remote_base: int
+    remote: bytes
 
 
 class Serve(msgspec.Struct, frozen=True, array_like=True):

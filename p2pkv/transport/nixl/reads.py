@@ -13,48 +13,64 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
 from p2pkv.errors import DeadlineExceeded, P2PKVError
+from p2pkv.ranges import Ranges
 from p2pkv.transport.nixl import messages as wire
+from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX
 from p2pkv.transport.nixl.supervisor import NixlProcess, RequestCallbacks
 from p2pkv.wire.peer import NixlEndpoint
 
 BATCHES: Final = 16
-"""Target number of batches per NIXL read.
+"""Number of batches per NIXL read, unless that makes them shorter than ``BATCH_S``.
 
-Batching lets checksum verification overlap with the transfer. Each batch adds about 100 us of overhead in the agent and
-the NIXL worker process together.
+Batching lets checksum verification overlap with the transfer. Each batch costs the event loop about 0.2 ms.
 """
+BATCH_S: Final = 0.01
 BATCH_BYTES_MIN: Final = 1 << 20
-BATCH_BYTES_MAX: Final = 64 << 20
-BATCH_RUNS_MAX: Final = 512
+BATCH_BYTES_MAX: Final = 256 << 20
+BATCH_BLOCKS_MAX: Final = 4_096
 
 WINDOW_BYTES_MIN: Final = 16 << 20
-WINDOW_BYTES_MAX: Final = 256 << 20
+WINDOW_BYTES_MAX: Final = 2 << 30
 """Maximum size in bytes of a NIXL read's window, which limits the read's data in flight.
 
-The window is one eighth of the read's size, clamped between ``WINDOW_BYTES_MIN`` and this value. At least two batches
-are always allowed in flight. If the read is abandoned, the destination memory of the batches in flight cannot be reused
-until they end.
+At least two batches are always allowed in flight. If the read is abandoned, the destination memory of the batches in
+flight cannot be reused until they end.
 
-Only the event loop starts new batches, so the window must be large enough to keep the link busy while the loop does
-other work. A 400 Gb/s link transfers 250 MB in 5 ms.
+Only the event loop starts new batches, so the window must be large enough to keep the links busy while the loop does
+other work. Eight 400 Gb/s links transfer 2 GB in 5 ms.
 """
+QUARANTINED_WINDOWS: Final = 4
+"""A window grows only as far as this many fit in the quarantine."""
+OFFSET_BYTES: Final = 8
 
 
-class ReadRange(NamedTuple):
-    """A block, or part of one, to read over NIXL. Offsets are bytes from the start of the remote and local arenas."""
+class ReadBlocks(NamedTuple):
+    """The blocks of a read: their offsets in the remote and the local arena, as packed uint64, and their length."""
 
-    remote_offset: int
-    local_offset: int
-    length: int
+    remote: bytes
+    local: bytes
+    block_bytes: int
+
+
+class Batch(NamedTuple):
+    """One NIXL transfer: the bytes ``part`` of each of a read's ``blocks``. Only huge blocks have several parts."""
+
+    blocks: range
+    part: range
+
+    @property
+    def size_bytes(self) -> int:
+        """The number of bytes transferred."""
+        return len(self.blocks) * len(self.part)
 
 
 class NixlRead:
-    """One NIXL read of byte ranges from a peer's arena into the local arena, with a few batches in flight at a time.
+    """One NIXL read of blocks from a peer's arena into the local arena, with a few batches in flight at a time.
 
     Created by :meth:`NixlReads.begin`. The future ``over`` resolves to None on success, or to the error that ended the
     read. If the read is abandoned, its ID ``token`` is passed to the ``on_clear`` callback once the destination memory
@@ -64,18 +80,22 @@ class NixlRead:
     _tokens: Final = itertools.count(1)
 
     def __init__(
-        self, reads: NixlReads, owner: NixlEndpoint, runs: Sequence[ReadRange], on_received: Callable[[range], None]
+        self,
+        reads: NixlReads,
+        owner: NixlEndpoint,
+        blocks: ReadBlocks,
+        on_received: Callable[[Batch], None],
+        window_bytes: int,
     ) -> None:
         self.over: asyncio.Future[P2PKVError | None] = asyncio.get_running_loop().create_future()
         self.token = next(self._tokens)
         self._reads = reads
         self._owner = owner
-        self._runs = runs
+        self._blocks = blocks
         self._on_landed = on_received
-        self._waiting = deque(cut([run.length for run in runs]))
-        total = sum(run.length for run in runs)
-        self._window_bytes = min(max(WINDOW_BYTES_MIN, 2 * total // BATCHES), WINDOW_BYTES_MAX)
-        self._in_flight: dict[range, int] = {}  # batch -> its size in bytes
+        self._waiting = deque(cut(len(blocks.local) // OFFSET_BYTES, blocks.block_bytes, window_bytes // 2))
+        self._window_bytes = max(WINDOW_BYTES_MIN, window_bytes)
+        self._in_flight: dict[Batch, int] = {}  # batch -> its size in bytes
 
     @property
     def in_flight_bytes(self) -> int:
@@ -89,8 +109,8 @@ class NixlRead:
         if not self.over.done():
             self.over.set_result(error)
 
-    def leave(self) -> frozenset[int]:
-        """Abandon the NIXL read, and return the indices of the byte ranges that in-flight transfers may still write to.
+    def leave(self) -> Ranges:
+        """Abandon the NIXL read, and return the indices of the blocks that in-flight transfers may still write to.
 
         If any indices are returned, the ``on_clear`` callback is called after those transfers have ended. The callback
         never runs before the caller yields to the event loop.
@@ -98,17 +118,17 @@ class NixlRead:
         self.end(DeadlineExceeded("the NIXL read was abandoned"))
         if self._in_flight:
             self._reads.quarantine(self)
-        return frozenset(i for batch in self._in_flight for i in batch)
+        return Ranges.join(batch.blocks for batch in self._in_flight)
 
     def advance(self) -> None:
         """Start more batches until the read's window of bytes in flight is full."""
         while self._waiting and (len(self._in_flight) < 2 or self.in_flight_bytes < self._window_bytes):
             batch = self._waiting.popleft()
-            runs = self._runs[batch.start : batch.stop]
-            self._in_flight[batch] = sum(run.length for run in runs)
-            self._reads.transfer(self._owner, runs, RequestCallbacks(self.end, partial(self._on_batch_ended, batch)))
+            self._in_flight[batch] = batch.size_bytes
+            callbacks = RequestCallbacks(self.end, partial(self._on_batch_ended, batch))
+            self._reads.transfer(self._owner, self._blocks, batch, callbacks)
 
-    def _on_batch_ended(self, batch: range) -> None:
+    def _on_batch_ended(self, batch: Batch) -> None:
         del self._in_flight[batch]
         if self.over.done():
             if not self._in_flight:
@@ -151,23 +171,28 @@ class NixlReads:
         """The number of bytes that abandoned NIXL reads may still write to."""
         return sum(read.in_flight_bytes for read in self._quarantine)
 
-    def begin(self, owner: NixlEndpoint, runs: Sequence[ReadRange], on_received: Callable[[range], None]) -> NixlRead:
-        """Start reading byte ranges from a connected peer's arena into the local arena.
+    def begin(
+        self, owner: NixlEndpoint, blocks: ReadBlocks, on_received: Callable[[Batch], None], bytes_per_s: float = 0.0
+    ) -> NixlRead:
+        """Start reading blocks from a connected peer's arena, whose expected throughput is ``bytes_per_s``.
 
-        The callback ``on_received`` is called with the indices of the ranges that have arrived completely. When the
-        read has ended or timed out, the caller must call :meth:`NixlRead.leave` to learn which ranges may still be
-        written to.
+        The callback ``on_received`` is called with each batch that has arrived completely. When the read has ended or
+        timed out, the caller must call :meth:`NixlRead.leave` to learn which blocks may still be written to.
         """
-        read = NixlRead(self, owner, runs, on_received)
+        total_bytes = len(blocks.local) // OFFSET_BYTES * blocks.block_bytes
+        wanted_bytes = 2 * max(total_bytes // BATCHES, int(bytes_per_s * BATCH_S))
+        window_bytes = min(wanted_bytes, WINDOW_BYTES_MAX, self._bytes_max // QUARANTINED_WINDOWS)
+        read = NixlRead(self, owner, blocks, on_received, window_bytes)
         read.advance()
         return read
 
-    def transfer(self, owner: NixlEndpoint, runs: Sequence[ReadRange], request: RequestCallbacks) -> None:
+    def transfer(self, owner: NixlEndpoint, blocks: ReadBlocks, batch: Batch, request: RequestCallbacks) -> None:
         """Send one batch of a read to the NIXL process. NIXL checks that all addresses are in registered memory."""
         base = self._process.ready.base if self._process.ready is not None else 0
-        local = [(base + run.local_offset, run.length, 0) for run in runs]
-        remote = [(owner.base + run.remote_offset, run.length, 0) for run in runs]
-        self._process.ask(wire.Read(owner.name, local, remote), request)
+        some, skip = slice(batch.blocks.start * OFFSET_BYTES, batch.blocks.stop * OFFSET_BYTES), batch.part.start
+        remote_base = min(owner.base + skip, wire.ADDRESS_MAX)  # the peer chose its base
+        local, remote = blocks.local[some], blocks.remote[some]
+        self._process.ask(wire.Read(owner.name, len(batch.part), base + skip, local, remote_base, remote), request)
 
     def quarantine(self, read: NixlRead) -> None:
         """Track an abandoned NIXL read whose transfers may still write to memory.
@@ -193,13 +218,9 @@ class NixlReads:
             self._on_clear(read.token)
 
 
-def cut(lengths: Sequence[int]) -> list[range]:
-    """Group adjacent byte ranges, given by their lengths, into batches of bounded size."""
-    bytes_max = min(max(sum(lengths) // BATCHES, BATCH_BYTES_MIN), BATCH_BYTES_MAX)
-    batches, first, size = [], 0, 0
-    for i, length in enumerate(lengths):
-        if i > first and (size + length > bytes_max or i - first == BATCH_RUNS_MAX):
-            batches.append(range(first, i))
-            first, size = i, 0
-        size += length
-    return [*batches, range(first, len(lengths))]
+def cut(count: int, block_bytes: int, batch_bytes: int) -> list[Batch]:
+    """Divide ``count`` blocks into batches of about ``batch_bytes``, within the limits on a batch."""
+    parts = [range(block_bytes)[at : at + DESCRIPTOR_BYTES_MAX] for at in range(0, block_bytes, DESCRIPTOR_BYTES_MAX)]
+    batch_bytes = min(max(batch_bytes, BATCH_BYTES_MIN), BATCH_BYTES_MAX)
+    step = min(max(1, batch_bytes // block_bytes), BATCH_BLOCKS_MAX)
+    return [Batch(range(count)[first : first + step], part) for first in range(0, count, step) for part in parts]

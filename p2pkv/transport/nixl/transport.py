@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from p2pkv.errors import Busy, DeadlineExceeded, P2PKVError, PeerUnavailable, TransportUnavailable
 from p2pkv.ranges import EMPTY, Ranges
-from p2pkv.transport.base import STATUSES, BlockSource, PullRequest, PullResult, is_timeout
+from p2pkv.transport.base import BlockSource, PullRequest, PullResult, is_timeout
 from p2pkv.transport.connect_time import SetupTime
 from p2pkv.transport.io_workers import IoWorkers
+from p2pkv.transport.nixl import pins
 from p2pkv.transport.nixl.environment import PEERS_EXPECTED
-from p2pkv.transport.nixl.reads import BATCH_BYTES_MAX, NixlRead, NixlReads, ReadRange
+from p2pkv.transport.nixl.reads import OFFSET_BYTES, Batch, NixlRead, NixlReads, ReadBlocks
 from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess
 from p2pkv.types import CHECKSUM_BYTES, Status
-from p2pkv.wire.fields import Extent
 from p2pkv.wire.peer import NixlConnect, NixlEndpoint, NixlEndpointReply, Pin, Pinned, Release, Released
 
 if TYPE_CHECKING:
@@ -52,7 +52,8 @@ Connecting takes 20 to 200 ms and happens once per pair of processes.
 SETUP_S: Final = 0.05
 """Initial estimate of the time in seconds needed to connect two NIXL worker processes."""
 RELEASE_S: Final = 1.0
-ADDRESS_MAX: Final = 1 << 64
+MEASURED_BYTES_MIN: Final = 4 << 20
+"""The duration of a smaller read shows latency, not throughput."""
 STALL_CHECKS: Final = 8
 """Number of consecutive checks without data after which a read has stalled. Counting checks instead of seconds keeps a
 pause of this process from looking like a stall.
@@ -131,6 +132,7 @@ class NixlTransport:
         self._connecting: dict[int, asyncio.Task[NixlEndpoint]] = {}
         self._overdue: set[int] = set()  # peers whose pending connection has outlasted a pull
         self._active_at: dict[int, float] = {}  # connected peer -> when data last arrived from it
+        self._bytes_per_s: dict[int, float] = {}  # connected peer -> throughput of the last large read
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stopping = False
         self.process = NixlProcess(
@@ -184,6 +186,7 @@ class NixlTransport:
     def peer_gone(self, node: int) -> None:
         """Disconnect from the peer's NIXL process. The next pull from that peer connects again."""
         self._active_at.pop(node, None)
+        self._bytes_per_s.pop(node, None)
         owner = self._owners.pop(node, None)
         if owner is not None:
             self.process.disconnect(owner)
@@ -195,13 +198,14 @@ class NixlTransport:
     def _on_down(self) -> None:
         self._owners.clear()
         self._active_at.clear()
+        self._bytes_per_s.clear()
         self._endpoint_changed()
 
     # --- reader ---
 
     async def pull(self, request: PullRequest) -> PullResult:
         """Pin the blocks at the peer, read them with NIXL, verify their checksums and release the lease."""
-        began, all_lost = time.monotonic(), [Status.LOST] * len(request.hashes)
+        began, all_lost = time.monotonic(), bytes([Status.LOST]) * len(request.hashes)
         pinning = self._run(self._pin(request))
         cancel_signal: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         request.cancel.on_cancel(cancel_signal.cancel)
@@ -218,14 +222,14 @@ class NixlTransport:
         if not pinning.done():
             pinning.add_done_callback(functools.partial(self._release_late_lease, request.node))
             if cancel_signal.done():
-                return PullResult(bytes(all_lost), 0, "cancelled", setup_s=took_s)
+                return PullResult(all_lost, 0, "cancelled", setup_s=took_s)
             if overdue:
-                return PullResult(bytes(all_lost), 0, "NIXL is still connecting", setup_s=took_s)
+                return PullResult(all_lost, 0, "NIXL is still connecting", setup_s=took_s)
             return PullResult(
                 bytes([Status.TIMEOUT]) * len(all_lost), 0, "the peer did not answer in time", setup_s=took_s
             )
         if pinning.cancelled():
-            return PullResult(bytes(all_lost), 0, "the transport is stopping", setup_s=took_s)
+            return PullResult(all_lost, 0, "the transport is stopping", setup_s=took_s)
         try:
             lease = pinning.result()
         except P2PKVError as error:
@@ -234,28 +238,30 @@ class NixlTransport:
             return PullResult(bytes([status]) * len(all_lost), 0, str(error), waited_s=waited_s, setup_s=took_s)
         waited_s, setup_s = time.monotonic() - lease.asked_at, lease.asked_at - began
         progress = _PullProgress(self._io, request, lease, deadline)
-        if not progress.runs:
+        if not progress.wanted:
             self._release(request.node, lease.pinned.lease)
             return PullResult(bytes(progress.statuses), 0, progress.rejection, waited_s=waited_s, setup_s=setup_s)
 
-        def on_received(some: range) -> None:
+        def on_received(batch: Batch) -> None:
             if request.node in self._active_at:
                 self._active_at[request.node] = time.monotonic()
-            progress.on_received(some)
+            progress.on_received(batch)
 
-        read = self.reads.begin(lease.owner, progress.runs, on_received)
+        read = self.reads.begin(lease.owner, progress.blocks, on_received, self._bytes_per_s.get(request.node, 0.0))
         self._watch(request.node, lease.owner, read)
         request.cancel.on_cancel(lambda: read.end(DeadlineExceeded("the NIXL read was cancelled")))
         await asyncio.wait([read.over], timeout=max(0.0, deadline - time.monotonic()))
         read.end(DeadlineExceeded("the NIXL read did not end in time"))
         self._release(request.node, lease.pinned.lease)
         failure = read.over.result()
+        if request.node in self._owners and (failure or progress.bytes >= MEASURED_BYTES_MIN):
+            self._bytes_per_s[request.node] = progress.bytes / (time.monotonic() - lease.asked_at - waited_s)
         if isinstance(failure, PeerUnavailable):
             self._on_read_failed(request.node, lease.owner, failure)
         await progress.verified()
         if failure is not None:
             progress.fail(self._status_of(request.node, failure))
-        unsafe = Ranges.of(progress.wanted[run] for run in read.leave())
+        unsafe = progress.wanted.at(read.leave())
         reason = str(failure or progress.rejection)
         return PullResult(bytes(progress.statuses), progress.bytes, reason, unsafe, read.token, waited_s, setup_s)
 
@@ -301,16 +307,13 @@ class NixlTransport:
         for the peer's response after the pull has timed out, so that a lease granted late can still be released.
         """
         link = await self._network.reach(request.node, request.deadline_s)
-        pin = Pin(request.namespace, list(request.hashes), int(self._lease_ttl_s * 1000), serve=True)
+        pin = Pin(request.namespace, list(request.hashes), int(self._lease_ttl_s * 1000), serve=True, packed=True)
         for _ in range(2):
             owner = self._owners.get(request.node) or await self._connect(request.node, link)
             asked_at = time.monotonic()
             pinned = await link.request(pin, max(request.deadline_s, self._lease_ttl_s))
             assert isinstance(pinned, Pinned)  # the link pairs requests with the type of their answers
-            count = len(request.hashes)
-            lists = (pinned.statuses, pinned.extents, pinned.generations)
-            if any(len(x) != count for x in lists) or len(pinned.checksums) != count * CHECKSUM_BYTES:
-                raise PeerUnavailable("the peer's response to PIN has the wrong length for the requested blocks")
+            pinned = pins.to_packed(pinned, len(request.hashes))
             connected = self._owners.get(request.node) is owner  # false if the local process has restarted
             if not pinned.lease or (connected and pinned.nixl == owner.name):
                 return _Lease(owner, pinned, asked_at)
@@ -404,33 +407,17 @@ class NixlTransport:
         endpoint = self.process.ready
         if endpoint is None:
             raise Busy("cannot serve blocks: the NIXL process is being restarted")
-        held = self._source.pin(pin.namespace, pin.hashes, min(pin.ttl_ms / 1000, self._lease_ttl_s), requester.node_id)
-        if held.lease and not self._may_send(sum(block.length for block in held.blocks if block is not None)):
-            self._source.release(held.lease, requester.node_id)
+        held = self._source.pin_range(
+            pin.namespace, pin.hashes, min(pin.ttl_ms / 1000, self._lease_ttl_s), requester.node_id
+        )
+        if held.lease_id and not self._may_send(held.blocks.count * held.blocks.block_bytes):
+            self._source.release(held.lease_id, requester.node_id)
             raise Busy(
                 "the source node has reached its serving rate limit", hint="See transport.serve_max on that node."
             )
-        if pin.serve and held.lease:
-            self.process.serve(held.lease, time.monotonic() + held.ttl_s)
-        statuses = bytearray()
-        extents: list[Extent] = []
-        generations: list[int] = []
-        checksums = bytearray()
-        for i, block in enumerate(held.blocks):
-            missing = Status.MISS if i < held.considered else Status.BUSY
-            statuses.append(missing if block is None else Status.OK)
-            extents.append(Extent(0, 0) if block is None else Extent(block.offset, block.length))
-            generations.append(0 if block is None else block.generation)
-            checksums += bytes(CHECKSUM_BYTES) if block is None else block.checksum
-        return Pinned(
-            held.lease,
-            int(held.ttl_s * 1000),
-            bytes(statuses),
-            extents,
-            generations,
-            bytes(checksums),
-            endpoint.name,
-        )
+        if pin.serve and held.lease_id:
+            self.process.serve(held.lease_id, time.monotonic() + held.ttl_s)
+        return pins.response(held, endpoint.name, packed=pin.packed)
 
     def _on_release(self, requester: PeerLink, release: Release) -> Released:
         self.process.serve_done(release.lease)
@@ -446,12 +433,9 @@ class NixlTransport:
 class _PullProgress:
     """Tracks which KV blocks of one NIXL transfer from a peer have arrived, and verifies their checksums.
 
-    A large block is split into several byte ranges, so that progress is reported regularly and the peer does not appear
-    stalled.
-
     Attributes:
-        runs: the byte ranges to read.
-        wanted: for each byte range, the index of its block in the request.
+        wanted: the indices in the request of the blocks to read.
+        blocks: their locations.
         bytes: the number of bytes received so far.
     """
 
@@ -461,50 +445,35 @@ class _PullProgress:
         self._checksums = lease.pinned.checksums
         self._deadline = deadline
         self._verifications: list[asyncio.Task[None]] = []
-        self.statuses = [Status.MISS] * len(request.hashes)
-        self.wanted: list[int] = []
-        self.runs: list[ReadRange] = []
+        self.statuses = bytearray(lease.pinned.statuses)
+        self.wanted = Ranges.where(self.statuses, Status.OK)
+        self.wanted.fill(self.statuses, Status.INVALID)  # until verified
         self.rejection = ""
         self.bytes = 0
-        for i, extent in enumerate(lease.pinned.extents):
-            if (status := lease.pinned.statuses[i]) != Status.OK:
-                self.statuses[i] = STATUSES.get(status, Status.INVALID)
-                continue
-            slot = request.slots[i]
-            assert slot is not None
-            if extent.length != slot.length or lease.owner.base + extent.offset + extent.length > ADDRESS_MAX:
-                self.statuses[i] = Status.INVALID
-                self.rejection = "the length of the peer's blocks does not match the layout"
-                continue
-            for at in range(0, extent.length, BATCH_BYTES_MAX):
-                self.wanted.append(i)
-                self.runs.append(
-                    ReadRange(extent.offset + at, slot.offset + at, min(BATCH_BYTES_MAX, extent.length - at))
-                )
-        self._missing = Counter(self.wanted)  # block index -> number of its ranges that have not arrived
+        if self.wanted and lease.pinned.block_bytes != request.slots.block_bytes:
+            self.wanted, self.rejection = EMPTY, "the length of the peer's blocks does not match the layout"
+        remote = self.wanted.pick_bytes(lease.pinned.offsets, OFFSET_BYTES)
+        local = self.wanted.pick_bytes(request.slots.offsets(), OFFSET_BYTES)
+        self.blocks = ReadBlocks(remote, local, request.slots.block_bytes)
+        self._missing = self.wanted
+        self._arrived = Counter[range]()  # a batch's blocks -> bytes that have arrived of each
 
-    def on_received(self, some: range) -> None:
-        """Record that these byte ranges have arrived, and start verifying the blocks that are now complete."""
-        blocks = []
-        for run in some:
-            self.bytes += self.runs[run].length
-            self._missing[block := self.wanted[run]] -= 1
-            if not self._missing[block]:
-                del self._missing[block]
-                blocks.append(block)
-        if blocks:
-            self._verifications.append(
-                asyncio.get_running_loop().create_task(self._verify(Ranges.of(blocks), self.bytes))
-            )
+    def on_received(self, batch: Batch) -> None:
+        """Record that a batch has arrived, and start verifying its blocks if they are now complete."""
+        self.bytes += batch.size_bytes
+        self._arrived[batch.blocks] += len(batch.part)
+        if self._arrived[batch.blocks] == self.blocks.block_bytes:
+            blocks = self.wanted.at(Ranges.of(batch.blocks))
+            self._missing -= blocks
+            self._verifications.append(asyncio.get_running_loop().create_task(self._verify(blocks, self.bytes)))
         else:
             self._request.on_progress(EMPTY, b"", b"", self.bytes)
 
     async def _verify(self, blocks: Ranges, received_bytes: int) -> None:
-        checksums = b"".join(self._checksums[i * CHECKSUM_BYTES : (i + 1) * CHECKSUM_BYTES] for i in blocks)
+        checksums = blocks.pick_bytes(self._checksums, CHECKSUM_BYTES)
         left_s = max(0.0, self._deadline - time.monotonic())
         verified = await self._io.verify(*self._request.select(blocks), checksums, deadline_s=left_s)
-        for i, status in zip(blocks, verified.statuses, strict=True):
-            self.statuses[i] = Status(status)
+        blocks.scatter(self.statuses, verified.statuses)
         self._request.on_progress(blocks, verified.statuses, verified.placed, received_bytes)
 
     async def verified(self) -> None:
@@ -513,5 +482,4 @@ class _PullProgress:
 
     def fail(self, status: Status) -> None:
         """Set the failure status of every block that has not arrived completely."""
-        for i in self._missing:
-            self.statuses[i] = status
+        self._missing.fill(self.statuses, status)

@@ -33,7 +33,7 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv.transport.nixl import messages as wire
-from p2pkv.transport.nixl.slices import slices
+from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, slices
 from p2pkv.transport.rails import load_verbs
 from p2pkv.wire.frame import FrameDecoder
 
@@ -70,7 +70,7 @@ NIXL does not report whether a poll did any work. An empty poll takes 1 us, or 5
 """
 
 PROBE_BYTES: Final = 8
-RECEIVE_BYTES: Final = 1 << 14
+RECEIVE_BYTES: Final = 1 << 16
 PR_SET_PDEATHSIG: Final = 1
 PR_SET_TIMERSLACK: Final = 29
 
@@ -113,7 +113,7 @@ class NixlWorker:
         """Start executing one request from the agent."""
         match message:
             case wire.Read():
-                self._read(request_id, message.peer, message.local, message.remote, now)
+                self._read(request_id, message, now)
             case wire.Connect():
                 self._connect(request_id, message, now)
             case wire.Disconnect():
@@ -163,7 +163,9 @@ class NixlWorker:
         except Exception as error:  # NIXL's exceptions have no common base class
             return self._reject(request_id, error)
         self._peers.add(name)
-        return self._read(request_id, name, [(self._scratch, peer.length, 0)], [(peer.address, peer.length, 0)], now)
+        return self._read(
+            request_id, wire.Read(name, peer.length, self._scratch, bytes(8), peer.address, bytes(8)), now
+        )
 
     def _finish_disconnects(self) -> None:
         """Complete the pending disconnects of peers that have no transfer in flight."""
@@ -178,15 +180,14 @@ class NixlWorker:
         except Exception as error:  # NIXL has already dropped the peer, so there is nothing to free
             logging.debug("cannot disconnect NIXL peer %s: %s", name, error)
 
-    def _read(self, request_id: int, peer: str, local: wire.Descriptors, remote: wire.Descriptors, now: float) -> None:
+    def _read(self, request_id: int, read: wire.Read, now: float) -> None:
         nixl = self._nixl
         try:  # NIXL checks here that all addresses are in registered memory
-            handle = nixl.initialize_xfer(
-                "READ", nixl.get_xfer_descs(local, "DRAM"), nixl.get_xfer_descs(remote, "DRAM"), peer
-            )
+            local, remote = (nixl.get_xfer_descs(rows, "DRAM") for rows in descriptors(read))
+            handle = nixl.initialize_xfer("READ", local, remote, read.peer)
         except Exception as error:
             return self._reject(request_id, error)
-        transfer = PostedTransfer(request_id, peer, handle)
+        transfer = PostedTransfer(request_id, read.peer, handle)
         self._transfers.append(transfer)
         self._worked_at = now
         return self._check_transfer(transfer, nixl.transfer, now)
@@ -220,6 +221,31 @@ class NixlWorker:
             self._nixl.release_xfer_handle(transfer.handle)
         except Exception as error:
             logging.warning("cannot release the handle of a finished NIXL transfer: %s", error)
+
+
+def descriptors(read: wire.Read) -> tuple[Any, Any]:
+    """Return a read's local and remote descriptors, as arrays with rows of (address, length, device 0).
+
+    Blocks that are adjacent in both arenas share a descriptor. UCX posts each descriptor separately, and stripes only
+    long ones across all rails.
+    """
+    import numpy as np  # comes with NIXL; agents import this module without either
+
+    local, remote = np.frombuffer(read.local, "<u8"), np.frombuffer(read.remote, "<u8")
+    order = remote.argsort()
+    local, remote = local[order], remote[order]
+    if read.remote_base + int(remote[-1]) + read.length > wire.ADDRESS_MAX:  # NIXL's own check would overflow
+        raise ValueError("the peer reported a block outside its address space")
+    is_edge = np.ones(len(order) + 1, bool)
+    is_edge[1:-1] = (local[1:] - local[:-1] != read.length) | (remote[1:] - remote[:-1] != read.length)
+    is_edge[:: DESCRIPTOR_BYTES_MAX // read.length] = True
+    edges = is_edge.nonzero()[0]
+    starts = edges[:-1]
+    rows = np.zeros((2, len(starts), 3), np.uint64)
+    rows[0, :, 0] = local[starts] + np.uint64(read.local_base)
+    rows[1, :, 0] = remote[starts] + np.uint64(read.remote_base)
+    rows[:, :, 1] = (edges[1:] - starts) * read.length
+    return rows[0], rows[1]
 
 
 def describe(error: Exception) -> str:

@@ -23,11 +23,13 @@ import pytest
 from p2pkv import memfd
 from p2pkv.errors import DeadlineExceeded, P2PKVError, PeerUnavailable, TransportUnavailable
 from p2pkv.transport.nixl import messages as wire
-from p2pkv.transport.nixl.reads import NixlReads, ReadRange
+from p2pkv.transport.nixl.reads import Batch, NixlReads
+from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, STRIDE_BYTES
 from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess, spawn
 from p2pkv.wire.frame import HEADER
 from p2pkv.wire.peer import NixlEndpoint
 from tests.cluster.agents import eventually, state_of
+from tests.unit.transport.nixl.blocks import ReadRange, packed
 
 HAVE_NIXL = any(importlib.util.find_spec(name) for name in ("nixl_cu12", "nixl_cu13"))
 needs_nixl = pytest.mark.skipif(not HAVE_NIXL, reason="NIXL IS NOT INSTALLED (make nixl): its process is not tested")
@@ -60,14 +62,14 @@ class Outcome(NamedTuple):
 class Node:
     """An arena, its NIXL process, and a record of its callbacks."""
 
-    def __init__(self, node: int, **options: object) -> None:
+    def __init__(self, node: int, arena_bytes: int = ARENA, **options: object) -> None:
         self.fd = memfd.create(f"test-arena-{node}")
-        os.ftruncate(self.fd, ARENA)
-        self.memory = mmap.mmap(self.fd, ARENA)
+        os.ftruncate(self.fd, arena_bytes)
+        self.memory = mmap.mmap(self.fd, arena_bytes)
         self.cleared: asyncio.Queue[int] = asyncio.Queue()
         self.endpoints: asyncio.Queue[NixlEndpoint] = asyncio.Queue()
         settings = msgspec.convert(options, NixlOptions)
-        self.process = NixlProcess(self.fd, ARENA, node=node, epoch=1, options=settings, on_ready=self._on_ready)
+        self.process = NixlProcess(self.fd, arena_bytes, node=node, epoch=1, options=settings, on_ready=self._on_ready)
         self.reads = NixlReads(
             self.process,
             quarantine_bytes_max=settings.quarantine_bytes_max,
@@ -106,14 +108,14 @@ class Node:
         """Read the ranges in the same way as the transport."""
         landed: list[int] = []
 
-        def hear(some: range) -> None:
-            landed.extend(some)
-            on_received(some)
+        def hear(batch: Batch) -> None:
+            landed.extend(batch.blocks)
+            on_received(batch.blocks)
 
-        read = self.last_read = self.reads.begin(owner, runs, hear)
+        read = self.last_read = self.reads.begin(owner, packed(runs), hear)
         await asyncio.wait([read.over], timeout=deadline_s)
         read.end(DeadlineExceeded("late"))
-        return Outcome(landed, read.over.result(), read.leave(), read.token, self.reads.quarantined_bytes)
+        return Outcome(landed, read.over.result(), frozenset(read.leave()), read.token, self.reads.quarantined_bytes)
 
     def expire(self) -> None:
         """End the latest read as its deadline would."""
@@ -126,7 +128,7 @@ async def nodes(
 ) -> AsyncIterator[tuple[Node, Node]]:
     """An owner whose arena is full of random bytes, and a reader connected to it."""
     owning, reading = Node(0xA, **(owner or {})), Node(0xB, **(reader or {}))
-    owning.memory[:] = content()
+    owning.memory[:ARENA] = content()
     try:
         await asyncio.gather(owning.process.start(), reading.process.start())
         await connect(owning, reading)
@@ -208,6 +210,7 @@ async def test_read_copies_exactly_the_requested_bytes(ucx: dict[str, str]) -> N
             [ReadRange(3, 5, 9 * MIB + 1)],
             scattered(37, 64 << 10),
             scattered(32, MIB),
+            [ReadRange(i * 4096, (i + i // 100) * 4096, 4096) for i in reversed(range(500))],
         ):
             reading.memory[:] = bytes(ARENA)
             outcome = await reading.read(owning.endpoint, runs)
@@ -217,6 +220,19 @@ async def test_read_copies_exactly_the_requested_bytes(ucx: dict[str, str]) -> N
                 theirs = owning.memory[run.remote_offset : run.remote_offset + run.length]
                 expected[run.local_offset : run.local_offset + run.length] = theirs
             assert reading.memory[:] == expected
+
+
+@needs_nixl
+async def test_blocks_are_read_across_the_edges_of_slices() -> None:
+    sparse = {"arena_bytes": 3 * STRIDE_BYTES, "ucx": TCP}
+    async with nodes(owner=sparse, reader=sparse) as (owning, reading):
+        owning.memory[STRIDE_BYTES - 1 : STRIDE_BYTES - 1 + ARENA] = content()
+        for runs in (
+            [ReadRange(STRIDE_BYTES - 1, 2 * STRIDE_BYTES - 1, DESCRIPTOR_BYTES_MAX + 2)],
+            [ReadRange(0, 3 * STRIDE_BYTES - 64, 64), ReadRange(STRIDE_BYTES + 65 * MIB, STRIDE_BYTES - 1, 64)],
+        ):
+            assert (await reading.read(owning.endpoint, runs, 100)).error is None
+            assert_equal(owning, reading, runs)
 
 
 @needs_nixl
@@ -242,10 +258,11 @@ async def test_concurrent_reads_all_complete() -> None:
 async def test_range_outside_the_arena_fails_before_any_transfer() -> None:
     async with nodes() as (owning, reading):
         for bad in (
-            ReadRange(0, ARENA - 1, 2),
-            ReadRange(ARENA - 1, 0, 2),
-            ReadRange(1 << 62, 0, 1),
-            ReadRange(0, 1 << 62, 1),
+            ReadRange(0, ARENA - 1, 64),
+            ReadRange(ARENA - 1, 0, 64),
+            ReadRange(1 << 62, 0, 64),
+            ReadRange((1 << 64) - owning.endpoint.base - 1, 0, 64),
+            ReadRange(0, 1 << 62, 64),
         ):
             outcome = await reading.read(owning.endpoint, [ReadRange(0, 0, 64), bad])
             assert isinstance(outcome.error, PeerUnavailable)

@@ -11,16 +11,20 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pkv.errors import Busy
+from p2pkv.errors import Busy, PeerUnavailable
+from p2pkv.store.base import BlockRange
+from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import CancelToken, PullRequest, PullResult
 from p2pkv.transport.io_workers import VerifyResult
 from p2pkv.transport.nixl import messages as wire
-from p2pkv.transport.nixl import supervisor, transport
+from p2pkv.transport.nixl import pins, supervisor, transport
 from p2pkv.transport.nixl.supervisor import NixlOptions
 from p2pkv.transport.nixl.transport import NixlTransport
 from p2pkv.types import Status
 from p2pkv.wire.fields import Extent
 from p2pkv.wire.peer import NixlConnect, NixlEndpointReply, Pin, Pinned, Release, Released
+from tests.cluster.agents import make_layout
+from tests.cluster.blocks import new_keys
 from tests.unit.transport.nixl.test_supervisor import OWNER, Script
 
 NODE = 10
@@ -28,7 +32,7 @@ LENGTH = 4096
 
 
 class Owner:
-    """A fake peer that has every block, of ``length`` bytes each. It acts as both the link and the network."""
+    """A fake 1.1.0 peer with every block, of ``length`` bytes each. It acts as both the link and the network."""
 
     def __init__(self) -> None:
         self.length = LENGTH
@@ -69,7 +73,7 @@ class FakeVerifier:
     """Fake I/O workers that accept every block."""
 
     async def verify(
-        self, blocks: Sequence[Extent], places: Sequence[int], checksums: bytes, *, deadline_s: float
+        self, blocks: BlockRange, places: Sequence[int], checksums: bytes, *, deadline_s: float
     ) -> VerifyResult:
         assert checksums == b"c" * 16 * len(blocks)
         return VerifyResult(bytes([Status.OK] * len(blocks)), bytes(len(blocks)))
@@ -100,11 +104,13 @@ class Reader:
         )
 
     def pull(self, blocks: int = 1, length: int = LENGTH, deadline_s: float = 5.0) -> asyncio.Task[PullResult]:
-        slots = [Extent(i * length, length) for i in range(blocks)]
+        self.store = DramStore(4 << 30)
+        namespace = self.store.register(make_layout(length))
+        self.slots, _ = self.store.reserve_range(namespace, new_keys(blocks), 0.0)
         return asyncio.create_task(
             self.transport.pull(
                 PullRequest(
-                    NODE, 7, [b"k" * 16] * blocks, slots, deadline_s,
+                    NODE, 7, [b"k" * 16] * blocks, self.slots, deadline_s,
                     lambda some, statuses, placed, moved: self.news.append((list(some), moved)), self.cancel,
                 )
             )
@@ -259,9 +265,8 @@ async def test_huge_block_reports_progress_and_is_verified_when_complete(reader:
     for n in range(16):
         message, request_id = await reader.script.hear()
         assert isinstance(message, wire.Read)
-        assert (message.local, message.remote) == (
-            [((1 << 40) + n * part, part, 0)],
-            [(OWNER.base + n * part, part, 0)],
+        assert message == wire.Read(
+            OWNER.name, part, (1 << 40) + n * part, reader.slots.offsets(), OWNER.base + n * part, bytes(8)
         )
         reader.script.say((wire.Ended(), request_id))
     assert list((await pull).statuses) == [Status.OK]
@@ -309,3 +314,30 @@ async def test_only_idle_connections_beyond_the_limit_are_closed(
         monkeypatch.setattr(transport, "IDLE_S", idle_s)
         await asyncio.gather(reader.transport.connect(node), reader.connect())
         assert [each for each in range(5) if not reader.transport.setup_s(each)] == connected
+
+
+async def test_a_fast_peer_is_read_in_one_batch(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.transport.nixl.reads.BATCH_S", 600)  # makes any measured rate fast
+    await asyncio.gather(reader.transport.connect(NODE), reader.connect())
+    for batches in (6, 1):
+        pull = reader.pull(1536, deadline_s=60)
+        for _ in range(batches):
+            reader.script.say((wire.Ended(), await reader.read()))
+        assert (await pull).statuses == bytes([Status.OK]) * 1536
+
+
+@pytest.mark.parametrize("packed", [False, True])
+def test_both_forms_of_pinned_locate_the_blocks(packed: bool) -> None:
+    store, keys = DramStore(32 << 20), new_keys(3)
+    namespace = store.register(make_layout(LENGTH))
+    slots, _ = store.reserve_range(namespace, keys[::2], 0.0)
+    store.commit_range(slots, b"a" * 16 + b"b" * 16, 0.0)
+    sent = pins.response(store.pin_range(namespace, keys, 1.0, 0.0, NODE), "name", packed=packed)
+    assert len(sent.extents) == len(sent.generations) == (0 if packed else 3)
+    got = pins.to_packed(sent, 3)
+    assert list(got.statuses) == [Status.OK, Status.MISS, Status.OK]
+    assert (got.offsets[:8] + got.offsets[16:], got.block_bytes) == (slots.offsets(), LENGTH)
+    assert got.checksums == b"a" * 16 + bytes(16) + b"b" * 16
+    for field in ("statuses", "checksums", "offsets" if packed else "extents"):
+        with pytest.raises(PeerUnavailable, match="wrong length"):
+            pins.to_packed(msgspec.structs.replace(sent, **{field: getattr(sent, field)[1:]}), 3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 import time
 from collections.abc import AsyncIterator
@@ -13,21 +14,24 @@ import msgspec
 import pytest
 
 from p2pkv.errors import DeadlineExceeded, PeerUnavailable, TransportUnavailable
+from p2pkv.ranges import Ranges
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl import supervisor
 from p2pkv.transport.nixl.reads import (
+    BATCH_BLOCKS_MAX,
     BATCH_BYTES_MAX,
-    BATCH_RUNS_MAX,
     WINDOW_BYTES_MAX,
     WINDOW_BYTES_MIN,
+    Batch,
     NixlRead,
     NixlReads,
-    ReadRange,
     cut,
 )
+from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, SLICES_MAX, STRIDE_BYTES, slices
 from p2pkv.transport.nixl.supervisor import NixlOptions, NixlProcess
 from p2pkv.wire.frame import FrameDecoder
 from p2pkv.wire.peer import NixlEndpoint
+from tests.unit.transport.nixl.blocks import ReadRange, packed, words
 
 MIB = 1 << 20
 OWNER = NixlEndpoint("a:1:1", b"metadata", 4096, 64 * MIB)
@@ -93,9 +97,12 @@ class Agent:
         )
         self.reads = NixlReads(self.process, on_clear=lambda token: self.events.append(("clear", token)))
 
+    def received(self, batch: Batch) -> None:
+        self.events.append(batch.blocks)
+
     async def begin(self, runs: list[ReadRange]) -> tuple[NixlRead, int]:
         """Start a read, and return it with the request id of its first transfer."""
-        read = self.reads.begin(OWNER, runs, self.events.append)
+        read = self.reads.begin(OWNER, packed(runs), self.received)
         message, request_id = await self.script.hear()
         assert isinstance(message, wire.Read)
         return read, request_id
@@ -124,20 +131,19 @@ async def test_read_ends_when_all_batches_arrive_in_any_order(monkeypatch: pytes
         read, first = await it.begin([ReadRange(0, 0, 5 * MIB), ReadRange(8 * MIB, 8 * MIB, 5 * MIB)])
         message, second = await it.script.hear()
         base = it.process.ready.base if it.process.ready else 0
-        assert message == wire.Read("a:1:1", [(base + 8 * MIB, 5 * MIB, 0)], [(4096 + 8 * MIB, 5 * MIB, 0)])
+        assert message == wire.Read("a:1:1", 5 * MIB, base, words(8 * MIB), 4096, words(8 * MIB))
         it.script.say((wire.Ended(), second))
         await it.until(range(1, 2))
         assert not read.over.done()
         it.script.say((wire.Ended(), first))
         assert await read.over is None
-        assert (it.events[-1], read.leave()) == (range(1), frozenset())
+        assert (it.events[-1], read.leave()) == (range(1), Ranges())
 
 
 async def test_bytes_in_flight_are_bounded_by_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     async with agent(monkeypatch) as it:
-        lengths = [MIB] * 64
-        read = it.reads.begin(OWNER, [ReadRange(i * MIB, i * MIB, MIB) for i in range(64)], it.events.append)
-        for _ in cut(lengths):
+        read = it.reads.begin(OWNER, packed([ReadRange(i * MIB, i * MIB, MIB) for i in range(64)]), it.received)
+        for _ in range(16):
             assert 0 < read.in_flight_bytes <= WINDOW_BYTES_MIN
             _, request_id = await it.script.hear()
             it.script.say((wire.Ended(), request_id))
@@ -150,7 +156,7 @@ async def test_quarantine_is_cleared_only_after_the_read_was_abandoned(monkeypat
         read, request_id = await it.begin([ReadRange(0, 0, MIB)])
         it.script.say((wire.Ended(), request_id))
         time.sleep(0.01)  # noqa: ASYNC251 - it has been said by now, and nobody has listened yet
-        assert read.leave() == {0}
+        assert set(read.leave()) == {0}
         it.events.append("left")
         await it.until(("clear", read.token))
         assert it.events == ["ready 1", "left", ("clear", read.token)]
@@ -167,7 +173,7 @@ async def test_first_failed_transfer_fails_the_read_and_the_rest_are_awaited(
         _, second = await it.script.hear()
         it.script.say((wire.Failed("because"), first))
         assert isinstance(await read.over, PeerUnavailable)
-        assert read.leave() == {0, 1}
+        assert set(read.leave()) == {0, 1}
         it.script.say((wire.Ended(), second), (wire.Ended(), first))
         await it.until(("clear", read.token))
         assert it.events == ["ready 1", ("clear", read.token)], "nothing has landed, and nothing more was asked for"
@@ -184,7 +190,7 @@ async def test_process_death_clears_the_quarantine_before_the_restart(
         assert isinstance(await read.over, TransportUnavailable)
         await it.until("ready 2")
         assert it.events == ["ready 1", "down", ("clear", left.token), "ready 2"]
-        assert read.leave() == frozenset()
+        assert read.leave() == Ranges()
         assert it.process.restarts == 1
 
 
@@ -255,10 +261,10 @@ async def test_a_failing_callback_costs_no_other_message(monkeypatch: pytest.Mon
         complaints: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context["exception"]))
 
-        def broken(_: range) -> None:
+        def broken(_: Batch) -> None:
             raise RuntimeError("a caller's bug")
 
-        it.reads.begin(OWNER, [ReadRange(0, 0, MIB)], broken)
+        it.reads.begin(OWNER, packed([ReadRange(0, 0, MIB)]), broken)
         _, first = await it.script.hear()
         read, second = await it.begin([ReadRange(0, MIB, MIB)])
         it.script.say((wire.Ended(), first), (wire.Ended(), second))
@@ -287,19 +293,35 @@ async def test_restart_backoff_doubles_up_to_a_limit(monkeypatch: pytest.MonkeyP
     assert [pause for pause in pauses if pause >= 0.5] == [0.5, 1.0, 2.0, 3.0, 3.0, 3.0]
 
 
-@pytest.mark.parametrize("lengths", [[1], [MIB] * 64, [8 * MIB] * 32, [80 * MIB] * 3, [4096] * 16_384, [1, 9 * MIB, 1]])
-def test_batches_are_whole_ranges_in_order_and_bounded(lengths: list[int]) -> None:
-    batches = cut(lengths)
-    assert [i for batch in batches for i in batch] == list(range(len(lengths)))
+@pytest.mark.parametrize("batch_bytes", [0, 1 << 40])
+@pytest.mark.parametrize(("count", "length"), [(1, 1), (64, MIB), (99, 8 * MIB), (5, 80 * MIB), (16_384, 4096)])
+def test_batches_are_complete_in_order_and_bounded(count: int, length: int, batch_bytes: int) -> None:
+    batches = cut(count, length, batch_bytes)
+    assert [i for batch in batches if batch.part.stop == length for i in batch.blocks] == list(range(count))
+    assert sum(batch.size_bytes for batch in batches) == count * length
     for batch in batches:
-        assert 0 < len(batch) <= BATCH_RUNS_MAX
-        assert len(batch) == 1 or sum(lengths[i] for i in batch) <= BATCH_BYTES_MAX
+        assert 0 < len(batch.blocks) <= BATCH_BLOCKS_MAX
+        assert batch.size_bytes <= BATCH_BYTES_MAX and len(batch.part) <= DESCRIPTOR_BYTES_MAX
 
 
-async def test_a_read_at_400_gbps_has_milliseconds_of_data_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("quarantine_bytes", "window_bytes"), [(64 << 30, WINDOW_BYTES_MAX), (1 << 30, 256 * MIB)])
+async def test_a_fast_read_has_large_batches_and_a_window_that_fits_the_quarantine(
+    monkeypatch: pytest.MonkeyPatch, quarantine_bytes: int, window_bytes: int
+) -> None:
     async with agent(monkeypatch) as it:
-        read = it.reads.begin(OWNER, [ReadRange(0, 0, 5 * MIB)] * 1_000, it.events.append)
-        assert 0.005 * 50e9 <= read.in_flight_bytes < WINDOW_BYTES_MAX + BATCH_BYTES_MAX
+        reads = NixlReads(it.process, quarantine_bytes_max=quarantine_bytes, on_clear=it.events.append)
+        read = reads.begin(OWNER, packed([ReadRange(0, 0, 4 * MIB)] * 1_000), it.received, 200e9)
+        assert read.in_flight_bytes == window_bytes
+        assert len((await it.script.hear())[0].local) >= 32 * 8
+
+
+@pytest.mark.parametrize("arena_bytes", [4096, STRIDE_BYTES + 4096, 4 << 30, 512 << 30, 3 << 40])
+def test_slices_cover_every_descriptor(arena_bytes: int) -> None:
+    parts = slices(arena_bytes)
+    assert (parts[0].start, parts[-1].stop) == (0, arena_bytes)
+    assert all(a.stop - b.start == DESCRIPTOR_BYTES_MAX for a, b in itertools.pairwise(parts))
+    assert len(parts) <= SLICES_MAX
+    assert max(map(len, parts)) < (4 << 30 if arena_bytes <= 512 << 30 else 64 << 30)
 
 
 @pytest.mark.parametrize("arena_bytes", [256 << 30, 3 * 10**12])

@@ -10,7 +10,9 @@ import msgspec
 import pytest
 
 from p2pkv.transport.nixl import messages as wire
-from p2pkv.transport.nixl.worker import IDLE_S, NAP_MAX_S, PACKAGES, SETTLE_S, NixlWorker, load_nixl
+from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX
+from p2pkv.transport.nixl.worker import IDLE_S, NAP_MAX_S, PACKAGES, SETTLE_S, NixlWorker, descriptors, load_nixl
+from tests.unit.transport.nixl.blocks import words
 
 SCRATCH = 1 << 30
 
@@ -40,10 +42,10 @@ class FakeNixl:
         assert name not in [transfer.peer for transfer in self.transfers], "disconnected with transfers in flight"
         self.connected.remove(name)
 
-    def get_xfer_descs(self, descriptors: wire.Descriptors, kind: str) -> wire.Descriptors:
+    def get_xfer_descs(self, descriptors: object, kind: str) -> object:
         return descriptors
 
-    def initialize_xfer(self, how: str, local: wire.Descriptors, remote: wire.Descriptors, peer: str) -> Transfer:
+    def initialize_xfer(self, how: str, local: object, remote: object, peer: str) -> Transfer:
         if peer not in self.connected:
             raise LookupError(peer)
         return Transfer(peer)
@@ -99,7 +101,15 @@ def harness() -> Harness:
     return harness
 
 
-READ = wire.Read("a", [(0, 8, 0)], [(0, 8, 0)])
+READ = wire.Read("a", 8, 0, words(0), 0, words(0))
+
+
+def test_blocks_that_are_adjacent_in_both_arenas_share_a_bounded_descriptor() -> None:
+    size = DESCRIPTOR_BYTES_MAX // 4
+    local, remote = (words(*(n * size for n in each)) for each in ([4, 3, 2, 1, 0, 6, 7], [14, 13, 12, 11, 10, 15, 17]))
+    here, there = descriptors(wire.Read("a", size, 100 * size, local, 200 * size, remote))
+    assert (here / size).tolist() == [[100, 4, 0], [104, 1, 0], [106, 1, 0], [107, 1, 0]]
+    assert (there / size).tolist() == [[210, 4, 0], [214, 1, 0], [215, 1, 0], [217, 1, 0]]
 
 
 def test_a_read_has_ended_when_nixl_says_so(harness: Harness) -> None:
@@ -133,7 +143,7 @@ def test_failed_read_is_reported_at_once_and_ends_after_the_settle_delay(harness
 
 
 def test_rejected_read_reports_failed_and_ended(harness: Harness) -> None:
-    harness.ask(wire.Read("nobody", [], []), 2)
+    harness.ask(wire.Read("nobody", 8, 0, words(0), 0, words(0)), 2)
     assert harness.sent() == [("Failed", 2), ("Ended", 2)]
 
 
