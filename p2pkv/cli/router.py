@@ -146,6 +146,7 @@ async def _run(settings: Config, ready_fd: int | None) -> None:
             await fleet.stop()
             await traffic.prefetches.stop()
             await traffic.leases.finish()
+            await chooser.prompts.stop()
             await asyncio.wait_for(observer.stop(), 5.0)
 
 

@@ -106,6 +106,20 @@ class PromptKeys(NamedTuple):
         at = leading(self.groups)
         return self.groups[at], self.keys[at]
 
+    def prefix(self, tokens: int) -> PromptKeys:
+        """Return the keys of the first ``tokens`` tokens. They serve only for lookups, and hold no block hashes."""
+        sizes = [max(0, tokens) // each.block_tokens * KEY_BYTES for each in self.groups]
+        keys = tuple(packed[:size] for packed, size in zip(self.keys, sizes, strict=True))
+        return PromptKeys(tuple(self.groups), keys, tokens=tokens)
+
+    def full_attention(self) -> PromptKeys:
+        """Return the keys of the groups with full attention, for lookups. Keep all groups if a shard has none."""
+        kept = [at for at, each in enumerate(self.groups) if not each.window_tokens]
+        groups = tuple(self.groups[at] for at in kept)
+        if {each.rank for each in groups} != {each.rank for each in self.groups}:
+            return self
+        return PromptKeys(groups, tuple(self.keys[at] for at in kept), tokens=self.tokens)
+
     def stored(self) -> Iterable[tuple[Layout, bytes]]:
         """Return the layouts and index keys of all blocks that the engine stores for the prompt, including blocks that
         prefix matching ignores.

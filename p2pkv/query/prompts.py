@@ -221,6 +221,16 @@ def select(known: Layouts, query: PromptQuery) -> tuple[list[Groups], list[str]]
     return [], [f"no engine keeps a cache of {query.model!r}; cached models: {named or 'none yet'}"]
 
 
+def hashing_of(caches: Sequence[Groups], query: PromptQuery) -> int:
+    """Return a hash of what determines a prompt's keys in the selected caches, apart from its tokens."""
+    published = {
+        (each, frozenset(each.recipes), frozenset(each.adapter_versions))
+        for each in caches
+        if isinstance(each, CacheWithRecipes)
+    }
+    return hash((repr(query), frozenset(caches), frozenset(published)))
+
+
 def adapter_paths(settings: Iterable[str]) -> dict[str, list[str]]:
     """Parse ``name=path`` settings into LoRA adapter paths by name. A name may have several paths."""
     paths: dict[str, list[str]] = {}

@@ -188,8 +188,8 @@ def test_uploads_go_to_an_engine_of_the_model_in_their_form(router: Running) -> 
 def test_chat_is_tokenized_only_up_to_its_first_image(router: Running) -> None:
     image = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:,picture"}}]}
     chat = {"model": "m", "messages": [{"role": "system", "content": "x" * 2_000}, image]}
-    eventually(lambda: by(ask(f"{router.url}/v1/chat/completions", chat)) and router.engines[0].tokenized)
-    asked = router.engines[0].tokenized[0]
+    url = f"{router.url}/v1/chat/completions"
+    asked, *_ = eventually(lambda: by(ask(url, chat)) and [body for each in router.engines for body in each.tokenized])
     assert asked["messages"][0] == chat["messages"][0] and "picture" not in str(asked)
     assert all(body == chat for engine in router.engines for body in engine.asked)
 

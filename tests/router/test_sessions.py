@@ -10,7 +10,7 @@ from tests.cluster.agents import eventually, make_layout
 from tests.cluster.test_pool import SIZE, serve
 from tests.cluster.test_retention import LIMIT, cached, retained, turn_over
 from tests.cluster.test_tier_commands import findings
-from tests.router.engines import Engine
+from tests.router.engines import Engine, tokens_of
 from tests.router.envoy import EnvoyProcess
 from tests.router.process import RouterProcess, ask
 
@@ -23,7 +23,8 @@ FINAL = {"x-dynamo-session-final": "true"}
 
 class Cell:
     def __init__(self, cluster, engine):
-        [self.agent], self.engine = cluster.start(1), engine
+        # Under LRU, a turnover always evicts every block that is not retained.
+        [self.agent], self.engine = cluster.start(1, settings={"store.eviction": "lru"}), engine
         self.cache = self.agent.open(LAYOUT)
 
     def router(self, *settings):
@@ -87,3 +88,19 @@ def test_refused_lease_fails_no_request_and_is_reported(cell):
         assert ask(f"{router.url}/v1/completions", cell.prompt(2)[0] | {"prompt_cache_retention": "soon"})[0] == 200
         wait_for_leases(router, "failed", 1)
         eventually(lambda: "is not a duration" in str(findings(cell.agent, "router-degraded")), 30.0)
+
+
+def test_lease_of_a_recognized_turn_covers_the_whole_prompt(cell):
+    with (
+        cell.router("router.retention_max_s=3600", "router.ext_proc=127.0.0.1:0") as router,
+        EnvoyProcess([router.ext_proc], [cell.engine.address]) as envoy,
+    ):
+        for turn, url in enumerate([router.url, router.url, envoy.url], 1):
+            body = {"model": "m", "prompt": "word" * (15 + 5 * turn) * LAYOUT.block_tokens + "?"}
+            keys = VllmHasher("sha256", none_hash=bytes(32)).block_hashes(tokens_of(body), LAYOUT.block_tokens)
+            serve(cell.cache, keys)
+            ask(f"{url}/v1/completions", body | {"prompt_cache_retention": "1h"}, ALICE)
+            wait_for_leases(router, "retained", turn)
+        assert total(scrape(router.url), "p2pkv_router_recognized_prompts_total") == 2
+    turn_over(cell.cache)
+    assert cached(cell.cache, keys) == 30

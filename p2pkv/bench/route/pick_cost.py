@@ -92,11 +92,12 @@ def measure() -> Target:
     for each in fleet.all:
         _serve(each)
     chooser = EngineRanker(StubObserver(tokens), fleet, RoutingPolicy(), RequestTokenizer(client))
-    text = msgspec.json.encode({"model": "m", "prompt": 4 * len(tokens) * "x"})
+    # Each prompt is new to the router.
+    texts = (b'{"model":"m","prompt":"%d%b"}' % (number, 4 * len(tokens) * b"x") for number in itertools.count())
 
     async def picks() -> float:
         began = time.process_time()
-        for _ in itertools.repeat(None, PICKS):
+        for text in itertools.islice(texts, PICKS):
             chosen = await chooser.choose(RequestBody(COMPLETIONS, "", text), {}, by_role(fleet.usable("m"), ()))
         assert chosen.request.blocks == BLOCKS and chosen.order[0].local
         return (time.process_time() - began) / PICKS

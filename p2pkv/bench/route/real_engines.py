@@ -36,7 +36,8 @@ from p2pkv.scheduler.requests.routes import COMPLETIONS
 from p2pkv.scheduler.requests.tokens import RequestTokenizer
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch
-from p2pkv.scheduler.routing.ranking import EngineRanker, cache_of
+from p2pkv.scheduler.routing.prompt_reader import cache_of
+from p2pkv.scheduler.routing.ranking import EngineRanker
 from p2pkv.scheduler.server.request import RoutedRequest
 from p2pkv.scheduler.server.traffic import Traffic
 

@@ -10,6 +10,7 @@ are decoded.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
@@ -177,6 +178,13 @@ class RequestBody:
     def output_tokens(self) -> int:
         """The maximum number of output tokens that the request asks for, or 0 if the request sets no limit."""
         return max(0, *map(self.json.count, ("max_completion_tokens", "max_tokens", "max_output_tokens")))
+
+    @property
+    def truncated_to(self) -> float | None:
+        """The number of prompt tokens that the engine keeps: infinite for as many as fit, or None for all."""
+        if (keep := self.json.count("truncate_prompt_tokens")) > 0:
+            return keep
+        return math.inf if keep or self.json.value("truncation") == "auto" else None
 
     def _longest_input(self) -> int:
         prompt, text = self.prompt, self.json.text

@@ -44,6 +44,11 @@ def session_id(headers: Mapping[str, str], body: RequestBody) -> str:
     return f"{found}\n{subagent}" if found and subagent else found
 
 
+def credentials(headers: Mapping[str, str]) -> str:
+    """Return the headers that identify a client, as one string."""
+    return "\n".join([headers.get("authorization", ""), headers.get("x-api-key", "")])
+
+
 def ends_session(headers: Mapping[str, str]) -> bool:
     """Return whether the client has marked a request as the last of its session."""
     return headers.get(FINAL_HEADER, "").strip().lower() == "true"

@@ -42,7 +42,7 @@ RETRY_ROUTE_S: Final = 60.0
 """Number of seconds for which the router stops calling a tokenization endpoint on an engine after the engine has
 responded that the endpoint is unavailable.
 """
-THREAD_BYTES: Final = 256 << 10
+THREAD_BYTES: Final = 1 << 20
 """Request bodies larger than this are parsed and rewritten in a thread instead of on the event loop."""
 _NO_SUCH_ROUTE: Final = (403, 404, 405, 501)
 _LAST_MESSAGE: Final = b'{"role":"user","content":"."}'
@@ -82,7 +82,7 @@ class RequestTokenizer:
         if prompt.token_ids is not None:
             return _truncated(body, prompt.token_ids)
         estimate = Tokens(prompt.text_bytes // BYTES_PER_TOKEN)
-        if not engines or prompt.text_bytes < SHORT_BYTES:
+        if not engines or not _is_worth_tokenizing(body, prompt):
             return estimate
         try:
             timeout_s = TIMEOUT_S + prompt.text_bytes * TIMEOUT_PER_BYTE_S
@@ -102,7 +102,7 @@ class RequestTokenizer:
         engines: Sequence[Endpoint],
         timeout_s: float,
     ) -> bytes:
-        if _size_without_media(body, prompt) > PROMPT_BYTES_MAX or len(prompt.messages) >= MESSAGES_MAX:
+        if _is_too_large(body, prompt):
             raise ValueError(f"the prompt has more than {PROMPT_BYTES_MAX} bytes or {MESSAGES_MAX} messages")
         route, text, now = PROMPT_ROUTES[body.path], body.json.text, time.monotonic()
         is_text = text[prompt.span.begin] == ord('"')
@@ -142,6 +142,13 @@ class RequestTokenizer:
             raise ValueError(f"the response of {engine.url}{path} has no token IDs")
         hint = " (vLLM needs --enable-scale-out)" if route.renders and not route.tokenizes else ""
         raise ValueError(f"{engine.url} cannot tokenize requests to {body.path}{hint}")
+
+
+def needs_tokenizer(body: RequestBody) -> bool:
+    """Return whether :meth:`RequestTokenizer.tokenize` would send a request's prompt to a tokenizer."""
+    if (prompt := body.prompt) is None or prompt.token_ids is not None:
+        return False
+    return _is_worth_tokenizing(body, prompt) and not _is_too_large(body, prompt)
 
 
 def render_request(body: RequestBody, prompt: PromptLocation, engine: Endpoint) -> bytes:
@@ -197,9 +204,15 @@ def _messages(body: RequestBody, prompt: PromptLocation, *, rename_reasoning: bo
     return b"[%b]" % b",".join(messages)
 
 
-def _size_without_media(body: RequestBody, prompt: PromptLocation) -> int:
+def _is_worth_tokenizing(body: RequestBody, prompt: PromptLocation) -> bool:
+    # The continuation of a stored response has only one engine, and vLLM does not render it.
+    return prompt.text_bytes >= SHORT_BYTES and not body.json.string("previous_response_id")
+
+
+def _is_too_large(body: RequestBody, prompt: PromptLocation) -> bool:
     end = prompt.span.end if prompt.first_media is None else prompt.messages[prompt.first_media].begin
-    return end - prompt.span.begin + sum(len(body.json.raw(name)) for name in CONTEXT_FIELDS)
+    size = end - prompt.span.begin + sum(len(body.json.raw(name)) for name in CONTEXT_FIELDS)
+    return size > PROMPT_BYTES_MAX or len(prompt.messages) >= MESSAGES_MAX
 
 
 def _truncated(body: RequestBody, packed: bytes) -> Tokens:

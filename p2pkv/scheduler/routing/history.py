@@ -19,6 +19,7 @@ import xxhash
 
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.requests.body import CONTEXT_FIELDS, RequestBody
+from p2pkv.scheduler.requests.outline import stable_field
 
 KEYS_MAX: Final = 200_000
 GENERATION_S: Final = 600.0
@@ -51,7 +52,8 @@ def prefix_keys(body: RequestBody) -> PrefixKeys:
     for name in _IDENTITY_FIELDS:
         state.update(body.json.raw(name))
         state.update(b"\0")
-    parts = [*map(body.json.raw, CONTEXT_FIELDS), memoryview(body.json.text)[slice(*body.prompt.span)]]
+    parts = [memoryview(stable_field(body, name)) for name in CONTEXT_FIELDS]
+    parts.append(memoryview(body.json.text)[slice(*body.prompt.span)])
     keys: list[int] = []
     for part, end in zip(parts, itertools.accumulate(map(len, parts)), strict=True):
         begin = hashed = end - len(part)

@@ -22,9 +22,10 @@ from p2pkv.gossip.tasks import Tasks
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.query.retained_blocks import blocks_to_retain
-from p2pkv.query.types import PromptQuery
+from p2pkv.scheduler.requests.session import credentials
 from p2pkv.scheduler.routing.fallbacks import RECENT_S
 from p2pkv.scheduler.routing.observer import Observer
+from p2pkv.scheduler.routing.prompt_reader import Prompt
 from p2pkv.types import DEFAULT_TENANT
 from p2pkv.wire.retention import FEATURE, EndLease, PlaceLease, Retained, RetentionEnded, in_requests
 
@@ -46,23 +47,19 @@ class LeaseResult(StrEnum):
 
 
 class LeaseRequest(NamedTuple):
-    """A client's request to retain a prompt for ``ttl_s``, or to release the lease if that is 0.
-
-    ``tokens`` is empty if the prompt could not be tokenized.
-    """
+    """A client's request to retain a prompt for ``ttl_s``, or to release the lease if that is 0."""
 
     lease_id: str
     ttl_s: float
-    query: PromptQuery
-    tokens: bytes
+    prompt: Prompt
 
 
-def lease_id_of(headers: Mapping[str, str], session: str, tokens: bytes) -> str:
+def lease_id_of(headers: Mapping[str, str], session: str, prompt: bytes) -> str:
     """Return the lease ID for a session, or for a prompt without one. It depends on the client's credentials, so that a
     client cannot release another's lease.
     """
-    owner = "\n".join([headers.get("authorization", ""), headers.get("x-api-key", ""), session])
-    return hashlib.sha256(owner.encode(errors="replace") + (b"" if session else tokens)).hexdigest()[:32]
+    owner = f"{credentials(headers)}\n{session}"
+    return hashlib.sha256(owner.encode(errors="replace") + (b"" if session else prompt)).hexdigest()[:32]
 
 
 class Leases:
@@ -95,17 +92,19 @@ class Leases:
             if request.ttl_s:
                 await self._retain(request, node)
             else:
-                tenant = "" if request.query.tenant_id in (None, DEFAULT_TENANT) else request.query.tenant_id
+                query = request.prompt.reading.query
+                tenant = "" if query.tenant_id in (None, DEFAULT_TENANT) else query.tenant_id
                 await self._send(self._agent(node), EndLease(tenant, request.lease_id), RetentionEnded)
                 self.results[LeaseResult.RELEASED] += 1
         except P2PKVError as error:
             self._on_failure(LeaseResult.REFUSED if isinstance(error, Busy) else LeaseResult.FAILED, error.message)
 
     async def _retain(self, request: LeaseRequest, node: int) -> None:
-        if not request.tokens:
+        reading = await request.prompt.exact()
+        if not reading.tokens.packed:
             raise InvalidArgument("the router could not tokenize it")
         index, ttl_ms = self._observer.index, math.ceil(request.ttl_s * 1000)
-        prompts = self._observer.resolve(request.query, request.tokens)
+        prompts = self._observer.resolve(reading.query, reading.tokens.packed)
         found = blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of)))
         if parts := [part async for part in found]:
             agent = self._agent(node)

@@ -24,7 +24,7 @@ from p2pkv.monitor.examiner import FEATURE, Examiner
 from p2pkv.monitor.findings import as_findings
 from p2pkv.query.coverage import NO_SLOT, Coverage, Held
 from p2pkv.query.kv_groups import PAGED_ENGINE
-from p2pkv.query.prompts import KnownLayouts, PromptKeys, resolve_tokens, select
+from p2pkv.query.prompts import KnownLayouts, PromptKeys, hashing_of, resolve_tokens, select
 from p2pkv.query.scoring import ROWS, IndexedCell, holdings, in_hbm
 from p2pkv.query.types import PromptQuery
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch
@@ -144,6 +144,10 @@ class Observer:
             raise InvalidArgument("; ".join(notes))
         return resolve_tokens(caches, tokens, query).prompts
 
+    def hashing(self, query: PromptQuery) -> int:
+        """Return a number that changes whenever :meth:`resolve` would give other keys for the same tokens."""
+        return hashing_of(select(self._layouts.current(), query)[0], query)
+
     def lookup(self, query: PromptQuery, tokens: bytes) -> PrefixMatch:
         """Look up a prompt in the prefix index, and return how much of the prompt each node has cached. ``tokens``
         contains the prompt's token ids as a byte string.
@@ -153,13 +157,17 @@ class Observer:
         except InvalidArgument as error:
             return NO_MATCH._replace(unknown=error.problem)
 
-    def match(self, prompts: Sequence[PromptKeys]) -> PrefixMatch:
-        """Look up the result of :meth:`resolve`, and return the match in the cache that has the longest prefix."""
+    def match(self, prompts: Sequence[PromptKeys], *, continued: bool = False) -> PrefixMatch:
+        """Look up the result of :meth:`resolve`, and return the match in the cache that has the longest prefix.
+
+        Of a prompt that later turns have ``continued``, only the groups with full attention are looked up. The window
+        or state at its end is no longer needed, and may have been evicted.
+        """
         best = NO_MATCH
         for prompt in prompts:
-            found = self._match(prompt)
+            found = self._match(prompt.full_attention() if continued else prompt)
             if found.reach * found.block_tokens >= best.reach * best.block_tokens:
-                best = found
+                best = found._replace(windows=_windows(prompt))
         return best
 
     def _match(self, prompt: PromptKeys) -> PrefixMatch:
@@ -173,11 +181,7 @@ class Observer:
         nodes = {
             node: held for node, slot in slots.items() if slot in first and (held := coverage.held([(0, slot)]))[0]
         }
-        windows: defaultdict[int, float] = defaultdict(float)
-        for each in prompt.groups:
-            if window_blocks := -(-each.window_tokens // each.block_tokens):
-                windows[window_blocks * each.block_tokens] += each.block_bytes / each.block_tokens
-        match = self._describe(prompt, coverage.tokens // lead.block_tokens, nodes)._replace(windows=[*windows.items()])
+        match = self._describe(prompt, coverage.tokens // lead.block_tokens, nodes)
         if states := [each.block_tokens for each in prompt.groups if each.window_tokens == 1]:
             step = math.lcm(lead.block_tokens, *states)
             match = match._replace(checkpoint=prompt.limit_tokens // step * step // lead.block_tokens)
@@ -214,3 +218,12 @@ class Observer:
                 if (node := at(slot)) is not None
             }
         return {node: (depth, by_tier) for node, depth, by_tier in holdings(cast(IndexedCell, self), prompt)}
+
+
+def _windows(prompt: PromptKeys) -> list[tuple[int, float]]:
+    """Return the value of :attr:`PrefixMatch.windows` for a prompt's cache."""
+    windows: defaultdict[int, float] = defaultdict(float)
+    for each in prompt.groups:
+        if window_blocks := -(-each.window_tokens // each.block_tokens):
+            windows[window_blocks * each.block_tokens] += each.block_bytes / each.block_tokens
+    return [*windows.items()]

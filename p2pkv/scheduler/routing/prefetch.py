@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from p2pkv.errors import P2PKVError
@@ -22,6 +22,8 @@ PENDING_MAX: Final = 16
 CONNECT_S: Final = 2.0
 REQUEST_S: Final = 40.0
 """Timeout in seconds for an agent's response. It exceeds the agent's own timeout for the load."""
+
+_BlockHashes = Callable[[], Awaitable[Sequence[PromptKeys]]]
 
 
 def prefetch_node(best: Candidate, match: PrefixMatch) -> int:
@@ -50,21 +52,23 @@ class Prefetches:
         self._pending = Tasks(PENDING_MAX)
         self._log = LimitedLog(logging.getLogger(__name__))
 
-    def submit(self, prompts: Sequence[PromptKeys], node: int) -> None:
+    def submit(self, block_hashes: _BlockHashes, node: int) -> None:
         """Start to load a prompt's cached blocks on ``node``, unless that agent is gone or too old for it."""
         if not self._observer.network.supports(node, FEATURE):
             return
         if self._pending.full:
             self.failures += 1
             return
-        self._pending.start(self._run(prompts, node), "prefetch")
+        self._pending.start(self._run(block_hashes, node), "prefetch")
 
     async def stop(self) -> None:
         """Cancel the requests in flight."""
         await self._pending.stop()
 
-    async def _run(self, prompts: Sequence[PromptKeys], node: int) -> None:
+    async def _run(self, block_hashes: _BlockHashes, node: int) -> None:
         index, network = self._observer.index, self._observer.network
+        if not (prompts := await block_hashes()):
+            self.failures += 1
         try:
             async for layout, keys in blocks_to_retain(prompts, index, lambda *of: index.contains_any(index_keys(*of))):
                 request = PrefetchBlocks(layout, keys)

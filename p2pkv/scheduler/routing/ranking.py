@@ -8,10 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from p2pkv.errors import InvalidArgument
-from p2pkv.query.prompts import PromptKeys
-from p2pkv.query.types import PromptQuery
-from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, ServedModel, with_ranks
+from p2pkv.scheduler.engines.endpoint import TRIAL_S, Endpoint, with_ranks
 from p2pkv.scheduler.engines.fleet import Fleet
 from p2pkv.scheduler.plugins import Candidate, Request, session_hash
 from p2pkv.scheduler.policy.pipeline import RoutingPolicy
@@ -24,7 +21,8 @@ from p2pkv.scheduler.requests.session import (
     session_id,
 )
 from p2pkv.scheduler.requests.tokens import SHORT_BYTES, RequestTokenizer
-from p2pkv.scheduler.routing.disaggregation import Handoff, Reason
+from p2pkv.scheduler.routing.context import long_enough
+from p2pkv.scheduler.routing.disaggregation import Handoff, Reason, Transfer
 from p2pkv.scheduler.routing.fallbacks import Cause, Fallback
 from p2pkv.scheduler.routing.history import PrefixHistory, PrefixKeys, prefix_keys
 from p2pkv.scheduler.routing.in_flight import InFlightPrompt, InFlightPrompts
@@ -32,6 +30,7 @@ from p2pkv.scheduler.routing.leases import LeaseRequest, lease_id_of
 from p2pkv.scheduler.routing.observer import Observer
 from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, Engines, Placement, ordered, place, place_prefill
 from p2pkv.scheduler.routing.predict import PrefixMatch
+from p2pkv.scheduler.routing.prompt_reader import Prompt, PromptReader, Reading
 
 START_S: Final = 2.0
 """Maximum number of seconds that a request waits at router startup for the prefix index to sync and the engines to be
@@ -46,22 +45,13 @@ engine.
 The threshold is ``IMBALANCE_FACTOR * least + IMBALANCE_REQUESTS`` requests, where ``least`` is the request count of the
 least loaded engine.
 """
-DENSE_TOKEN_BYTES: Final = 2
-"""A conservatively low estimate of bytes per token, used to check whether an untokenized prompt fits an engine's
-context length.
-"""
-LMCACHE_TAG: Final = "lmcache.tag."
 
 
 class PreparedRequest(NamedTuple):
-    """What routing needs to know of a request, whenever it is placed. It holds no reference to the request body.
+    """What routing needs to know of a request, whenever it is placed.
 
     Attributes:
-        context_tokens: the context length that the request needs, counted or estimated.
-        prompts: the prompt's index keys in each cache that could hold it.
         prefixes: the hashes of the prompt's prefixes, used to remember which engine received the prompt.
-        complete: True if ``prompts`` covers the whole prompt.
-        counted: True if ``request.tokens`` is expected to equal the engine's own token count.
         fallback: the reason that the request cannot be routed using the prefix index, or None.
         lease: what to retain or release once an engine has served the request, or None.
         retention_problem: why a retention time in the request was ignored, or "".
@@ -69,11 +59,8 @@ class PreparedRequest(NamedTuple):
 
     request: Request
     has_prompt: bool
-    context_tokens: int
-    prompts: Sequence[PromptKeys]
+    prompt: Prompt
     prefixes: PrefixKeys
-    complete: bool
-    counted: bool
     fallback: Fallback | None
     lease: LeaseRequest | None
     retention_problem: str = ""
@@ -82,12 +69,13 @@ class PreparedRequest(NamedTuple):
         """Narrow the engines to those whose context holds the request, and replace them by their ranks."""
         if not engines.decoders:
             return engines
-        decoders, spare = _long_enough(self.context_tokens, engines.decoders, counted=self.counted), engines.spare
-        if not self.counted and len(decoders) < len(engines.decoders):
+        needed, counted = self.prompt.reading.context_tokens, self.prompt.reading.counted
+        decoders, spare = long_enough(needed, engines.decoders, counted=counted), engines.spare
+        if not counted and len(decoders) < len(engines.decoders):
             spare = [*set(engines.decoders).difference(decoders), *spare]
-        too_long = self.counted and decoders[0].context_tokens < self.context_tokens
+        too_long = counted and decoders[0].context_tokens < needed
         if too_long and engines.prefillers:
-            decoders = [each for each in spare if each.context_tokens >= self.context_tokens] or decoders
+            decoders = [each for each in spare if each.context_tokens >= needed] or decoders
         prefillers = [each for each in engines.prefillers if each.context_tokens > self.request.tokens and not too_long]
         # SGLang needs a prefiller even to reject a prompt as too long.
         prefillers = prefillers or [each for each in engines.prefillers if each.kind == "sglang"]
@@ -117,15 +105,16 @@ class RoutingDecision(NamedTuple):
 
     @property
     def indexed(self) -> bool:
-        """Whether the whole prompt was looked up in the prefix index."""
-        return bool(self.match.keys) and self.prepared.complete
+        """Whether the prefix index locates the whole prompt."""
+        reading = self.prepared.prompt.reading
+        return bool(self.match.keys) and reading.tokens.complete and reading.fallback is None
 
     def measurable_tokens(self, at: Candidate) -> int:
         """Return the number of tokens that an engine computes, or 0 if the TTFT does not show its prefill rate because
         the request waits, reads blocks, or has a hit of unknown length.
         """
         exact = not at.queue_s and not at.read_s and self.match.keys and not self.match.history
-        return self.request.tokens - at.local if exact else 0
+        return self.request.tokens - at.local if exact and not self.prepared.prompt.estimated else 0
 
 
 class EngineRanker:
@@ -148,6 +137,7 @@ class EngineRanker:
         self.fleet = fleet
         self.policy = policy
         self.tokenizing = tokenizing
+        self.prompts = PromptReader(observer, tokenizing)
         self.history = PrefixHistory()
         self._resident = PrefixHistory()  # of all requests to data-parallel ranks
         self._observer = observer
@@ -176,48 +166,36 @@ class EngineRanker:
     async def prepare(
         self, body: RequestBody, headers: Mapping[str, str], engines: Engines, *, may_wait: bool = False
     ) -> PreparedRequest:
-        """Tokenize and hash a request's prompt, unless the result could not affect where or when it is served."""
+        """Read a request's prompt, as far as it could affect where or when the request is served."""
         decoders, size_bytes = engines.decoders, body.prompt.text_bytes if body.prompt else 0
         has_choice = may_wait or len(decoders) > 1 or bool(decoders[0].ranks or engines.prefillers)
-        context_tokens = body.longest_bytes // DENSE_TOKEN_BYTES + body.output_tokens
-        fitting = _long_enough(context_tokens, decoders, counted=False)
         session, (ttl_s, retention_problem) = session_id(headers, body), self._retention(body)
-        tokenizers = fitting if has_choice or ttl_s else ()
-        tokens = await self.tokenizing.tokenize(body, headers.get("authorization", ""), tokenizers)
-        if counted := tokens.complete and body.prompt is not None and not body.prompt.batch:
-            context_tokens = tokens.length + max(1, body.output_tokens)
-            fitting = with_context_for(context_tokens, decoders)
-        prompts: Sequence[PromptKeys] = ()
-        unknown = ""
-        if tokens.packed:
-            try:
-                prompts = self._observer.resolve(cache_of(with_ranks(fitting), body), tokens.packed)
-            except InvalidArgument as error:
-                unknown = error.problem
         lease, releases = None, bool(self._retention_max_s and session and ends_session(headers))
+        ttl_s = 0.0 if releases else ttl_s
+        prompt = await self.prompts.read(body, headers, engines, needed=has_choice, retained=bool(ttl_s))
         if releases or ttl_s:
-            lease_id, cache = lease_id_of(headers, session, tokens.packed), cache_of(with_ranks(fitting), body)
-            lease = LeaseRequest(lease_id, 0.0 if releases else ttl_s, cache, tokens.packed)
+            lease = LeaseRequest(lease_id_of(headers, session, prompt.identity), ttl_s, prompt)
+        tokens = prompt.reading.tokens
         affinity = session or headers.get(TOKEN_HEADER)
         return PreparedRequest(
             Request(body.model, tokens.length, 0, session_hash(affinity) if affinity else "", 0.0, headers),
             body.prompt is not None,
-            context_tokens,
-            prompts,
+            prompt,
             prefix_keys(body) if has_choice and size_bytes >= SHORT_BYTES else PrefixKeys(),
-            tokens.complete,
-            counted,
-            _fallback(body, tokens.error, unknown) if has_choice else None,
+            _fallback(body, prompt) if has_choice else None,
             lease,
             retention_problem,
         )
 
     def look_up(self, prepared: PreparedRequest, engines: Engines, now: float) -> tuple[Request, PrefixMatch]:
         """Return what is cached of a prompt now, and the request as plugins see it."""
-        match, tokens, prefixes = self._observer.match(prepared.prompts), prepared.request.tokens, prepared.prefixes
+        prompt, tokens, prefixes = prepared.prompt, prepared.request.tokens, prepared.prefixes
+        match = self._observer.match(prompt.reading.keys, continued=prompt.estimated)
         keys, has_state = match.keys[: match.checkpoint], match.checkpoint is not None
         if in_flight := self._in_flight.longest(keys, match.reach, now, whole_only=has_state):
             match = match._replace(in_flight=in_flight)
+        if prompt.continuation is not None:
+            match = prompt.continuation.extend(match, now)
         if prefixes.size_bytes:
             if self.history and (shares := _not_overloaded(self.history.shares(prefixes, now), engines.decoders)):
                 blocks = tokens // match.block_tokens
@@ -226,7 +204,8 @@ class EngineRanker:
                 match = match._replace(history=history)
             if self._resident:
                 match = match._replace(resident=self._resident.shares(prefixes, now))
-        blocks = len(match.keys) or (tokens // match.block_tokens if match.history else 0)
+        by_length = prompt.estimated if match.keys else bool(match.history)
+        blocks = tokens // match.block_tokens if by_length else len(match.keys)
         return prepared.request._replace(blocks=blocks, now=now), match
 
     def decide(
@@ -255,10 +234,10 @@ class EngineRanker:
             placement = place_prefill(self.policy, engines, order, request, match)
         return RoutingDecision(prepared, engines, request, match, order, placement.handoff, placement.reason)
 
-    def is_cached(self, chosen: RoutingDecision) -> bool:
+    def is_cached(self, prompt: Reading) -> bool:
         """Return whether the index now lists all blocks of a prompt that a decoder could use."""
-        match = self._observer.match(chosen.prepared.prompts)
-        usable = min(len(match.keys), (chosen.request.tokens - 1) // match.block_tokens)
+        match = self._observer.match(prompt.keys)
+        usable = min(len(match.keys), (prompt.tokens.length - 1) // match.block_tokens)
         return match.reach >= (usable if match.checkpoint is None else match.checkpoint)
 
     def _retention(self, body: RequestBody) -> RequestedRetention:
@@ -279,7 +258,13 @@ class EngineRanker:
         if candidate.endpoint.rank is not None:
             self._resident.add(chosen.prepared.prefixes, candidate.endpoint, chosen.request.now)
         keys, known = chosen.match.keys[: chosen.match.checkpoint], chosen.match.reach
-        return self._in_flight.add(candidate.endpoint, keys, known) if len(keys) > known else None
+        prompt, endpoint = chosen.prepared.prompt, candidate.endpoint
+        in_flight = self._in_flight.add(endpoint, keys, known) if len(keys) > known else None
+        if in_flight is None and keys and prompt.estimated:  # the blocks after the known keys
+            in_flight = InFlightPrompt(endpoint, keys)
+        through_cell = chosen.handoff is not None and chosen.handoff.transfer is Transfer.CELL
+        self.prompts.on_sent(prompt, endpoint, in_flight, exact=through_cell)
+        return in_flight
 
     def why(self, chosen: RoutingDecision, candidate: Candidate) -> str:
         """Return the value of the ``x-p2pkv-why`` response header. It gives the predicted cache hit and TTFT at the
@@ -337,50 +322,7 @@ def _not_overloaded(shares: dict[Endpoint, float], engines: Sequence[Endpoint]) 
     return {engine: share for engine, share in shares.items() if engine.waiting + engine.running < limit}
 
 
-def _fallback(body: RequestBody, tokenize_error: str, unknown: str) -> Fallback | None:
+def _fallback(body: RequestBody, prompt: Prompt) -> Fallback | None:
     if body.unreadable:
         return Fallback(Cause.BODY_UNREAD, f"the body of a request to {body.path} is compressed or not UTF-8 JSON")
-    if tokenize_error:
-        return Fallback(Cause.TOKENS_UNKNOWN, f"tokenizing a request to {body.path} failed: {tokenize_error}")
-    return Fallback(Cause.HASHES_UNKNOWN, unknown) if unknown else None
-
-
-def _long_enough(tokens: int, engines: Sequence[Endpoint], *, counted: bool) -> Sequence[Endpoint]:
-    fitting, now = with_context_for(tokens, engines), time.monotonic()
-    if not counted and len(fitting) < len(engines) and all(each.paused(now) for each in fitting):
-        return engines  # the estimate is high, so a healthy engine may still fit
-    return fitting
-
-
-def with_context_for(tokens: int, engines: Sequence[Endpoint]) -> Sequence[Endpoint]:
-    """Return the engines whose context length is at least ``tokens``. If there are none, return the engines with the
-    longest context length.
-    """
-    fitting = [each for each in engines if each.context_tokens >= tokens]
-    if fitting:
-        return fitting
-    longest = max(each.context_tokens for each in engines)
-    return [each for each in engines if each.context_tokens == longest]
-
-
-def cache_of(engines: Sequence[Endpoint], body: RequestBody) -> PromptQuery:
-    """Build a prefix index query for a request. The query names the model, tenant, LoRA adapter and cache salt under
-    which ``engines`` store the request's KV blocks.
-    """
-    engine = next((each for each in engines if each.load.cache), engines[0])
-    name = body.model if body.model in engine.models else body.model.rpartition(":")[2]  # SGLang's base:adapter
-    served = engine.models.get(name) or next(iter(engine.models.values()), ServedModel(name))
-    return PromptQuery(
-        model=engine.load.cache or engine.models.get(served.parent, served).root,
-        tenant_id=engine.load.tenant or None,
-        lora_name=name if served.parent else None,
-        lora_path=served.root if served.parent else None,
-        cache_salt=body.json.string("cache_salt") or None,
-        extra_key=body.json.string("extra_key") or None,
-        lmcache_tags=_lmcache_tags(body.json.value("kv_transfer_params")),
-    )
-
-
-def _lmcache_tags(parameters: object) -> dict[str, str] | None:
-    items = parameters.items() if isinstance(parameters, dict) else ()
-    return {name.removeprefix(LMCACHE_TAG): str(value) for name, value in items if name.startswith(LMCACHE_TAG)} or None
+    return prompt.reading.fallback

@@ -122,9 +122,9 @@ class HeldRequest:
 
     def prefetch(self) -> None:
         """Have an agent load the prefix into memory, if part of it is only on a disk or in shared storage."""
-        if not self._prepared.prompts or not (engines := self._engines()).decoders:
+        if not self._prepared.prompt.reading.keys or not (engines := self._engines()).decoders:
             return
         request, match = self._chooser.look_up(self._prepared, engines, time.monotonic())
         best = min(predict(engines.decoders, request, match), key=lambda each: each.ttft_s)
         if node := prefetch_node(best, match):
-            self._traffic.prefetches.submit(self._prepared.prompts, node)
+            self._traffic.prefetches.submit(lambda: self._chooser.prompts.block_hashes(self._prepared.prompt), node)

@@ -97,6 +97,10 @@ class _RouterCollector(Collector):
         yield counter("p2pkv_router_cached_tokens", text, traffic.cached, by="result")
         text = "Total TTFT of streamed responses, as predicted (predicted) and as measured (seen)."
         yield counter("p2pkv_router_first_token_seconds", text, traffic.first_token_s, by="result")
+        text, prompts = "Requests routed by an earlier turn, without waiting for tokenization.", traffic.chooser.prompts
+        yield counter("p2pkv_router_recognized_prompts", text, prompts.recognized)
+        reasons = {reason.value: count for reason, count in prompts.tokenizations.items()}
+        yield counter("p2pkv_router_tokenizations", "Prompts sent to a tokenizer, by reason.", reasons, by="reason")
         text = "Requests whose prompt could not be tokenized."
         yield counter("p2pkv_router_tokenize_failures", text, traffic.chooser.tokenizing.failures)
         text = "Successful requests that could not be routed by the index, by cause."

@@ -160,8 +160,13 @@ class RemotePrefill:
     async def _wait_until_published(self) -> None:
         """Wait until gossip has announced the prompt's blocks. The decoder's agent hears of them with the router."""
         began, published = time.monotonic(), False
+        if not (prompt := await self._chosen.prepared.prompt.exact()).keys:
+            await asyncio.sleep(began + self._endpoint.publish_s - time.monotonic())
+            self.record(HandoffResult.INCOMPLETE, "computed a prompt that the router could not tokenize")
+            return
+        began = time.monotonic()
         while not published and time.monotonic() < began + PUBLISH_TIMEOUT_S:
-            published = self._traffic.chooser.is_cached(self._chosen)
+            published = self._traffic.chooser.is_cached(prompt)
             await asyncio.sleep(INDEX_POLL_S)  # also after the last check, as a margin for the decoder's agent
         self._endpoint.publish_s += PUBLISH_WEIGHT * (time.monotonic() - began - self._endpoint.publish_s)
         if published:

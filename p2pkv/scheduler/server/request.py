@@ -94,6 +94,8 @@ class RoutedRequest:
             self._compare_usage(self._chosen, self._current)
             if (lease := self._chosen.prepared.lease) is not None:
                 self._traffic.leases.submit(lease, self._current.endpoint.node)
+        elif self._chosen is not None:
+            self._chosen.prepared.prompt.on_failure()
         self._release_engine()
 
     def admit(self, content_length: str) -> None:
@@ -467,7 +469,7 @@ class RoutedRequest:
             traffic.cached["came"] += min(at.local + at.pulled, self._cached_tokens)
         router_tokens, engine_tokens = chosen.request.tokens, self._prompt_tokens
         if (
-            chosen.prepared.counted
+            chosen.prepared.prompt.reading.counted
             and self._path in (CHAT, COMPLETIONS)
             and engine_tokens
             and not 0 <= router_tokens - engine_tokens <= TOKENS_SLACK
@@ -476,7 +478,10 @@ class RoutedRequest:
                 f"{at.endpoint.url} counted {engine_tokens} prompt tokens in a request to {self._path},"
                 f" the router {router_tokens}"
             )
-            traffic.fallbacks.record(Fallback(Cause.TOKENS_DIFFER, detail), now)
+            fallback = Fallback(Cause.TOKENS_DIFFER, detail)
+            if self._fallback is None:
+                traffic.fallbacks.record(fallback, now)
+            chosen.prepared.prompt.on_fallback(fallback)
             traffic.chooser.history.add(chosen.prepared.prefixes, at.endpoint, now)
 
     def _prefill_ended(self, at: Candidate, now: float, tokens: int) -> None:

@@ -15,7 +15,7 @@ from p2pkv.scheduler.requests.body import JsonObject, RequestBody
 from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS
 from p2pkv.scheduler.requests.tokens import RequestTokenizer, tokenize_request
 from p2pkv.scheduler.routing.history import prefix_keys
-from p2pkv.scheduler.routing.ranking import cache_of
+from p2pkv.scheduler.routing.prompt_reader import cache_of
 
 TEXT = st.text(st.sampled_from('a"\\{[,: \né\ud83d'), max_size=6)
 VALUES = st.recursive(

@@ -1,0 +1,342 @@
+"""Routing by a conversation's earlier turns, with the real index and block hashes. Engines are simulated."""
+
+import asyncio
+import json
+import math
+import random
+import time
+from array import array
+from types import SimpleNamespace
+
+import pytest
+
+from p2pkv.bench.route.pick_cost import StubObserver
+from p2pkv.config import Router
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.query.types import PromptQuery
+from p2pkv.scheduler.engines.endpoint import ServedModel
+from p2pkv.scheduler.engines.fleet import Fleet
+from p2pkv.scheduler.engines.load import EngineLoad
+from p2pkv.scheduler.policy.pipeline import RoutingPolicy
+from p2pkv.scheduler.policy.profiles import Threshold
+from p2pkv.scheduler.requests.body import JsonObject, RequestBody
+from p2pkv.scheduler.requests.outline import UNRENDERED_FIELDS
+from p2pkv.scheduler.requests.routes import CHAT, COMPLETIONS, MESSAGES, RESPONSES
+from p2pkv.scheduler.requests.tokens import RequestTokenizer
+from p2pkv.scheduler.routing import continuation, prompt_reader
+from p2pkv.scheduler.routing.disaggregation import Transfer
+from p2pkv.scheduler.routing.placement import Engines
+from p2pkv.scheduler.routing.ranking import EngineRanker
+from p2pkv.scheduler.server.held import HeldRequest
+from p2pkv.scheduler.server.prefill import RemotePrefill
+from p2pkv.scheduler.server.traffic import Traffic
+from p2pkv.types import Tier
+from tests.cluster.shards import stages
+from tests.router.vllm_surface import PROMPT_FIELDS
+
+MARKER = {"cache_control": {"type": "ephemeral"}}
+
+
+def message(role, seed, size=400):
+    return {"role": role, "content": random.Random(f"{role}{seed}").randbytes(size // 2).hex()}
+
+
+def chat(turns, seed=0, first=20_000):
+    later = [message(role, (seed, turn)) for turn in range(turns) for role in ("assistant", "user")]
+    return [message("system", "common", 8_000), message("user", seed, first), *later]
+
+
+def render(messages):
+    """Render a chat as Qwen3's template does: without the reasoning before the user's last message."""
+    last = max(at for at, each in enumerate(messages) if each["role"] == "user")
+    return "".join(
+        f"<|start|>{each['role']}<|message|>{each.get('reasoning', '') * (at > last)}{each['content']}<|end|>"
+        for at, each in enumerate(messages)
+    )
+
+
+def tokens_of(body):
+    text = (body.get("prompt") or render(body.get("messages") or body["input"])).encode()
+    return text[: len(text) // 4 * 4]
+
+
+class Cell:
+    """Four engines that store each prompt on their own node. It is also the routers' HTTP client."""
+
+    def __init__(self):
+        self.observer = StubObserver(16 * [1])
+        self.observer.index = PrefixIndex()
+        self.layouts = self.observer.network.peers()[0].card.layouts
+        self.fleet = Fleet([f"engine:{node}={node}" for node in range(2, 6)], self)
+        for each in self.fleet.all:
+            each.models = {"m": ServedModel("m"), "lora": ServedModel("/v1", "m")}
+        self.engines = Engines(self.fleet.all)
+        self.router = self.new_router()
+        self.tokenized = self.sent = self.hits = 0
+        self.fails = False
+
+    def new_router(self):
+        return EngineRanker(self.observer, self.fleet, RoutingPolicy(), RequestTokenizer(self), retention_max_s=60)
+
+    async def post(self, url, body, authorization, *, within_s):
+        if self.fails:
+            raise TimeoutError
+        tokens = array("I", tokens_of(json.loads(body))).tolist()
+        self.tokenized, self.tokenizer_url = self.tokenized + len(tokens), url
+        return json.dumps({"tokens" if url.endswith("tokenize") else "token_ids": tokens}).encode()
+
+    async def route(self, messages, path=CHAT, headers=None, **fields):
+        prompt = {COMPLETIONS: {"prompt": render(messages)}, RESPONSES: {"input": messages}}
+        self.body = {"model": "m"} | prompt.get(path, {"messages": messages}) | fields
+        before = dict(self.router.prompts.tokenizations)
+        body = RequestBody(path, "", json.dumps(self.body).encode())
+        chosen = await self.router.choose(body, headers or {}, self.engines)
+        self.waited = next((k for k, count in self.router.prompts.tokenizations.items() if count > before[k]), None)
+        return chosen
+
+    async def waits(self, *arguments, **fields):
+        await self.route(*arguments, **fields)
+        return self.waited
+
+    async def serve(self, messages, path=CHAT, at=None, **fields):
+        chosen = await self.route(messages, path, **fields)
+        pick = next(each for each in chosen.order if at is None or each.endpoint is self.fleet.all[at])
+        if in_flight := self.router.picked(chosen, pick):
+            in_flight.until = -math.inf
+        prompts = self.observer.resolve(PromptQuery(model="m"), tokens_of(self.body))
+        self.hit = 16 * self.observer.match(prompts).local_to(pick.endpoint)[0]
+        self.sent, self.hits = self.sent + prompts[0].tokens, self.hits + self.hit
+        for layout, keys in prompts[0].stored():
+            if not layout.window_tokens:
+                self.observer.index.apply(pick.endpoint.node - 1, keys, Tier.DRAM)
+        await chosen.prepared.prompt.exact()
+        return chosen
+
+    def traffic(self):
+        return Traffic(self.router, self, self.observer, Router())
+
+    def add_prefiller(self):
+        self.engines = Engines(self.fleet.all[:3], self.fleet.all[3:], [Transfer.CELL])
+
+
+@pytest.fixture
+def cell():
+    return Cell()
+
+
+@pytest.mark.parametrize("path", [CHAT, COMPLETIONS, MESSAGES, RESPONSES])
+async def test_later_turns_find_their_prefix_without_waiting(cell, path):
+    await cell.serve(chat(0, seed=1), path, at=0)
+    await cell.serve(chat(0), path, at=1)
+    for turn in range(1, 40):
+        chosen = await cell.serve(chat(turn), path, max_tokens=turn)
+        assert not cell.waited and chosen.order[0].endpoint is cell.fleet.all[1]
+        assert chosen.order[0].local == pytest.approx(cell.hit, rel=0.01)
+        assert not chosen.measurable_tokens(chosen.order[0])
+    assert cell.tokenized < cell.sent / 5 and "engine:3" not in cell.tokenizer_url
+
+
+@pytest.mark.parametrize("path", [CHAT, COMPLETIONS])
+async def test_four_routers_keep_the_hit_rate_of_one(path, monkeypatch):
+    async def local_hits(count):
+        cell, rng = Cell(), random.Random(1)
+        routers = [cell.new_router() for _ in range(count)]
+        for turn in range(24):
+            for seed in range(4):
+                cell.router = routers[rng.randrange(4) % count]
+                moved = None if turn % 12 else (seed + turn // 12) % 4  # as if by load
+                await cell.serve(chat(turn, seed, first=2_000), path, at=moved)
+        return cell.hits, sum(each.prompts.recognized for each in routers)
+
+    (one, _), (four, recognized) = await local_hits(1), await local_hits(4)
+    monkeypatch.setattr(prompt_reader, "KNOWN_BYTES", 0)
+    assert await local_hits(1) == (one, 0)
+    assert four == one and recognized > 48
+
+
+async def test_turns_that_another_router_served_count_as_cached(cell):
+    first = cell.router
+    await cell.serve(chat(0))
+    cell.router = cell.new_router()
+    await cell.serve(chat(5))
+    cell.router = first
+    assert (await cell.serve(chat(6))).order[0].local == pytest.approx(cell.hit, rel=0.01) and not cell.waited
+
+
+@pytest.mark.parametrize("field", ["cache_salt", "tools", "system", "chat_template_kwargs", "lora_path", "unknown"])
+async def test_another_value_of_a_field_is_another_conversation(cell, field):
+    await cell.serve(chat(0), **{field: "a"})
+    assert [await cell.waits(chat(1), **{field: each}) for each in "ab"] == [None, "new"]
+
+
+def test_no_field_that_vllm_renders_is_ignored():
+    assert UNRENDERED_FIELDS.isdisjoint(PROMPT_FIELDS)
+
+
+async def test_keys_are_not_reused_for_other_clients_adapters_or_caches(cell):
+    await cell.serve(chat(0))
+    assert await cell.waits(chat(1), headers={"authorization": "Bearer other"})
+    assert await cell.waits(chat(1), model="lora")
+    for each in cell.fleet.all:
+        each.models["lora"] = ServedModel("/v2", "m")
+    assert await cell.waits(chat(2), model="lora")
+    cell.layouts[0] = cell.layouts[0].replace(revision="next")
+    cell.observer.network.changes += 1
+    assert await cell.waits(chat(1))
+
+
+@pytest.mark.parametrize("mark", [lambda each: each | MARKER, lambda each: MARKER | each], ids=["last", "first"])
+async def test_moving_markers_and_billing_headers_are_ignored(cell, mark):
+    for turn in range(3):
+        *earlier, last = chat(turn)
+        system = [{"type": "text", "text": f"x-anthropic-billing-header: cch={turn};"}]
+        chosen = await cell.serve([*earlier, mark(last)], MESSAGES, system=system)
+        assert not turn or chosen.prepared.prompt.continuation.follows_turn
+
+
+async def test_a_branch_counts_only_what_it_shares(cell):
+    for turn in range(14):
+        await cell.serve(chat(turn), at=0)
+    edited = chat(9)
+    edited[7] = message("user", "pruned")
+    assert await cell.waits(edited)
+    for shared, replies in (chat(3), 0), (chat(11)[:-1], 0), (chat(13)[:-1], 1):
+        chosen = await cell.serve([*shared, message("user", "other", 2_000), *chat(replies)[2:]])
+        assert not cell.waited and chosen.order[0].local == pytest.approx(cell.hit, rel=0.01)
+    assert await cell.waits(chat(0, seed=1, first=100)), "a common system prompt is not an earlier turn"
+    assert await cell.waits([*chat(13), message("user", "document", 60_000)])
+
+
+async def test_evicted_and_failed_turns_are_no_hits(cell):
+    await cell.serve(chat(0), at=0)
+    (await cell.serve(chat(1))).prepared.prompt.on_failure()
+    assert (await cell.route(chat(1))).order[0].local == cell.hit
+    cell.observer.index.remove_node(1)
+    await cell.serve(chat(0, seed=1), at=0)
+    assert (await cell.serve(chat(2))).order[0].local == cell.hit < 2_100
+
+
+async def test_a_turn_in_prefill_is_a_hit_only_at_its_engine(cell):
+    await cell.serve(chat(0), at=0)
+    chosen = await cell.route(chat(1))
+    cell.router.picked(chosen, chosen.order[1])
+    match = (await cell.route(chat(1))).match
+    assert match.in_flight == (chosen.order[1].endpoint, chosen.request.blocks) and match.reach == chosen.match.reach
+
+
+async def test_a_hybrid_model_needs_no_checkpoint_of_an_earlier_turn(cell):
+    cell.layouts[:] = stages()
+    for each in cell.fleet.all:
+        each.take(EngineLoad(node=each.node, shard_nodes=(each.node, each.node)), time.monotonic())
+    for turn in range(3):
+        previous = await cell.serve(chat(turn), at=2)
+    best = (await cell.route(chat(3))).order[0]
+    assert not cell.waited and (best.endpoint, best.local) == (cell.fleet.all[2], 16 * previous.request.blocks)
+    assert await cell.waits([*chat(2)[:-1], message("user", "other")])
+
+
+async def test_a_prompt_near_a_context_limit_is_counted(cell):
+    length = (await cell.serve(chat(0), at=0)).request.tokens
+    short = cell.fleet.all[0]
+    short.context_tokens = length + 1_000
+    assert not await cell.waits(chat(1))
+    for turn, fits in (4, True), (5, False):
+        chosen = await cell.route(chat(turn))
+        assert cell.waited == "context" and (chosen.order[0].endpoint is short) == fits
+    assert (await cell.route(chat(6))).order[0].endpoint is not short and not cell.waited
+
+
+@pytest.mark.parametrize(("keep", "waits"), [(5_000, "context"), (50_000, None)])
+async def test_a_truncated_prompt_is_tokenized(cell, keep, waits):
+    await cell.serve(chat(0), truncate_prompt_tokens=keep)
+    assert await cell.waits(chat(1), truncate_prompt_tokens=keep) == waits
+
+
+async def test_only_new_tokens_count_for_a_handoff(cell, monkeypatch):
+    await cell.serve(chat(0), at=0)
+    cell.add_prefiller()
+    cell.router.policy.threshold = Threshold(prompt_tokens=0, uncached_tokens=400)
+    for turn in range(1, 6):
+        assert (await cell.serve(chat(turn))).handoff is None and not cell.waited
+    chosen = await cell.route([*chat(5), message("user", "file", 2_000)])
+    assert chosen.handoff is not None and not cell.waited
+    monkeypatch.setattr("p2pkv.scheduler.server.prefill.PUBLISH_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(RemotePrefill, "_post", lambda *_: asyncio.sleep(0, (200, b"{}")))
+    prefill = RemotePrefill(cell.traffic(), chosen, chosen.handoff)
+    await prefill.run(CHAT, JsonObject(b"{}"), [])
+    assert prefill.result == "incomplete", "the decoder waits for the new blocks, not only for the known ones"
+    exact = await chosen.prepared.prompt.exact()
+    cell.observer.index.apply(4, exact.keys[0].keys[0], Tier.DRAM)
+    assert cell.router.is_cached(exact)
+    assert await cell.waits([*chat(5), message("assistant", "long", 4_000), message("user", 0)]) == "prefill"
+
+
+async def test_a_template_that_rewrites_earlier_turns_is_noticed(cell):
+    def with_reasoning(seed):
+        return [*chat(0, seed), message("assistant", 0) | {"reasoning": 8_000 * "r"}, message("tool", 0)]
+
+    for seed in range(3):
+        await cell.serve(with_reasoning(seed), at=0)
+    await cell.serve([*with_reasoning(0), message("user", 1, 16_000)])
+    await cell.serve(moved := [*with_reasoning(1), message("user", 1)], at=1)
+    chosen = await cell.route([*moved, message("assistant", 1), message("tool", 1)])
+    assert chosen.order[0].endpoint is cell.fleet.all[1]
+    cell.add_prefiller()
+    assert [await cell.waits([*with_reasoning(2), message(role, 1)]) for role in ("tool", "user")] == [None, "prefill"]
+
+
+async def test_a_prefetch_names_the_blocks_of_later_turns(cell):
+    [keys] = (await cell.serve(chat(0), at=0)).prepared.prompt.reading.keys
+    cell.observer.index.remove_node(1)
+    cell.observer.index.apply(1, keys.keys[0], Tier.SSD)
+    network, asked = cell.observer.network, asyncio.Queue()
+
+    async def call(node, request, *_, **__):
+        asked.put_nowait((node, len(request.keys)))
+        return SimpleNamespace(blocks=0)
+
+    network.supports, network.call = lambda *_: True, call
+    chosen, selection = await cell.route(chat(5)), SimpleNamespace(current=lambda: cell.engines)
+    HeldRequest(cell.traffic(), chosen.prepared, selection, None).prefetch()
+    assert not cell.waited and await asked.get() == (2, len(tokens_of(cell.body)) // 64)
+
+
+async def test_a_failed_refresh_is_reported_and_repeated(cell, monkeypatch):
+    await cell.serve(chat(0))
+    with monkeypatch.context() as patch:
+        patch.setattr(continuation, "REFRESH_S", 0)
+        patch.setattr(cell, "fails", True)
+        await cell.serve(chat(1))
+    assert (await cell.serve(chat(2))).prepared.fallback.cause == "tokens_unknown"
+    assert (await cell.serve(chat(3))).prepared.fallback is None
+
+
+@pytest.mark.parametrize("limit", ["BACKGROUND_MAX", "BACKGROUND_BYTES"])
+async def test_background_tokenization_is_bounded(cell, monkeypatch, limit):
+    monkeypatch.setattr(prompt_reader, limit, 1)
+    for seed in range(2):
+        await cell.serve(chat(0, seed))
+    for seed in range(2):
+        chosen = await cell.route(chat(15, seed))
+        cell.router.picked(chosen, chosen.order[0])
+    assert cell.router.prompts.tokenizations["refresh"] == 1
+    assert await cell.waits(chat(16), prompt_cache_retention="1h") == "busy"
+    await cell.router.prompts.stop()
+
+
+async def test_the_least_recently_used_conversation_is_forgotten(monkeypatch):
+    monkeypatch.setattr(prompt_reader, "KNOWN_BYTES", 10_000)  # two prompts
+    cell = Cell()
+    for seed in 0, 1, 0, 2:
+        await cell.serve(chat(1, seed))
+    assert [await cell.waits(chat(2, seed)) for seed in (0, 1)] == [None, "new"]
+
+
+@pytest.mark.parametrize("prompt", [1, "", [{}], [{}, 1, None], {"a": 1}, [""], [{"type": "image"}]])
+async def test_a_malformed_prompt_is_routed(cell, prompt):
+    cell.post = lambda *_, **__: asyncio.sleep(0, b'{"token_ids":[1]}')
+    body = RequestBody(CHAT, "", json.dumps({"messages": prompt, "tools": 2_000 * "t", "\ud83d": 1}).encode())
+    for _ in range(2):
+        chosen = await cell.router.choose(body, {}, cell.engines)
+        cell.router.picked(chosen, chosen.order[0])
+    assert cell.router.prompts.recognized == 1
