@@ -40,6 +40,7 @@ nav:
       - Keys and TLS: keys.md
   - Routing:
       - KV-cache-aware router: router.md
+      - Long conversations: router-conversations.md
       - Routing policies: router-policy.md
       - Prefill and decode: router-disaggregation.md
       - Overload: router-queue.md
