@@ -427,6 +427,9 @@ class LeafPolicy:
     def learn_from(self, others: bytes) -> None:
         """Replace the reuse counts of other caches, given as their concatenated :meth:`observations`."""
 
+    def grow(self, last: int, keys: Buffer, usage: _Usage, now: float) -> bool:
+        """Cache new blocks after the block ``last``. Return False if that takes :meth:`adopt` with the whole chain."""
+
     def adopt(self, chain: Buffer, usage: Sequence[_Usage], now: float) -> None:
         """Cache a chain with the history that it had in another cache. Raise ValueError if the history is invalid."""
 

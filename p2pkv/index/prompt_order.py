@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import GrowingPrompt, StoreBatch
 from p2pkv.index.key_map import KeyMap, latest_runs
 from p2pkv.wire.limits import KEYS_MAX
 
@@ -33,9 +34,11 @@ class PromptOrder:
         self._older: KeyMap[Chain] = KeyMap()
         self._added = 0
         self._looked_up: OrderedDict[int, None] = OrderedDict()  # the first block of each recent prompt
+        self._growing: OrderedDict[int, GrowingPrompt] = OrderedDict()  # recently stored prompts, by their last block
+        self._growing_blocks = 0
 
     def __contains__(self, key: int) -> bool:
-        return bool(self._recent.get(key) or self._older.get(key))
+        return self._range_with(key) is not None
 
     def runs(self, keys: bytes) -> list[tuple[range, Chain | None]]:
         """Return the indices of each run of index keys that were recorded in one range, and that range or None."""
@@ -68,6 +71,51 @@ class PromptOrder:
         """Return whether the block at an index of a chain is recorded at the position that the chain gives it."""
         return _has_position(self._recent, chain, at) or _has_position(self._older, chain, at)
 
+    def record_store(self, blocks: Chain, before: Sequence[bytes]) -> StoreBatch:
+        """Record a store, given any hashes that directly precede it, and return it as a batch of its prompt.
+
+        If it continues an earlier store, this takes amortized time only for its own blocks.
+        """
+        if not blocks:
+            return StoreBatch.of(blocks)
+        if (prompt := self._take_continued(blocks, before)) is None:
+            known = self.complete(Chain.join([Chain.of(blocks.namespace, before), blocks]) if before else blocks)
+            self.extend(known)
+            batch = StoreBatch.of(known, len(known) - len(blocks))
+        else:
+            batch = prompt.append(blocks)
+            self.extend(batch.blocks)
+            if prompt.batches > max(RANGES_MAX, len(prompt) // RANGES_MAX):  # merge the ranges, here and in the record
+                prompt.batches = 0
+                self.complete(prompt.joined()[-1:])
+        self._take_growing(key := blocks.unpacked[-1])
+        self._growing[key] = batch.prompt
+        self._growing_blocks += len(batch.prompt)
+        while len(self._growing) > PROMPTS_MAX or self._growing_blocks > self._generation_blocks:
+            self._take_growing(next(iter(self._growing)))
+        return batch
+
+    def _take_continued(self, blocks: Chain, before: Sequence[bytes]) -> GrowingPrompt | None:
+        """Remove and return the recently stored prompt that ends directly before the blocks, if there is one."""
+        key: int | None = None
+        if before:
+            key = Chain.of(blocks.namespace, before[-1:]).unpacked[0]
+        elif (known := self._range_with(first := blocks.unpacked[0])) is not None:
+            key = known.unpacked[at - 1] if (at := known.index(first)) else known.predecessor
+        prompt = None if key is None else self._take_growing(key)
+        if prompt is None or prompt.head.namespace != blocks.namespace:  # index keys can collide
+            return None
+        # A lookup or this request may know more of the prompt's beginning.
+        return prompt if len(before) <= len(prompt) <= 2 * KEYS_MAX and self.agrees(prompt.last, 0) else None
+
+    def _take_growing(self, key: int) -> GrowingPrompt | None:
+        if (prompt := self._growing.pop(key, None)) is not None:
+            self._growing_blocks -= len(prompt)
+        return prompt
+
+    def _range_with(self, key: int) -> Chain | None:
+        return self._recent.get(key) or self._older.get(key)
+
     def extend(self, prompt: Chain) -> None:
         """Record the unknown blocks at the end of a store. Known ones stay, because a store may mix several prompts."""
         start = max(ranges.has(prompt.keys).rfind(1) for ranges in (self._recent, self._older)) + 1
@@ -88,7 +136,7 @@ class PromptOrder:
         visited: set[Chain] = set()  # keys that do not depend on their prefix can form a cycle
         left = KEYS_MAX
         while left and key is not None:
-            known = self._recent.get(key) or self._older.get(key)
+            known = self._range_with(key)
             if known is None or known in visited:
                 return
             visited.add(known)

@@ -13,6 +13,7 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.fetch.cost_model import EngineDeadlines, LoadDeadlines
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.plan import Prefill
+from p2pkv.index.chain import Chain
 from p2pkv.transport.io_workers import CopyOperation
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done
@@ -89,7 +90,7 @@ class RegionLoad(BlockReader):
         if not missing:
             return
         if self._prefill is not None:
-            planned = service.plan(namespace, keys, self._prefill)
+            planned = service.plan(Chain.of(namespace, keys), self._prefill)
             self._deadlines = LoadDeadlines(race, planned, len(keys), self._prefill, time.monotonic())
         self._fetch_into_region(missing)
 

@@ -130,7 +130,7 @@ class BlockReader(ABC):
     def _on_delivered(self, positions: Sequence[int]) -> None:
         """Report blocks that the engine no longer needs the arena to keep, so that borrowed ones are evicted first."""
         if (loans := self._service.loans) is not None and loans.active:
-            loans.on_delivered(self._namespace, self._keys_at(positions))
+            loans.on_delivered(Chain.of(self._namespace, self._keys_at(positions)))
 
     def _fetch(
         self, positions: Sequence[int], *, places: Sequence[int] = (), until: Callable[[int], float] | None = None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from typing import Final
 
 from p2pkv.agent.cache.capacity_wait import CapacityWait
 from p2pkv.agent.cache.stats import CacheStats
@@ -20,6 +20,7 @@ from p2pkv.fetch.fetcher import Fetcher
 from p2pkv.fetch.plan import Plan, Prefill
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex, is_inferable
+from p2pkv.ranges import Ranges
 from p2pkv.store.base import Reservation
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.store.verifier import Verifier
@@ -29,6 +30,9 @@ from p2pkv.wire.engine import Matched, NodeMatch
 from p2pkv.wire.engine_types import BlockOrigin
 
 log = logging.getLogger(__name__)
+
+_PEER_IF_KNOWN: Final = bytes.maketrans(b"\0\1", bytes([BlockOrigin.NONE, BlockOrigin.PEER]))
+_STATUS_OF_ORIGIN: Final = bytes(Status.MISS if origin == BlockOrigin.NONE else Status.OK for origin in range(256))
 
 
 class CacheService:
@@ -73,16 +77,14 @@ class CacheService:
         self.capacity_wait = CapacityWait()
         self._index = index
 
-    def plan(
-        self, namespace: int, hashes: Sequence[bytes], prefill: Prefill | None, deadline_s: float = math.inf
-    ) -> Plan:
+    def plan(self, chain: Chain, prefill: Prefill | None, deadline_s: float = math.inf) -> Plan:
         """Choose a source for each of a prompt's KV blocks, and return the resulting fetch plan.
 
         If a prefill rate is given, the fetch plan omits the trailing blocks that are faster to recompute than to fetch.
         """
         return self.cost_model.plan(
-            self.holders.nearest(Chain.of(namespace, hashes)),
-            block_bytes=self.store.block_bytes(namespace),
+            self.holders.nearest(chain),
+            block_bytes=self.store.block_bytes(chain.namespace),
             prefill=prefill,
             deadline_s=deadline_s,
         )
@@ -95,11 +97,9 @@ class CacheService:
         absent. If ``counted`` is false, the statistics do not see the lookup.
         """
         namespace = chain.namespace
-        local, anywhere = self.store.present(namespace, chain.hashes), self.holders.locate(chain)
-        present = bytes(
-            BlockOrigin.LOCAL if is_local else (BlockOrigin.PEER if is_known else BlockOrigin.NONE)
-            for is_local, is_known in zip(local, anywhere, strict=True)
-        )
+        local = self.store.present(namespace, chain.hashes)
+        present = bytearray(self.holders.locate(chain).translate(_PEER_IF_KNOWN))
+        Ranges.where(local).fill(present, BlockOrigin.LOCAL)
         missing = present.count(BlockOrigin.NONE)
         if counted:
             self.stats.record_lookup(namespace, found=len(present) - missing, missing=missing)
@@ -107,15 +107,12 @@ class CacheService:
             self.prefill_rates[namespace] = prefill
             if len(self.prefill_rates) > NAMESPACES_MAX:
                 del self.prefill_rates[next(iter(self.prefill_rates))]
-        statuses = b""
-        if prefill is not None and BlockOrigin.PEER in present:
-            offered = self._drop_recomputed(chain, present, prefill, counted=counted)
-            if offered != present:
-                statuses = bytes(
-                    Status.OK if now else Status.RECOMPUTE if before else Status.MISS
-                    for before, now in zip(present, offered, strict=True)
-                )
-                present = offered
+        statuses = bytearray()
+        if prefill is not None and (remote := Ranges.where(present, BlockOrigin.PEER)):
+            recomputed = remote - Ranges.span(0, self._worth_loading(chain, local, prefill, counted=counted))
+            if recomputed:
+                recomputed.fill(statuses := present.translate(_STATUS_OF_ORIGIN), Status.RECOMPUTE)
+                recomputed.fill(present, BlockOrigin.NONE)
         nodes: list[NodeMatch] = []
         if detail:
             infer = is_inferable(self.store.layout(namespace))
@@ -123,21 +120,18 @@ class CacheService:
                 node = self.node if row.node == SELF_SLOT else self.holders.slot_node(row.node)
                 if node is not None:
                     nodes.append(NodeMatch(int(node), row.depth, *row.by_tier))
-        return Matched(present, _prefix_length(local), _prefix_length(present), nodes, statuses)
+        return Matched(bytes(present), _prefix_length(local), _prefix_length(present), nodes, bytes(statuses))
 
-    def _drop_recomputed(self, chain: Chain, present: bytes, prefill: Prefill, *, counted: bool) -> bytes:
-        """Return a copy of the per-block lookup results in which remote KV blocks are marked as absent if recomputing
-        them is faster than fetching them.
-        """
-        sources, block_bytes = self.holders.nearest(chain), self.store.block_bytes(chain.namespace)
+    def _worth_loading(self, chain: Chain, local: bytes, prefill: Prefill, *, counted: bool) -> int:
+        """Return how many leading blocks are faster to load than to recompute, and connect to their holders."""
+        sources, block_bytes = self.holders.nearest(chain, local), self.store.block_bytes(chain.namespace)
         planned = self.cost_model.plan(sources, block_bytes=block_bytes, prefill=prefill, deadline_s=math.inf)
         self.cost_model.preconnect(planned)
         if counted:
             self.cost_model.record_recompute(planned, chain, sources, block_bytes=block_bytes)
-        tail = present[planned.stop :].replace(bytes([BlockOrigin.PEER]), bytes([BlockOrigin.NONE]))
-        return present[: planned.stop] + tail
+        return planned.stop
 
 
-def _prefix_length(flags: bytes) -> int:
+def _prefix_length(flags: bytes | bytearray) -> int:
     """Return the number of leading non-zero flags."""
     return (flags + b"\0").index(0)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.wire.engine import MatchKeys, Store
 from p2pkv.wire.limits import KEYS_MAX
@@ -23,11 +24,11 @@ class PromptListeners(NamedTuple):
 
     Attributes:
         on_lookup: invoked once per use, with all known blocks of the prompt and the first position that was looked up.
-        on_store: invoked before a store that continues a prompt, with that prompt and the first position to store.
+        on_store: invoked before a store that continues a prompt.
     """
 
     on_lookup: Callable[[Chain, int], None]
-    on_store: Callable[[Chain, int], None]
+    on_store: Callable[[StoreBatch], None]
 
 
 @dataclass(slots=True)
@@ -109,13 +110,13 @@ class EnginePrompts:
         prompt = Chain.of(message.namespace, before + message.keys, message.first - len(before))
         return self._order.complete(prompt) if message.unplaced else prompt
 
-    def of_store(self, message: Store) -> Chain:
-        """Return the known part of the prompt that ends with a store's blocks."""
+    def of_store(self, message: Store) -> StoreBatch:
+        """Return a store's blocks as a batch of their prompt."""
         if self._lookup is not None and self._lookup.missed:  # the policy must expect the blocks
             self.finish_lookup()
-        prompt = self._order.complete(Chain.of(message.namespace, message.before + message.keys))
-        self._order.extend(prompt)
-        continues = message.before and message.keys and not prompt.first and self._order.was_looked_up(prompt)
-        if continues and self._order.agrees(prompt, len(prompt) - 1):
-            self._listeners.on_store(prompt, len(prompt) - len(message.keys))
-        return prompt
+        batch = self._order.record_store(Chain.of(message.namespace, message.keys), message.before)
+        head, blocks = batch.prompt.head, batch.blocks
+        continues = message.before and blocks and not head.first and self._order.was_looked_up(head)
+        if continues and self._order.agrees(blocks, len(blocks) - 1):
+            self._listeners.on_store(batch)
+        return batch

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Callable, Sequence
+from operator import eq
 from typing import NamedTuple
 
 from p2pkv import memfd
@@ -61,7 +62,8 @@ class Pool:
 
     def holding(self, namespace: int, keys: Sequence[bytes]) -> list[bytes]:
         """Return the subset of ``keys`` whose KV blocks are currently in this pool's GPU pages, preserving order."""
-        return [keys[at] for _, positions, _, _ in self._table.find([self.number], namespace, keys) for at in positions]
+        found = self._table.find([self.number], namespace, keys)
+        return list(map(keys.__getitem__, found[0][1])) if found else []
 
 
 class LocatedPages(NamedTuple):
@@ -81,8 +83,7 @@ class LocatedPages(NamedTuple):
         """
         if not (self.pool.is_connected() and all(worker.is_connected() for worker in self.workers)):
             return bytes(len(self.pages))
-        now = self.pool.generations
-        return bytes([now[page] == generation for page, generation in zip(self.pages, self.generations, strict=True)])
+        return bytes(map(eq, map(self.pool.generations.__getitem__, self.pages), self.generations))
 
     def part(self, start: int, stop: int) -> LocatedPages:
         """Return a copy that contains only the located GPU pages from index ``start`` up to ``stop``."""

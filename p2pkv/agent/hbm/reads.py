@@ -17,6 +17,7 @@ from p2pkv.fetch.estimates import RateSample
 from p2pkv.fetch.plan import Assignment, Source
 from p2pkv.fetch.stats import Pulled
 from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.index.chain import Chain
 from p2pkv.types import Status, Tier
 from p2pkv.wire.pages import (
     DescribePool,
@@ -55,7 +56,7 @@ class PageReads:
         """Lease the peers' GPU pages that the fetch plan selects as the source of the requested KV blocks."""
         requests = [
             self._lease(message, run)
-            for run in self._service.plan(message.namespace, message.keys, None).runs
+            for run in self._service.plan(Chain.of(message.namespace, message.keys), None).runs
             if run.source.tier is Tier.HBM and run.source.is_peer and self._allowed(run.source.node)
         ]
         return PagesLeased([lease for leases in await asyncio.gather(*requests) for lease in leases])

@@ -163,7 +163,7 @@ class SaveQueue:
     def _drop_reused(self) -> None:
         for namespace, keys in self._waiting.items():
             self._waiting[namespace] = kept = dict.fromkeys(self._pool.holding(namespace, list(keys)))
-            reused = [key for key in keys if key not in kept]
+            reused = list(itertools.filterfalse(kept.__contains__, keys))
             self._dropped.add("page_reused", self._service.store.present(namespace, reused).count(0))
 
     async def _run(self) -> None:
@@ -186,7 +186,7 @@ class SaveQueue:
         fetch_blocks = max(1, min(PAGES_MAX, FETCH_BYTES // max(1, block_bytes)))
         if surplus := service.blocks.heads.prepare_save(namespace, keys):
             self._dropped.add("no_space", len(surplus))
-            keys = [key for key in keys if key not in surplus]
+            keys = list(itertools.filterfalse(surplus.__contains__, keys))
             fetch_blocks = min(fetch_blocks, service.blocks.heads.part_blocks(namespace))
         for at in range(0, len(keys), fetch_blocks):
             self._in_progress = len(keys) - at
@@ -211,7 +211,7 @@ class SaveQueue:
         self._in_progress = 0
         service.blocks.heads.protect_all(namespace, keys)  # so that the tail of a chain is evicted first
         if service.loans is not None and service.loans.active:  # a home may have responded meanwhile
-            service.loans.on_delivered(namespace, keys)
+            service.loans.on_delivered(Chain.of(namespace, keys))
 
     def _on_failed(self, namespace: int, failed: dict[Status, list[bytes]], *, progress: bool) -> None:
         """Handle the KV blocks that a background save failed to copy.

@@ -9,14 +9,15 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
+from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from typing import Final, cast
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from p2pkv.agent.hbm.pools import LocatedPages, Pools
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.ranges import Ranges
-from p2pkv.store.base import Reservation
+from p2pkv.store.base import BlockRange
 from p2pkv.transport.base import PullRequest, PullResult
 from p2pkv.transport.io_workers import CopyOperation, IoWorkers
 from p2pkv.types import Status
@@ -40,6 +41,11 @@ def split_into_orders(found: LocatedPages, group: int) -> list[LocatedPages]:
     return [found.part(at, at + order_pages) for at in range(0, len(found.pages), order_pages)]
 
 
+def _as_ranges(ascending: Sequence[int]) -> Ranges:
+    span = range(ascending[0], ascending[-1] + 1)
+    return Ranges.of(span if len(span) == len(ascending) else ascending)
+
+
 class PagesTransport:
     """Transport that copies KV blocks from local GPU pages to the arena. ``blocks`` counts the copied pages by result
     ("intact" or "overwritten").
@@ -59,35 +65,32 @@ class PagesTransport:
         blocks.
         """
         began, moved, waited_s, ok = time.monotonic(), 0, 0.0, Status.OK
-        statuses = [Status.MISS] * len(request.hashes)
+        statuses = bytearray([Status.MISS]) * len(request.hashes)
         if not statuses:
             return PullResult(b"", 0, waited_s=time.monotonic() - began)
         for found in self._orders(request):
             if request.cancel.cancelled or any(each.busy or not each.is_connected() for each in found.workers):
                 continue
-            slots = cast("list[Reservation]", [request.slots[at] for at in found.positions])
-            order = SavePages(found.pool.groups[request.namespace], found.pages, [slot.offset for slot in slots])
+            positions = _as_ranges(found.positions)
+            slots = request.slots.select(positions.flags(len(statuses)))
+            order = SavePages(found.pool.groups[request.namespace], found.pages, array("Q", slots.offsets()).tolist())
             saved = asyncio.gather(*(worker.save(order) for worker in found.workers))
             waiting = asyncio.shield(saved)
             request.cancel.on_cancel(waiting.cancel)
             await asyncio.wait([waiting], timeout=began + request.deadline_s - time.monotonic())
             if not saved.done():
                 token = self._clear_after(saved)
-                return PullResult(
-                    bytes(statuses), moved, "a worker timed out", Ranges.of(found.positions), token, waited_s
-                )
+                return PullResult(bytes(statuses), moved, "a worker timed out", positions, token, waited_s)
             if not all(saved.result()):
                 continue
             waited_s = waited_s or time.monotonic() - began
             intact = found.intact()
             self.blocks["intact"] += intact.count(1)
             self.blocks["overwritten"] += intact.count(0)
-            if good := list(itertools.compress(found.positions, intact)):
-                offsets = itertools.compress(order.offsets, intact)
-                moved += await self._commit(list(itertools.compress(slots, intact)), offsets)
-                for at in good:
-                    statuses[at] = ok
-                request.on_progress(Ranges.of(good), bytes([ok]) * len(good), bytes(len(good)), moved)
+            if good := positions.having(intact):
+                moved += await self._commit(slots.select(intact))
+                good.fill(statuses, ok)
+                request.on_progress(good, bytes([ok]) * len(good), bytes(len(good)), moved)
         return PullResult(bytes(statuses), moved, waited_s=waited_s or time.monotonic() - began)
 
     def _orders(self, request: PullRequest) -> Iterator[LocatedPages]:
@@ -99,14 +102,14 @@ class PagesTransport:
         saved.add_done_callback(lambda _: self._local_blocks.clear_quarantine((self.name, token)))
         return token
 
-    async def _commit(self, slots: list[Reservation], offsets: Iterable[int]) -> int:
+    async def _commit(self, slots: BlockRange) -> int:
         """Compute the checksums of filled arena slots on the copy threads, and commit the slots. Return their total
         size in bytes.
         """
-        base, length = self._local_blocks.arena.base_address, slots[0].length
-        hashed = await self._io.copy(CopyOperation.HASH, [(0, base + offset, length) for offset in offsets])
-        self._local_blocks.store.commit_all(slots, hashed.digests, time.monotonic())
-        return len(slots) * length
+        addresses = slots.offsets(self._local_blocks.arena.base_address)
+        hashed = await self._io.copy_blocks(CopyOperation.HASH, b"", addresses, slots.block_bytes)
+        self._local_blocks.store.commit_range(slots, hashed.digests, time.monotonic())
+        return len(slots) * slots.block_bytes
 
     async def start(self) -> None:
         """Do nothing: this transport needs no startup."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from itertools import compress
 from typing import Final
 
 from p2pkv.agent.pool.hot import HotPrefixes
@@ -17,7 +16,10 @@ from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import index_keys, unpack_keys
+from p2pkv.index.growing_prompt import StoreBatch
+from p2pkv.index.hashing import index_keys, pack_keys, unpack_keys
+from p2pkv.index.key_map import KeyMap
+from p2pkv.ranges import Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
 from p2pkv.store.eviction.policy import Key
@@ -42,14 +44,17 @@ Spawn = Callable[[Coroutine[None, None, None]], None]
 class _Loan:
     """A prompt that an engine has looked up and that another node is asked to keep."""
 
-    namespace: int
-    hashes: dict[Key, bytes]
+    prompt: Chain
     expires_at: float
     home: int | None = None
-    at_home: set[Key] = field(default_factory=set)
-    delivered: list[Key] = field(default_factory=list)  # before the home responded
-    to_return: dict[Key, bytes] = field(default_factory=dict)  # blocks that the home lacks
+    lacking: KeyMap[bool] = field(default_factory=KeyMap)  # blocks that the home did not own when it responded
+    delivered: KeyMap[bool] = field(default_factory=KeyMap)  # before the home responded
+    to_return: Ranges = field(default_factory=Ranges)
     returning: bool = False
+
+    def at_home(self, blocks: Chain) -> Ranges:
+        """Return the indices of those of the prompt's blocks that the home has confirmed."""
+        return Ranges() if self.home is None else Ranges.where(self.lacking.has(blocks.keys), 0)
 
 
 class Borrower:
@@ -67,7 +72,7 @@ class Borrower:
         self._hot = HotPrefixes()
         self._open: dict[_Loan, None] = {}  # oldest first
         self._open_blocks = 0
-        self._loan_of: dict[Key, _Loan] = {}
+        self._loan_of: KeyMap[_Loan] = KeyMap()
 
     @property
     def active(self) -> bool:
@@ -80,10 +85,9 @@ class Borrower:
         if advisor is None or len(chain) > KEYS_MAX or advisor.has_free_memory(namespace, len(chain)):
             self._eviction.on_lookup(chain)
             return
-        keys, holders = chain.unpacked.tolist(), self._peers.holders(chain.keys, infer=True)
-        own = advisor.tracked_depth(chain)
+        own, holders = advisor.tracked_depth(chain), self._peers.holders(chain.keys, infer=True)
         cached = max(own, holders[0][1] if holders else 0)
-        hot = self._hot.on_lookup(namespace, keys, cached, advisor.room(namespace).capacity)
+        hot = self._hot.on_lookup(chain, cached, advisor.room(namespace).capacity)
         local = max(own, hot)
         depth_min = local + int(CACHED_FRACTION_MIN * (len(chain) - local)) + 1
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
@@ -91,21 +95,21 @@ class Borrower:
             self._eviction.on_lookup(chain)
             return
         self._eviction.on_lookup(chain[:hot])
-        loan = _Loan(namespace, dict(zip(keys, chain.hashes, strict=True)), self._eviction.clock() + ARRIVAL_TIMEOUT_S)
+        loan = _Loan(chain, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
         self._open[loan] = None
-        self._open_blocks += len(loan.hashes)
-        self._loan_of.update(dict.fromkeys(keys, loan))
+        self._open_blocks += len(loan.prompt)
+        self._loan_of.assign(chain.keys, loan)
         self.expire()
-        self._spawn(self._find_home(loan, chain, depth_min, homes))
+        self._spawn(self._find_home(loan, depth_min, homes))
 
-    def on_store(self, prompt: Chain, start: int) -> None:
-        """Pass a store that continues a prompt at ``start`` to the local policy, unless the prompt is borrowed."""
-        if prompt.unpacked[start - 1] not in self._loan_of:
-            self._eviction.on_store(prompt, start)
+    def on_store(self, batch: StoreBatch) -> None:
+        """Pass a store that continues a prompt to the local policy, unless the prompt is borrowed."""
+        if batch.blocks.predecessor is None or self._loan_of.get(batch.blocks.predecessor) is None:
+            self._eviction.on_store(batch)
 
     def window(self, namespace: int, last: bytes) -> int | None:
         """Return how many blocks a read that ends with the block ``last`` should fetch at a time, or None for all."""
-        if not self._loan_of or unpack_keys(index_keys(namespace, [last]))[0] not in self._loan_of:
+        if not self._loan_of or 0 in self._loan_of.has(index_keys(namespace, [last])):
             return None
         live, free, _ = self._store.core.room(namespace)
         return max(WINDOW_BLOCKS_MIN, int(WINDOW_FRACTION * (live + free)))
@@ -114,30 +118,32 @@ class Borrower:
         """Return the blocks without those that a peer has promised to keep, and that this node need not store."""
         if not self._loan_of or (advisor := self._eviction.pooled(namespace)) is None:
             return hashes
-        keys, kept = unpack_keys(index_keys(namespace, hashes)), advisor.tracks(Chain.of(namespace, hashes))
-        return [
-            block
-            for key, block, own in zip(keys, hashes, kept, strict=True)
-            if own or (loan := self._loan_of.get(key)) is None or key not in loan.at_home
-        ]
+        blocks, at_home = Chain.of(namespace, hashes), Ranges()
+        for run, loan in self._loan_of.runs(blocks.keys):
+            if loan is not None:
+                at_home |= loan.at_home(blocks[run.start : run.stop]).shift(run.start)
+        if not at_home:
+            return hashes
+        return ((Ranges.span(0, len(hashes)) - at_home) | Ranges.where(advisor.tracks(blocks))).pick(hashes)
 
-    def on_delivered(self, namespace: int, hashes: Sequence[bytes]) -> None:
+    def on_delivered(self, blocks: Chain) -> None:
         """Mark blocks that an engine has read as borrowed, if their home has confirmed them."""
-        spare = []
-        for key, block in zip(unpack_keys(index_keys(namespace, hashes)), hashes, strict=True):
-            if (loan := self._loan_of.get(key)) is None:
-                continue
-            if loan.home is None:
-                loan.delivered.append(key)
-            elif key in loan.at_home:
-                spare.append(block)
-        self._mark(namespace, spare)
+        spare = Ranges()
+        for run, loan in self._loan_of.runs(blocks.keys):
+            if loan is not None:
+                part = blocks[run.start : run.stop]
+                if loan.home is None:
+                    loan.delivered.assign(part.keys, True)
+                spare |= loan.at_home(part).shift(run.start)
+        self._mark(blocks.pick(spare))
 
     def on_blocks_stored(self, keys: Sequence[Key]) -> None:
         """Hand newly stored blocks of borrowed prompts to their homes."""
         if self._loan_of:
-            for loan in {loan for key in keys if (loan := self._loan_of.get(key)) and key in loan.to_return}:
-                self._start_returning(loan)
+            packed = unpack_keys(pack_keys(keys))
+            for run, loan in self._loan_of.runs(packed):
+                if loan is not None and loan.to_return and 1 in loan.lacking.has(packed[run.start : run.stop]):
+                    self._start_returning(loan)
 
     def expire(self) -> None:
         """Close the loans whose blocks are no longer expected, and the oldest loans beyond the limits."""
@@ -156,19 +162,18 @@ class Borrower:
     def close_loans(self, node: int) -> None:
         """Stop handing new blocks to a node."""
         for loan in [loan for loan in self._open if loan.home == node]:
-            loan.to_return.clear()
+            loan.to_return = Ranges()
             self._close(loan)
 
     def _close(self, loan: _Loan) -> None:
         if loan in self._open:
             del self._open[loan]
-            self._open_blocks -= len(loan.hashes)
-            for key in loan.hashes:
-                if self._loan_of.get(key) is loan:
-                    del self._loan_of[key]
+            self._open_blocks -= len(loan.prompt)
+            self._loan_of.discard(loan.prompt.keys, loan)
 
-    async def _find_home(self, loan: _Loan, chain: Chain, depth_min: int, homes: Sequence[int]) -> None:
-        keys, keep = chain.unpacked, Keep(chain.namespace, list(chain.hashes), depth_min)
+    async def _find_home(self, loan: _Loan, depth_min: int, homes: Sequence[int]) -> None:
+        chain = loan.prompt
+        keep = Keep(chain.namespace, list(chain.hashes), depth_min)
         for node in homes:
             try:
                 response = await self._peers.request(node, keep)
@@ -176,11 +181,13 @@ class Borrower:
                 self._stats.failed_requests += 1
                 continue
             assert isinstance(response, Kept)  # the link pairs requests with the type of their answers
-            if len(response.owned) == len(keys):
+            if len(response.owned) == len(chain):
                 self._stats.borrowed_prompts += 1
-                loan.home, loan.at_home = node, set(compress(keys, response.owned))
-                loan.to_return = {key: block for key, block in loan.hashes.items() if key not in loan.at_home}
-                self._mark(loan.namespace, [loan.hashes[key] for key in loan.delivered if key in loan.at_home])
+                loan.home, loan.to_return = node, Ranges.where(response.owned, 0)
+                loan.lacking.assign(chain.pick(loan.to_return).keys, True)
+                if loan.delivered:
+                    self._mark(chain.pick(Ranges.where(loan.delivered.has(chain.keys)) - loan.to_return))
+                    loan.delivered = KeyMap()
                 self._start_returning(loan)
                 return
         self._close(loan)
@@ -194,18 +201,16 @@ class Borrower:
     async def _return_blocks(self, loan: _Loan) -> None:
         """Hand the home the blocks that it lacks. Those that it does not take stay here, in LRU order."""
         assert loan.home is not None
-        while True:
-            present = self._store.present(loan.namespace, list(loan.to_return.values()))
-            ready = [loan.to_return.pop(key) for key in list(compress(loan.to_return, present))]
-            if not ready:
-                loan.returning = False
-                return
-            moved = await self._mover.move(loan.home, loan.namespace, ready)
-            self._stats.returned_bytes += len(moved) * self._store.block_bytes(loan.namespace)
-            self._mark(loan.namespace, moved)
+        namespace, hashes = loan.prompt.namespace, loan.prompt.hashes
+        while ready := loan.to_return.having(self._store.present(namespace, loan.to_return.pick(hashes))):
+            loan.to_return -= ready
+            moved = await self._mover.move(loan.home, namespace, ready.pick(hashes))
+            self._stats.returned_bytes += len(moved) * self._store.block_bytes(namespace)
+            self._mark(Chain.of(namespace, moved))
             if len(moved) < len(ready):
-                loan.to_return.clear()
+                loan.to_return = Ranges()
+        loan.returning = False
 
-    def _mark(self, namespace: int, hashes: Sequence[bytes]) -> None:
-        if hashes and (advisor := self._eviction.pooled(namespace)) is not None:
-            advisor.borrow(Chain.of(namespace, hashes))
+    def _mark(self, blocks: Chain) -> None:
+        if blocks and (advisor := self._eviction.pooled(blocks.namespace)) is not None:
+            advisor.borrow(blocks)

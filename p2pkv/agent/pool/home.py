@@ -57,9 +57,10 @@ class Home:
         """
         advisor, namespace = self._advisor(node, keep.namespace), keep.namespace
         owned = self._store.core.owned(namespace, keep.hashes)
-        if not keep.hashes or (owned + b"\0").index(0) < keep.depth_min:
+        depth = (owned + b"\0").index(0)
+        if not keep.hashes or depth < keep.depth_min:
             return Kept(b"")
-        missing = self._store.present(namespace, keep.hashes).count(0)
+        missing = self._store.present(namespace, keep.hashes[depth:]).count(0)
         if not self._intake.within_quota(self._layout(node, namespace), missing):
             return Kept(b"")
         if self._reuse is not None:  # the peer may read its own copy
@@ -68,7 +69,7 @@ class Home:
         self._on_promised(namespace, keep.hashes)
         advisor.use(Chain.of(namespace, keep.hashes), self._eviction.clock())
         self._eviction.schedule_step()
-        return Kept(self._store.core.owned(namespace, keep.hashes))
+        return Kept(owned[:depth] + self._store.core.owned(namespace, keep.hashes[depth:]))
 
     def on_ask_price(self, node: int, ask: AskPrice) -> Price:
         """Return the value of the blocks that this node would evict next."""

@@ -6,6 +6,9 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final
 
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import pack_keys
+from p2pkv.index.key_map import KeyMap
 from p2pkv.store.eviction.policy import Key
 
 HOT_COUNT: Final = 4
@@ -25,12 +28,13 @@ class HotPrefixes:
 
     def __init__(self) -> None:
         self._branches: dict[Key, tuple[int, int, int]] = {}  # count, and both clocks at the last use; oldest first
-        self._hot: dict[Key, int] = {}  # the depth of each hot branch point
+        self._hot: KeyMap[int] = KeyMap()  # the depth of each hot branch point
         self._previous: dict[int, Sequence[Key]] = {}  # the last prompt of each namespace
         self._blocks = self._lookups = 0
 
-    def on_lookup(self, namespace: int, keys: Sequence[Key], cached: int, capacity: int) -> int:
+    def on_lookup(self, prompt: Chain, cached: int, capacity: int) -> int:
         """Record a prompt of which ``cached`` blocks exist in the cell, and return the length of its hot prefix."""
+        namespace, keys = prompt.namespace, prompt.unpacked
         self._blocks, self._lookups = self._blocks + len(keys), self._lookups + 1
         previous = self._previous.pop(namespace, ())
         self._previous[namespace] = keys
@@ -38,13 +42,13 @@ class HotPrefixes:
             del self._previous[next(iter(self._previous))]
         # A key identifies its whole prefix, so two prompts never agree again after they differ.
         common = bisect_left(range(min(len(keys), len(previous))), True, key=lambda i: keys[i] != previous[i])
-        hot = {self._hot[key] for key in self._hot.keys() & keys}
+        hot = {depth for _, depth in self._hot.runs(prompt.keys) if depth}
         for depth in {common, cached, *hot} - {0}:
             if depth <= len(keys):
                 count = self._branches.pop(keys[depth - 1], (0,))[0] + 1
                 self._branches[keys[depth - 1]] = count, self._blocks, self._lookups
                 if count >= HOT_COUNT:
-                    self._hot[keys[depth - 1]] = depth
+                    self._hot.assign(keys[depth - 1 : depth], depth)
                     hot.add(depth)
         self._forget(capacity)
         return min(len(keys), max(hot, default=0))
@@ -56,4 +60,4 @@ class HotPrefixes:
             if not idle and len(self._branches) <= BRANCHES_MAX:
                 return
             del self._branches[key]
-            self._hot.pop(key, None)
+            self._hot.discard(pack_keys([key]))

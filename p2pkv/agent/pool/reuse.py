@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from p2pkv.agent.tiers.demotion import RecentlyEvicted
 from p2pkv.index.hashing import index_keys
+from p2pkv.ranges import Ranges
 from p2pkv.store.disks import Disks
 from p2pkv.store.dram import DramStore
 
@@ -31,7 +32,7 @@ class ReuseMarks:
         marked = self._history.has(index_keys(namespace, hashes))
         written = self._disk.present(namespace, hashes) if self._disk is not None else bytes(len(hashes))
         read = self._store.core.reused(namespace, hashes, time.monotonic())
-        return bytes(any(uses) and not on_disk for on_disk, *uses in zip(written, marked, read, strict=True))
+        return ((Ranges.where(bytes(marked)) | Ranges.where(read)) - Ranges.where(written)).flags(len(hashes))
 
     def add(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Mark blocks that were reused on another node. They need not be stored yet."""

@@ -28,6 +28,8 @@ from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
+from p2pkv.index.runs import flags_of
+from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.types import Layout, Status
 from p2pkv.wire.engine import Done
@@ -92,22 +94,29 @@ class Prefetcher:
         This is an engine's own read. It ends at the size of the tenant's quota, beyond which it would evict its start.
         """
         local = self._service.store.present(namespace, keys)
-        self._service.holders.locate(Chain.of(namespace, keys))  # the fetch sees the prompt only in parts
+        self._service.holders.locate(chain := Chain.of(namespace, keys))  # the fetch sees the prompt only in parts
         most = len(keys)
         if (layout := self._service.store.layout(namespace)) is not None:
             most = int(min(most, self._intake.quota_bytes(layout.tenant) / slot_bytes_for(layout.block_bytes)))
-        wanted = [key for key, here in zip(keys[:most], local, strict=False) if not here]
-        pulled = await self._pull(namespace, wanted, deadline_s) + [Status.NO_SPACE] * local[most:].count(0)
-        fetched_count = pulled.count(Status.OK)
-        self.stats.prefetched += fetched_count
-        self.stats.prefetch_failed += len(pulled) - fetched_count
-        rest = iter(pulled)
-        statuses = bytes(Status.OK if here else next(rest) for here in local)
-        sources = bytes(
-            BlockOrigin.LOCAL if here else BlockOrigin.PEER if status == Status.OK else BlockOrigin.NONE
-            for here, status in zip(local, statuses, strict=True)
-        )
-        return Done(statuses, sources, 0, fetched_count * self._service.blocks.block_bytes(namespace))
+        here, missing = Ranges.where(local), Ranges.where(local, 0)
+        wanted = missing & Ranges.span(0, most)
+        statuses, sources = bytearray([Status.NO_SPACE]) * len(keys), bytearray([BlockOrigin.NONE]) * len(keys)
+        wanted.fill(statuses, Status.MISS)
+
+        def on_fetched(fetched: Fetched) -> None:
+            fetched.positions.fill(statuses, fetched.status)
+
+        if wanted:
+            await wait_for_fetch(
+                self._service.fetcher.fetch(chain, deadline_s, on_fetched, positions=wanted, background=True)
+            )
+        arrived = Ranges.where(statuses, Status.OK)
+        self.stats.prefetched += len(arrived)
+        self.stats.prefetch_failed += len(missing) - len(arrived)
+        here.fill(statuses, Status.OK)
+        here.fill(sources, BlockOrigin.LOCAL)
+        arrived.fill(sources, BlockOrigin.PEER)
+        return Done(bytes(statuses), bytes(sources), 0, len(arrived) * self._service.blocks.block_bytes(namespace))
 
     async def _on_prefetch_blocks(self, request: PrefetchBlocks) -> BlocksPrefetched:
         """Prefetch the prefix of a request that waits in a router. A long one is cut, to limit evictions."""
@@ -116,7 +125,7 @@ class Prefetcher:
         layout, holders = request.layout, self._service.holders
         namespace, most_bytes = self._intake.accept(layout), int(ROUTER_PREFETCH_SHARE * self._intake.capacity_bytes)
         holders.locate(chain := Chain.of(namespace, request.keys))
-        keys = list(itertools.compress(request.keys, holders.anywhere(chain)))
+        keys = list(itertools.compress(request.keys, flags_of(holders.nearest(chain))))
         del keys[most_bytes // slot_bytes_for(layout.block_bytes) :]
         admitted = self._intake.admit(layout, keys, Room(most_bytes, ROUTER_PREFETCH_SHARE))
         self._router_prefetches += 1
@@ -127,19 +136,6 @@ class Prefetcher:
         self.stats.prefetched += fetched
         self.stats.prefetch_failed += len(keys) - admitted.present - fetched
         return BlocksPrefetched(fetched)
-
-    async def _pull(self, namespace: int, keys: Sequence[bytes], deadline_s: float) -> list[Status]:
-        """Fetch blocks at background priority, and return the status of each."""
-        statuses = [Status.MISS] * len(keys)
-        if keys:
-
-            def on_fetched(fetched: Fetched) -> None:
-                for position in fetched.positions:
-                    statuses[position] = fetched.status
-
-            fetching = self._service.fetcher.fetch(Chain.of(namespace, keys), deadline_s, on_fetched, background=True)
-            await wait_for_fetch(fetching)
-        return statuses
 
     # --- replication
 

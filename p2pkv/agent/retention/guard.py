@@ -177,7 +177,7 @@ class Guard:
     def on_blocks_stored(self, keys: Sequence[int]) -> None:
         """Protect the awaited blocks among those that were added to the arena, given their index keys."""
         for namespace, blocks in [each for each in self._spaces.items() if each[1].awaited]:
-            if arrived := [block for key in keys if (block := blocks.awaited.get(key))]:
+            if arrived := list(filter(None, map(blocks.awaited.get, keys))):
                 self._settle(namespace, arrived)
 
     def on_blocks_deleted(self, namespace: int, hashes: Sequence[bytes]) -> None:

@@ -17,6 +17,7 @@ from typing import Final
 from p2pkv.agent.kept.journal import Journal
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Policy, policy_class
@@ -73,7 +74,7 @@ class Eviction:
                 raise ConfigError(f"store.eviction: {error.message}", hint=error.hint, **error.context) from error
         self._on_chosen = on_chosen
         self._advisor: EvictionAdvisor | None = None  # created at the first use, when a block size is known
-        self._waiting: deque[tuple[Chain, int | None, float]] = deque()  # a store has its first position
+        self._waiting: deque[tuple[Chain, StoreBatch | None, float]] = deque()  # lookups and stores
         self._waiting_blocks = 0
         self._arrived = array("Q")
         self._next_step: asyncio.Handle | None = None
@@ -119,14 +120,14 @@ class Eviction:
         """Queue an engine's prefix lookup for the eviction policy."""
         self._enqueue(chain, None)
 
-    def on_store(self, prompt: Chain, start: int) -> None:
-        """Queue a store that continues a prompt at position ``start`` for the eviction policy."""
-        self._enqueue(prompt, start)
+    def on_store(self, batch: StoreBatch) -> None:
+        """Queue a store that continues a prompt for the eviction policy."""
+        self._enqueue(batch.blocks, batch)
 
-    def _enqueue(self, chain: Chain, start: int | None) -> None:
+    def _enqueue(self, chain: Chain, batch: StoreBatch | None) -> None:
         if self._policy is None or not chain or self._waiting_blocks > WAITING_BLOCKS_MAX:
             return
-        self._waiting.append((chain, start, self.clock()))
+        self._waiting.append((chain, batch, self.clock()))
         self._waiting_blocks += len(chain)
         self.schedule_step()
 
@@ -165,15 +166,15 @@ class Eviction:
     def _feed_lookups(self) -> None:
         fed = 0
         while self._waiting and fed < STEP_BLOCKS:
-            chain, start, now = self._waiting.popleft()
+            chain, batch, now = self._waiting.popleft()
             fed += len(chain)
             self._waiting_blocks -= len(chain)
             if (advisor := self._advisor_for(chain.namespace)) is None:
                 continue
-            if start is None:
+            if batch is None:
                 advisor.use(chain, now)
             else:
-                advisor.extend(chain, start, now)
+                advisor.extend(batch, now)
 
     def _advisor_for(self, namespace: int) -> EvictionAdvisor | None:
         """Return the object that runs the eviction policy, or None if there is no policy or no such namespace."""

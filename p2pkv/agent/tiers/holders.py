@@ -121,18 +121,6 @@ class KnownHolders:
         local = self._store.present(chain.namespace, chain.hashes) if local is None else local
         return combined(self._candidates(chain), equal_runs(local), lambda known, here: (IN_ARENA,) if here else known)
 
-    def for_fetch(self, namespace: int, hashes: Sequence[bytes]) -> list[Sources]:
-        """Return :meth:`sources` per block."""
-        return [each for run, each in self.sources(Chain.of(namespace, hashes)) for _ in run]
-
-    def own(self, namespace: int, hashes: Sequence[bytes]) -> list[Sources]:
-        """Return :meth:`own_sources` per block."""
-        return [each for run, each in self.own_sources(Chain.of(namespace, hashes)) for _ in run]
-
-    def anywhere(self, chain: Chain) -> list[Sources]:
-        """Return :meth:`nearest` per block."""
-        return [each for run, each in self.nearest(chain) for _ in run]
-
     @property
     def _uses_hints(self) -> bool:
         return bool(self.index.sampled_nodes and self._hints)

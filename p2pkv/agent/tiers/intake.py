@@ -19,6 +19,7 @@ from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.quotas import Quotas, used_by_tenant
 from p2pkv.errors import Busy
 from p2pkv.fetch.plan import Source
+from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.types import DEFAULT_TENANT, Layout
@@ -122,7 +123,7 @@ class Intake:
         """
         namespace, tenant = self.accept(layout), layout.tenant
         here = self._store.present(namespace, hashes)
-        missing, present = [key for key, flag in zip(hashes, here, strict=True) if not flag], sum(here)
+        missing, present = list(Ranges.where(here, 0).pick(hashes)), here.count(1)
         in_arena = max(self._free_bytes() - self._promised_bytes(), room.arena_bytes)
         in_quota = self._free_quota(tenant)
         if room.quota_share:
@@ -146,7 +147,7 @@ class Intake:
                         turn.callback(self._filling.release)
                     if batch := self._start_batch(admitted):
                         await self._fetch(admitted.namespace, batch, max(0.001, until - time.monotonic()), source)
-                        arrived += sum(self._store.present(admitted.namespace, batch))
+                        arrived += self._store.present(admitted.namespace, batch).count(1)
         except TimeoutError:
             pass  # other pulls took all the time; the count tells the caller
         finally:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from itertools import compress
 from typing import Final
 
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
+from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import ONE_PROMPT_FRACTION
 
 PART_FRACTION: Final = 1 / 8
 """Fraction of the arena that a read of an oversized prompt fetches at a time."""
+STALE_FRACTION: Final = 1 / 16
+"""Fraction of the room that other blocks may move ahead of a growing prompt before all of it is marked again."""
 
 
 class PromptHeads:
@@ -34,27 +38,44 @@ class PromptHeads:
         self._quotas = quotas
         self._kept_below = kept_below
 
-    def storable(self, prompt: Chain, start: int) -> int:
-        """Return how many blocks from index ``start`` may be stored: those that fit beside the earlier ones.
+    def storable(self, batch: StoreBatch) -> int:
+        """Return how many blocks of a batch may be stored: those that fit beside the earlier ones.
 
         Blocks without a lookup may be unrelated to each other, so all of them may be stored.
         """
-        count, most = len(prompt) - start, self._blocks_max(prompt.namespace)
-        if len(prompt) <= most or not self._order.was_looked_up(prompt) or self._kept_below(prompt):
+        head, count = batch.prompt.head, len(batch.blocks)
+        most = self._blocks_max(head.namespace)
+        if batch.start + count <= most or not self._order.was_looked_up(head) or self._kept_below(head):
             return count
-        return max(0, min(count, most - self._store.core.owned(prompt.namespace, prompt.hashes[:start]).count(1)))
+        earlier = self._store.core.owned(head.namespace, batch.whole().hashes[: batch.start])
+        return max(0, min(count, most - earlier.count(1)))
+
+    def protect_batch(self, batch: StoreBatch, stored: int = 0) -> None:
+        """Order a batch to be evicted before the earlier blocks of its prompt, before and after it is stored.
+
+        While the prompt is among the most recently used blocks, only the batch moves.
+
+        Args:
+            stored: the number of its blocks that storing them has marked as used since the last call.
+        """
+        prompt, blocks, core = batch.prompt, batch.blocks, self._store.core
+        namespace, room = blocks.namespace, self._room(blocks.namespace)
+        if batch.previous is not None and prompt.marked_at is not None and len(prompt) <= ONE_PROMPT_FRACTION * room:
+            prompt.marked_at += stored
+            is_recent = core.lru_moves(namespace) - prompt.marked_at <= STALE_FRACTION * room
+            if is_recent and core.touch_behind(namespace, blocks.hashes, batch.previous, time.monotonic()):
+                return
+        self.protect(prompt.joined(), batch.start, batch.start + len(blocks))
+        prompt.marked_at = core.lru_moves(namespace)
 
     def protect(self, prompt: Chain, start: int, end: int) -> None:
         """Mark a prompt as used up to index ``end``, its first block last. The blocks from ``start`` are new."""
         namespace, hashes, core = prompt.namespace, prompt.hashes[:end], self._store.core
-        live, free, _ = core.room(namespace)
-        if len(prompt) > ONE_PROMPT_FRACTION * min(live + free, self._blocks_max(namespace)):
+        if len(prompt) > ONE_PROMPT_FRACTION * self._room(namespace):
             if self._kept_below(prompt):  # it must leave memory in the order of writing, or it loses unwritten blocks
                 hashes = hashes[start:]
             else:  # the policy has run out of other victims, and has queued some of these
-                core.spare(
-                    [DramStore.place_of(namespace, key) for key in compress(hashes, core.owned(namespace, hashes))]
-                )
+                core.spare_owned(namespace, hashes)
         self._store.touch(namespace, hashes, time.monotonic())
 
     def protect_all(self, namespace: int, hashes: Sequence[bytes]) -> None:
@@ -95,24 +116,29 @@ class PromptHeads:
 
     def _surplus(self, prompt: Chain, new: set[bytes]) -> set[bytes]:
         """Return the new blocks that do not fit beside the stored and new blocks before them."""
-        stored = set(compress(prompt.hashes, self._store.core.owned(prompt.namespace, prompt.hashes)))
-        wanted = [key for key in prompt.hashes if key in stored or key in new]
-        return set(wanted[self._blocks_max(prompt.namespace) :]) - stored
+        stored = Ranges.where(self._store.core.owned(prompt.namespace, prompt.hashes))
+        wanted = stored | Ranges.where(bytes(map(new.__contains__, prompt.hashes)))
+        return set((wanted[self._blocks_max(prompt.namespace) :] - stored).pick(prompt.hashes))
 
     def _prompts_of(self, namespace: int, hashes: Sequence[bytes], longer_than: int) -> Iterator[Chain]:
-        """Yield each prompt of the blocks, up to its last one among them, unless all prompts are short."""
-        blocks, done = Chain.of(namespace, hashes), set[bytes]()
+        """Yield each known prompt of the blocks, up to its last one among them, unless all prompts are short."""
+        blocks = Chain.of(namespace, hashes)
         if not self._order.reaches_beyond(blocks.keys, longer_than):
             return
-        for at in reversed(range(len(blocks))):
-            if hashes[at] not in done:
-                prompt = self._order.complete(blocks[at : at + 1])
-                done.update(prompt.hashes)
+        done: KeyMap[bool] = KeyMap()
+        for run, known in reversed(self._order.runs(blocks.keys)):
+            while known is not None and (at := done.has(blocks.unpacked[run.start : run.stop]).rfind(0)) >= 0:
+                prompt = self._order.complete(blocks[run[at] : run[at] + 1])
+                done.assign(prompt.keys, True)
                 yield prompt
 
     def _quota_bytes(self, namespace: int) -> int | None:
         layout = self._store.layout(namespace)
         return self._quotas.limit(layout.tenant) if self._quotas and layout is not None else None
+
+    def _room(self, namespace: int) -> int:
+        live, free, _ = self._store.core.room(namespace)
+        return min(live + free, self._blocks_max(namespace))
 
     def _blocks_max(self, namespace: int) -> int:
         quota = self._quota_bytes(namespace)

@@ -109,7 +109,7 @@ class Node:
             self._cell.sent += store.present(namespace, part).count(0)
             self.put(part)
             store.release(lease, now)
-            self.pool.borrower.on_delivered(namespace, part)
+            self.pool.borrower.on_delivered(Chain.of(namespace, part))
 
     async def save(self, computed: Sequence[bytes]) -> None:
         """Store the blocks that the engine has computed."""

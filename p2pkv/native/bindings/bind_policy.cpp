@@ -94,6 +94,9 @@ void bind_policy(nb::module_& m) {
         .def("observations", &observations)
         .def("learn_from", [](LeafPolicy& policy, const nb::bytes& others) { policy.model().learn_from(to_observations(others)); }, "others"_a)
         .def("adopt", &adopt, "chain"_a, "usage"_a, "now"_a)
+        .def("grow", [](LeafPolicy& policy, uint64_t last, nb::handle keys, const UsageFields& usage, double now) {
+                 return policy.grow(last, to_chain(keys), to_usage(usage), now);
+             }, "last"_a, "keys"_a, "usage"_a, "now"_a)
         .def("release", [](LeafPolicy& policy, nb::handle chain, size_t first, double now) { policy.release(to_chain(chain), first, now); },
              "chain"_a, "first"_a, "now"_a)
         .def("begin_snapshot", &LeafPolicy::begin_snapshot)

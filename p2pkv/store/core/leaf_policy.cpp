@@ -61,7 +61,7 @@ void LeafPolicy::use(const std::vector<Key>& chain, double now) {
 }
 
 // Give a run a new history, and cache all of it. Within a chain, go from the tail to the head.
-void LeafPolicy::record_use(Run& run, const Usage& usage, double now) {
+void LeafPolicy::record_use(Run& run, const Usage& usage, double now, uint64_t use_seq) {
     if (run.step != kNoLeaf) remove_leaf(run);
     if (run.cached == 0) not_cached_.erase(run.use_seq);
     run.uses = usage.uses;
@@ -71,7 +71,7 @@ void LeafPolicy::record_use(Run& run, const Usage& usage, double now) {
     run.used_s = now - usage.idle_s;
     run.ends_prompt = usage.ends_prompt;
     run.observed = true;
-    run.use_seq = ++use_seq_;
+    run.use_seq = use_seq != 0 ? use_seq : ++use_seq_ * kUseSeqStep;
     run.kind = kind_of(usage);
     set_cached(run, run.keys.size(), now);
 }
@@ -219,7 +219,24 @@ void LeafPolicy::adopt(const std::vector<Key>& chain, const std::vector<Usage>& 
         }
         record_use(adopted, history, now);
     }
+    if (run != &root_) growing_[run->keys.back()] = run;
     end_request(now);
+}
+
+bool LeafPolicy::grow(Key last, std::vector<Key> keys, const Usage& usage, double now) {
+    const auto found = growing_.find(last);
+    if (found == growing_.end() || keys.empty()) return false;
+    Run& before = *found->second;
+    if (before.children != 0 || before.cached != before.keys.size() || before.use_seq % kUseSeqStep == 1) return false;
+    growing_.erase(found);
+    known_ += keys.size();
+    Run& run = *add(std::move(keys), &before, usage.generation, usage.put);
+    reuse_.forgotten(kind_of(usage), usage.idle_s, -static_cast<double>(run.keys.size()));  // as in `adopt`
+    run.adopted = true;
+    record_use(run, usage, now, before.use_seq - 1);
+    growing_[run.keys.back()] = &run;
+    end_request(now);
+    return true;
 }
 
 void LeafPolicy::release(const std::vector<Key>& chain, size_t first, double now) {
@@ -295,7 +312,7 @@ LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     first->ends_prompt = rest->ends_prompt;
     first->observed = rest->observed;
     first->adopted = rest->adopted;
-    first->use_seq = ++use_seq_;
+    first->use_seq = ++use_seq_ * kUseSeqStep;
     first->kind = rest->kind;
     first->cached = std::min(rest->cached, size);
     rest->keys.erase(rest->keys.begin(), border);
@@ -334,6 +351,7 @@ void LeafPolicy::trim_history(double now) {
         if (run->observed) reuse_.forgotten(run->kind, now - run->used_s, static_cast<double>(run->keys.size()));
         known_ -= run->keys.size();
         --run->before->children;
+        growing_.erase(run->keys.back());
         runs_.erase({run->before->id, run->keys.front()});
     }
 }

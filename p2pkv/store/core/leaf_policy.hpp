@@ -72,6 +72,9 @@ class LeafPolicy {
     ReuseModel& model() { return reuse_; }
     // Cache a chain with the history that it had in another cache. `usage` must cover the chain exactly.
     void adopt(const std::vector<Key>& chain, const std::vector<Usage>& usage, double now);
+    // Do what `adopt` does for new blocks after the block `last`, without visiting the earlier ones. Returns false and
+    // changes nothing unless `last` is cached, has no successor, and ended an `adopt` or `grow` since the last snapshot.
+    bool grow(Key last, std::vector<Key> keys, const Usage& usage, double now);
     // Stop caching the blocks of a chain from position `first`, because another cache now observes their reuse.
     void release(const std::vector<Key>& chain, size_t first, double now);
 
@@ -110,6 +113,7 @@ class LeafPolicy {
         uint32_t number = 0;  // its number in that snapshot
     };
     static constexpr int kNoLeaf = -1;
+    static constexpr uint64_t kUseSeqStep = 1 << 14;  // leaves numbers below each run's for `grow`
     using Leaf = std::tuple<double, uint64_t, Run*>;  // ordered by last use
     using Group = std::pair<Kind, int>;
     struct Place {  // identifies a run by its parent's id and its first key; avoids addresses to stay deterministic
@@ -144,7 +148,7 @@ class LeafPolicy {
     std::vector<Eviction> evict_runs(size_t count, double now);
     void undo(const std::vector<Eviction>& evictions, double now);
     void set_cached(Run& run, size_t cached, double now);
-    void record_use(Run& run, const Usage& usage, double now);
+    void record_use(Run& run, const Usage& usage, double now, uint64_t use_seq = 0);
     void end_request(double now);
     Run* child(const Run* run, Key first) const;
     Run* add(std::vector<Key> keys, Run* before, uint32_t generation, size_t put);
@@ -169,6 +173,7 @@ class LeafPolicy {
     std::unordered_map<Place, std::unique_ptr<Run>, HashOfPlace> runs_;
     std::map<Group, std::set<Leaf>> leaves_;
     std::map<uint64_t, Run*> not_cached_;  // ordered by last use
+    std::unordered_map<Key, Run*> growing_;  // the runs that `grow` may continue, by their last key
     ReuseModel reuse_;
     uint64_t use_seq_ = 0;
     size_t requests_ = 0;

@@ -27,6 +27,7 @@ void require(bool valid) {
 void LeafPolicy::begin_snapshot() {
     snapshot_ = Snapshot{last_id_, {0, kNoLeaf}, {}, 0, {}, false};
     root_.snapshot = ++snapshots_;
+    growing_.clear();  // a restored policy could not repeat a `grow` of these
 }
 
 // Add a run and its predecessors to the snapshot in progress, unless it has them or they are newer.

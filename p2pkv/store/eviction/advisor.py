@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from p2pkv._native import TrackedBlocks
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import pack_keys
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
@@ -101,19 +102,23 @@ class EvictionAdvisor:
         self._track(chain, now)
         self._policy.use(self._policy_keys(chain), self._now)
 
-    def knows(self, key: Key) -> bool:
-        """Return whether the policy keeps a block, or has rejected it before its arrival."""
-        return self._tracked.is_kept(key) or self._tracked.is_rejected(key)
-
-    def extend(self, prompt: Chain, start: int, now: float) -> None:
-        """Report a store of a prompt's blocks from position ``start``, if they go beyond the prompt's lookup."""
-        keys = prompt.unpacked
-        if self.knows(keys[-1]):
+    def extend(self, batch: StoreBatch, now: float) -> None:
+        """Report a store that continues a prompt, if its blocks go beyond the prompt's lookup."""
+        if self._tracked.is_kept(last := batch.blocks.unpacked[-1]) or self._tracked.is_rejected(last):
             return
+        if self._grow(batch.blocks, now):
+            self._track(batch.blocks, now)
+            return
+        prompt = batch.whole()
+        keys = prompt.unpacked
         kept = bisect_left(keys, True, key=lambda key: not self._tracked.is_kept(key))
-        if 0 not in self._store.owned(prompt.namespace, prompt.hashes[kept:start]):
+        if 0 not in self._store.owned(prompt.namespace, prompt.hashes[kept : batch.start]):
             self._track(prompt[kept:], now)
             self._policy.extend(self._policy_keys(prompt), kept, self._now)
+
+    def _grow(self, blocks: Chain, now: float) -> bool:
+        """Append blocks to their predecessor in the policy. Return False if it needs their whole prompt."""
+        return False
 
     def room(self, namespace: int) -> Room:
         """Return the block counts of a namespace's slot size."""

@@ -18,7 +18,7 @@ from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.policy import Key
-from p2pkv.store.eviction.reuse import History, ReuseAware, Use
+from p2pkv.store.eviction.reuse import Change, History, ReuseAware
 from p2pkv.wire.pool import Usage
 
 _NOT: Final = bytes([1]) + bytes(255)
@@ -38,13 +38,19 @@ class Victim(NamedTuple):
 class PooledAdvisor(EvictionAdvisor):
     """An advisor for the ``reuse`` policy that can also value prompts, take them over and give them up."""
 
-    def __init__(self, store: DramStore, namespace: int, on_use: Callable[[Use], None] | None = None) -> None:
+    def __init__(self, store: DramStore, namespace: int, on_use: Callable[[Change], None] | None = None) -> None:
         super().__init__(store, namespace, partial(ReuseAware, on_use=on_use))
         self._reuse = cast(ReuseAware, self._policy)
         self._leaves = self._reuse.leaves
 
     def _policy_keys(self, chain: Chain) -> Sequence[Key]:
         return array("Q", chain.keys)
+
+    def _grow(self, blocks: Chain, now: float) -> bool:
+        last = blocks.predecessor
+        return (
+            last is not None and self._tracked.is_kept(last) and self._reuse.grow(last, blocks.keys, self._advance(now))
+        )
 
     def snapshot(self) -> Iterator[bytes]:
         """Return what the policy knows about the cached blocks. See :meth:`ReuseAware.snapshot`."""

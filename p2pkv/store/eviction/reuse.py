@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from p2pkv._native import LeafPolicy, ShadowCaches
-from p2pkv.index.hashing import pack_keys
+from p2pkv.index.hashing import KEY_BYTES, pack_keys
 from p2pkv.store.eviction.policy import Key, Policy
 from p2pkv.wire.pool import Usage
 
@@ -48,7 +48,16 @@ class Use(msgspec.Struct, array_like=True, tag=1):
     usage: list[Usage] | None = None
 
 
-History = Snapshot | Use
+class Growth(msgspec.Struct, array_like=True, tag=2):
+    """Packed keys that a store appended to the block ``last``."""
+
+    at: float
+    last: int
+    keys: bytes
+
+
+Change = Use | Growth
+History = Snapshot | Change
 
 
 class ReuseAware(Policy):
@@ -62,7 +71,7 @@ class ReuseAware(Policy):
         shadows: the simulated caches that compare the learned order with LRU.
     """
 
-    def __init__(self, capacity: int, on_use: Callable[[Use], None] | None = None) -> None:
+    def __init__(self, capacity: int, on_use: Callable[[Change], None] | None = None) -> None:
         self._on_use = on_use
         known_max = max(KNOWN_MIN, KNOWN * capacity)
         self.leaves = LeafPolicy(known_max)
@@ -84,10 +93,16 @@ class ReuseAware(Policy):
 
     def extend(self, chain: Sequence[Key], first: int, now: float) -> None:
         """Append blocks to a prompt without counting a use of its earlier blocks."""
-        added = len(chain) - first
-        # Of two histories, a block keeps the more recent. Generation 0 gives appended blocks a class of their own.
-        head, tail = (first, 1, first, 0, 0.0, LONG_AGO_S, False), (added, 1, added, 0, 0.0, 0.0, False)
+        # Of two histories, a block keeps the more recent.
+        head, tail = (first, 1, first, 0, 0.0, LONG_AGO_S, False), _appended(len(chain) - first)
         self.adopt(chain, [head, tail] if first else [tail], now)
+
+    def grow(self, last: Key, keys: bytes, now: float) -> bool:
+        """Append packed keys to the block ``last``. Return False if that takes :meth:`extend` with the whole prompt."""
+        grown = self.leaves.grow(last, keys, _appended(len(keys) // KEY_BYTES), now)
+        if grown and self._on_use is not None:
+            self._on_use(Growth(now, last, keys))
+        return grown
 
     def adopt(self, chain: Sequence[Key], usage: Sequence[Usage], now: float) -> None:
         """Cache a prompt with a given history, which must cover it exactly."""
@@ -120,6 +135,8 @@ class ReuseAware(Policy):
             at = min(each.at, now)
             if isinstance(each, Snapshot):
                 self.leaves.restore(each.runs, each.observations, at)
+            elif isinstance(each, Growth):
+                self.leaves.grow(each.last, each.keys, _appended(len(each.keys) // KEY_BYTES), at)
             elif each.usage is None:
                 self.leaves.use(each.keys, at)
             else:
@@ -130,3 +147,8 @@ class ReuseAware(Policy):
         victims = array("Q", self.leaves.evict(count, now))
         self.shadows.shrink(self.leaves.cached, now)
         return victims
+
+
+def _appended(blocks: int) -> Usage:
+    """Return the history of blocks that a store appends. Generation 0 gives them a class of their own."""
+    return blocks, 1, blocks, 0, 0.0, 0.0, False

@@ -25,7 +25,7 @@ class Node:
         self.store, self.now, self.uses = DramStore(blocks * PAGE, extent_bytes=blocks * PAGE), 0.0, list[int]()
         self.namespace = self.store.register(LAYOUT)
         self.advisor = PooledAdvisor(self.store, self.namespace)
-        listeners = PromptListeners(self._on_lookup, lambda prompt, start: self.advisor.extend(prompt, start, self.now))
+        listeners = PromptListeners(self._on_lookup, lambda batch: self.advisor.extend(batch, self.now))
         self.prompts = EnginePrompts(PromptOrder(), listeners)
 
     def _on_lookup(self, prompt: Chain, start: int) -> None:

@@ -23,6 +23,7 @@ from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.destination import Fetched, OnFetched
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
@@ -184,20 +185,26 @@ async def test_region_stays_mapped_until_the_last_copy_ends(
 
 async def test_region_stays_mapped_between_store_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     mapped: list[bool] = []
-    copy = bench.io.copy
+    copy = bench.io.copy_blocks
 
-    async def look_and_copy(
-        work: CopyOperation, items: Sequence[tuple[int, int, int]], *, deadline_s: float
-    ) -> CopyResult:
+    async def look_and_copy(*args: Any, deadline_s: float) -> CopyResult:
         for _ in range(5):
             await asyncio.sleep(0)
         mapped.append(bool(bench.region._maps))
-        return await copy(work, items if mapped[-1] else [], deadline_s=deadline_s)
+        assert mapped[-1]
+        return await copy(*args, deadline_s=deadline_s)
 
-    monkeypatch.setattr(bench.io, "copy", look_and_copy)
+    monkeypatch.setattr(bench.io, "copy_blocks", look_and_copy)
     keys = [i.to_bytes(16, "big") for i in range(2 * SLICE_BLOCKS)]
     storing = asyncio.create_task(
-        store_blocks(bench.service, Chain.of(bench.namespace, keys), bench.region, [0] * len(keys), 30.0, lambda: True)
+        store_blocks(
+            bench.service,
+            StoreBatch.of(Chain.of(bench.namespace, keys)),
+            bench.region,
+            [0] * len(keys),
+            30.0,
+            lambda: True,
+        )
     )
     await asyncio.sleep(0)
     await bench.region.close()
