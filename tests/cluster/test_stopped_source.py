@@ -70,7 +70,8 @@ def test_resumed_source_cannot_overwrite_reused_slots(cluster: Cluster, kind: st
     patient = {"transport.stall_ms": 20_000, "transport.streams": 1}
     with Proxy() as proxy:
         advertised = {"peer.advertise": proxy.address} if kind == "tcp" else {}
-        [owner] = cluster.start(1, capacity="96MiB", **options(kind, **patient, **advertised))
+        # The owner also has room for every block that the full reader forwards to it.
+        [owner] = cluster.start(1, capacity="192MiB", **options(kind, **patient, **advertised))
         proxy.target = owner.peer_port
         seed = proxy.address if kind == "tcp" else owner.address
         [reader] = cluster.start(1, capacity="96MiB", seeds=(seed,), **options(kind, **patient))
