@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import httptools
 import msgspec
@@ -65,6 +65,7 @@ LINGER_S: Final = 2.0
 Closing a socket with unread input sends a TCP reset, which can make the client lose the error response.
 """
 _ABORT: Final = "abort"
+_CYCLE: Final = "cycle"
 
 
 def abort_response(scope: Mapping[str, Any]) -> None:
@@ -73,6 +74,32 @@ def abort_response(scope: Mapping[str, Any]) -> None:
     ASGI has no message for this, and uvicorn logs an error if the application just returns.
     """
     scope["state"][_ABORT]()
+
+
+class BodyWriter:
+    """Writes a response's body from a callback, where ASGI's ``send`` cannot be awaited. The application still starts
+    and ends the response with ``send``.
+    """
+
+    def __init__(self, scope: Mapping[str, Any]) -> None:
+        self._cycle: RequestResponseCycle = scope["state"][_CYCLE]()
+
+    def write(self, chunk: bytes) -> bool:
+        """Send a part of the body. Return False if the caller must wait for :meth:`drain` before it sends more."""
+        cycle = self._cycle
+        if chunk and not cycle.disconnected and not cycle.transport.is_closing():
+            if cycle.chunked_encoding:
+                chunk = b"%x\r\n%b\r\n" % (len(chunk), chunk)
+            else:
+                cycle.expected_content_length -= len(chunk)
+                if cycle.expected_content_length < 0:
+                    raise RuntimeError("the response body is longer than its Content-Length")
+            cycle.transport.write(chunk)
+        return not cycle.flow.write_paused
+
+    async def drain(self) -> None:
+        """Wait until the connection's send buffer has room, or the client has disconnected."""
+        await self._cycle.flow.drain()
 
 
 class _Rejection(Exception):
@@ -262,6 +289,7 @@ class LimitedHttpProtocol(WithoutUpgrades):
         self._framing_bytes = 0
         if self.cycle is previous:  # the head offered an upgrade, and will be parsed again
             return
+        self.scope["state"][_CYCLE] = ref(self.cycle)  # weak, because the cycle holds the scope
         self._in_head, self._in_body = False, True
         self._body_left = int(dict(self.headers).get(b"content-length", 0))
         self.headers = []  # trailers must not become headers of a request that is already being served

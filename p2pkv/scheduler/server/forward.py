@@ -15,6 +15,7 @@ from starlette.types import Send
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, reason
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.health import Failure
+from p2pkv.scheduler.engines.relay import relay_body
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.handoff import SIDECAR_HEADERS
 from p2pkv.scheduler.routing.disaggregation import Transfer
@@ -29,7 +30,7 @@ from p2pkv.scheduler.server.retry import (
     is_rank_error,
 )
 from p2pkv.scheduler.server.traffic import HandoffResult, Refused, Traffic
-from p2pkv.web.connection import abort_response
+from p2pkv.web.connection import BodyWriter, abort_response
 
 HOLD_HEAD_S: Final = 2.0
 """Maximum number of seconds for which the router delays the headers of a streaming response while waiting for the
@@ -278,22 +279,21 @@ class Exchange:
         Raises:
             Refused: the response broke off before anything was sent.
         """
-        content, withheld_bytes = reply.response.content, 0
-        correction = self._routed.usage_correction(reply.response.content_type)
-        if correction is None:  # otherwise the length is not known yet
-            await self._send_head(reply, added)
+        routed, client = self._routed, BodyWriter(self._request.scope)
+        correction = routed.usage_correction(reply.response.content_type)
+
+        def inspect(chunk: bytes) -> bytes:
+            routed.on_chunk(chunk)
+            return chunk if correction is None else correction.feed(chunk)
+
         try:
-            chunk = reply.first_chunk or await content.readany()
-            while chunk:
-                self._routed.on_chunk(chunk)
-                ready = chunk if correction is None else correction.feed(chunk)
-                if not self._head_sent:
-                    withheld_bytes += len(chunk)
-                    if ready:
-                        await self._send_head(reply, added, len(ready) - withheld_bytes)
-                if ready:
-                    await self._send({"type": "http.response.body", "body": ready, "more_body": True})
-                chunk = await content.readany()
+            ready, read_bytes = inspect(reply.first_chunk), len(reply.first_chunk)
+            # A correction changes the length, so the headers wait for it.
+            while correction is not None and not ready and (chunk := await reply.response.content.readany()):
+                ready, read_bytes = inspect(chunk), read_bytes + len(chunk)
+            await self._send_head(reply, added, len(ready) - read_bytes if ready else 0)
+            client.write(ready)
+            await relay_body(reply.response, lambda chunk: client.write(inspect(chunk)), client.drain)
         except FAILURES as error:
             self._routed.on_failure(Failure.MID_RESPONSE, f"its response broke off: {reason(error)}")
             if not self._head_sent:
@@ -301,5 +301,4 @@ class Exchange:
             abort_response(self._request.scope)
             return
         self._routed.on_end()
-        await self._send_head(reply, added)
         await self._send({"type": "http.response.body", "body": b"" if correction is None else correction.flush()})

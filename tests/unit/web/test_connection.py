@@ -12,7 +12,7 @@ import pytest
 import uvicorn
 
 from p2pkv.web import connection
-from p2pkv.web.connection import HEAD_BYTES_MAX, HEADERS_MAX, SLICE_BYTES, LimitedHttpProtocol
+from p2pkv.web.connection import HEAD_BYTES_MAX, HEADERS_MAX, SLICE_BYTES, BodyWriter, LimitedHttpProtocol
 from p2pkv.web.server import EmbeddedServer
 
 GET = b"GET / HTTP/1.1\r\nhost: a\r\n"
@@ -42,6 +42,14 @@ class EchoServer:
             size += len(message.get("body", b""))
         if scope["path"] == "/wait":
             await self.release.wait()
+        if scope["path"] == "/fill":
+            await send({"type": "http.response.start", "status": 200})
+            writer = BodyWriter(scope)
+            assert not all(writer.write(bytes(1 << 20)) for _ in range(100))
+            await writer.drain()
+            assert writer.write(b"") and writer.write(b"end")
+            await send({"type": "http.response.body"})
+            return
         body = b"[%d bytes, %d headers]" % (size, len(scope["headers"]))
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(body))]})
         await send({"type": "http.response.body", "body": body})
@@ -77,6 +85,11 @@ async def served() -> AsyncIterator[EchoServer]:
         writer.transport.abort()
     made.server.should_exit = True
     await task
+
+
+async def test_body_writer_waits_for_a_slow_client_and_keeps_the_connection(served: EchoServer) -> None:
+    reader = await served.send(b"GET /fill HTTP/1.1\r\n\r\n" + LAST)
+    assert b"\0\r\n3\r\nend\r\n0\r\n\r\nHTTP/1.1 200" in await reader.read()
 
 
 CASES = {
