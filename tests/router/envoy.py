@@ -30,24 +30,28 @@ ORIGINAL_DST = {
 class EnvoyProcess:
     """An Envoy process, as a context manager. The router picks the engine at ``url``, and Envoy does at ``plain``.
 
+    The defaults are the configuration in docs/router.md.
+
     Args:
         pickers: the ports of the routers' external processors.
         engines: the engines' addresses, as ``host:port``.
         retries: how often Envoy retries after status 429.
         response_mode: the response body mode, unless ``body_mode`` is duplex.
+        overrides: whether the router may change the body modes of a request.
     """
 
     def __init__(
         self,
         pickers: Sequence[int],
         engines: Sequence[str],
-        body_mode: str = BODY_MODES[0],
+        body_mode: str = "BUFFERED",
         *,
         tls: bool = False,
         fail_open: bool = False,
         original_dst: bool = False,
         retries: int = 1,
-        response_mode: str = "NONE",
+        response_mode: str = "STREAMED",
+        overrides: bool = True,
     ) -> None:
         if not ENVOY.exists():
             pytest.skip(f"NOT TESTED: no {ENVOY} here (make test)")
@@ -55,7 +59,9 @@ class EnvoyProcess:
         self.url, self.plain = (f"http://127.0.0.1:{port}" for port in ports)
         self._directory = tempfile.TemporaryDirectory(prefix="p2pkv-test-")
         path = Path(self._directory.name) / "envoy.yaml"
-        config: Any = configuration(pickers, engines, ports, body_mode, tls, fail_open, retries, response_mode)
+        config: Any = configuration(
+            pickers, engines, ports, body_mode, tls, fail_open, retries, response_mode, overrides
+        )
         if original_dst:
             config["static_resources"]["clusters"][-1] = ORIGINAL_DST
         path.write_text(yaml.safe_dump(config))
@@ -114,7 +120,7 @@ def listener(port: int, retries: int, *filters: dict[str, object]) -> dict[str, 
         "name": f"port {port}",
         "address": address,
         "filter_chains": [chain],
-        "per_connection_buffer_limit_bytes": 8 << 20,
+        "per_connection_buffer_limit_bytes": 64 << 20,
     }
 
 
@@ -127,13 +133,15 @@ def configuration(
     fail_open: bool,
     retries: int,
     response_mode: str,
+    overrides: bool,
 ) -> dict[str, object]:
     duplex = body_mode == "FULL_DUPLEX_STREAMED"
     ext_proc = {
         "@type": f"{TYPE}.extensions.filters.http.ext_proc.v3.ExternalProcessor",
         "grpc_service": {"envoy_grpc": {"cluster_name": "picker"}},
         "failure_mode_allow": fail_open,
-        "message_timeout": "10s",
+        "allow_mode_override": overrides,
+        "message_timeout": "660s",
         "metadata_options": {f"{way}_namespaces": {"untyped": ["envoy.lb"]} for way in ("receiving", "forwarding")},
         "processing_mode": {
             "request_header_mode": "SEND", "response_header_mode": "SEND", "request_body_mode": body_mode,

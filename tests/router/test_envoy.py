@@ -75,9 +75,10 @@ def test_a_body_larger_than_a_usual_grpc_message_arrives(router: Running, envoy:
     assert ask(f"{envoy}/v1/embeddings", {"model": "m", "input": "y" * (5 << 20)})[0] == 200
 
 
-def test_a_websocket_passes_through_envoy(router: Running) -> None:
+@pytest.mark.parametrize("mode", BODY_MODES)
+def test_a_websocket_passes_through_envoy(router: Running, mode: str) -> None:
     with (
-        EnvoyProcess([router.ext_proc], [], original_dst=True) as envoy,
+        EnvoyProcess([router.ext_proc], [], mode, original_dst=True) as envoy,
         socket.create_connection(("127.0.0.1", int(envoy.url.rpartition(":")[2])), 30) as client,
         client.makefile("rb") as lines,
     ):

@@ -2,11 +2,13 @@
 
 import contextlib
 import json
+import urllib.request
 
 import pytest
 
 from p2pkv.launch.metrics import scrape, total
 from p2pkv.launch.ports import free_ports
+from p2pkv.scheduler.server.stream_sample import STREAMS_MIN
 from tests.cluster.agents import eventually
 from tests.router.engines import Engine
 from tests.router.envoy import EnvoyProcess
@@ -236,6 +238,17 @@ def test_prefiller_gets_only_ranks_that_it_has(tmp_path, capfd):
         assert "answered 400 to a request for /v1/completions that its decoder served" in capfd.readouterr().err
 
 
+@contextlib.contextmanager
+def endless_streams(front, engine):
+    events, engine.stream_events = engine.stream_events, None
+    body = json.dumps({"model": "m", "prompt": "x", "stream": True, "max_tokens": 10_000}).encode()
+    with contextlib.ExitStack() as streams:
+        for _ in range(STREAMS_MIN):
+            streams.enter_context(urllib.request.urlopen(f"{front.url}/v1/completions", body, timeout=30)).readline()
+        engine.stream_events = events
+        yield
+
+
 @pytest.mark.cluster
 def test_client_gets_the_prefillers_cached_tokens(cluster, tmp_path, capfd):
     def cached(tokens):
@@ -259,4 +272,7 @@ def test_client_gets_the_prefillers_cached_tokens(cluster, tmp_path, capfd):
                 request_mode = mode if "DUPLEX" in mode else "BUFFERED"
                 with EnvoyProcess([router.ext_proc], [decoder.address], request_mode, response_mode=mode) as envoy:
                     assert told(envoy) == told(envoy, stream=True) == tokens
+                    if mode == "STREAMED":  # also while the picker's sample of streams is full
+                        with endless_streams(envoy, decoder):
+                            assert told(envoy, stream=True) == tokens
                 assert ("response_body_mode is NONE" in capfd.readouterr().err) == (mode == "NONE")

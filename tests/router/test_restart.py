@@ -121,7 +121,7 @@ def test_a_rolling_update_behind_envoy_fails_no_request() -> None:
         routers = [RouterProcess(engines, "router.leave_s=2", f"router.ext_proc=127.0.0.1:{port}") for port in pickers]
         for router in routers:
             running.enter_context(router)
-        envoy = running.enter_context(EnvoyProcess(pickers, engines))
+        envoy = running.enter_context(EnvoyProcess(pickers, engines, "FULL_DUPLEX_STREAMED"))
         with running_clients([int(envoy.url.rpartition(":")[2])]) as clients:
             for router in routers:
                 more(clients)

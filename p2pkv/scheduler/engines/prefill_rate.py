@@ -135,6 +135,19 @@ class PrefillEstimator:
         self.unstreamed_s += 0.0 if streams else expected_s
         return number
 
+    def stop_observing(self, number: int, now: float) -> float:
+        """Treat a request as unstreamed, because the router will not see its first token. Return the predicted time
+        of that token.
+        """
+        total_s, sent = self.queue_s(now), self._queue.get(number)
+        if sent is None:
+            return now
+        if sent.expires_at == float("inf"):
+            behind_s = sum(each.expected_s for later, each in self._queue.items() if later > number)
+            sent = self._queue[number] = sent._replace(expires_at=now + total_s - behind_s)
+            self.unstreamed_s += sent.expected_s
+        return sent.expires_at
+
     def end(self, number: int, now: float, tokens: int) -> None:
         """Remove a request from the engine's estimated prefill queue when its first token arrives.
 

@@ -5,14 +5,19 @@ Envoy sends a request's headers and body, and receives the chosen engine's addre
 
 Cache-aware routing requires the request body mode ``FULL_DUPLEX_STREAMED`` or ``BUFFERED``. In any other mode, Envoy
 forwards the request before the router has seen the body, so the request is routed by engine load only.
+
+With ``BUFFERED`` requests, ``STREAMED`` responses and ``allow_mode_override``, most streamed responses bypass the
+picker (see :mod:`.stream_sample`). Envoy ignores overrides if either of its body modes is ``FULL_DUPLEX_STREAMED``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import Final
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final
 from urllib.parse import unquote
 
 import grpc
@@ -28,18 +33,26 @@ from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.endpoint import RANK_HEADER, Endpoint
 from p2pkv.scheduler.engines.health import Failure
 from p2pkv.scheduler.requests.handoff import PREFILLER_HEADERS, SIDECAR_HEADERS
+from p2pkv.scheduler.requests.routes import RESPONSES
 from p2pkv.scheduler.requests.usage import UsageCorrection
 from p2pkv.scheduler.routing.placement import same_weights
 from p2pkv.scheduler.server.certificate import self_signed
 from p2pkv.scheduler.server.forward import is_end_to_end
 from p2pkv.scheduler.server.grpc_health import add_health
 from p2pkv.scheduler.server.request import RoutedRequest
+from p2pkv.scheduler.server.stream_sample import StreamSample
 from p2pkv.scheduler.server.traffic import SHUTTING_DOWN, Refused, Traffic
 
 DESTINATION: Final = "x-gateway-destination-endpoint"
 LB: Final = "envoy.lb"
 SUBSET: Final = "envoy.lb.subset_hint"
 DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
+BYPASS: Final = ProcessingMode(
+    request_body_mode=ProcessingMode.NONE,
+    response_body_mode=ProcessingMode.NONE,
+    response_trailer_mode=ProcessingMode.SEND,
+)
+"""The mode without bodies. Waiting for trailers makes Envoy keep the gRPC stream open until the response ends."""
 CHUNK_BYTES: Final = 60_000
 """Maximum number of body bytes per response to Envoy, whose messages are limited to 64 KiB."""
 HEADERS_MAX: Final = 2_000
@@ -61,6 +74,7 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         self._server: grpc.aio.Server | None = None
         self._stop_at: float | None = None
         self._waits: set[asyncio.Timeout] = set()
+        self._sample = StreamSample()
         self.port = 0
 
     async def start(self, address: str, *, tls: bool = False) -> None:
@@ -113,28 +127,33 @@ class EndpointPicker(ExternalProcessorServicer):  # type: ignore[misc]
         finally:
             self._waits.discard(wait)
 
-    async def Process(
-        self, request_iterator: AsyncIterator[ext.ProcessingRequest], context: object
-    ) -> AsyncIterator[ext.ProcessingResponse]:
+    async def Process(self, request_iterator: object, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         """Handle Envoy's message stream for one HTTP request."""
-        with RoutedRequest(self._traffic) as routed:
-            stream = _Stream(self._traffic, routed)
+        with (
+            RoutedRequest(self._traffic) as routed,
+            contextlib.closing(_Stream(self._traffic, routed, self._sample, context.peer())) as stream,
+        ):
             try:
-                async for message in request_iterator:
+                while (message := await context.read()) is not grpc.aio.EOF:
                     for response in await (stream.handle(message) if routed.order else self._route(stream, message)):
-                        yield response
+                        await context.write(response)
+                    message = response = None  # they may hold a request's body, for as long as the response lasts
             except Refused as refused:
                 immediate = ext.ImmediateResponse(body=refused.body, headers=_set(refused.headers.items()))
                 immediate.status.code = refused.status
-                yield ext.ProcessingResponse(immediate_response=immediate)
+                await context.write(ext.ProcessingResponse(immediate_response=immediate))
 
 
 class _Stream:
     """The state of Envoy's message stream for one HTTP request."""
 
-    def __init__(self, traffic: Traffic, routed: RoutedRequest) -> None:
+    def __init__(self, traffic: Traffic, routed: RoutedRequest, sample: StreamSample, connection: str) -> None:
         self._traffic = traffic
         self._routed = routed
+        self._sample = sample
+        self._connection = connection
+        self._in_sample = contextlib.ExitStack()
+        self._streams = self._bypassed = self._is_stored = False
         self._headers: dict[str, str] = {}
         self._subset: frozenset[str] | None = None
         self._tunnel = False
@@ -142,6 +161,13 @@ class _Stream:
         self._model = ""  # set if a sidecar runs the handoff
         # The protocol's default, for gateways that do not send their body modes.
         self._request_mode = self._response_mode = DUPLEX
+
+    def close(self) -> None:
+        """Record that the response has ended."""
+        self._in_sample.close()
+        if self._streams:
+            unread = self._bypassed or self._response_mode == ProcessingMode.NONE
+            self._traffic.picker_streams["bypassed" if unread else "read"] += 1
 
     async def handle(self, message: ext.ProcessingRequest) -> Iterable[ext.ProcessingResponse]:
         """Return the responses to one message from Envoy.
@@ -160,17 +186,21 @@ class _Stream:
                 )
                 return itertools.chain(body, [ext.ProcessingResponse(request_trailers=ext.TrailersResponse())])
             case "response_headers":
-                return [ext.ProcessingResponse(response_headers=self._response_headers(message))]
+                headers = self._response_headers(message)
+                return [ext.ProcessingResponse(response_headers=headers, mode_override=self._response_override())]
             case "response_body":
                 return self._response_body(message.response_body)
             case "response_trailers":
                 self._routed.on_end()
                 rest = self._correction.flush() if self._correction and self._response_mode == DUPLEX else b""
-                body = [ext.ProcessingResponse(response_body=each) for each in _chunks(rest, False)] if rest else []
+                body = _chunks("response_body", rest, False) if rest else []
                 return [*body, ext.ProcessingResponse(response_trailers=ext.TrailersResponse())]
         return []
 
     def _response_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
+        if self._bypassed:
+            self._bypassed = False
+            self._sample.on_override_ignored(self._connection)
         body = received = part.body
         self._routed.on_chunk(received)
         if part.end_of_stream:
@@ -179,7 +209,7 @@ class _Stream:
             last = part.end_of_stream or self._response_mode not in (DUPLEX, ProcessingMode.STREAMED)
             body = self._correction.feed(received) + (self._correction.flush() if last else b"")
         if self._response_mode == DUPLEX:
-            return [ext.ProcessingResponse(response_body=each) for each in _chunks(body, part.end_of_stream)]
+            return _chunks("response_body", body, part.end_of_stream)
         changed = None if body == received else ext.CommonResponse(body_mutation=ext.BodyMutation(body=body))
         return [ext.ProcessingResponse(response_body=ext.BodyResponse(response=changed))]
 
@@ -197,7 +227,10 @@ class _Stream:
             self._headers.get("upgrade", "").lower() == "websocket" or self._headers.get(":method") == "CONNECT"
         )
         if self._tunnel:  # its body has no end
-            return [await self._decide("request_headers")]
+            decided = await self._decide("request_headers")
+            if self._may_override:
+                decided.mode_override.CopyFrom(BYPASS)
+            return [decided]
         if message.request_headers.end_of_stream or not buffers:
             decided = await self._decide("request_headers")
             if not message.request_headers.end_of_stream:
@@ -207,7 +240,7 @@ class _Stream:
 
     async def _request_body(self, part: ext.HttpBody) -> Iterable[ext.ProcessingResponse]:
         if self._tunnel and self._request_mode == DUPLEX:
-            return [ext.ProcessingResponse(request_body=_chunk(part.body, part.end_of_stream))]
+            return _chunks("request_body", part.body, part.end_of_stream)
         if self._routed.order:  # already routed
             # Some Envoys send the last part of a duplex body twice, and fail the request if that is answered.
             return [] if self._request_mode == DUPLEX else [ext.ProcessingResponse(request_body=ext.BodyResponse())]
@@ -226,8 +259,7 @@ class _Stream:
 
         def responses() -> Iterator[ext.ProcessingResponse]:
             yield decided
-            for each in _chunks(self._routed.body, ends):
-                yield ext.ProcessingResponse(request_body=each)
+            yield from _chunks("request_body", self._routed.body, ends)
             self._routed.drop_body()
 
         return responses()
@@ -239,6 +271,7 @@ class _Stream:
         routed, path = self._routed, unquote(self._headers.get(":path", "").partition("?")[0])
         sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
         await routed.choose(path, self._headers, only=self._subset, sees_response=sees_response, has_sidecar=True)
+        self._is_stored = path == RESPONSES and routed.fields.value("store") is not False
         added, hidden = [], [*SIDECAR_HEADERS]
         if (prefill := routed.prefill) is not None and prefill.delegated:
             added += [(name, prefill.handoff.prefiller.endpoint.address) for name in PREFILLER_HEADERS]
@@ -285,12 +318,31 @@ class _Stream:
         if message.response_headers.end_of_stream or self._response_mode == ProcessingMode.NONE:
             routed.on_end()
         mutation = _set(added)
-        self._correction = routed.usage_correction(headers.get("content-type", ""))
+        content_type = headers.get("content-type", "").lower()
+        self._streams = status == "200" and content_type.startswith("text/event-stream")
+        self._correction = routed.usage_correction(content_type)
         if self._correction is not None and self._response_mode == ProcessingMode.NONE:
             routed.on_usage_uncorrected("Envoy's response_body_mode is NONE; set it to STREAMED")
         elif self._correction is not None:
             mutation.remove_headers.append("content-length")
         return ext.HeadersResponse(response=ext.CommonResponse(header_mutation=mutation))
+
+    @property
+    def _may_override(self) -> bool:
+        return DUPLEX not in (self._request_mode, self._response_mode)
+
+    def _response_override(self) -> ProcessingMode | None:
+        """Return the mode in which the response's body bypasses the picker, or None if the picker reads the body."""
+        at = self._routed.current
+        if not (self._streams and at and self._may_override and self._response_mode == ProcessingMode.STREAMED):
+            return None
+        needed = self._correction is not None or self._is_stored  # a stored response's id is in its first event
+        if needed or self._sample.includes(at.endpoint, at.prefill_s, self._connection, time.monotonic()):
+            self._in_sample.enter_context(self._sample.reading(at.endpoint))
+            return None
+        self._bypassed = True
+        self._routed.on_body_bypassed()
+        return BYPASS
 
     def _check_weights(self, prefiller: Endpoint, served: str) -> None:
         """Check a decoder that the gateway has used instead of the router's choice.
@@ -326,11 +378,10 @@ def _set(headers: Iterable[tuple[str, str]]) -> ext.HeaderMutation:
     return ext.HeaderMutation(set_headers=[HeaderValueOption(header=each, append_action=action) for each in values])
 
 
-def _chunks(body: bytes, ends: bool) -> Iterator[ext.BodyResponse]:
+def _chunks(field: str, body: bytes, ends: bool) -> Iterator[ext.ProcessingResponse]:
+    """Yield the messages that return a part of a duplex body to Envoy."""
     for at in range(0, max(1, len(body)), CHUNK_BYTES):
-        yield _chunk(body[at : at + CHUNK_BYTES], ends and at + CHUNK_BYTES >= len(body))
-
-
-def _chunk(body: bytes, last: bool) -> ext.BodyResponse:
-    chunk = ext.StreamedBodyResponse(body=body, end_of_stream=last)
-    return ext.BodyResponse(response=ext.CommonResponse(body_mutation=ext.BodyMutation(streamed_response=chunk)))
+        message = ext.ProcessingResponse()  # filled in place, because each nested constructor would copy its argument
+        chunk = getattr(message, field).response.body_mutation.streamed_response
+        chunk.body, chunk.end_of_stream = body[at : at + CHUNK_BYTES], ends and at + CHUNK_BYTES >= len(body)
+        yield message

@@ -112,6 +112,8 @@ class _RouterCollector(Collector):
         yield counter("p2pkv_router_retries", "Attempts in which an engine did not serve a request.", traffic.retries)
         refused = {str(status): traffic.refused[status] for status in (400, 404, 408, 413, 429, 431, 502, 503, 504)}
         yield counter("p2pkv_router_refused", "Requests rejected by the router, by HTTP status.", refused, by="status")
+        text = "Streamed responses behind a gateway, by whether their body was read by the router or bypassed it."
+        yield counter("p2pkv_router_picker_streams", text, traffic.picker_streams, by="body")
         yield gauge("p2pkv_router_open_requests", "Requests in flight.", traffic.open)
 
 

@@ -90,6 +90,7 @@ class Traffic:
         self.retries = 0
         self.refused: Counter[int] = Counter()
         self.fallbacks = Fallbacks()
+        self.picker_streams = dict.fromkeys(("read", "bypassed"), 0)
         self.picks = dict.fromkeys(("local", "pull", "load"), 0)
         self.tokens = dict.fromkeys(("local", "pulled", "computed"), 0)
         self.cached = dict.fromkeys(("promised", "came"), 0)
