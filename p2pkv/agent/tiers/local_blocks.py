@@ -12,7 +12,7 @@ import contextlib
 import logging
 import time
 from array import array
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from p2pkv._native import PageTable, group_keys, select_keys
@@ -294,7 +294,8 @@ class LocalBlocks:
         self._announce(added, Tier.HBM)
         if gone:
             in_arena = self.store.present(namespace, removed_hashes)
-            self._announce(select_keys(gone, in_arena), Tier.DRAM)
+            with self._head_first(select_keys(gone, in_arena)) as keys:
+                self._announce(keys, Tier.DRAM)
             if 0 in in_arena:
                 self._advertise_next_tier(select_keys(gone, in_arena.translate(_NOT)), self.below)
         if self._on_published is not None:
@@ -320,21 +321,31 @@ class LocalBlocks:
     def _kept_below(self, prompt: Chain) -> bool:
         return any(each.demotion.writes_all or any(each.has(prompt[:1].keys)) for each in self.below)
 
-    def _advertise_next_tier(self, keys: bytes, below: Sequence[TierBelow]) -> None:
+    def _advertise_next_tier(self, evicted: bytes, below: Sequence[TierBelow]) -> None:
         """Announce to peers the new location of KV blocks that were removed from a storage tier.
 
         Each block is announced in the fastest of the tiers ``below`` that has a copy. If none of those tiers has a
         copy, the block's announcement is withdrawn.
         """
-        for each in below:
-            if not keys:
-                return
-            present = each.has(keys)
-            self._advertise(select_keys(keys, present), each.tier)
-            keys = select_keys(keys, present.translate(_NOT))
-        if below and keys:
-            self._recently_evicted.add(keys)
-        self._advertise(keys, Tier.GONE)
+        with self._head_first(evicted) as keys:
+            for each in below:
+                if not keys:
+                    return
+                present = each.has(keys)
+                self._advertise(select_keys(keys, present), each.tier)
+                keys = select_keys(keys, present.translate(_NOT))
+            if below and keys:
+                self._recently_evicted.add(keys)
+            self._advertise(keys, Tier.GONE)
+
+    @contextlib.contextmanager
+    def _head_first(self, evicted: bytes) -> Iterator[bytes]:
+        """Reverse evicted keys for their announcement. Prompts leave from the tail, but indexes hold them as runs from
+        the head. KV events keep the order of eviction.
+        """
+        first, keys = len(self._published), array("Q", evicted)
+        yield keys[::-1].tobytes()
+        self._published[first:] = self._published[first:][::-1]
 
     def _advertise(self, keys: bytes, tier: Tier) -> None:
         """Announce that the given KV blocks are in ``tier``. Blocks that are also in an engine's GPU page are skipped,

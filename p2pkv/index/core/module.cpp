@@ -362,6 +362,7 @@ void record(Pending& pending, nb::handle keys, nb::bytes told, std::uint32_t tie
   for (std::size_t i = 0; i < told.size(); ++i) {
     const auto published = static_cast<unsigned char>(told.c_str()[i]);
     if (published > kTierMax) throw Invalid("record needs a valid tier for each key");
+    if (i + 16 < told.size()) pending.prefetch(buffer.keys()[i + 16]);
     pending.record(buffer.keys()[i], tier, published, due);
   }
 }

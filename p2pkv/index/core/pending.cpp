@@ -5,27 +5,60 @@
 
 namespace p2pkv::index {
 
+namespace {
+
+constexpr std::size_t kGapsTolerated = 1 << 15;  // skipping this many takes microseconds
+constexpr std::size_t kAhead = 16;
+
+}  // namespace
+
 void Pending::put(Change change) {
   Changes& list = list_of(change);
   const auto place = places_.find(change.key);
   count(change, 1);
-  if (place == nullptr) {
-    places_.insert(change.key, list.insert(list.end(), change));
+  if (place != nullptr && &list_of(**place) == &list) {
+    count(std::exchange(**place, change), -1);
     return;
   }
-  count(**place, -1);
-  Changes& before = list_of(**place);
-  if (&before != &list) list.splice(list.end(), before, *place);
-  **place = change;
+  if (place != nullptr) {
+    Changes& before = list_of(**place);
+    end(**place);
+    tidy(before);
+  }
+  places_.insert(change.key, &list.queue.emplace_back(change));
+}
+
+void Pending::end(Change& change) {
+  count(change, -1);
+  places_.erase(change.key);
+  ++list_of(change).gaps;
+  change.published = change.tier;
+}
+
+void Pending::tidy(Changes& list) {
+  for (; list.gaps != 0 && list.queue.front().ended(); --list.gaps) list.queue.pop_front();
+  for (; list.gaps != 0 && list.queue.back().ended(); --list.gaps) list.queue.pop_back();
+  if (list.gaps > list.queue.size() / 2 + kGapsTolerated) close_gaps(list, 0);
+}
+
+void Pending::close_gaps(Changes& list, std::size_t first) {
+  auto to = list.queue.begin() + static_cast<std::ptrdiff_t>(first);
+  for (auto from = to; from != list.queue.end(); ++from) {
+    if (from->ended()) continue;
+    if (to != from) places_.exchange(from->key, &(*to = *from));
+    ++to;
+  }
+  list.gaps -= static_cast<std::size_t>(list.queue.end() - to);
+  list.queue.erase(to, list.queue.end());
 }
 
 void Pending::record(Key key, std::uint32_t tier, std::uint32_t published, double due) {
   const auto found = places_.find(key);
   if (tier == published) {
     if (found == nullptr) return;
-    count(**found, -1);
-    list_of(**found).erase(*found);
-    places_.erase(key);
+    Changes& list = list_of(**found);
+    end(**found);
+    tidy(list);
     return;
   }
   const bool waits = found != nullptr && tier != 0 && (*found)->tier != 0;
@@ -33,21 +66,26 @@ void Pending::record(Key key, std::uint32_t tier, std::uint32_t published, doubl
 }
 
 std::vector<Pending::Groups> Pending::take(double now, std::size_t room, std::size_t most) {
-  std::vector<Changes::iterator> due;
-  for (auto change = additions_.end(); change != additions_.begin() && due.size() < (room + 1) / 2;)
-    if ((--change)->due <= now) due.push_back(change);
-  std::vector<Groups> batches;
-  std::size_t published = 0;
-  const auto publish = [&](Changes& list, Changes::iterator change) {
-    if (published++ % most == 0) batches.emplace_back();
-    batches.back()[change->tier].append(reinterpret_cast<const char*>(&change->key), sizeof(Key));
-    count(*change, -1);
-    places_.erase(change->key);
-    list.erase(change);
-  };
-  for (std::size_t left = std::min(removals_.size(), room - due.size()); left > 0; --left) publish(removals_, removals_.begin());
+  std::vector<Change*> due, taken;
+  std::size_t first = additions_.queue.size(), gaps = 0;
+  for (auto change = additions_.queue.rbegin(); first != 0 && due.size() < (room + 1) / 2; ++change, --first) {
+    gaps += change->ended();
+    if (!change->ended() && change->due <= now) due.push_back(&*change);
+  }
+  for (auto change = removals_.queue.begin(); change != removals_.queue.end() && taken.size() < room - due.size(); ++change)
+    if (!change->ended()) taken.push_back(&*change);
   // A prompt keeps its order, so that indexes store it as runs and look it up with one probe per page.
-  for (auto change = due.rbegin(); change != due.rend(); ++change) publish(additions_, *change);
+  taken.insert(taken.end(), due.rbegin(), due.rend());
+  std::vector<Groups> batches;
+  for (std::size_t i = 0; i < taken.size(); ++i) {
+    if (i + kAhead < taken.size()) prefetch(taken[i + kAhead]->key);
+    if (i == batches.size() * most) batches.emplace_back()[taken[i]->tier].reserve(most * sizeof(Key));
+    batches.back()[taken[i]->tier].append(reinterpret_cast<const char*>(&taken[i]->key), sizeof(Key));
+    end(*taken[i]);
+  }
+  if (gaps > kGapsTolerated) close_gaps(additions_, first);  // a backlog is published from its newest end
+  tidy(additions_);
+  tidy(removals_);
   return batches;
 }
 
@@ -60,13 +98,15 @@ void Pending::restart(const std::vector<std::pair<std::uint32_t, Keys>>& before)
         restarted.put({keys[i], tier, 0, -std::numeric_limits<double>::infinity()});
     }
   }
-  for (const Change& change : additions_) restarted.put({change.key, change.tier, 0, change.due});
+  for (const Change& change : additions_.queue)
+    if (!change.ended()) restarted.put({change.key, change.tier, 0, change.due});
   std::swap(*this, restarted);
 }
 
 Pending::Groups Pending::additions() const {
   Groups groups;
-  for (const Change& change : additions_) groups[change.tier].append(reinterpret_cast<const char*>(&change.key), sizeof(Key));
+  for (const Change& change : additions_.queue)
+    if (!change.ended()) groups[change.tier].append(reinterpret_cast<const char*>(&change.key), sizeof(Key));
   return groups;
 }
 

@@ -3,7 +3,7 @@
 
 #include <array>
 #include <cstdint>
-#include <list>
+#include <deque>
 #include <string>
 #include <vector>
 
@@ -24,6 +24,8 @@ class Pending {
   /// Records that a key is now in `tier` and was last published in `published`. The change may be published at `due`,
   /// unless an earlier change of the key is pending, whose time is kept. Removals may be published at once.
   void record(Key key, std::uint32_t tier, std::uint32_t published, double due);
+
+  [[gnu::always_inline]] void prefetch(Key key) const { places_.prefetch(key); }
 
   /// Dequeues at most `room` changes in batches of `most`: the oldest removals first, then the newest additions that
   /// are due. Additions take at most half of `room`.
@@ -46,18 +48,26 @@ class Pending {
     std::uint32_t tier;
     std::uint32_t published;
     double due;
+    bool ended() const { return tier == published; }
   };
-  using Changes = std::list<Change>;
+  /// A queue whose elements keep their addresses. A change that has ended leaves a gap until `tidy` removes it.
+  struct Changes {
+    std::deque<Change> queue;
+    std::size_t gaps = 0;
+  };
 
   Changes& list_of(const Change& change) { return change.tier == 0 ? removals_ : additions_; }
   void put(Change change);
+  void end(Change& change);
+  void tidy(Changes& list);
+  void close_gaps(Changes& list, std::size_t first);
   void count(const Change& change, int sign) {
     growth_[change.tier] += sign;
     growth_[change.published] -= sign;
   }
 
   Changes removals_, additions_;  // oldest first
-  FlatMap<Changes::iterator> places_;
+  FlatMap<Change*> places_;
   std::array<std::int64_t, kTierMax + 1> growth_{};
 };
 

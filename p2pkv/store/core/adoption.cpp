@@ -93,7 +93,7 @@ Block* Store::adopt_record(uint32_t number, double now) {
 
     const std::string_view key{record.key, record.key_bytes};
     const double used_at = std::isnan(record.used_at) ? now : std::min(std::max(record.used_at, 0.0), now);
-    const auto block = std::make_shared<Block>(record.space, space, key, record.length, used_at);
+    const auto block = make_block(record.space, space, key, record.length, used_at);
     block->offset = record.offset;
     block->generation = record.generation;
     block->record = number;

@@ -176,7 +176,7 @@ bool Store::plan_moves(const Window& window, Moves& moves) {
         SizeClass& size = from->home->size;
         Block*& next = cursors.try_emplace(&size, size.lru.coldest()).first->second;
         for (;;) {
-            auto to = std::make_shared<Block>(from->space_id, nullptr, from->key(), from->length, 0);
+            auto to = make_block(from->space_id, nullptr, from->key(), from->length, 0);
             while (!take_slot(size, to)) {
                 while (next != nullptr && (!evictable(*next) || inside(*next))) next = size.lru.hotter(*next);
                 if (next == nullptr || !options_.evict) return false;

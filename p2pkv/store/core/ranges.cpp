@@ -37,7 +37,7 @@ ReservedRange Store::reserve_range(uint64_t id, KeySpan keys, double now, const 
             std::unique_lock lock(mutex_);
             Space* space = find(id);
             const KeySpan batch = batch_at(keys, i);
-            find_all(id, batch);  // only loads the hash chains, because each reservation may change them
+            find_all(id, batch);  // only loads the buckets, because each reservation may change them
             for (const std::string_view key : batch) {
                 Moves* allowed = mover && rounds < kMoveRoundsMax ? &moves : nullptr;
                 out.results[i] = reserve_locked(space, key, now, &out.slots.blocks[i], allowed);

@@ -100,7 +100,7 @@ Store::Restored Store::restore(std::string_view records, double now) {
         if (!gone.empty() &&
             gone.count(std::string(reinterpret_cast<const char*>(&record->space), sizeof record->space).append(key)) != 0)
             continue;
-        auto block = std::make_shared<Block>(space->id, space, key, space->block_bytes, now);
+        auto block = make_block(space->id, space, key, space->block_bytes, now);
         block->offset = record->offset;
         block->generation = record->generation;
         if (!slots_.put_back(space->size.slots, record->unit, record->units, block)) continue;

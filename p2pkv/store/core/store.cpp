@@ -108,7 +108,7 @@ Reserved Store::reserve_locked(Space* space, std::string_view key, double now, B
         return Reserved::exists;
     }
     SizeClass& size = space->size;
-    auto block = std::make_shared<Block>(space->id, space, key, space->block_bytes, now);
+    auto block = make_block(space->id, space, key, space->block_bytes, now);
     while (!take_slot(size, block)) {
         if (!make_room(size, now, moves)) {
             ++counters_.no_space;

@@ -1,7 +1,7 @@
 // The block metadata store: maps blocks to arena slots, tracks leases, and evicts to make space.
 //
 // It manages offsets and never accesses the bytes. Thread-safe, so that the event loop and the I/O threads can all call
-// it: a single mutex is held for microseconds, and never across an explicit system call. `now` is the caller's
+// it: a single mutex is held for microseconds, and across no system call except to allocate. `now` is the caller's
 // CLOCK_MONOTONIC in seconds. The Python model in tests/unit/store/reference specifies the behavior.
 #pragma once
 #include <functional>

@@ -1,86 +1,117 @@
 #include "table.hpp"
 
 #include <algorithm>
+#include <bit>
 
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
 namespace p2pkv::store {
 
-Table::Table(uint64_t seed) : seed_(seed) { segments_.push_back(std::make_unique<Block*[]>(kSegment)); }
+namespace {
+
+static_assert(std::endian::native == std::endian::little);
+
+uint8_t tag_of(uint64_t hash) { return std::max<uint8_t>(1, static_cast<uint8_t>(hash >> 56)); }
+
+int first_way(uint64_t matches) { return std::countr_zero(matches) / 8; }
+
+}  // namespace
+
+// Return a word with the top bit set in the byte of each way that has this tag.
+uint64_t Table::Bucket::matches(uint8_t tag) const {
+    constexpr uint64_t kOnes = 0x0101010101010101, kLow = 0x7f * kOnes;
+    const uint64_t difference = std::bit_cast<uint64_t>(tags) ^ tag * kOnes;
+    return ~(((difference & kLow) + kLow) | difference | kLow) & ((uint64_t{1} << 8 * kWays) - 1);
+}
+
+Block* Table::Bucket::find(uint8_t tag, std::string_view key) const {
+    for (const Bucket* line = this; line != nullptr; line = line->overflow.get())
+        for (uint64_t ways = line->matches(tag); ways != 0; ways &= ways - 1)
+            if (Block* block = line->blocks[first_way(ways)]; block->key() == key) return block;
+    return nullptr;
+}
+
+Table::Table(uint64_t seed) : seed_(seed) { segments_.push_back(std::make_unique<Segment>()); }
 
 uint64_t Table::hash(std::string_view key) const { return XXH3_64bits_withSeed(key.data(), key.size(), seed_); }
 
 size_t Table::bucket(uint64_t hash) const {
-    const size_t unsplit = hash & mask_;
-    return unsplit < split_ ? hash & (2 * mask_ + 1) : unsplit;
+    const size_t is_split = (hash & mask_) < split_;  // unpredictable, so there is no branch on it
+    return hash & (mask_ << is_split | 1);
 }
 
 Block* Table::find(std::string_view key) const {
-    for (Block* block = at(bucket(hash(key))); block != nullptr; block = block->next)
-        if (block->key() == key) return block;
-    return nullptr;
+    const uint64_t hashed = hash(key);
+    return at(bucket(hashed)).find(tag_of(hashed), key);
 }
 
 void Table::find_all(KeySpan keys, Block** out) const {
-    constexpr size_t kBatch = 64;
-    for (size_t first = 0; first < keys.size(); first += kBatch) {
-        size_t left = std::min(kBatch, keys.size() - first), unresolved[kBatch];
-        Block** heads[kBatch];
-        for (size_t n = 0; n < left; ++n) __builtin_prefetch(heads[n] = &at(bucket(hash(keys[first + n]))));
-        for (size_t n = 0; n < left; ++n)
-            if (const Block* block = out[unresolved[n] = first + n] = *heads[n]) block->prefetch();
-        while (left != 0) {  // advance all chains by one block
-            size_t kept = 0;
-            for (const size_t i : std::span(unresolved, left)) {
-                if (out[i] == nullptr || out[i]->key() == keys[i] || (out[i] = out[i]->next) == nullptr) continue;
-                out[i]->prefetch();
-                unresolved[kept++] = i;
-            }
-            left = kept;
+    // A pipeline: prefetch a key's bucket, later its block, and still later compare the key.
+    constexpr size_t kAhead = 16, kRing = 4 * kAhead;
+    std::pair<const Bucket*, uint8_t> ring[kRing];
+    for (size_t step = 0; step < keys.size() + 2 * kAhead; ++step) {
+        if (step < keys.size()) {
+            const uint64_t hashed = hash(keys[step]);
+            ring[step % kRing] = {&at(bucket(hashed)), tag_of(hashed)};
+            __builtin_prefetch(ring[step % kRing].first);
         }
+        if (const size_t i = step - kAhead; i < keys.size()) {  // wraps around at the start
+            const auto [line, tag] = ring[i % kRing];
+            const uint64_t ways = line->matches(tag);
+            __builtin_prefetch(ways != 0 ? static_cast<const void*>(line->blocks[first_way(ways)])
+                                         : line->overflow != nullptr ? line->overflow.get() : line);
+        }
+        if (const size_t i = step - 2 * kAhead; i < keys.size()) out[i] = ring[i % kRing].first->find(ring[i % kRing].second, keys[i]);
     }
 }
 
 void Table::prefetch(std::string_view key) const { __builtin_prefetch(&at(bucket(hash(key)))); }
 
 void Table::insert(Block& block) {
-    if (size_ == buckets()) split_one();
-    Block*& head = at(bucket(hash(block.key())));
-    block.next = head;
-    head = &block;
+    reserve(size_ + 1);
+    put(block);
     ++size_;
 }
 
+void Table::put(Block& block) {
+    const uint64_t hashed = hash(block.key());
+    Bucket* line = &at(bucket(hashed));
+    for (; line->matches(0) == 0; line = line->overflow.get())
+        if (line->overflow == nullptr) line->overflow = std::make_unique<Bucket>();
+    const int way = first_way(line->matches(0));
+    line->tags[way] = tag_of(hashed);
+    line->blocks[way] = &block;
+}
+
 void Table::reserve(size_t blocks) {
-    while (buckets() < blocks) split_one();
+    while (kLoad * buckets() < blocks) split_one();
 }
 
 void Table::erase(Block& block) {
-    Block** link = &at(bucket(hash(block.key())));
-    while (*link != &block) link = &(*link)->next;
-    *link = block.next;
-    block.next = nullptr;
+    const uint64_t hashed = hash(block.key());
     --size_;
+    for (Bucket *line = &at(bucket(hashed)), *before = nullptr;; before = line, line = line->overflow.get())
+        for (uint64_t ways = line->matches(tag_of(hashed)); ways != 0; ways &= ways - 1) {
+            const int way = first_way(ways);
+            if (line->blocks[way] != &block) continue;
+            line->tags[way] = 0;
+            line->blocks[way] = nullptr;
+            if (before != nullptr && std::bit_cast<uint64_t>(line->tags) == 0) before->overflow.reset(line->overflow.release());
+            return;
+        }
 }
 
 void Table::split_one() {
-    if (buckets() % kSegment == 0) segments_.push_back(std::make_unique<Block*[]>(kSegment));
-    Block** stay = &at(split_);
-    Block* block = *stay;
-    Block** go = &at(buckets());
-    const size_t bit = mask_ + 1;
-    while (block != nullptr) {
-        Block**& end = (hash(block->key()) & bit) != 0 ? go : stay;
-        *end = block;
-        end = &block->next;
-        block = block->next;
-    }
-    *stay = *go = nullptr;
+    if (buckets() % kSegment == 0) segments_.push_back(std::make_unique<Segment>());
+    const Bucket old = std::exchange(at(split_), {});
     if (++split_ > mask_) {
         mask_ = 2 * mask_ + 1;
         split_ = 0;
     }
+    for (const Block* block : at(split_).blocks)
+        if (block != nullptr) __builtin_prefetch(block);  // for the next split
+    old.each([&](Block& block) { put(block); });
 }
 
 }  // namespace p2pkv::store
