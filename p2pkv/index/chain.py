@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
+from p2pkv.index.hashing import KEY_BYTES, index_keys
 from p2pkv.ranges import Ranges
 
 
@@ -44,9 +44,9 @@ class Chain:
 
     def __getitem__(self, blocks: slice) -> Chain:
         """Return a range, with its own position and predecessor. The indices count from this chain's first block."""
-        start, stop, step = blocks.indices(len(self))
+        start, stop, step = blocks.indices(count := len(self.hashes))
         assert step == 1, "a chain's blocks are consecutive"
-        if stop - start == len(self):
+        if stop - start == count:
             return self
         keys = self.keys[start * KEY_BYTES : stop * KEY_BYTES]
         predecessor = self.unpacked[start - 1] if start else self.predecessor
@@ -67,12 +67,12 @@ class Chain:
     @property
     def end(self) -> int:
         """The position after the last block."""
-        return self.first + len(self)
+        return self.first + len(self.hashes)
 
     @property
     def unpacked(self) -> memoryview[int]:
         """A zero-copy view of the index keys as integers."""
-        return unpack_keys(self.keys)
+        return memoryview(self.keys).cast("Q")
 
     def index(self, key: int) -> int:
         """Return the index of the block with this index key. Raises ValueError if there is none."""

@@ -7,6 +7,7 @@ import pytest
 
 from p2pkv.agent.engine import prompts as prompts_module
 from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners
+from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.connectors import store as store_module
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
@@ -15,7 +16,7 @@ from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.wire.engine import MatchKeys, Store
 from tests.cluster.agents import Cluster
-from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, keys_of
+from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, keys_of, put
 
 
 class Node:
@@ -26,7 +27,14 @@ class Node:
         self.namespace = self.store.register(LAYOUT)
         self.advisor = PooledAdvisor(self.store, self.namespace)
         listeners = PromptListeners(self._on_lookup, lambda batch: self.advisor.extend(batch, self.now))
-        self.prompts = EnginePrompts(PromptOrder(), listeners)
+        self.prompts = EnginePrompts(order := PromptOrder(), listeners)
+        self.heads = PromptHeads(self.store, order, None, lambda prompt: False)
+
+    def store_batch(self, keys: list[bytes], before: list[bytes]) -> None:
+        batch = self.prompts.of_store(Store(self.namespace, keys, 0, [], 0, before))
+        self.heads.protect_batch(batch)
+        put(self.store, self.namespace, keys)
+        self.heads.protect_batch(batch, len(keys))
 
     def _on_lookup(self, prompt: Chain, start: int) -> None:
         self.uses.append(len(prompt))
@@ -121,6 +129,29 @@ async def test_batches_are_joined_once(monkeypatch: pytest.MonkeyPatch, misses: 
             node.prompts.on_miss()
     node.prompts.finish_lookup()
     assert (node.uses, joins) == (uses, [20])
+
+
+@pytest.mark.parametrize(("looked_up", "before"), [(400, 0), (400, 1), (10, 1), (10, 400)])
+async def test_continued_store_visits_only_its_own_blocks(
+    monkeypatch: pytest.MonkeyPatch, looked_up: int, before: int
+) -> None:
+    node, keys = Node(1_024), keys_of("prompt", 400)
+    node.prompts.of_lookup(MatchKeys(node.namespace, keys[:looked_up], False))
+    for at in range(0, 400, 10):
+        if at == 20:
+            monkeypatch.delattr(Chain, "join")
+            monkeypatch.delattr(PromptHeads, "protect")
+        node.store_batch(keys[at : at + 10], keys[max(0, at - before) : at])
+    assert node.store.hot(node.namespace, 400) == keys, "the last block is evicted first"
+    assert node.advisor.tracked_depth(Chain.of(node.namespace, keys)) == 400
+
+
+async def test_continued_store_protects_a_prompt_that_has_become_cold() -> None:
+    node, keys = Node(), keys_of("prompt", 60)
+    node.store_batch(keys[:30], [])
+    node.store_batch(keys_of("other", 226), [])
+    node.store_batch(keys[30:], keys[29:30])
+    assert node.usable(keys) == 60
 
 
 async def test_batch_after_a_report_still_finds_its_prompt(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,5 +1,7 @@
 """Tests the record of which block precedes which."""
 
+import weakref
+
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import RANGES_MAX, PromptOrder
 
@@ -44,3 +46,28 @@ def test_cycle_of_keys_ends_the_search() -> None:
     order.record(chain(1))
     order.record(chain(1, 2, 1))
     assert len(order.complete(chain(1))) == 2
+
+
+def test_stored_batches_keep_few_ranges_and_their_own_branch() -> None:
+    order = PromptOrder()
+    batches = [order.record_store(chain(block + 1), chain(block).hashes) for block in range(300)]
+    assert len(list(order.ranges_to(chain(300).unpacked[0]))) <= 2 * RANGES_MAX
+    assert order.record_store(chain(999), chain(2).hashes).whole().keys == chain(0, 1, 2, 999).keys
+    assert [batches[at].whole().keys for at in (4, 299)] == [chain(*range(end)).keys for end in (6, 301)]
+
+
+def test_continued_store_learns_of_an_earlier_beginning() -> None:
+    order = PromptOrder()
+    order.record_store(chain(3, 4), [])
+    order.record(chain(1, 2, 3, 4))
+    assert order.record_store(chain(5), chain(4).hashes).whole().keys == chain(1, 2, 3, 4, 5).keys
+    order.record_store(chain(13), [])
+    assert order.record_store(chain(14), chain(12, 13).hashes).whole().keys == chain(12, 13, 14).keys
+
+
+def test_stored_prompts_are_forgotten() -> None:
+    order = PromptOrder(generation_blocks=8)
+    first = weakref.ref(order.record_store(chain(*range(5)), []).prompt)
+    assert first() is not None
+    order.record_store(chain(*range(5, 10)), [])
+    assert first() is None
