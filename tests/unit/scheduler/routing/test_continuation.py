@@ -213,7 +213,7 @@ async def test_evicted_and_failed_turns_are_no_hits(cell):
     assert (await cell.route(chat(1))).order[0].local == cell.hit
     cell.observer.index.remove_node(1)
     await cell.serve(chat(0, seed=1), at=0)
-    assert (await cell.serve(chat(2))).order[0].local == cell.hit < 2_100
+    assert (await cell.serve(chat(1))).order[0].local == cell.hit < 2_100 and not cell.waited
 
 
 async def test_a_turn_in_prefill_is_a_hit_only_at_its_engine(cell):
