@@ -274,6 +274,8 @@ class Demotion:
             if not batch:  # another thread has just evicted the rest
                 break
             self._day_bytes += len(batch) * batch.block_bytes
+            if self._order is not None:
+                self._order.on_writing(len(batch) * batch.block_bytes / max(1, self._tenant_capacity(batch.namespace)))
             if self.write_limit_reached and not self._limit_logged:
                 self._limit_logged = True
                 log.warning("disk.write_max_per_day is reached: no blocks are written to the disk until the next day")

@@ -107,8 +107,10 @@ class DiskTier:
     def take_changes(self) -> StoreChanges:
         """Return the index keys that were removed from and added to the disk tier since the last call."""
         changes = self.store.take_changes()
-        self._keys.apply(_SELF, changes.gone, Tier.GONE)
-        self._keys.apply(_SELF, changes.dram, Tier.SSD)
+        if changes.gone:
+            self._keys.apply(_SELF, changes.gone, Tier.GONE)
+        if changes.dram:
+            self._keys.apply(_SELF, changes.dram, Tier.SSD)
         return changes
 
     def tick(self) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from array import array
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import KEY_BYTES, unpack_keys
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
 
@@ -20,6 +22,9 @@ STEP_BLOCKS: Final = 1_024
 """Number of KV blocks per ``touch`` call, which locks the tier's metadata."""
 STEP_S: Final = 0.001
 """Seconds after which the search for prompts yields to the event loop."""
+IDLE_S: Final = 1.0
+URGENT_SHARE: Final = 1 / 256
+"""Only writes evict. Uses are merged for up to ``IDLE_S`` seconds, until this share of the tier has been written."""
 REORDER_STOP_S: Final = 2.0
 
 
@@ -42,12 +47,22 @@ class TierOrder:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-order")
         self._task: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
+        self._urgent = asyncio.Event()
+        self._written_share = 0.0
+
+    def on_writing(self, share: float) -> None:
+        """Record that a write may evict this share of the tier's capacity."""
+        self._written_share += share
+        if self._written_share >= URGENT_SHARE:
+            self._urgent.set()
 
     def on_used(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Schedule marking the blocks as used, followed by all known blocks before them."""
         if keys:
             self._used.append(Chain.of(namespace, keys[:USED_MAX]))
             self._used_blocks += len(self._used[-1])
+        if 2 * self._used_blocks > USED_MAX:
+            self._urgent.set()
         while self._used_blocks > USED_MAX:
             self._used_blocks -= len(self._used.popleft())
         if self._used and (self._task is None or self._task.done()) and not self._stopping.is_set():
@@ -56,9 +71,14 @@ class TierOrder:
     async def _run(self) -> None:
         loop, took_s = asyncio.get_running_loop(), 0.0
         while self._used:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(self._pause_s, took_s)):
-                    await self._stopping.wait()
+            not_before = loop.time() + max(self._pause_s, took_s)
+            for event, until in (self._urgent, loop.time() + IDLE_S), (self._stopping, not_before):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(until):
+                        await event.wait()
+            if not self._stopping.is_set():
+                self._urgent.clear()
+            self._written_share = 0.0
             began = time.monotonic()
             await loop.run_in_executor(self._thread, self._touch_all, await self._take_prompts())
             took_s = time.monotonic() - began
@@ -76,17 +96,16 @@ class TierOrder:
         taken: dict[int, int] = {}  # by the first key of a recorded range, how many of its blocks are in ``ordered``
         yield_at = time.monotonic() + STEP_S
         for blocks in reversed(used):
-            hashes, visited, is_used = ordered[blocks.namespace], set[Chain](), KeyMap[bool]()
-            is_used.assign(blocks.keys, True)
+            hashes = ordered[blocks.namespace]
             for run, known in self._prompts.runs(blocks.keys):
                 if known is None:
                     hashes += blocks.hashes[run.start : run.stop]
-                elif known not in visited and taken.get(known.unpacked[0], 0) < len(known):
-                    visited.add(known)
-                    hashes += self._take_path(known.unpacked[is_used.has(known.keys).rindex(1)], taken)
-            if time.monotonic() >= yield_at:
-                await asyncio.sleep(0)
-                yield_at = time.monotonic() + STEP_S
+                elif taken.get(known.unpacked[0], 0) < len(known):
+                    keys = blocks.keys[run.start * KEY_BYTES : run.stop * KEY_BYTES]
+                    hashes += self._take_path(_last_of(keys, known), taken)
+                if time.monotonic() >= yield_at:
+                    await asyncio.sleep(0)
+                    yield_at = time.monotonic() + STEP_S
         return ordered
 
     def _take_path(self, key: int, taken: dict[int, int]) -> list[bytes]:
@@ -106,8 +125,21 @@ class TierOrder:
     async def stop(self) -> None:
         """Apply the pending uses, for at most :data:`REORDER_STOP_S` seconds."""
         self._stopping.set()
+        self._urgent.set()
         if self._task is not None:
             await asyncio.wait([self._task], timeout=REORDER_STOP_S)
             self._task.cancel()
         self._stopped = True
         self._thread.shutdown(wait=False, cancel_futures=True)
+
+
+def _last_of(keys: bytes, known: Chain) -> int:
+    """Return the one of ``keys`` that comes last in a range that has them all."""
+    unpacked = unpack_keys(keys)
+    first, last = sorted(map(known.index, (unpacked[0], unpacked[-1])))
+    between = known.keys[first * KEY_BYTES : (last + 1) * KEY_BYTES]
+    (backwards := array("Q", keys)).reverse()
+    if between not in (keys, backwards.tobytes()):  # reads are in prompt order, and evictions in reverse
+        (used := KeyMap[bool]()).assign(keys, True)
+        last = used.has(known.keys).rindex(1)
+    return known.unpacked[last]

@@ -199,3 +199,13 @@ async def test_a_use_does_not_reach_beyond_the_shared_prefix_of_another_prompt()
     order.on_used(1, [KEYS[10]])
     await order.stop()
     assert touched == [*KEYS[:2], *KEYS[8:11], *KEYS[2:6], KEYS[20]]
+
+
+async def test_writes_make_pending_uses_urgent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.tiers.tier_order.IDLE_S", 600.0)
+    touched: list[bytes] = []
+    order = TierOrder(PromptOrder(), lambda namespace, keys: touched.extend(keys), 0.0)
+    order.on_used(1, KEYS[-1:])
+    await Node(order=order, capacity_bytes=64 * SIZE).put(KEYS[:1])
+    await until(lambda: KEYS[-1] in touched)
+    await order.stop()
