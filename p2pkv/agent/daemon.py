@@ -70,6 +70,7 @@ from p2pkv.monitor.examiner import FEATURE as EXAMINE
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.wire.eviction import FEATURE as EVICT
+from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.hand_over import FEATURE as HAND_OVER
 from p2pkv.wire.peer import Address, NodeMetadata
 from p2pkv.wire.pool import FEATURE as POOL
@@ -512,6 +513,7 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
             RETENTION,
             RETENTION_PARTS,
             PREFETCH,
+            PACKED_READS,
             HAND_OVER,
         ]
         + SHARED * bool(config.shared.url)

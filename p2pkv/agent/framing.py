@@ -8,6 +8,7 @@ closed.
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import select
 import socket
@@ -19,12 +20,8 @@ from p2pkv.errors import RemoteProtocolError
 from p2pkv.wire.frame import Frame, FrameDecoder
 from p2pkv.wire.limits import REGION_FILES_MAX
 
-RECV_BYTES: Final = 16 << 10
-"""Number of bytes requested per ``recvmsg`` call on an engine's socket.
-
-The value is small because CPython allocates a new buffer for every call. A much larger buffer would be allocated with
-mmap, which is slower.
-"""
+RECV_BYTES: Final = 256 << 10
+"""Size of a connection's receive buffer, which holds the keys of a 100,000-token prompt. Unused pages cost nothing."""
 FD_BYTES: Final = 4
 ANCILLARY_BYTES: Final = socket.CMSG_LEN(REGION_FILES_MAX * FD_BYTES)
 """The ancillary buffer size: enough for the maximum number of file descriptors in one request."""
@@ -61,6 +58,7 @@ class EngineWire:
         self._on_bad_frame = on_bad_frame
         self._loop = asyncio.get_running_loop()
         self._decoder = FrameDecoder()
+        self._received = memoryview(mmap.mmap(-1, RECV_BYTES, mmap.MAP_PRIVATE))
         self._fds: deque[int] = deque()
         self._out = bytearray()
         self._stopped = False
@@ -104,21 +102,23 @@ class EngineWire:
 
     def _on_readable(self) -> None:
         try:
-            data, ancillary, flags, _ = self._sock.recvmsg(RECV_BYTES, ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC)
+            size, ancillary, flags, _ = self._sock.recvmsg_into(
+                [self._received], ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC
+            )
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
-            data, ancillary, flags = b"", [], 0
+            size, ancillary, flags = 0, [], 0
         for level, kind, fds in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                 self._fds.extend(memoryview(fds)[: len(fds) // FD_BYTES * FD_BYTES].cast("i"))
         if flags & TRUNCATED:
             self.fds_lost = True
-        if not data:
+        if not size:
             self._on_end("")
             return
         try:
-            for frame in self._decoder.feed(data):
+            for frame in self._decoder.feed(self._received[:size]):
                 self._on_frame(frame)
                 if self._stopped:
                     return

@@ -31,12 +31,13 @@ from p2pkv.client.arguments import (
     whole,
 )
 from p2pkv.client.connection import Connection
-from p2pkv.client.gets import GET_KEYS, get_through_agent, into_buffers
+from p2pkv.client.gets import STATUSES, get_through_agent, into_buffers
 from p2pkv.client.holds import Hold
 from p2pkv.client.jobs import SOURCE_NAMES, STORED
 from p2pkv.client.link import DEADLINE_MS, Link
 from p2pkv.client.region import Region, Staging
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from p2pkv.ranges import Ranges
 from p2pkv.types import MASK64, Layout, Status, Tier
 from p2pkv.wire.engine import (
     MATCH_BATCHES,
@@ -64,8 +65,6 @@ RESPONSE_GRACE_S: Final = 1.0
 """Extra seconds that the client waits for a prefetch response after the request's deadline. The extra time is needed
 because the agent may send its response only when the deadline is reached.
 """
-
-STATUSES: Final[dict[int, Status]] = {status: status for status in Status}
 
 
 class Match(NamedTuple):
@@ -142,10 +141,11 @@ class Cache:
         self.namespace = namespace
         self._block_bytes = layout.block_bytes
         self._continues_at: list[bytes] = []  # the last key of a lookup whose next batch the agent expects
+        self._stored_last: list[bytes] = []  # the last key of the previous put, whose prompt the agent knows
 
     def announce(self, connection: Connection, deadline: float) -> None:
         """Reopen the cache namespace after a reconnect, since an upgraded agent may assign it a different ID."""
-        self._continues_at = []
+        self._continues_at, self._stored_last = [], []
         self.namespace = connection.request(Open(self.layout), Opened, deadline=deadline).namespace
 
     # --- blocking ---
@@ -187,7 +187,9 @@ class Cache:
         before: Sequence[bytes] = (),
     ) -> list[Status]:
         """Store KV blocks, calling ``write(index, buffer)`` to fill in each block's data. Return one status per key."""
-        keys, known, deadline_ms = block_keys(keys), preceding_keys(before), milliseconds(deadline_ms)
+        keys, deadline_ms, known = block_keys(keys), milliseconds(deadline_ms), self._stored_last
+        if not _ends_with(before, known):
+            known = preceding_keys(before)
         deadline = time.monotonic() + deadline_ms / 1000
         stored: list[Status] = []
 
@@ -200,7 +202,7 @@ class Cache:
                 while (first := len(stored)) < len(keys):
                     batch = keys[first : first + staging.slots]
                     stored += staging.put(self.namespace, batch, fill, deadline, known)
-                    known = batch[-1:]
+                    self._stored_last = known = batch[-1:]
             except DeadlineExceeded:
                 pass
             finally:
@@ -304,17 +306,13 @@ class Cache:
         here = None
         if connection.directory is not None:
             here = connection.directory.copy_local(self.namespace, keys, views, self._block_bytes)
-        statuses = [Status.OK] * len(keys)
-        rest = [i for i, copied in enumerate(here) if not copied] if here and any(here) else range(len(keys))
-        for first in range(0, len(rest), GET_KEYS):
-            batch = rest[first : first + GET_KEYS]
-            answers: list[int] = [Status.TIMEOUT] * len(batch)
-            if not first or time.monotonic() < deadline:
-                wanted, copy = [keys[i] for i in batch], partial(into_buffers, connection, [views[i] for i in batch])
-                answers = get_through_agent(connection, self.namespace, wanted, self._block_bytes, copy, deadline)
-            for i, status in zip(batch, answers, strict=True):
-                statuses[i] = STATUSES[status]
-        return statuses
+        if here and all(here):
+            return [Status.OK] * len(keys)
+        rest, statuses = Ranges.where(bytes(here or len(keys)), 0), bytearray([Status.OK]) * len(keys)
+        copy = partial(into_buffers, connection.arena, rest.pick(views))
+        answers = get_through_agent(connection, self.namespace, rest.pick(keys), self._block_bytes, copy, deadline)
+        rest.scatter(statuses, answers)
+        return list(map(STATUSES.__getitem__, statuses))
 
     def match(
         self,
@@ -338,7 +336,7 @@ class Cache:
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
         """
         keys, known = block_keys(keys), self._continues_at
-        if known and isinstance(before, Sequence) and before and type(last := before[-1]) is bytes and [last] == known:
+        if before is not None and _ends_with(before, known):
             first, unplaced = len(before), True
         else:
             known = [] if before is None else preceding_keys(before)
@@ -358,7 +356,7 @@ class Cache:
             }
             for row in answer.nodes
         }
-        return Match(answer.local, answer.anywhere, [SOURCE_NAMES.get(s) for s in answer.present], nodes)
+        return Match(answer.local, answer.anywhere, list(map(SOURCE_NAMES.get, answer.present)), nodes)
 
     def prefetch(self, keys: Sequence[bytes], *, deadline_ms: int = PREFETCH_MS) -> list[bool]:
         """Fetch KV blocks into the local agent's cache, at a lower priority than regular reads.
@@ -530,3 +528,8 @@ class Cache:
                 "the shared memory region does not belong to this client", type=type(region).__name__, hint=hint
             )
         return block_keys(keys, slots, "slots"), slots_of(slots)
+
+
+def _ends_with(before: object, last: list[bytes]) -> bool:
+    """Return whether an unvalidated list of keys ends with the only key of ``last``."""
+    return isinstance(before, Sequence) and bool(before) and type(key := before[-1]) is bytes and [key] == last

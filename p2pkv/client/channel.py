@@ -34,10 +34,10 @@ from p2pkv.errors import (
     P2PKVError,
     RemoteProtocolError,
 )
-from p2pkv.wire.engine import CODEC, EngineError, Got, MatchKeys, ReleaseLease, UnmapRegion
+from p2pkv.wire.engine import CODEC, EngineError, Got, MatchKeys, Pinned, ReleaseLease, UnmapRegion
 from p2pkv.wire.frame import FrameDecoder
 
-RECV_BYTES: Final = 16 << 10
+RECV_BYTES: Final = 64 << 10
 """Maximum number of bytes read per ``recv`` call. The value is small because CPython allocates a buffer of this size on
 every call, and a large allocation would require an mmap system call.
 """
@@ -457,7 +457,7 @@ class Channel:
 
 
 def _leases(answers: Iterable[msgspec.Struct]) -> list[int]:
-    return [answer.lease for answer in answers if isinstance(answer, Got) and answer.lease]
+    return [answer.lease for answer in answers if isinstance(answer, Pinned | Got) and answer.lease]
 
 
 def to_error(error: EngineError) -> P2PKVError:

@@ -1,4 +1,4 @@
-"""Read KV blocks by sending GET requests to the agent, for keys that are not in the shared-memory block index.
+"""Read KV blocks by sending PIN requests to the agent, for keys that are not in the shared-memory block index.
 
 The agent pins the blocks in its arena while the client copies them.
 """
@@ -7,21 +7,89 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Generator, Sequence
+from itertools import chain
+from typing import Final, NamedTuple
 
 from p2pkv import _native
 from p2pkv.client.connection import Connection
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, P2PKVError, RemoteProtocolError
 from p2pkv.types import Status
-from p2pkv.wire.engine import Get, Got
+from p2pkv.wire.engine import Get, Got, Keep, Pin, Pinned
+from p2pkv.wire.fields import PACKED_READS, pack_hashes
+from p2pkv.wire.legacy_reads import from_got
+from p2pkv.wire.limits import KEYS_MAX
 
 STATUS_MAX: Final = max(Status)
+STATUSES: Final[dict[int, Status]] = {status: status for status in Status}
 GET_KEYS: Final = 4_096
-"""Maximum number of keys per GET request. A request of this size blocks the agent's event loop for about 5 ms."""
+"""Maximum number of keys per request to an agent up to 1.1.0, whose event loop needs about 5 ms for them."""
 
-CopyOut = Callable[[Got], list[int]]
-"""Callback that copies the blocks found by a GET request out of the arena, and returns each block's final status."""
+
+class PinnedPart(NamedTuple):
+    """Blocks that the agent has pinned under one lease.
+
+    Attributes:
+        expires_at: the ``time.monotonic()`` time until which the lease is certainly valid.
+        runs: the blocks' positions among the requested keys.
+        offsets: each block's offset in the arena.
+    """
+
+    lease: int
+    expires_at: float
+    runs: list[range]
+    offsets: memoryview[int]
+
+    def blocks(self) -> zip[tuple[int, int]]:
+        """Iterate over each block's position and offset."""
+        return zip(chain.from_iterable(self.runs), self.offsets, strict=True)
+
+
+def pin_blocks(
+    connection: Connection,
+    namespace: int,
+    keys: Sequence[bytes],
+    block_bytes: int,
+    statuses: bytearray,
+    deadline: float,
+    *,
+    hold: bool = False,
+) -> Generator[PinnedPart]:
+    """Yield blocks as the agent pins them, and fill ``statuses`` with a byte per key. The caller must release each
+    lease, and close the generator.
+
+    Raises:
+        InvalidArgument: the agent rejected the request as invalid.
+    """
+    packed = PACKED_READS in connection.ready.features
+    step = KEYS_MAX if packed else GET_KEYS
+    statuses[:] = bytes([Status.LOST]) * len(keys)
+    try:
+        for first in range(0, len(keys), step):
+            batch, sent_at = list(keys[first : first + step]), time.monotonic()
+            left_ms = max(0, int((deadline - sent_at) * 1000))
+            legacy = Keep if hold else Get
+            request = Pin(namespace, pack_hashes(batch), left_ms, hold) if packed else legacy(namespace, batch, left_ms)
+            with contextlib.closing(connection.responses(request, deadline=deadline)) as answers:
+                for answer in answers:
+                    pinned, hits = _validate(answer, len(connection.arena), len(batch), block_bytes), []
+                    for start, stop, status in pinned.runs:
+                        statuses[first + start : first + stop] = bytes([status]) * (stop - start)
+                        if status == Status.OK:
+                            hits.append(range(first + start, first + stop))
+                    if pinned.lease:
+                        offsets = memoryview(pinned.offsets).cast("Q")
+                        yield PinnedPart(pinned.lease, sent_at + pinned.ttl_ms / 1000, hits, offsets)
+                    if not pinned.more:
+                        break
+    except InvalidArgument:
+        raise
+    except DeadlineExceeded:
+        statuses[:] = statuses.replace(bytes([Status.LOST]), bytes([Status.TIMEOUT]))
+    except RemoteProtocolError as error:
+        connection.mark_broken(str(error))
+    except P2PKVError:
+        pass  # a disconnected, busy or failing agent means a cache miss
 
 
 def get_through_agent(
@@ -29,72 +97,47 @@ def get_through_agent(
     namespace: int,
     keys: Sequence[bytes],
     block_bytes: int,
-    copy: CopyOut,
+    copy: Callable[[PinnedPart], bool],
     deadline: float,
-) -> list[int]:
-    """Request blocks from the agent and copy them out as they arrive. Return a status for each key.
+) -> bytearray:
+    """Request blocks from the agent, and return a status for each key. ``copy`` copies blocks out of the arena as they
+    arrive, and returns whether it succeeded.
 
     Raises:
         InvalidArgument: the agent rejected the request as invalid.
     """
-    known: dict[int, int] = {}
-    sent_at = time.monotonic()
-    request = Get(namespace, list(keys), max(0, int((deadline - sent_at) * 1000)))
-    missing = Status.LOST
-    try:
-        with contextlib.closing(connection.responses(request, deadline=deadline)) as answers:
-            for answer in answers:
-                got = validate_got(answer, connection, len(keys), block_bytes)
-                try:
-                    statuses = copy(got)
-                finally:
-                    if got.lease:
-                        connection.release(got.lease)
-                # The lease started after ``asked_at``. If ttl_ms has elapsed since then (for example, this process was
-                # stopped), the slots may have been reused during the copy.
-                if time.monotonic() - sent_at >= got.ttl_ms / 1000:
-                    statuses = [Status.TIMEOUT if status == Status.OK else status for status in statuses]
-                known.update(zip(got.indices, statuses, strict=True))
-                if not got.more:
-                    break
-    except InvalidArgument:
-        raise
-    except DeadlineExceeded:
-        missing = Status.TIMEOUT
-    except RemoteProtocolError as error:
-        connection.mark_broken(str(error))
-    except P2PKVError:
-        pass  # a disconnected, busy or failing agent means a cache miss
-    return [known.get(i, missing) for i in range(len(keys))]
-
-
-def validate_got(answer: object, connection: Connection, count: int, block_bytes: int) -> Got:
-    """Validate the agent's response to a GET request, and return the response.
-
-    Every block reported as found must have the expected size, lie within the arena and be covered by a read lease.
-    """
-    if not isinstance(answer, Got):
-        raise RemoteProtocolError("unexpected response to GET", got=type(answer).__name__)
-    if not len(answer.indices) == len(answer.statuses) == len(answer.extents):
-        raise RemoteProtocolError("the lists in the agent's GET response differ in length")
-    for index, status, extent in zip(answer.indices, answer.statuses, answer.extents, strict=True):
-        if index >= count or status > STATUS_MAX:
-            raise RemoteProtocolError("the agent's GET response has an invalid block index or status")
-        if status != Status.OK:
-            continue
-        if extent.length != block_bytes or extent.offset + extent.length > len(connection.arena):
-            raise RemoteProtocolError("the agent returned a block with the wrong size or outside the arena")
-        if not answer.lease:
-            raise RemoteProtocolError("the agent returned a block without a lease")
-    return answer
-
-
-def into_buffers(connection: Connection, buffers: Sequence[memoryview], got: Got) -> list[int]:
-    """Copy the blocks found by a GET request from the arena into ``buffers``, and return each block's final status."""
-    statuses: list[int] = list(got.statuses)
-    for at, (index, extent) in enumerate(zip(got.indices, got.extents, strict=True)):
-        if statuses[at] == Status.OK:
-            block = connection.arena[extent.offset : extent.offset + extent.length]
-            if not _native.copy(buffers[index], block):
-                statuses[at] = Status.LOST
+    statuses = bytearray()
+    with contextlib.closing(pin_blocks(connection, namespace, keys, block_bytes, statuses, deadline)) as parts:
+        for part in parts:
+            try:
+                copied = copy(part)
+            finally:
+                connection.release(part.lease)
+            # If the lease has expired, for example because this process was stopped, the slots may have been reused.
+            if not copied or time.monotonic() >= part.expires_at:
+                for run in part.runs:
+                    statuses[run.start : run.stop] = bytes([Status.TIMEOUT if copied else Status.LOST]) * len(run)
     return statuses
+
+
+def _validate(answer: object, arena_bytes: int, count: int, block_bytes: int) -> Pinned:
+    """Return a response after checking that each hit has the expected size, lies within the arena and has a lease."""
+    pinned = from_got(answer) if isinstance(answer, Got) else answer
+    if not isinstance(pinned, Pinned):
+        raise RemoteProtocolError("unexpected response to GET or PIN", got=type(answer).__name__)
+    if not all(start < stop <= count and status <= STATUS_MAX for start, stop, status in pinned.runs):
+        raise RemoteProtocolError("the agent's response has an invalid block index or status")
+    hits = sum(stop - start for start, stop, status in pinned.runs if status == Status.OK)
+    if len(pinned.offsets) != 8 * hits:
+        raise RemoteProtocolError("the hits and the offsets in the agent's response differ in length")
+    if hits:
+        if pinned.block_bytes != block_bytes or max(memoryview(pinned.offsets).cast("Q")) + block_bytes > arena_bytes:
+            raise RemoteProtocolError("the agent returned a block with the wrong size or outside the arena")
+        if not pinned.lease:
+            raise RemoteProtocolError("the agent returned a block without a lease")
+    return pinned
+
+
+def into_buffers(arena: memoryview, buffers: Sequence[memoryview], part: PinnedPart) -> bool:
+    """Copy pinned blocks into the buffers at their positions. Return False if some memory is inaccessible."""
+    return all(_native.copy(buffers[at], arena[offset : offset + buffers[at].nbytes]) for at, offset in part.blocks())

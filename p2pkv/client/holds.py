@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Sequence
 from typing import Self
 
 from p2pkv.client.connection import Connection
-from p2pkv.client.gets import GET_KEYS, validate_got
-from p2pkv.errors import DeadlineExceeded, P2PKVError
+from p2pkv.client.gets import STATUSES, pin_blocks
+from p2pkv.errors import InvalidArgument
 from p2pkv.types import Status
-from p2pkv.wire.engine import Keep
 
 
 class Hold:
@@ -36,27 +34,14 @@ class Hold:
 
     def take(self, connection: Connection, namespace: int, keys: Sequence[bytes], size: int, deadline: float) -> None:
         """Ask the agent to fetch and pin KV blocks, and record each block's status and memory view."""
-        try:
-            for first in range(0, len(keys), GET_KEYS):
-                batch, left_ms = list(keys[first : first + GET_KEYS]), max(0, int((deadline - time.monotonic()) * 1000))
-                answers = connection.responses(Keep(namespace, batch, left_ms), deadline=deadline)
-                with contextlib.closing(answers):
-                    while self._add(connection, next(answers), first, len(batch), size):
-                        pass
-        except DeadlineExceeded:
-            self.statuses = [Status.TIMEOUT if status is Status.LOST else status for status in self.statuses]
-        except P2PKVError:
-            pass
-
-    def _add(self, connection: Connection, answer: object, first: int, count: int, size: int) -> bool:
-        got = validate_got(answer, connection, count, size)
-        if got.lease:
-            self._leases.append((connection, got.lease))
-        for index, status, extent in zip(got.indices, got.statuses, got.extents, strict=True):
-            self.statuses[first + index] = Status(status)
-            if status == Status.OK:
-                self.blocks[first + index] = connection.arena[extent.offset : extent.offset + size]
-        return got.more
+        statuses = bytearray()
+        parts = pin_blocks(connection, namespace, keys, size, statuses, deadline, hold=True)
+        with contextlib.closing(parts), contextlib.suppress(InvalidArgument):  # the blocks' status is LOST
+            for part in parts:
+                self._leases.append((connection, part.lease))
+                for at, offset in part.blocks():
+                    self.blocks[at] = connection.arena[offset : offset + size]
+        self.statuses = list(map(STATUSES.__getitem__, statuses))
 
     def release(self) -> None:
         """Unpin the blocks. Their views must not be used afterwards. Idempotent."""

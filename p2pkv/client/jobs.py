@@ -21,6 +21,7 @@ dropped.
 """
 
 _LOST: Final = bytes([Status.LOST])
+_STATUS_BY_ORIGIN: Final = bytes([Status.MISS] + [Status.OK] * 255)
 _INVALID: Final = bytes([Status.INVALID])
 
 
@@ -82,9 +83,10 @@ class Jobs:
     def finish(self, job_id: int, kind: JobKind, keys: int, answer: msgspec.Struct | P2PKVError) -> None:
         """Convert the agent's response, or an error, to a job result and queue it."""
         if isinstance(answer, Matched):
-            ok = [source != BlockOrigin.NONE for source in answer.present]
-            statuses = answer.statuses or bytes(Status.OK if held else Status.MISS for held in ok)
-            result = JobResult(job_id, kind, ok, statuses, [SOURCE_NAMES.get(s) for s in answer.present])
+            ok, sources = list(map(bool, answer.present)), list(map(SOURCE_NAMES.get, answer.present))
+            result = JobResult(
+                job_id, kind, ok, answer.statuses or answer.present.translate(_STATUS_BY_ORIGIN), sources
+            )
         elif isinstance(answer, Done) and len(answer.statuses) == keys:
             good = STORED if kind == "store" else {Status.OK}
             result = JobResult(

@@ -19,7 +19,7 @@ from p2pkv.types import Layout
 from p2pkv.wire import pages, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.engine_types import EngineType
-from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
+from p2pkv.wire.fields import U32, U64, Delete, Deleted, Extent, FieldNames, Hashes, Name, PackedHashes, Text
 from p2pkv.wire.limits import KEYS_MAX, NODES_MAX, REGION_FILES_MAX, REPLICAS_MAX
 
 Slots = Annotated[list[U32], Meta(max_length=KEYS_MAX)]
@@ -148,11 +148,37 @@ class Done(msgspec.Struct, frozen=True, array_like=True):
     bytes_peer: U64
 
 
-class Get(msgspec.Struct, frozen=True, array_like=True):
+class Pin(msgspec.Struct, frozen=True, array_like=True):
     """Request to pin blocks in the agent's arena, first fetching any missing blocks within the deadline.
 
-    The agent responds with one or more GOT messages.
+    The agent responds with one or more PINNED messages. Their leases are long enough to copy the blocks. With ``hold``,
+    they last until the client releases them.
     """
+
+    namespace: U64
+    keys: PackedHashes
+    deadline_ms: U32
+    hold: bool = False
+
+
+class Pinned(msgspec.Struct, frozen=True, array_like=True):
+    """One part of the response to PIN. ``more`` is true if another part follows.
+
+    ``runs`` lists ranges of the request's keys as (start, stop, status). ``offsets`` has the arena offset of each block
+    with status OK, as packed 64-bit integers. ``lease`` keeps these blocks pinned until ``ttl_ms`` milliseconds after
+    the request reached the agent, and is 0 if there are none.
+    """
+
+    lease: U64
+    ttl_ms: U32
+    runs: Annotated[list[tuple[U32, U32, U32]], Meta(max_length=KEYS_MAX)]
+    offsets: Annotated[bytes, Meta(max_length=8 * KEYS_MAX)]
+    block_bytes: U64
+    more: bool
+
+
+class Get(msgspec.Struct, frozen=True, array_like=True):
+    """The form of PIN up to version 1.1.0. The agent responds with one or more GOT messages."""
 
     namespace: U64
     keys: Hashes
@@ -187,8 +213,8 @@ class Got(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReleaseLease(msgspec.Struct, frozen=True, array_like=True):
-    """An engine's request to release a lease, which unpins the KV blocks listed in a GOT response. The agent sends no
-    response.
+    """An engine's request to release a lease, which unpins the KV blocks of a PINNED or GOT response. The agent
+    sends no response.
     """
 
     lease: U64
@@ -352,6 +378,8 @@ CODEC: Final = Codec(
         EngineType.STORE: Store,
         EngineType.LOAD: Load,
         EngineType.DONE: Done,
+        EngineType.PIN: Pin,
+        EngineType.PINNED: Pinned,
         EngineType.GET: Get,
         EngineType.GOT: Got,
         EngineType.RELEASE: ReleaseLease,
@@ -376,6 +404,8 @@ CODEC: Final = Codec(
         EngineType.ATTACH_WORKER: pages.AttachWorker,
         EngineType.ATTACH_POOL: pages.AttachPool,
         EngineType.PAGES_CHANGED: pages.PagesChanged,
+        EngineType.LEASE_RUNS: pages.LeaseRuns,
+        EngineType.RUNS_LEASED: pages.RunsLeased,
         EngineType.LEASE_PAGES: pages.LeasePages,
         EngineType.PAGES_LEASED: pages.PagesLeased,
         EngineType.DESCRIBE_POOL: pages.DescribePool,

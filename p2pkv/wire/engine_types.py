@@ -36,6 +36,8 @@ class EngineType(enum.IntEnum):
     RETAINED = 89
     END_RETENTION = 90
     RETENTION_ENDED = 91
+    PIN = 92
+    PINNED = 93
     ERROR = 95
     ASK_FABRIC = 96
     FABRIC = 97
@@ -48,6 +50,8 @@ class EngineType(enum.IntEnum):
     POOL_DESCRIBED = 104
     RELEASE_PAGES = 105
     PAGES_RELEASED = 106
+    LEASE_RUNS = 107
+    RUNS_LEASED = 108
 
 
 ENGINE_PROTOCOL_MIN: Final = 3

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Sequence
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
+from p2pkv.errors import InvalidArgument
 from p2pkv.wire.limits import ERROR_FIELDS_MAX, KEYS_MAX, NAME_CHARS_MAX, TEXT_CHARS_MAX
 
 U16 = Annotated[int, Meta(ge=0, le=0xFFFF)]
@@ -21,6 +23,30 @@ Hashes = Annotated[list[BlockHash], Meta(max_length=KEYS_MAX)]
 Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 FieldNames = Annotated[list[Name], Meta(max_length=ERROR_FIELDS_MAX)]
+PackedHashes = bytes
+"""The msgpack encoding of :data:`Hashes`. A receiver can compare two of these without decoding them."""
+
+PACKED_READS: Final = "packed-reads"
+"""Feature of an agent that accepts PIN from engines, and LEASE_RUNS from engines and peers."""
+
+_hashes: Final[msgspec.msgpack.Decoder[list[bytes]]] = msgspec.msgpack.Decoder(Hashes)
+
+
+def pack_hashes(hashes: Sequence[bytes]) -> PackedHashes:
+    """Encode a list or tuple of block hashes."""
+    return msgspec.msgpack.encode(hashes)
+
+
+def unpack_hashes(packed: PackedHashes) -> list[bytes]:
+    """Decode block hashes.
+
+    Raises:
+        InvalidArgument: the encoding is malformed, or exceeds the limits of :data:`Hashes`.
+    """
+    try:
+        return _hashes.decode(packed)
+    except (msgspec.DecodeError, ValueError) as error:
+        raise InvalidArgument("the request's packed keys are malformed", reason=str(error)[:200]) from error
 
 
 class Extent(msgspec.Struct, frozen=True, array_like=True):

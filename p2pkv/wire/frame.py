@@ -94,7 +94,7 @@ class FrameDecoder:
                 end = start + HEADER_BYTES + length
                 if size < end:
                     break
-                body = bytes(data[start + HEADER_BYTES : end])
+                body = bytes(memoryview(data)[start + HEADER_BYTES : end])
                 start = end
                 yield Frame(message_type, request_id, flags, body)
         finally:

@@ -9,13 +9,18 @@ An engine sends a request that has a ``node`` field to its local agent, which fo
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_right
+from collections.abc import Sequence
 from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
+from p2pkv.ranges import Ranges
 from p2pkv.wire.codec import Codec
-from p2pkv.wire.fields import U32, U64, BlockHash, Name, Text
+from p2pkv.wire.fields import U32, U64, BlockHash, Name, PackedHashes, Text
+from p2pkv.wire.limits import KEYS_MAX
 
 PAGES_MAX: Final = 1_024
 """Maximum number of KV pages in one message. A message of this size occupies the agent's event loop for 1 to 2 ms."""
@@ -138,13 +143,61 @@ class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
     flush_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
 
 
-class LeasePages(msgspec.Struct, frozen=True, array_like=True):
-    """Request to locate blocks in engines' KV pages. The response is PAGES_LEASED.
+class LeaseRuns(msgspec.Struct, frozen=True, array_like=True):
+    """Request to locate blocks in engines' KV pages. The response is RUNS_LEASED.
 
     An engine worker sends this request to its agent to learn which blocks it can read from remote engines' pages. The
     agent then sends the request to the peers that hold the blocks. ``read_bytes`` is the number of bytes that the
-    worker will read from each block.
+    worker, or in a request to a peer all ranks together, will read from each block.
     """
+
+    namespace: U64
+    keys: PackedHashes
+    read_bytes: U32
+
+
+class RunLease(msgspec.Struct, frozen=True, array_like=True):
+    """A lease on the pages of one engine that hold some of a request's blocks. The engine may still overwrite them.
+
+    ``runs`` lists ascending ranges of the request's keys as (start, stop). ``pages`` has the page of each of these
+    blocks, as packed 32-bit integers.
+    """
+
+    node: U64
+    lease: U64
+    pool: Name
+    runs: Annotated[list[tuple[U32, U32]], Meta(max_length=KEYS_MAX)]
+    pages: Annotated[bytes, Meta(max_length=4 * KEYS_MAX)]
+
+    @classmethod
+    def of(cls, node: int, lease: int, pool: str, positions: Sequence[int], pages: Sequence[int]) -> RunLease:
+        """Pack strictly ascending positions and their pages."""
+        runs, at, indices = [], 0, range(len(positions))
+        while at < len(positions):  # within a run, position minus index is constant
+            end = bisect_right(indices, positions[at] - at, at, key=lambda index: positions[index] - index)
+            runs.append((positions[at], positions[end - 1] + 1))
+            at = end
+        return cls(node, lease, pool, runs, array("I", pages).tobytes())
+
+    @property
+    def positions(self) -> Ranges:
+        """The blocks' indices in the request."""
+        return Ranges.join(range(*run) for run in self.runs)
+
+    def fits(self, keys: int) -> bool:
+        """Return whether the runs ascend within a request for ``keys`` blocks, and each block has a page."""
+        bounds = [bound for run in self.runs for bound in run] + [keys]
+        return bounds == sorted(bounds) and 0 < len(self.pages) == 4 * len(self.positions)
+
+
+class RunsLeased(msgspec.Struct, frozen=True, array_like=True):
+    """Response to LEASE_RUNS, listing the pools and pages that hold the requested blocks."""
+
+    leases: Annotated[list[RunLease], Meta(max_length=KEYS_MAX)]
+
+
+class LeasePages(msgspec.Struct, frozen=True, array_like=True):
+    """The form of LEASE_RUNS up to version 1.1.0. The response is PAGES_LEASED."""
 
     namespace: U64
     keys: Chain
@@ -206,7 +259,7 @@ class PagesReleased(msgspec.Struct, frozen=True, array_like=True):
     expired.
     """
 
-    intact: Annotated[bytes, Meta(max_length=PAGES_MAX)]
+    intact: Annotated[bytes, Meta(max_length=KEYS_MAX)]
 
 
 class SavePages(msgspec.Struct, frozen=True, array_like=True):

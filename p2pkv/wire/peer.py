@@ -64,6 +64,8 @@ class PeerType(enum.IntEnum):
     DELETE = 28
     DELETED = 29
     ERROR = 31
+    LEASE_RUNS = 120
+    RUNS_LEASED = 121
     LEASE_PAGES = 32
     PAGES_LEASED = 33
     DESCRIBE_POOL = 34
@@ -503,6 +505,8 @@ CODEC: Final = Codec(
         PeerType.DELETE: Delete,
         PeerType.DELETED: Deleted,
         PeerType.ERROR: PeerError,
+        PeerType.LEASE_RUNS: pages.LeaseRuns,
+        PeerType.RUNS_LEASED: pages.RunsLeased,
         PeerType.LEASE_PAGES: pages.LeasePages,
         PeerType.PAGES_LEASED: pages.PagesLeased,
         PeerType.DESCRIBE_POOL: pages.DescribePool,

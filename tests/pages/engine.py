@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
@@ -48,7 +49,9 @@ class Engine:
 
     def load(self, keys: list[bytes], pages, within_s: float = PATIENCE_S) -> bool:
         """Load blocks into pages and return whether that succeeded. On success, verify every byte."""
-        loaded = all(worker.load(LAYOUT, keys, list(pages), time.monotonic() + within_s) for worker in self.workers)
+        pages, deadline = list(pages), time.monotonic() + within_s
+        with ThreadPoolExecutor(len(self.workers)) as ranks:
+            loaded = all(list(ranks.map(lambda worker: worker.load(LAYOUT, keys, pages, deadline), self.workers)))
         for key, page in zip(keys, pages, strict=True) if loaded else ():
             assert np.array_equal(np.concatenate(self.memory[:, :, page], axis=1), block_of(key)), "WRONG KV"
         return loaded

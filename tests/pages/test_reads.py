@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from p2pkv.client import gets
 from p2pkv.connectors.pages import direct, worker
 from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.types import Tier
@@ -61,6 +62,20 @@ def test_workers_with_rdma_read_directly_although_their_agents_have_none(cluster
     monkeypatch.setattr(direct.DirectReader, "read", Mock(side_effect=PeerUnavailable("another rail")))
     assert reader.load(keys, range(4, 8))
     b.wait_for_counter("p2pkv_hbm_direct_read_failures_total", 1)
+
+
+@pytest.mark.parametrize("kind", [NIXL])
+def test_fragmented_load_works_with_packed_and_legacy_messages(cluster, start, kind, monkeypatch):
+    a, b = cluster.start(2, **options(kind))
+    start(a).compute(keys := new_keys(9), range(8, -1, -1))
+    local, cache = [keys[at] for at in (1, 4, 5)], b.open(LAYOUT)
+    assert all(cache.put(local, [block_of(key) for key in local]))
+    visible(cache, keys)
+    assert start(b, ranks=2).load(keys, range(10, 19))
+    for module in (worker, gets):
+        monkeypatch.setattr(module, "PACKED_READS", "unknown to the agent")
+    assert start(b, ranks=2).load(keys, range(10, 19))
+    assert b.metric('p2pkv_get_blocks_total{source="peer"}') + b.metric('p2pkv_get_blocks_total{source="local"}') == 18
 
 
 def test_evicted_pages_are_reloaded_from_arena(cluster, start):

@@ -7,13 +7,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from p2pkv.agent.cache.reader import BlockReader, SettledBlocks, without
+from p2pkv.agent.cache.reader import BlockReader, SettledBlocks
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.fetch.cost_model import EngineDeadlines, LoadDeadlines
 from p2pkv.fetch.destination import Fetched
 from p2pkv.fetch.plan import Prefill
 from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
 from p2pkv.transport.io_workers import CopyOperation
 from p2pkv.types import Status
 from p2pkv.wire.engine import Done
@@ -48,7 +49,7 @@ class RegionLoad(BlockReader):
         deadline_s: float,
         holder: int,
     ) -> None:
-        super().__init__(service, namespace, keys, deadline_s, holder, service.lease_ttl_s)
+        super().__init__(service, Chain.of(namespace, keys), deadline_s, holder, service.lease_ttl_s)
         self._region = region
         self._addresses = region.addresses(slots)
         self._block_bytes = service.store.block_bytes(namespace)
@@ -83,18 +84,17 @@ class RegionLoad(BlockReader):
         self._end_if_idle()
 
     def _begin(self, race: EngineDeadlines) -> None:
-        service, namespace, keys = self._service, self._namespace, self._keys
-        local, missing = self._split_local(range(len(keys)))
-        if local:
+        positions = Ranges.span(0, len(self._chain))
+        if local := self._local(positions):
             self._start_copy(local, BlockOrigin.LOCAL)
-        if not missing:
+        if not (missing := positions - local):
             return
         if self._prefill is not None:
-            planned = service.plan(Chain.of(namespace, keys), self._prefill)
-            self._deadlines = LoadDeadlines(race, planned, len(keys), self._prefill, time.monotonic())
+            planned = self._service.plan(self._chain, self._prefill)
+            self._deadlines = LoadDeadlines(race, planned, len(positions), self._prefill, time.monotonic())
         self._fetch_into_region(missing)
 
-    def _fetch_into_region(self, positions: Sequence[int]) -> None:
+    def _fetch_into_region(self, positions: Ranges) -> None:
         self._fetch(positions, places=self._addresses, until=None if self._deadlines is None else self._deadlines.until)
 
     def _on_fetched(self, fetched: Fetched) -> None:
@@ -112,17 +112,15 @@ class RegionLoad(BlockReader):
         elif status is Status.OK:
             self._start_copy(positions, BlockOrigin.PEER)
         else:
-            for position in positions:
-                self._statuses[position] = status
+            positions.fill(self._statuses, status)
             if self._lacks_capacity(status):
                 self._start_copy(positions, BlockOrigin.PEER)
         if self._deadlines is not None and status is Status.OK:
             self._deadlines.on_received(positions)
 
-    def _mark_loaded(self, positions: Sequence[int], source: BlockOrigin) -> None:
-        statuses, sources, ok = self._statuses, self._sources, Status.OK
-        for position in positions:
-            statuses[position], sources[position] = ok, source
+    def _mark_loaded(self, positions: Ranges, source: BlockOrigin) -> None:
+        positions.fill(self._statuses, Status.OK)
+        positions.fill(self._sources, source)
         self._record_progress()
 
     def _end_if_idle(self) -> None:
@@ -145,6 +143,7 @@ class RegionLoad(BlockReader):
         local, peer = self._sources.count(BlockOrigin.LOCAL), self._sources.count(BlockOrigin.PEER)
         if not self._cancelled:
             recomputed = statuses.count(Status.RECOMPUTE)
+            prefix = len(statuses) - len(statuses.lstrip(_OK))  # the engine recomputes all blocks after a gap
             self._service.stats.record(
                 self._namespace,
                 local=local - self._from_disk,
@@ -152,14 +151,14 @@ class RegionLoad(BlockReader):
                 peer=peer,
                 missed=len(statuses) - local - peer - recomputed,
                 recomputed=recomputed,
-                usable=range(len(statuses) - len(statuses.lstrip(_OK))),  # the engine recomputes all blocks after a gap
+                usable=Ranges.span(0, prefix),
                 prefill=self._prefill,
             )
         return Done(statuses, bytes(self._sources), local * self._block_bytes, peer * self._block_bytes)
 
     # --- copies from the arena
 
-    def _start_copy(self, positions: Sequence[int], source: BlockOrigin) -> None:
+    def _start_copy(self, positions: Ranges, source: BlockOrigin) -> None:
         """Pin KV blocks and start a task that copies them to the engine's region.
 
         The blocks are pinned immediately so that fetches for the same load cannot evict them.
@@ -174,50 +173,49 @@ class RegionLoad(BlockReader):
             self._error = task.exception() or self._error
         self._end_if_idle()
 
-    async def _copy(self, waiting: Sequence[int], pinned: SettledBlocks) -> None:
+    async def _copy(self, waiting: Ranges, pinned: SettledBlocks) -> None:
         """Copy KV blocks from the arena to the engine's region, in batches that fit the engine's lease limit.
 
         Blocks that are evicted before they can be copied are fetched again.
         """
         while True:
-            if pinned.indices:
-                waiting = without(waiting, await self._write(pinned))
+            if pinned.positions:
+                waiting -= await self._write(pinned)
             if not waiting or self._cancelled or time.monotonic() >= self._deadline:
                 return
-            if not pinned.indices:
+            if not pinned.positions:
                 pause_s = self._retry_pause_s(len(waiting))
                 if pause_s is None:
-                    for i in waiting:
-                        if self._statuses[i] == Status.TIMEOUT:
-                            self._statuses[i] = Status.BUSY
+                    (waiting & Ranges.where(self._statuses, Status.TIMEOUT)).fill(self._statuses, Status.BUSY)
                     return
                 await asyncio.sleep(pause_s)
-                if not self._cancelled and not any(self._present(waiting)):
-                    self._fetch_into_region(sorted(waiting))
+                if not self._cancelled and not self._local(waiting):
+                    self._fetch_into_region(waiting)
                     return
             pinned = self._pin(waiting, pinned.source)
 
-    async def _write(self, pinned: SettledBlocks) -> Sequence[int]:
+    async def _write(self, pinned: SettledBlocks) -> Ranges:
         """Copy up to :data:`COPY_BYTES` of pinned KV blocks to the engine's region, and release their lease.
 
         Return the request positions of the blocks that were processed.
         """
         service, base = self._service, self._service.blocks.arena.base_address
-        positions = pinned.indices[: max(1, COPY_BYTES // self._block_bytes)]
-        items = [
-            (self._addresses[i], base + extent.offset, extent.length)
-            for i, extent in zip(positions, pinned.extents, strict=False)
-        ]
+        positions = pinned.positions[: max(1, COPY_BYTES // self._block_bytes)]
         try:
-            copied = await service.io.copy(
-                CopyOperation.COPY, items, deadline_s=max(0.0, self._deadline - time.monotonic())
+            copied = await service.io.copy_blocks(
+                CopyOperation.COPY,
+                positions.pick_words(self._addresses),
+                pinned.offsets[: 8 * len(positions)],
+                self._block_bytes,
+                source_base=base,
+                deadline_s=max(0.0, self._deadline - time.monotonic()),
             )
         finally:
             lease_valid = service.blocks.release(pinned.lease, self._holder)
-        for i, ok in zip(positions, copied.ok, strict=True):
-            if ok and lease_valid:
-                self._mark_loaded([i], pinned.source)
-            elif lease_valid and time.monotonic() < self._deadline:
-                self._statuses[i] = Status.INVALID
+        if lease_valid:
+            if loaded := positions.having(copied.ok):
+                self._mark_loaded(loaded, pinned.source)
+            if (failed := positions - loaded) and time.monotonic() < self._deadline:
+                failed.fill(self._statuses, Status.INVALID)
                 self._region.fail()
         return positions

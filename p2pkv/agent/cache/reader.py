@@ -7,40 +7,43 @@ arena under leases, and :class:`~.loads.RegionLoad` writes them into the engine'
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import msgspec
 
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.fetch.destination import Fetched
 from p2pkv.index.chain import Chain
-from p2pkv.ranges import Ranges
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
-from p2pkv.wire.fields import Extent
 
 
 class SettledBlocks(msgspec.Struct, frozen=True):
     """A group of KV blocks that belong to one read request and have the same outcome. Either the blocks are pinned in
     the arena and ``lease`` is the lease id, or they could not be read and ``status`` is the error.
+
+    ``offsets`` has the pinned blocks' arena offsets as packed 64-bit integers. ``promoted`` is true if the blocks came
+    from another tier of this node.
     """
 
-    indices: Sequence[int]
+    positions: Ranges
     status: Status
     source: BlockOrigin = BlockOrigin.NONE
     lease: int = 0
-    extents: Sequence[Extent] = ()
+    expires_at: float = 0.0
+    offsets: bytes = b""
+    promoted: bool = False
 
 
 class BlockReader(ABC):
     """Base class for an engine's request to read KV blocks. The request is driven by event loop callbacks instead of an
     asyncio task.
 
-    Methods identify a block by its position, which is an index into the ``keys`` list of block hashes.
+    Methods identify a block by its position, which is an index into ``chain``.
 
     Args:
         holder: the id of the lease holder for which the blocks are pinned.
@@ -50,15 +53,15 @@ class BlockReader(ABC):
     def __init__(
         self,
         service: CacheService,
-        namespace: int,
-        keys: Sequence[bytes],
+        chain: Chain,
         deadline_s: float,
         holder: int,
         lease_ttl_s: float,
     ) -> None:
         self._service = service
-        self._namespace = namespace
-        self._keys = keys
+        self._namespace = chain.namespace
+        self._chain = chain
+        self._keys = chain.hashes
         self._deadline = time.monotonic() + deadline_s
         self._holder = holder
         self._lease_ttl_s = lease_ttl_s
@@ -93,47 +96,32 @@ class BlockReader(ABC):
         else:
             self._verifying.add_done_callback(lambda _: self._end_if_idle() if self._cancelled else begin())
 
-    def _present(self, positions: Sequence[int]) -> bytes:
-        """Return one byte per requested position: 1 if the KV block at that position is in the arena, and 0
-        otherwise."""
-        return self._service.store.present(self._namespace, self._keys_at(positions))
+    def _local(self, positions: Ranges) -> Ranges:
+        """Return the positions whose KV blocks are in the arena."""
+        return positions.having(self._service.store.present(self._namespace, positions.pick(self._keys)))
 
-    def _split_local(self, positions: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
-        """Split ``positions`` into the KV blocks that are in the arena and the blocks that are missing from it."""
-        present = self._present(positions)
-        if 1 not in present:
-            return (), positions
-        local = list(itertools.compress(positions, present))
-        return local, without(positions, local)
-
-    def _pin(self, positions: Sequence[int], source: BlockOrigin) -> SettledBlocks:
+    def _pin(self, positions: Ranges, source: BlockOrigin, *, promoted: bool = False) -> SettledBlocks:
         """Pin the given KV blocks under a single lease, up to the engine's lease limit. Blocks missing from the arena
         are skipped.
         """
-        pinned = self._service.store.pin(
-            self._namespace,
-            self._keys_at(positions),
-            self._lease_ttl_s,
-            time.monotonic(),
-            self._holder,
-            verified_only=True,
+        keys, now = positions.pick(self._keys), time.monotonic()
+        pinned = self._service.store.pin_range(
+            self._namespace, keys, self._lease_ttl_s, now, self._holder, verified_only=True
         )
-        indices, extents = [], []
-        if pinned.lease_id:
-            for position, block in zip(positions, pinned.blocks, strict=True):
-                if block is not None:
-                    indices.append(position)
-                    extents.append(Extent(block.offset, block.length))
-            self._on_delivered(indices)
-        return SettledBlocks(indices, Status.OK, source, pinned.lease_id, extents)
+        if not pinned.lease_id:
+            return SettledBlocks(EMPTY, Status.OK, source)
+        hits = Ranges.where(pinned.blocks.found)
+        positions, offsets = positions.at(hits), hits.pick_bytes(pinned.blocks.offsets(), 8)
+        self._on_delivered(positions)
+        return SettledBlocks(positions, Status.OK, source, pinned.lease_id, pinned.expires_at, offsets, promoted)
 
-    def _on_delivered(self, positions: Sequence[int]) -> None:
+    def _on_delivered(self, positions: Ranges) -> None:
         """Report blocks that the engine no longer needs the arena to keep, so that borrowed ones are evicted first."""
         if (loans := self._service.loans) is not None and loans.active:
-            loans.on_delivered(Chain.of(self._namespace, self._keys_at(positions)))
+            loans.on_delivered(self._chain.pick(positions))
 
     def _fetch(
-        self, positions: Sequence[int], *, places: Sequence[int] = (), until: Callable[[int], float] | None = None
+        self, positions: Ranges, *, places: array[int] | None = None, until: Callable[[int], float] | None = None
     ) -> None:
         """Start fetching KV blocks into the arena. Blocks that no node holds are immediately reported as misses, in a
         single callback. A borrowed prompt is fetched in parts, so that it displaces few of this node's own blocks.
@@ -145,27 +133,25 @@ class BlockReader(ABC):
                 the block is faster than waiting for it.
         """
         service, namespace = self._service, self._namespace
-        known = service.holders.fetchable(namespace, self._keys_at(positions))
-        if 0 in known:
-            available = list(itertools.compress(positions, known))
-            self._on_fetched(Fetched(Ranges.of(without(positions, available)), Status.MISS, False))
-            positions = available
+        if unknown := positions.having(service.holders.available(self._chain.pick(positions)), 0):
+            self._on_fetched(Fetched(unknown, Status.MISS, False))
+            positions -= unknown
         if positions:
-            window = service.loans and service.loans.window(namespace, self._keys[positions[-1]])
+            window = service.loans and service.loans.window(namespace, self._keys[positions.stop - 1])
             count, heads = window or len(positions), service.blocks.heads
             self._oversized = self._oversized or heads.oversized(namespace, self._keys)
             if self._oversized:
                 count = min(count, heads.part_blocks(namespace))
-            self._fetch_part(positions, count, places, until)
+            self._fetch_part(positions, count, places or array("Q"), until)
 
     def _fetch_part(
-        self, positions: Sequence[int], count: int, places: Sequence[int], until: Callable[[int], float] | None
+        self, positions: Ranges, count: int, places: array[int], until: Callable[[int], float] | None
     ) -> None:
         """Fetch the first ``count`` of the positions, and then the others in the same way."""
 
         part, rest = positions[:count], positions[count:]
         heads, prompt = self._service.blocks.heads, self._oversized
-        surplus = heads.prepare_fetch(prompt, self._keys_at(part)) if prompt else None
+        surplus = heads.prepare_fetch(prompt, part.pick(self._keys)) if prompt else None
 
         def on_fetched(fetched: Fetched) -> None:
             nonlocal rest
@@ -174,8 +160,8 @@ class BlockReader(ABC):
             else:
                 self._on_fetched(fetched)
             if rest and fetched.status is Status.RECOMPUTE:  # the engine also recomputes everything after these blocks
-                skipped, rest = rest, ()
-                self._on_fetched(Fetched(Ranges.of(skipped), Status.RECOMPUTE, False))
+                skipped, rest = rest, EMPTY
+                self._on_fetched(Fetched(skipped, Status.RECOMPUTE, False))
 
         def on_done(fetching: asyncio.Future[None]) -> None:
             self._fetches.remove(fetching)  # the fetcher logs its own errors
@@ -189,28 +175,17 @@ class BlockReader(ABC):
 
         left_s = self._deadline - time.monotonic()
         fetching = self._service.fetcher.fetch(
-            Chain.of(self._namespace, self._keys),
-            left_s,
-            on_fetched,
-            positions=Ranges.of(part),
-            places=array("Q", places),
-            until=until,
+            self._chain, left_s, on_fetched, positions=part, places=places, until=until
         )
         self._fetches.add(fetching)
         fetching.add_done_callback(on_done)
 
     def _deliver_and_delete(self, fetched: Fetched, surplus: set[bytes]) -> None:
         """Deliver blocks, and delete those in ``surplus``. The reader's lease keeps their slots until it has read."""
-        store, keys = self._service.store, [key for key in self._keys_at(fetched.positions) if key in surplus]
-        in_use = store.spare_unevictable(self._namespace, keys)
+        store, keys = self._service.store, list(filter(surplus.__contains__, fetched.positions.pick(self._keys)))
+        unused = Ranges.where(store.spare_unevictable(self._namespace, keys), 0)
         self._on_fetched(fetched)
-        for key, spared in zip(keys, in_use, strict=True):
-            if not spared:
-                store.delete(self._namespace, key)
-
-    def _keys_at(self, positions: Sequence[int]) -> Sequence[bytes]:
-        keys = self._keys
-        return keys if positions == range(len(keys)) else [keys[i] for i in positions]
+        store.delete_range(self._namespace, unused.pick(keys))
 
     def _lacks_capacity(self, status: Status) -> bool:
         """Return whether ``status`` means that a fetch failed for lack of arena capacity. Such a fetch may succeed
@@ -231,11 +206,3 @@ class BlockReader(ABC):
         """
         if self._waiting_since:
             self._service.capacity_wait.record_progress()
-
-
-def without(positions: Sequence[int], excluded: Sequence[int]) -> Sequence[int]:
-    """Return ``positions`` with the elements of ``excluded`` removed. ``excluded`` must be a subset of
-    ``positions``."""
-    if len(excluded) == len(positions):
-        return ()
-    return list(itertools.filterfalse(set(excluded).__contains__, positions)) if excluded else positions

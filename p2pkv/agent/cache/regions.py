@@ -11,8 +11,10 @@ import logging
 import mmap
 import os
 import stat
+from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
+from operator import add, mul
 from typing import Final
 
 from p2pkv import _native, memfd
@@ -78,7 +80,7 @@ class MappedRegion:
                 if error or self._closing:
                     return
 
-    def addresses(self, slots: Sequence[int]) -> list[int]:
+    def addresses(self, slots: Sequence[int]) -> array[int]:
         """Return the start address of each slot.
 
         Raises:
@@ -90,11 +92,9 @@ class MappedRegion:
             raise InvalidArgument(
                 "a requested slot is outside the engine's shared memory region", slot=max(slots), slots=self.slots
             )
-        size = self.slot_bytes
-        if len(self._bases) == 1:
-            base = self._bases[0]
-            return [base + slot * size for slot in slots]
-        return [self._bases[bisect_right(self._firsts, slot) - 1] + slot * size for slot in slots]
+        files = map(bisect_right, itertools.repeat(self._firsts[1:]), slots)
+        bases = map(self._bases.__getitem__, files) if len(self._bases) > 1 else itertools.repeat(self._bases[0])
+        return array("Q", map(add, bases, map(mul, slots, itertools.repeat(self.slot_bytes))))
 
     def fail(self) -> None:
         """Log a warning, once per region, that a page of the engine's shared memory is inaccessible.

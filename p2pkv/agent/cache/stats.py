@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from p2pkv.fetch.plan import Prefill
+from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout
 
@@ -63,7 +64,7 @@ class CacheStats:
         peer: int = 0,
         missed: int = 0,
         recomputed: int = 0,
-        usable: Sequence[int] = (),
+        usable: Ranges = EMPTY,
         prefill: Prefill | None = None,
     ) -> None:
         """Update the hit and miss counters for a read request.
@@ -147,7 +148,8 @@ class Savings:
 
         ``prefill`` is the prefill rate that the engine sent with the request, if any.
         """
-        self._add(namespace, len(positions), sum(positions), prefill)
+        positions_sum = sum((run.start + run.stop - 1) * len(run) // 2 for run in Ranges.of(positions).runs)
+        self._add(namespace, len(positions), positions_sum, prefill)
 
     def record_lookup(self, namespace: int, blocks: int) -> None:
         """Record a prefix lookup. Only vLLM's count, because other clients repeat their lookups or skip them."""

@@ -1,6 +1,6 @@
 """Handles one engine connection: handshake, request dispatch, responses and cleanup.
 
-GET and LOAD requests are driven by event loop callbacks. Other requests that have to wait run as asyncio tasks. After a
+PIN and LOAD requests are driven by event loop callbacks. Other requests that have to wait run as asyncio tasks. After a
 disconnect, unreleased leases are left to expire, because the engine process may still be reading the arena. Holds
 last until it has unmapped the arena.
 """
@@ -21,8 +21,8 @@ from typing import Final
 import msgspec
 
 from p2pkv import fence
-from p2pkv.agent.cache.gets import BlockGet
 from p2pkv.agent.cache.loads import RegionLoad
+from p2pkv.agent.cache.pins import PinRequest
 from p2pkv.agent.cache.reader import SettledBlocks
 from p2pkv.agent.cache.regions import DESCRIPTORS_HINT
 from p2pkv.agent.engine.legacy_namespaces import LegacyNamespaces
@@ -45,28 +45,28 @@ from p2pkv.wire.engine import (
     EngineError,
     FailedCheck,
     Get,
-    Got,
-    Keep,
     Load,
     Ok,
     Open,
+    Pin,
+    Pinned,
     Ready,
     ReleaseLease,
     UnmapRegion,
 )
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX, ENGINE_PROTOCOL_MIN
-from p2pkv.wire.fields import Extent
+from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.frame import Frame
+from p2pkv.wire.legacy_reads import from_get, to_got
 from p2pkv.wire.limits import HOLD_S
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 
 log = logging.getLogger(__name__)
 
-AnyRequest = Get | Load | ReleaseLease | RequestWithFds | Request
+AnyRequest = Pin | Get | Load | ReleaseLease | RequestWithFds | Request
 ReleaseRequest = ReleaseLease | UnmapRegion
 Send = Callable[[bytes], None]
-EMPTY_EXTENT: Final = Extent(0, 0)
 UNMAP_POLL_S: Final = 0.25
 
 _ids = itertools.count(1)
@@ -102,8 +102,8 @@ class EngineConnection:
         """An additional socket for GET and RELEASE requests, provided to clients that use older protocol versions."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._session = EngineSession(context, user_of(sock), self.id, self.is_connected)
-        self._pending_gets: set[BlockGet] = set()
-        self._long_leases: set[int] = set()  # long-lived leases from KEEP requests
+        self._pending_gets: set[PinRequest] = set()
+        self._long_leases: set[int] = set()  # of holds
         self._tag = 0  # identifies the engine's mapping of the arena
         self._attached: Attach | None = None
         self._legacy: LegacyNamespaces | None = None
@@ -151,7 +151,7 @@ class EngineConnection:
         self._session.close_caches()
         for task in self._tasks:
             task.cancel()
-        for get in self._pending_gets:
+        for get in list(self._pending_gets):
             get.cancel()
         if self._long_leases:
             self._release_holds_once_unmapped(time.monotonic() + HOLD_S)
@@ -250,7 +250,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [RETENTION, RETENTION_PARTS, MATCH_BATCHES],
+            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS],
         )
         descriptors: list[int] = []
         try:
@@ -273,8 +273,8 @@ class EngineConnection:
     # --- requests
 
     def _on_request(self, message: AnyRequest, request_id: int) -> None:
-        if isinstance(message, Get):
-            self._on_get(message, request_id)
+        if isinstance(message, (Pin, Get)):
+            self._on_pin(message, request_id, self._wire.send)
         elif isinstance(message, Load):
             self._session.load(message, partial(self._on_loaded, request_id))
         elif isinstance(message, ReleaseLease):
@@ -309,24 +309,38 @@ class EngineConnection:
         self._long_leases.discard(message.lease)
         self._service.store.release(message.lease, time.monotonic(), self.id)
 
-    def _on_get(self, message: Get, request_id: int, send: Send | None = None) -> None:
-        self._session.check_namespace(message.namespace)
-        keep = isinstance(message, Keep)
-        send_got = partial(self._send_got, send or self._wire.send, request_id, time.monotonic(), keep)
-        get = BlockGet(
+    def _on_pin(self, message: Pin | Get, request_id: int, send: Send) -> None:
+        block_bytes = self._session.check_namespace(message.namespace).block_bytes
+        pin, received_at = from_get(message) if isinstance(message, Get) else message, time.monotonic()
+        lease_ttl_s = HOLD_S if pin.hold else self._service.lease_ttl_s
+
+        def respond(settled: SettledBlocks, more: bool) -> None:
+            if self._closed:
+                return
+            # The engine counts the TTL from before it sent the request, so its lease never ends later than the agent's.
+            ttl_ms = int((settled.expires_at - received_at) * 1000) if settled.lease else 0
+            if pin.hold and settled.lease:
+                self._long_leases.add(settled.lease)
+            runs = [(run.start, run.stop, int(settled.status)) for run in settled.positions.runs]
+            pinned = Pinned(settled.lease, ttl_ms, runs, settled.offsets, block_bytes, more)
+            send(CODEC.encode(pinned if pin is message else to_got(pinned, settled.source), request_id))
+
+        request = PinRequest(
             self._service,
-            message.namespace,
-            message.keys,
-            deadline_s(message),
+            deadline_s(pin),
             self.id,
-            lease_ttl_s=HOLD_S if keep else self._service.lease_ttl_s,
+            lease_ttl_s=lease_ttl_s,
             counted=self._session.pages.counted,
-            wait_for_room=not (keep or self._long_leases),
-            on_settled=send_got,
+            wait_for_room=not (pin.hold or self._long_leases),
+            respond=respond,
             on_done=self._pending_gets.discard,
         )
-        self._pending_gets.add(get)
-        get.start()
+        self._pending_gets.add(request)
+        try:
+            self._session.pin(pin, request)
+        except InvalidArgument:
+            self._pending_gets.discard(request)
+            raise
 
     def _open_get_socket(self) -> int:
         """Create the additional socket pair for GET and RELEASE requests, and return the file descriptor of the
@@ -340,7 +354,7 @@ class EngineConnection:
             if isinstance(message, Get):
                 try:
                     self._admit(message)
-                    self._on_get(message, frame.request_id, wire.send)
+                    self._on_pin(message, frame.request_id, wire.send)
                 except P2PKVError as error:
                     self._reject(frame.request_id, error, wire.send)
             elif isinstance(message, ReleaseLease):
@@ -361,21 +375,6 @@ class EngineConnection:
         )
         wire.start()
         return engine_end.detach()
-
-    def _send_got(
-        self, send: Send, request_id: int, received_at: float, keep: bool, settled: SettledBlocks, more: bool
-    ) -> None:
-        if self._closed:
-            return
-        # The engine counts the TTL from before it sent the request, so its lease never ends later than the agent's.
-        waited, lease, count = time.monotonic() - received_at, settled.lease, len(settled.indices)
-        ttl_s = (HOLD_S if keep else self._service.lease_ttl_s) + waited if lease else 0.0
-        if keep and lease:
-            self._long_leases.add(lease)
-        statuses, sources = bytes([settled.status]) * count, bytes([settled.source]) * count
-        extents = list(settled.extents) or [EMPTY_EXTENT] * count
-        got = Got(lease, int(ttl_s * 1000), list(settled.indices), statuses, sources, extents, more)
-        send(CODEC.encode(got, request_id))
 
     def _on_loaded(self, request_id: int, load: RegionLoad, answer: Done | BaseException) -> None:
         self._session.loads.remove(load)

@@ -13,6 +13,7 @@ import msgspec
 
 from p2pkv.agent.cache.delete import Deletes
 from p2pkv.agent.cache.loads import OnDone, RegionLoad
+from p2pkv.agent.cache.pins import PinRequest, SharedGet
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.writer import store_blocks
@@ -27,12 +28,12 @@ from p2pkv.agent.state import NodeState
 from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.plan import Prefill
+from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.types import Layout
 from p2pkv.wire.engine import (
-    Get,
     Load,
     MapRegion,
     Matched,
@@ -40,13 +41,14 @@ from p2pkv.wire.engine import (
     Ok,
     Open,
     Opened,
+    Pin,
     Prefetch,
     Replicate,
     Store,
     UnmapRegion,
     Warm,
 )
-from p2pkv.wire.fields import Delete
+from p2pkv.wire.fields import Delete, unpack_hashes
 from p2pkv.wire.pages import AttachPool, AttachWorker
 from p2pkv.wire.retention import EndRetention, Retain
 
@@ -81,7 +83,7 @@ class EngineContext:
     open_errors: OpenErrors = field(default_factory=OpenErrors)
 
 
-def deadline_s(message: Get | Store | Load | Prefetch) -> float:
+def deadline_s(message: Pin | Store | Load | Prefetch) -> float:
     """Return a request's timeout in seconds, capped at :data:`DEADLINE_MS_MAX`."""
     return min(message.deadline_ms, DEADLINE_MS_MAX) / 1000
 
@@ -107,7 +109,7 @@ class EngineSession:
         self._prompts = EnginePrompts(context.order, context.listeners)
         self._deadlines = EngineDeadlines()
         self.loads: set[RegionLoad] = set()
-        self.pages = PagesSession(context.hbm, self.check_namespace, is_connected)
+        self.pages = PagesSession(context.hbm, holder, self.check_namespace, is_connected)
 
     def handle(self, message: Request) -> msgspec.Struct | PendingResponse:
         """Execute a request, and return its response or a coroutine that produces it."""
@@ -153,6 +155,23 @@ class EngineSession:
         if counted and found.anywhere < len(chain):
             self._prompts.on_miss()
         return found
+
+    def pin(self, message: Pin, request: PinRequest) -> None:
+        """Start a PIN request. The ranks of a replica share one read, so only the first one's keys are decoded."""
+
+        def blocks() -> Chain:
+            return Chain.of(message.namespace, unpack_hashes(message.keys))
+
+        if message.hold or (replica := self.pages.replica) is None:
+            request.read(blocks())
+            return
+        replica.pins.join(
+            self.pages.worker,
+            message.namespace,
+            message.keys,
+            request,
+            lambda _: SharedGet(self._service, blocks(), deadline_s(message), replica.holder),
+        )
 
     def load(self, message: Load, on_done: OnDone) -> None:
         """Start a LOAD request and add it to :attr:`loads`. The ``on_done`` callback must remove the request from that

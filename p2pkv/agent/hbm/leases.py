@@ -18,21 +18,24 @@ from p2pkv.agent.hbm.pools import LocatedPages, Pool, Pools
 from p2pkv.errors import Busy
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.limited_log import LimitedLog
+from p2pkv.wire.fields import unpack_hashes
+from p2pkv.wire.legacy_reads import from_lease_pages, to_pages_leased
 from p2pkv.wire.pages import (
     DescribePool,
     LeasePages,
-    PageLease,
-    PagesLeased,
+    LeaseRuns,
     PagesReleased,
     PoolDescribed,
     ReleasePages,
+    RunLease,
+    RunsLeased,
 )
 
 log = logging.getLogger(__name__)
 
 LEASES_MAX: Final = 1_024
-"""Maximum number of concurrent leases on this node's GPU pages. Each reading rank holds one lease per load request and
-page pool, so this allows 128 concurrent loads at tensor-parallel size 8.
+"""Maximum number of concurrent leases on this node's GPU pages. A load holds one lease per page pool, or
+one per rank and pool if its agent has version 1.1.0 or earlier.
 """
 
 
@@ -57,7 +60,8 @@ class PageLeases:
         self.refused = 0
         """Number of GPU page lease requests that were rejected because the limit of concurrent leases was reached."""
         self._log = LimitedLog(log)
-        network.on(LeasePages, self._lease)
+        network.on(LeaseRuns, self._lease)
+        network.on(LeasePages, lambda sender, message: to_pages_leased(self._lease(sender, from_lease_pages(message))))
         network.on(DescribePool, self._describe)
         network.on(ReleasePages, self._release)
 
@@ -69,9 +73,9 @@ class PageLeases:
         while self._leases and self._leases[oldest := next(iter(self._leases))][0] <= time.monotonic():
             self._end(oldest)
 
-    def _lease(self, sender: object, message: LeasePages) -> PagesLeased:
+    def _lease(self, sender: object, message: LeaseRuns) -> RunsLeased:
         leases = []
-        for found in self._pools.find(message.namespace, message.keys):
+        for found in self._pools.find(message.namespace, unpack_hashes(message.keys)):
             if not all(worker.pages.nixl for worker in found.workers):
                 continue
             if len(self._leases) >= LEASES_MAX:
@@ -86,8 +90,8 @@ class PageLeases:
             self._readers[found.pool] += 1
             for worker in found.workers:
                 worker.serve(self._ttl_s)
-            leases.append(PageLease(self._node, lease_id, found.pool.spec.workers[0], found.positions, found.pages))
-        return PagesLeased(leases)
+            leases.append(RunLease.of(self._node, lease_id, found.pool.spec.workers[0], found.positions, found.pages))
+        return RunsLeased(leases)
 
     def _describe(self, sender: object, message: DescribePool) -> PoolDescribed:
         if message.lease not in self._leases:
@@ -97,7 +101,7 @@ class PageLeases:
     def _release(self, sender: object, message: ReleasePages) -> PagesReleased:
         intact = self._end(message.lease).intact() if message.lease in self._leases else b""
         if message.took_us:
-            self.pages.update(intact=sum(intact), overwritten=intact.count(0))
+            self.pages.update(intact=intact.count(1), overwritten=intact.count(0))
         return PagesReleased(intact)
 
     def _end(self, lease_id: int) -> LocatedPages:

@@ -14,19 +14,26 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.stats import Counted
 from p2pkv.errors import P2PKVError
 from p2pkv.fetch.estimates import RateSample
-from p2pkv.fetch.plan import Assignment, Source
+from p2pkv.fetch.plan import Source
 from p2pkv.fetch.stats import Pulled
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.index.chain import Chain
+from p2pkv.ranges import Ranges
 from p2pkv.types import Status, Tier
+from p2pkv.wire.fields import PACKED_READS, pack_hashes, unpack_hashes
+from p2pkv.wire.legacy_reads import from_pages_leased
+from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pages import (
+    PAGES_MAX,
     DescribePool,
     LeasePages,
-    PageLease,
+    LeaseRuns,
     PagesLeased,
     PagesReleased,
     PoolDescribed,
     ReleasePages,
+    RunLease,
+    RunsLeased,
 )
 
 REQUEST_TIMEOUT_S: Final = 2.0
@@ -52,25 +59,40 @@ class PageReads:
         self.failed = 0
         """Number of direct reads that workers could not make, and that went through the arenas instead."""
 
-    async def lease(self, message: LeasePages) -> PagesLeased:
-        """Lease the peers' GPU pages that the fetch plan selects as the source of the requested KV blocks."""
-        requests = [
-            self._lease(message, run)
-            for run in self._service.plan(Chain.of(message.namespace, message.keys), None).runs
-            if run.source.tier is Tier.HBM and run.source.is_peer and self._allowed(run.source.node)
-        ]
-        return PagesLeased([lease for leases in await asyncio.gather(*requests) for lease in leases])
+    def lease(self, message: LeaseRuns, ranks: int) -> list[asyncio.Task[list[RunLease]]]:
+        """Start leasing, for ``ranks`` workers, the peers' GPU pages that the fetch plan selects as the blocks' source.
 
-    async def _lease(self, message: LeasePages, run: Assignment) -> list[PageLease]:
-        node, keys = run.source.node, [message.keys[at] for at in run.positions]
+        Returns one task per request to a peer.
+        """
+        chain, requests = Chain.of(message.namespace, unpack_hashes(message.keys)), []
+        read_bytes = min(message.read_bytes * ranks, 0xFFFFFFFF)
+        for run in self._service.plan(chain, None).runs:
+            if run.source.tier is Tier.HBM and run.source.is_peer and self._allowed(node := run.source.node):
+                packed = self._network.supports(node, PACKED_READS)
+                step = KEYS_MAX if packed else PAGES_MAX
+                for at in range(0, len(run.positions), step):
+                    leasing = self._lease(node, chain, run.positions[at : at + step], read_bytes, packed=packed)
+                    requests.append(asyncio.create_task(leasing))
+        return requests
+
+    async def _lease(
+        self, node: int, chain: Chain, positions: Ranges, read_bytes: int, *, packed: bool
+    ) -> list[RunLease]:
+        namespace, keys = chain.namespace, positions.pick(chain.hashes)
         try:
-            response = await self._request(node, msgspec.structs.replace(message, keys=keys), PagesLeased)
+            if packed:
+                response = await self._request(node, LeaseRuns(namespace, pack_hashes(keys), read_bytes), RunsLeased)
+            else:
+                legacy = LeasePages(namespace, list(keys), read_bytes)
+                response = from_pages_leased(await self._request(node, legacy, PagesLeased))
         except P2PKVError:
             return []
         return [
-            msgspec.structs.replace(lease, node=node, positions=[run.positions[at] for at in lease.positions])
+            msgspec.structs.replace(
+                lease, node=node, runs=[(run.start, run.stop) for run in positions.at(lease.positions).runs]
+            )
             for lease in response.leases
-            if 0 < len(lease.pages) == len(lease.positions) and max(lease.positions) < len(keys)
+            if lease.fits(len(keys))
         ]
 
     async def describe(self, message: DescribePool) -> PoolDescribed:
@@ -83,7 +105,6 @@ class PageReads:
         """Release a lease on a peer's GPU pages. The response says, for each page, whether the page stayed unchanged
         during the read.
         """
-        self.failed += not message.took_us
         response = await self._request(message.node, message, PagesReleased)
         if counted and message.took_us:
             self._count(message, response.intact, counted)
@@ -93,7 +114,7 @@ class PageReads:
         service, source, took_s = self._service, Source(message.node, Tier.HBM), message.took_us / 1e6
         blocks, fetcher = intact.count(1), service.fetcher
         size = blocks * service.store.block_bytes(message.namespace)
-        usable = range(blocks if counted is Counted.BLOCKS_AND_SAVINGS else 0)
+        usable = Ranges.span(0, blocks if counted is Counted.BLOCKS_AND_SAVINGS else 0)
         service.stats.record(message.namespace, peer=blocks, usable=usable)
         fetcher.stats.pulls += 1
         fetcher.stats.blocks_pulled += blocks

@@ -6,10 +6,13 @@ import asyncio
 import os
 import socket
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from p2pkv.agent.cache.pins import PinRequest
+from p2pkv.agent.cache.rendezvous import Rendezvous
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.stats import Counted
 from p2pkv.agent.hbm.leases import PageLeases
@@ -17,11 +20,13 @@ from p2pkv.agent.hbm.pools import Pool
 from p2pkv.agent.hbm.reads import PageReads
 from p2pkv.agent.hbm.save_queue import DroppedSaves, SaveQueue
 from p2pkv.agent.hbm.saves import PagesTransport
+from p2pkv.agent.hbm.shared_leases import LeaseRequest, RankLeases, SharedLeases
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.errors import Busy, InvalidArgument
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.wire.engine import Ok
+from p2pkv.wire.legacy_reads import from_lease_pages, to_pages_leased
 from p2pkv.wire.pages import (
     PAGES_MAX,
     AskFabric,
@@ -30,14 +35,24 @@ from p2pkv.wire.pages import (
     DescribePool,
     Fabric,
     LeasePages,
+    LeaseRuns,
     PagesChanged,
+    PagesLeased,
     ReleasePages,
     WorkerPages,
 )
 
 WORKERS_MAX: Final = 1_024
 
-PagesRequest = AskFabric | PagesChanged | LeasePages | DescribePool | ReleasePages
+PagesRequest = AskFabric | PagesChanged | LeaseRuns | LeasePages | DescribePool | ReleasePages
+
+
+class Replica(NamedTuple):
+    """The workers of one page pool, which load the same blocks. ``holder`` is the id of the pool's connection."""
+
+    holder: int
+    pins: Rendezvous[PinRequest]
+    page_leases: Rendezvous[LeaseRequest]
 
 
 class HbmTier:
@@ -53,6 +68,8 @@ class HbmTier:
         self._transports = transports
         self._stager = transfers.stager
         self.save_queues: dict[Pool, SaveQueue] = {}
+        self.replicas: dict[str, Replica] = {}  # by worker name, for pools with several workers
+        self.lease_ttl_s = service.lease_ttl_s
         self.dropped_saves = DroppedSaves()
         self.savings = service.stats.savings
         self.pools = pages.pools
@@ -137,20 +154,36 @@ async def _flush(queue: SaveQueue, timeout_s: float) -> Ok:
     return Ok()
 
 
+async def _legacy_response(request: LeaseRequest) -> PagesLeased:
+    return to_pages_leased(await request.response())
+
+
 class PagesSession:
     """Per-connection state for sharing GPU pages with an engine's scheduler or worker process. Methods raise P2PKVError
     to reject a request.
 
     Args:
+        holder: the id of the connection.
         check: callback that takes a namespace, and raises an error if the connection has not opened it.
     """
 
-    def __init__(self, tier: HbmTier, check: Callable[[int], object], is_connected: Callable[[], bool]) -> None:
+    def __init__(
+        self, tier: HbmTier, holder: int, check: Callable[[int], object], is_connected: Callable[[], bool]
+    ) -> None:
         self._tier = tier
         self._check = check
         self._still_there = is_connected
         self._pool: Pool | None = None
+        self._holder = holder
+        self._leases = RankLeases(tier.reads)
         self.counted = Counted.BLOCKS_AND_SAVINGS
+        self.worker = ""
+        """The name of the worker that has attached on this connection, if any."""
+
+    @property
+    def replica(self) -> Replica | None:
+        """The replica of this connection's worker, unless the worker loads alone."""
+        return self._tier.replicas.get(self.worker) if self.worker else None
 
     def attach(self, message: AttachPool | AttachWorker, fd: int) -> None:
         """Attach an engine scheduler's GPU page pool, or an engine worker process. The caller keeps ownership of
@@ -158,6 +191,7 @@ class PagesSession:
         """
         if isinstance(message, AttachWorker):
             self._tier.add_worker(message.worker, fd)
+            self.worker = message.worker.name
             if message.worker.rank:
                 self.counted = Counted.NOTHING
             elif message.scheduler_counts_hits:
@@ -169,6 +203,9 @@ class PagesSession:
             self._check(namespace)
         self._pool = Pool(message, fd, self._still_there, self._tier.pools.table)
         self._tier.add_pool(self._pool)
+        if len(workers := message.workers) > 1:
+            replica = Replica(self._holder, Rendezvous(workers), Rendezvous(workers))
+            self._tier.replicas |= dict.fromkeys(workers, replica)
 
     def handle(self, message: PagesRequest) -> msgspec.Struct | Coroutine[Any, Any, msgspec.Struct]:
         """Execute a request about GPU pages, and return its response or a coroutine that produces it."""
@@ -186,13 +223,25 @@ class PagesSession:
                     if message.flush_ms:
                         return _flush(queue, message.flush_ms / 1000)
                 return Ok()
+            case LeaseRuns():
+                request = self._lease(message)
+                return request.response() if request.pending else request.leased
             case LeasePages():
-                self._check(message.namespace)
-                return self._tier.reads.lease(message)
+                return _legacy_response(self._lease(from_lease_pages(message)))
             case DescribePool():
                 return self._tier.reads.describe(message)
             case ReleasePages():
-                return self._tier.reads.release(message, counted=self.counted)
+                return self._leases.release(message, self.counted)
+
+    def _lease(self, message: LeaseRuns) -> LeaseRequest:
+        self._check(message.namespace)
+        request = LeaseRequest(self._leases)
+        create = partial(SharedLeases, self._tier.reads, message, self._tier.lease_ttl_s)
+        if (replica := self.replica) is None:
+            create(1).add(request)
+        else:
+            replica.page_leases.join(self.worker, message.namespace, message.keys, request, create)
+        return request
 
     def on_prefix_hit(self, namespace: int, keys: Sequence[bytes]) -> None:
         """Handle a hit in the engine's own GPU prefix cache. If the arena has evicted any KV blocks of the prefix,
@@ -205,9 +254,11 @@ class PagesSession:
         """Remove a disconnected engine's GPU pages from the block index, in batches so that the event loop stays
         responsive.
         """
+        self._leases.close()
         if (pool := self._pool) is None:
             return
         self._pool, pools = None, self._tier.pools
+        self._tier.replicas = {name: each for name, each in self._tier.replicas.items() if each.holder != self._holder}
         self._tier.remove_pool(pool)
         pages = pools.table.filled_pages(pool.number)
         for at in range(0, len(pages), PAGES_MAX):

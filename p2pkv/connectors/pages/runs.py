@@ -104,8 +104,9 @@ def runs_of(shared: Sequence[Overlap], pages: Sequence[int], other_pages: Sequen
     if not shared or not pages:
         return np.empty((0, 3), np.int64)
     length, address, stride, other_address, other_stride = np.array(shared, np.int64).T[:, :, None]
-    local = (address + stride * np.array(pages, np.int64)).ravel()
-    remote = (other_address + other_stride * np.array(other_pages, np.int64)).ravel()
+    own, others = np.asarray(pages, np.int64), np.asarray(other_pages, np.int64)
+    by_page = np.argsort(own, kind="stable")  # leaves the sort of all ranges one sorted run per layer
+    local, remote = (address + stride * own[by_page]).ravel(), (other_address + other_stride * others[by_page]).ravel()
     order = np.argsort(local, kind="stable")
     local, remote, lengths = local[order], remote[order], np.repeat(length, len(pages))[order]
     joined = (np.diff(local) == lengths[:-1]) & (np.diff(remote) == lengths[:-1])

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.client.connection import Connection
-from p2pkv.client.gets import get_through_agent
+from p2pkv.client.gets import PinnedPart, get_through_agent
 from p2pkv.connectors.pages.attached import REQUEST_TIMEOUT_S, keep_attached, log, request_deadline
 from p2pkv.connectors.pages.device import Device, Registration
 from p2pkv.connectors.pages.direct import POLL_SLEEP_S, DirectReader, LateRead
@@ -29,18 +29,24 @@ from p2pkv.connectors.pages.registered_arena import ArenaRegistrar, RegisteredAr
 from p2pkv.connectors.pages.runs import in_arena, runs_of
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.errors import AgentUnavailable, P2PKVError, RemoteProtocolError
+from p2pkv.ranges import Ranges
 from p2pkv.transport.nixl import environment
 from p2pkv.transport.rails import usable_ports
 from p2pkv.types import Layout, Status
 from p2pkv.wire import pages as wire
-from p2pkv.wire.engine import Got, Ok, Open, Opened
+from p2pkv.wire.engine import Ok, Open, Opened
+from p2pkv.wire.fields import PACKED_READS, pack_hashes
 from p2pkv.wire.frame import FrameDecoder
+from p2pkv.wire.legacy_reads import from_pages_leased
+from p2pkv.wire.limits import KEYS_MAX
 
 RECV_BYTES: Final = 16 << 10
 ARENA_SHARE: Final = 8
 """A single read request may pin at most ``1 / ARENA_SHARE`` of the agent's arena. Larger loads are split into several
 requests, because a prompt's KV cache may be larger than the whole arena.
 """
+BATCH_BYTES: Final = 4 << 30
+"""Size up to which a read request may have more than ``PAGES_MAX`` blocks. They must be copied within one lease."""
 
 
 class _Agent:
@@ -54,6 +60,20 @@ class _Agent:
         self._registered = registered
         self.arena, self.registration = registered.mapping, registered.registration
         self.opened: dict[int, Layout] = {}  # by group
+        self._packed = PACKED_READS in connection.ready.features
+
+    def batch_blocks(self, block_bytes: int) -> int:
+        """Return the number of blocks per read request. Ranks must agree on it for the agent to serve them together."""
+        most = max(wire.PAGES_MAX, min(KEYS_MAX, BATCH_BYTES // block_bytes)) if self._packed else wire.PAGES_MAX
+        return max(1, min(most, len(self.arena) // ARENA_SHARE // block_bytes))
+
+    def lease(self, namespace: int, keys: list[bytes], read_bytes: int, deadline: float) -> list[wire.RunLease]:
+        """Lease the blocks that should be read from the pages of other nodes' engines."""
+        if self._packed:
+            request = wire.LeaseRuns(namespace, pack_hashes(keys), read_bytes)
+            return self.connection.request(request, wire.RunsLeased, deadline=deadline).leases
+        legacy = wire.LeasePages(namespace, keys, read_bytes)
+        return from_pages_leased(self.connection.request(legacy, wire.PagesLeased, deadline=deadline)).leases
 
 
 class PageWorker:
@@ -155,7 +175,7 @@ class PageWorker:
         if (agent := self._agent) is None or agent.connection.agent_hangs():
             return False
         self._device.enter()
-        batch = max(1, min(wire.PAGES_MAX, len(agent.arena) // ARENA_SHARE // layout.block_bytes))
+        batch = agent.batch_blocks(layout.block_bytes)
         try:
             if agent.opened.get(layout.group) != layout:
                 agent.connection.request(Open(layout), Opened, deadline=deadline)
@@ -180,22 +200,18 @@ class PageWorker:
     def _load(self, agent: _Agent, layout: Layout, keys: list[bytes], pages: Sequence[int], deadline: float) -> bool:
         connection, namespace = agent.connection, layout.namespace
         parts = self._own.groups[self._group_ids.index(layout.group)]
-        received: set[int] = set()
+        rest = Ranges.span(0, len(keys))
         if self._direct is not None and self._direct.usable:
-            message = wire.LeasePages(namespace, keys, sum(part.length for part in parts))
-            for lease in connection.request(message, wire.PagesLeased, deadline=deadline).leases:
-                intact = self._read(connection, layout, lease, [pages[at] for at in lease.positions], deadline)
-                received.update(at for at, valid in zip(lease.positions, intact, strict=False) if valid)
-        if not (rest := [at for at in range(len(keys)) if at not in received]):
-            return True
-        copy = partial(self._copy_out, agent, parts, [pages[at] for at in rest])
-        statuses = get_through_agent(
-            connection, namespace, [keys[at] for at in rest], layout.block_bytes, copy, deadline
-        )
-        return set(statuses) == {Status.OK}
+            for lease in agent.lease(namespace, keys, sum(part.length for part in parts), deadline):
+                positions = lease.positions
+                intact = self._read(connection, layout, lease, positions.pick(pages), deadline)
+                rest = (rest | positions) - positions.having(intact[: len(positions)])
+        copy = partial(self._copy_out, agent, parts, rest.pick(pages))
+        statuses = get_through_agent(connection, namespace, rest.pick(keys), layout.block_bytes, copy, deadline)
+        return statuses.count(Status.OK) == len(rest)
 
     def _read(
-        self, connection: Connection, layout: Layout, lease: wire.PageLease, pages: list[int], deadline: float
+        self, connection: Connection, layout: Layout, lease: wire.RunLease, pages: Sequence[int], deadline: float
     ) -> bytes:
         """Read KV pages from a peer engine over NIXL, then release the read lease that the peer granted on those pages.
 
@@ -212,7 +228,12 @@ class PageWorker:
         try:
             until = min(deadline, time.monotonic() + connection.ready.lease_ttl_ms / 1000)
             took_s = self._direct.read(
-                lease.pool, workers, self._group_ids.index(layout.group), pages, lease.pages, until
+                lease.pool,
+                workers,
+                self._group_ids.index(layout.group),
+                pages,
+                memoryview(lease.pages).cast("I"),
+                until,
             )
             return connection.request(release(int(took_s * 1e6) + 1), wire.PagesReleased, deadline=deadline).intact
         except P2PKVError as error:
@@ -222,11 +243,12 @@ class PageWorker:
                 raise
             return b""
 
-    def _copy_out(self, agent: _Agent, parts: Sequence[wire.PagePart], pages: Sequence[int], got: Got) -> list[int]:
-        found = [n for n, status in enumerate(got.statuses) if status == Status.OK]
-        local_pages, offsets = [pages[got.indices[n]] for n in found], [got.extents[n].offset for n in found]
-        self._device.copy(runs_of(in_arena(parts, agent.arena.address), local_pages, offsets))
-        return list(got.statuses)
+    def _copy_out(self, agent: _Agent, parts: Sequence[wire.PagePart], pages: Sequence[int], part: PinnedPart) -> bool:
+        destinations: list[int] = []
+        for run in part.runs:
+            destinations += pages[run.start : run.stop]
+        self._device.copy(runs_of(in_arena(parts, agent.arena.address), destinations, part.offsets))
+        return True
 
     # --- orders
 

@@ -88,6 +88,7 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     prefetch.PrefetchBlocks: prefetch.BlocksPrefetched,
     Delete: Deleted,
     NodeStatsRequest: NodeStats,
+    pages.LeaseRuns: pages.RunsLeased,
     pages.LeasePages: pages.PagesLeased,
     pages.DescribePool: pages.PoolDescribed,
     pages.ReleasePages: pages.PagesReleased,

@@ -13,7 +13,7 @@ from p2pkv.client import Layout, Status
 from p2pkv.client.cache import Cache
 from p2pkv.client.channel import Channel
 from p2pkv.client.connection import Connection
-from p2pkv.wire.engine import CODEC, Get, Got, ReleaseLease
+from p2pkv.wire.engine import CODEC, Get, Got, Ready, ReleaseLease
 from p2pkv.wire.fields import Extent
 from p2pkv.wire.frame import Frame, FrameDecoder
 
@@ -39,6 +39,7 @@ class Introduced(Connection):
     """A connection whose handshake is already complete."""
 
     def __init__(self, sock: socket.socket, arena: Any, directory: _native.DirectoryReader | None) -> None:
+        self.ready = Ready(5, 1, 1, len(arena), 60_000)  # without features, as up to 1.1.0
         self.arena = memoryview(arena)
         self.directory = directory
         Channel.__init__(self, sock)

@@ -11,6 +11,7 @@ import signal
 import socket
 import threading
 import weakref
+from array import array
 from collections.abc import Callable, Iterator
 from types import FrameType
 
@@ -25,9 +26,9 @@ from p2pkv.client.channel import IN_FLIGHT_MAX
 from p2pkv.client.gets import GET_KEYS
 from p2pkv.errors import InvalidArgument
 from p2pkv.types import MASK64
-from p2pkv.wire.engine import CODEC, EngineError, Got, Ok, ReleaseLease
+from p2pkv.wire.engine import CODEC, EngineError, Got, Ok, Pin, Pinned, ReleaseLease
 from p2pkv.wire.engine_types import EngineType
-from p2pkv.wire.fields import Extent
+from p2pkv.wire.fields import PACKED_READS, Extent, unpack_hashes
 from p2pkv.wire.frame import encode as encode_frame
 from tests.unit.client.directories import Held
 from tests.unit.client.scripted import BLOCK, KEY, LAYOUT, LONG_S, SLOTS, Agent, content, got
@@ -55,6 +56,21 @@ def test_get_sends_keys_and_deadline(agent: Agent) -> None:
     agent.say(request_id, got(*range(20)))
     assert asked.result() == [Status.OK] * 20
     assert out == [content(slot) for slot in range(20)]
+
+
+def test_get_is_packed_if_the_agent_supports_it(agent: Agent) -> None:
+    agent.live.ready.features.append(PACKED_READS)
+    asked, out = agent.ask(keys=(keys := [bytes([n]) * (8 + n) for n in range(4)]))
+    request_id, heard = agent.hear()
+    assert isinstance(heard, Pin) and unpack_hashes(heard.keys) == keys
+    offsets = array("Q", [5 * BLOCK, 0, 2 * BLOCK]).tobytes()
+    hits = Pinned(1, 60_000, [(0, 1, Status.OK), (2, 4, Status.OK)], offsets, BLOCK, True)
+    agent.say(request_id, hits, Pinned(0, 0, [(1, 2, Status.MISS)], b"", BLOCK, False))
+    assert asked.result() == [Status.OK, Status.MISS, Status.OK, Status.OK]
+    assert out == [content(5), bytes(BLOCK), content(0), content(2)]
+    agent.say(request_id, msgspec.structs.replace(hits, lease=2))  # no caller waits for it
+    agent.live.pump()
+    assert [agent.hear()[1] for _ in range(2)] == [ReleaseLease(1), ReleaseLease(2)]
 
 
 def test_multipart_response_releases_each_lease(agent: Agent) -> None:
@@ -217,6 +233,8 @@ HERE, OK = Extent(0, BLOCK), bytes([Status.OK])
         ),
         (Got(1, 9999, [0], OK, b"", [Extent(MASK64, BLOCK)], False), "wrong size or outside the arena"),
         (Got(0, 9999, [0], OK, b"", [HERE], False), "without a lease"),
+        (Pinned(1, 9999, [(0, 1, 0)], bytes(7), BLOCK, False), "differ in length"),
+        (Pinned(1, 9999, [(1, 0, 1)], b"", BLOCK, False), "invalid block index or status"),
         (Ok(), "unexpected response to GET"),
     ],
 )

@@ -62,6 +62,11 @@ filled = st.builds(pages.FilledPage, u32, st.integers(1, 1 << 63), u32, st.binar
 PASSED_ON = [
     st.builds(Delete, u64, hashes),
     st.builds(Deleted, hashes),
+    st.builds(pages.LeaseRuns, u64, st.binary(), u32),
+    st.builds(
+        pages.RunsLeased,
+        st.lists(st.builds(pages.RunLease, u64, u64, names, st.lists(st.tuples(u32, u32)), st.binary()), max_size=2),
+    ),
     st.builds(pages.LeasePages, u64, hashes, u32),
     st.builds(pages.PagesLeased, st.lists(st.builds(pages.PageLease, u64, u64, names, slots, slots), max_size=2)),
     st.builds(pages.DescribePool, u64, u64),
@@ -187,6 +192,8 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(engine.Store, u64, hashes, u32, slots, u32),
         st.builds(engine.Load, u64, hashes, u32, slots, u32),
         st.builds(engine.Done, st.binary(max_size=9), st.binary(max_size=9), u64, u64),
+        st.builds(engine.Pin, u64, st.binary(), u32, st.booleans()),
+        st.builds(engine.Pinned, u64, u32, st.lists(st.tuples(u32, u32, u32)), st.binary(), u64, st.booleans()),
         st.builds(engine.Get, u64, hashes, u32),
         st.builds(engine.Keep, u64, hashes, u32),
         st.builds(engine.Got, u64, u32, slots, st.binary(max_size=9), st.binary(max_size=9), extents, st.booleans()),

@@ -15,11 +15,11 @@ from p2pkv.agent.cache.loads import RegionLoad
 from p2pkv.agent.cache.reader import SettledBlocks
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
-from p2pkv.agent.cache.stats import Counted
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.fetch.cost_model import EngineDeadlines
+from p2pkv.index.chain import Chain
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store import verifier
@@ -64,21 +64,19 @@ class Restarted:
         done = asyncio.get_running_loop().create_future()
         get = BlockGet(
             self.service,
-            SMALL.namespace,
-            KEYS,
+            Chain.of(SMALL.namespace, KEYS),
             deadline_s,
             1,
             lease_ttl_s=30.0,
-            counted=Counted.BLOCKS_AND_SAVINGS,
             wait_for_room=not hold,
-            on_settled=lambda blocks, more: settled.append(blocks),
+            on_settled=settled.append,
             on_done=done.set_result,
         )
         get.start()
         if cancel:
             get.cancel()
         await done
-        return [i for each in settled if each.status is Status.OK for i in each.indices]
+        return [i for each in settled if each.status is Status.OK for i in each.positions]
 
 
 @pytest.fixture

@@ -27,10 +27,10 @@ from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
+from p2pkv.ranges import Ranges
 from p2pkv.store.arena import Arena
-from p2pkv.store.base import Reservation
 from p2pkv.store.dram import DramStore
-from p2pkv.transport.io_workers import CopyOperation, CopyResult, IoWorkers, _uncancelled
+from p2pkv.transport.io_workers import CopyResult, IoWorkers, _uncancelled
 from p2pkv.types import Layout, Status, Tier
 from p2pkv.wire.engine import Done, MapRegion
 from p2pkv.wire.engine_types import BlockOrigin
@@ -65,7 +65,7 @@ class FakeFetcher:
         places: Sequence[int],
         until: Callable[[int], float] | None,
     ) -> asyncio.Task[object]:
-        self.keys, self.places = [chain.hashes[i] for i in positions], [places[i] for i in positions]
+        self.keys, self.places = [chain.hashes[i] for i in positions], [places[i] for i in positions if places]
         self.on_fetched = on_fetched
         self.asked.set()
         return asyncio.create_task(self.end.wait())
@@ -105,10 +105,9 @@ class Bench:
     def put(self, key: bytes) -> bytes:
         """Commit a block to the arena, and return its bytes."""
         content = os.urandom(SIZE)
-        slot = self.store.reserve(self.namespace, key, 0.0)
-        assert isinstance(slot, Reservation)
-        self.arena.view(slot.offset, SIZE)[:] = content
-        self.store.commit(slot, xxhash.xxh3_128_digest(content), 0.0)
+        slots, _ = self.store.reserve_range(self.namespace, [key], 0.0)
+        self.arena.view(int.from_bytes(slots.offsets(), "little"), SIZE)[:] = content
+        self.store.commit_range(slots, xxhash.xxh3_128_digest(content), 0.0)
         return content
 
     def load(self, keys: Sequence[bytes] = KEYS, deadline_s: float = 10.0) -> asyncio.Future[Done]:
@@ -158,16 +157,16 @@ async def test_region_stays_mapped_until_the_last_copy_ends(
     """Copy threads keep running, however often the load is cancelled."""
     copies: list[asyncio.Future[CopyResult]] = []
 
-    async def copy(work: CopyOperation, items: Sequence[tuple[int, int, int]], *, deadline_s: float) -> CopyResult:
+    async def copy(*arguments: object, **options: object) -> CopyResult:
         copies.append(asyncio.get_running_loop().create_future())
         return await _uncancelled(copies[-1])
 
-    monkeypatch.setattr(bench.io, "copy", copy)
+    monkeypatch.setattr(bench.io, "copy_blocks", copy)
     bench.put(KEYS[0])
     load = bench.load(KEYS[:2])
     await bench.fetcher.asked.wait()
     bench.put(KEYS[1])
-    bench.bring(Fetched([1], Status.OK, False))
+    bench.bring(Fetched(Ranges.of([1]), Status.OK, False))
     bench.fetcher.end.set()
     await asyncio.wait([load], timeout=0.05)
     assert len(copies) == 2
@@ -218,8 +217,8 @@ async def test_load_copies_local_blocks_and_places_fetched_ones(bench: Bench) ->
     assert bench.fetcher.keys == [KEYS[0], *KEYS[2:]]
     base = bench.region.addresses([0])[0]
     assert bench.fetcher.places == [base, base + 2 * SIZE, base + 3 * SIZE]
-    bench.bring(Fetched([0], Status.OK, True), Fetched([2], Status.MISS, False))
-    bench.bring(Fetched([3], Status.UNREACHABLE, False))
+    bench.bring(Fetched(Ranges.of([0]), Status.OK, True), Fetched(Ranges.of([2]), Status.MISS, False))
+    bench.bring(Fetched(Ranges.of([3]), Status.UNREACHABLE, False))
     bench.fetcher.end.set()
     done = await load
     assert list(done.statuses) == [Status.OK, Status.OK, Status.MISS, Status.UNREACHABLE]
@@ -232,7 +231,7 @@ async def test_load_copies_blocks_fetched_by_another_load(bench: Bench) -> None:
     load = bench.load(KEYS[:2])
     await bench.fetcher.asked.wait()
     contents = [bench.put(key) for key in KEYS[:2]]
-    bench.bring(Fetched([0, 1], Status.OK, False))
+    bench.bring(Fetched(Ranges.of([0, 1]), Status.OK, False))
     bench.fetcher.end.set()
     done = await load
     assert list(done.statuses) == [Status.OK] * 2 and list(done.sources) == [BlockOrigin.PEER] * 2
@@ -245,10 +244,10 @@ async def test_truncated_region_is_invalid_and_blocks_stay(bench: Bench) -> None
     await bench.fetcher.asked.wait()
     for key in KEYS[:2]:
         bench.put(key)
-    bench.bring(Fetched([0], Status.OK, True), Fetched([1], Status.OK, False))
+    bench.bring(Fetched(Ranges.of([0]), Status.OK, True), Fetched(Ranges.of([1]), Status.OK, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK, Status.INVALID]
-    assert bench.store.lookup(bench.namespace, KEYS[1]) is not None
+    assert bench.store.present(bench.namespace, [KEYS[1]]) == b"\1"
 
 
 async def test_late_block_times_out_and_stays_in_the_arena(bench: Bench) -> None:
@@ -256,11 +255,11 @@ async def test_late_block_times_out_and_stays_in_the_arena(bench: Bench) -> None
     await bench.fetcher.asked.wait()
     await asyncio.sleep(0.02)  # the deadline passes
     bench.put(KEYS[0])
-    bench.bring(Fetched([0], Status.OK, False))
+    bench.bring(Fetched(Ranges.of([0]), Status.OK, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.TIMEOUT]
     assert bench.slot(0) == bytes(SIZE)
-    assert bench.store.lookup(bench.namespace, KEYS[0]) is not None
+    assert bench.store.present(bench.namespace, [KEYS[0]]) == b"\1"
 
 
 async def test_error_while_finishing_a_load_is_reported(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,7 +278,7 @@ async def test_duplicate_key_fills_both_slots(bench: Bench) -> None:
     load = bench.load([KEYS[0], KEYS[0]])
     await bench.fetcher.asked.wait()
     content = bench.put(KEYS[0])
-    bench.bring(Fetched([0], Status.OK, False), Fetched([1], Status.OK, False))
+    bench.bring(Fetched(Ranges.of([0]), Status.OK, False), Fetched(Ranges.of([1]), Status.OK, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK] * 2
     assert bench.slot(0) == bench.slot(1) == content
@@ -301,9 +300,9 @@ async def test_a_long_local_load_is_copied_under_several_leases(bench: Bench, mo
 async def test_block_without_capacity_or_evicted_is_refetched(bench: Bench, status: Status) -> None:
     load = bench.load(KEYS[:1])
     bench.fetcher.asked.clear()
-    bench.bring(Fetched([0], status, False))
+    bench.bring(Fetched(Ranges.of([0]), status, False))
     await asyncio.wait_for(bench.fetcher.asked.wait(), 5.0)
-    bench.bring(Fetched([0], Status.OK, True))
+    bench.bring(Fetched(Ranges.of([0]), Status.OK, True))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.OK]
 
@@ -312,6 +311,6 @@ async def test_load_does_not_wait_if_the_store_never_evicts(bench: Bench) -> Non
     bench.store.evicts = False
     load = bench.load(KEYS[:1])
     bench.fetcher.asked.clear()
-    bench.bring(Fetched([0], Status.NO_SPACE, False))
+    bench.bring(Fetched(Ranges.of([0]), Status.NO_SPACE, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.NO_SPACE] and not bench.fetcher.asked.is_set()

@@ -54,8 +54,8 @@ def test_slot_addresses(memory: int) -> None:
     region = MappedRegion([memory], MapRegion(1, SLOT, SLOT, SLOTS - 1))
     first, second = region.addresses([0, 1])
     assert second - first == SLOT
-    assert region.addresses([SLOTS - 2]) == [first + (SLOTS - 2) * SLOT]
-    assert region.addresses([]) == []
+    assert region.addresses([SLOTS - 2]).tolist() == [first + (SLOTS - 2) * SLOT]
+    assert region.addresses([]).tolist() == []
     asyncio.run(region.close())
 
 
