@@ -8,9 +8,9 @@ which immediately invalidates all in-flight reads of the page.
 from __future__ import annotations
 
 import itertools
+import operator
 import threading
-from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from p2pkv.client.connection import Connection
@@ -56,7 +56,7 @@ class PoolPublisher:
         self._save = save
         self._changed = threading.Condition()
         self._filled: dict[int, FilledPage] = {}
-        self._unpublished: OrderedDict[int, None] = OrderedDict()  # changed pages; bounded by the pool's size
+        self._unpublished: dict[int, FilledPage | None] = {}  # by page, oldest change first
         self._hit_tokens = self._hit_prefill_us = 0
         self._flush: threading.Event | None = None  # requested, and not yet sent
         self.connection: Connection | None = None
@@ -72,23 +72,23 @@ class PoolPublisher:
         Groups of which this shard has no layers are skipped.
         """
         with self._changed:
+            indices, filled, unpublished = self._group_index, self._filled, self._unpublished
             for page, generation, group, key in pages:
-                if (index := self._group_index.get(group)) is not None:
-                    self._filled[page] = FilledPage(page, generation, index, key)
-                    self._unpublished[page] = None
+                if group in indices:
+                    filled[page] = unpublished[page] = FilledPage(page, generation, indices[group], key)
             self._changed.notify()
 
-    def empty(self, page: int) -> None:
-        """Record that a GPU page holds no shared block. The agent's block index is updated asynchronously."""
-        if page in self._filled:
-            with self._changed:
-                del self._filled[page]
-                self._unpublished[page] = None
+    def empty(self, *pages: int) -> None:
+        """Record that GPU pages hold no shared blocks. The agent's block index is updated asynchronously."""
+        with self._changed:
+            filled, unpublished = self._filled, self._unpublished
+            for page in pages:
+                if filled.pop(page, None) is not None:
+                    unpublished[page] = None
 
     def clear(self) -> None:
         """Empty all GPU pages, so that their KV blocks are no longer shared with the agent and peers."""
-        for page in list(self._filled):
-            self.empty(page)
+        self.empty(*self._filled)
 
     def rename(self, layouts: Sequence[Layout]) -> None:
         """Empty all GPU pages and switch to new KV cache layouts, for example after the model's weights are updated."""
@@ -129,7 +129,7 @@ class PoolPublisher:
         pool = AttachPool(namespaces[:groups], self._workers, len(self._generations.by_page), page_bytes, self._save)
         connection.request(pool, Ok, deadline=request_deadline(), fds=(self._generations.fd,))
         with self._changed:
-            self._unpublished = OrderedDict.fromkeys(self._filled)
+            self._unpublished = dict(self._filled)
             self.connection = connection if layouts is self.layouts else None
         self._reconnect.ready()
         log.info("p2pkv: agent found, the KV cache is shared")
@@ -152,11 +152,12 @@ class PoolPublisher:
 
     def _take_changes(self) -> tuple[PagesChanged, threading.Event | None]:
         """Return the next message to the agent, and the flush that its response completes, if any."""
-        pages = [self._unpublished.popitem(last=False)[0] for _ in range(min(PAGES_MAX, len(self._unpublished)))]
-        filled = [self._filled[page] for page in pages if page in self._filled]
-        emptied = [page for page in pages if page not in self._filled]
+        pages = list(itertools.islice(self._unpublished, PAGES_MAX))
+        contents = list(map(self._unpublished.pop, pages))
+        filled, emptied = list(filter(None, contents)), list(itertools.compress(pages, map(operator.not_, contents)))
         flushed = None
         if not self._unpublished:
+            self._unpublished.clear()  # or every iteration would skip the deleted entries
             flushed, self._flush = self._flush, None
         flush_ms = round(FLUSH_S * 1000) if flushed else 0
         changes = PagesChanged(emptied, filled, self._hit_tokens, self._hit_prefill_us, flush_ms)
@@ -175,15 +176,21 @@ class SharedPool(PoolPublisher):
 
     def fill(self, blocks: Iterable[tuple[int, int, bytes]]) -> None:
         """Record that GPU pages now hold KV blocks. ``blocks`` yields (page ID, KV cache group, block hash) tuples."""
-        pages = [(page, next(self._count), group, key) for page, group, key in blocks]
-        for page, generation, _, _ in pages:
-            self._generations.by_page[page] = generation
-        self.publish(pages)
+        generation, by_page = next(self._count), self._generations.by_page
 
-    def empty(self, page: int) -> None:
-        """Invalidate a GPU page before it is overwritten."""
-        self._generations.by_page[page] = 0
-        super().empty(page)
+        def stamped() -> Iterator[tuple[int, int, int, bytes]]:
+            for page, group, key in blocks:
+                by_page[page] = generation
+                yield page, generation, group, key
+
+        self.publish(stamped())
+
+    def empty(self, *pages: int) -> None:
+        """Invalidate GPU pages before they are overwritten."""
+        by_page = self._generations.by_page
+        for page in pages:
+            by_page[page] = 0
+        super().empty(*pages)
 
     def close(self) -> None:
         """Invalidate all GPU pages, and disconnect from the agent. Idempotent."""

@@ -121,6 +121,11 @@ class BlockIdentity:
         tag = block_hash[TAG]
         return tag != PRIVATE_TAG and (self._adapters is None or tag not in self._adapters.retired)
 
+    def shares_each(self, block_hashes: list[bytes]) -> list[bool]:
+        """Return :meth:`shares` for each of many blocks."""
+        retired = () if self._adapters is None else self._adapters.retired
+        return [(tag := each[TAG]) != PRIVATE_TAG and tag not in retired for each in block_hashes]
+
     def close(self) -> None:
         """Stop publishing the adapters' content digests."""
         self._publisher.close()

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from vllm.v1.core.block_pool import BlockPool
@@ -27,10 +28,13 @@ from p2pkv.connectors.vllm.common.checks import CheckFailed
 from p2pkv.connectors.vllm.paged.metadata import WorkerReport
 
 
-class _Hashed(NamedTuple):
+@dataclass(slots=True, eq=False)
+class _Batch:
+    """Pages of one KV cache group that a request fills in the same step."""
+
     request_id: str
-    page: int
-    key: bytes  # vLLM's block hash, including the group ID
+    group: int
+    pages: list[int]
 
 
 class GroupRules(NamedTuple):
@@ -70,11 +74,12 @@ class PoolWatch:
         self._shared = shared
         self._share_tokens = share_tokens
         self._before_reset, self._on_reset, self._on_failure = before_reset, on_reset, on_failure
-        self._new: list[_Hashed] = []  # since the last step
-        self._due: defaultdict[int, list[_Hashed]] = defaultdict(list)  # by the step that must finish first
-        self._unwritten: dict[int, _Hashed] = {}  # by page: hashed, not withdrawn, and not yet written
-        self._written: dict[int, bytes] = {}  # the keys of the pages that are written and not withdrawn
-        self._withheld: set[int] = set()  # the pages of either kind whose requests opted out of sharing
+        self._new: list[_Batch] = []  # since the last step
+        self._due: defaultdict[int, list[_Batch]] = defaultdict(list)  # by the step that must finish first
+        # By page: vLLM's block hash, which includes the group ID, or None if the page is withdrawn.
+        self._keys: list[bytes | None] = [None] * len(pool.blocks)
+        self._unwritten: dict[int, _Batch] = {}  # by page: those with a key that are not yet written
+        self._withheld: set[int] = set()  # the pages with a key whose requests opted out of sharing
         self._unsafe: Counter[int] = Counter()
         self._scheduled = self._done = 0  # step numbers
         self._idle_after = [0] * len(pool.blocks)  # by page: the first step scheduled after it was freed
@@ -92,42 +97,43 @@ class PoolWatch:
         """Record that a step was scheduled. Return whether the workers must report when the GPU finishes the step."""
         self._scheduled = step
         new, self._new = self._new, []
-        for each in new:
-            if each.request_id in preempted and self._unwritten.get(each.page) is each:
-                del self._unwritten[each.page]
-                self._withheld.discard(each.page)
-            self._due[step + self._groups[get_group_id(each.key)].delay_steps].append(each)
+        for batch in new:
+            if batch.request_id in preempted:
+                self._withdraw(self._pending(batch))
+            self._due[step + self._groups[batch.group].delay_steps].append(batch)
         return step in self._due or self._last_idle_after == step
 
     def busy(self, pages: Iterable[int]) -> frozenset[int]:
         """Return the subset of the GPU pages ``pages`` that an unfinished scheduler step may still access. vLLM can
         reallocate a page to a new request while a step of the previous request is still running.
         """
-        return frozenset(page for page in pages if self._idle_after[page] > self._done)
+        idle_after, done = self._idle_after, self._done
+        return frozenset([page for page in pages if idle_after[page] > done] if self._last_idle_after > done else ())
 
-    def written(self, done: int) -> list[tuple[int, int, bytes]]:
+    def written(self, done: int) -> list[tuple[int, list[int], list[bytes]]]:
         """Record that all steps up to and including ``done`` have finished.
 
-        Returns (page ID, KV cache group, block hash) for each GPU page that these steps newly filled.
+        Returns (KV cache group, page IDs, block hashes) for each batch of GPU pages that these steps newly filled.
         """
         self._done = max(self._done, done)
-        filled = []
+        filled, blocks, keys, unwritten = [], self._pool.blocks, self._keys, self._unwritten
         for step in sorted(step for step in self._due if step <= done):
-            for each in self._due.pop(step):
-                if self._unwritten.get(each.page) is not each:
-                    continue
-                if self._pool.blocks[each.page].block_hash != each.key:
-                    self._fail()
-                    return []
-                self._written[each.page] = self._unwritten.pop(each.page).key
-                if each.page not in self._withheld:
-                    filled.append((each.page, get_group_id(each.key), bytes(get_block_hash(each.key))))
+            for batch in self._due.pop(step):
+                pages = self._pending(batch)
+                for page in pages:
+                    if blocks[page].block_hash != keys[page]:
+                        self._fail()
+                        return []
+                    del unwritten[page]
+                if self._withheld:
+                    pages = [page for page in pages if page not in self._withheld]
+                if pages:
+                    filled.append((batch.group, pages, [get_block_hash(keys[page]) for page in pages]))
         return filled
 
     def discard_unwritten(self) -> None:
         """Exclude from sharing all GPU pages that in-flight steps are still computing."""
-        self._withheld.difference_update(self._unwritten)
-        self._unwritten.clear()
+        self._withdraw(list(self._unwritten))
 
     def on_admitted(self, request: Any, groups: Sequence[Sequence[Any]]) -> None:
         """Share the withheld pages that a request has hit. Peers could not use its later blocks without them."""
@@ -137,7 +143,8 @@ class PoolWatch:
         for block in (block for blocks in groups for block in blocks if block.block_id in self._withheld):
             if block.block_hash is not None and block.block_hash_num_tokens <= share_tokens:
                 self._withheld.remove(block.block_id)
-                if self._written.pop(block.block_id, None):
+                if block.block_id not in self._unwritten:
+                    self._keys[block.block_id] = None
                     self.on_hashed(request, [block])
 
     def quarantine(self, report: WorkerReport) -> None:
@@ -152,38 +159,47 @@ class PoolWatch:
 
     def on_allocated(self, blocks: Sequence[Any]) -> None:
         """Stop sharing pages that are about to be overwritten."""
-        for block in blocks:
-            self.on_unhashed(block)
+        self.on_unhashed(blocks)
 
     def on_hashed(self, request: Any, blocks: Sequence[Any]) -> None:
-        """Queue a request's newly full pages, to be shared once they are written. Repeated pages are ignored."""
-        share_tokens = self._share_tokens(request)
+        """Queue a request's newly full pages of one KV cache group, to be shared once they are written. Repeated pages
+        are ignored.
+        """
+        first = next((block.block_hash for block in blocks if block.block_hash is not None), None)
+        if first is None or self.stopped:
+            return
+        batch = _Batch(request.request_id, get_group_id(first), [])
+        block_tokens, _, prompt_only = self._groups[batch.group]
+        share_tokens, keys, unwritten = self._share_tokens(request), self._keys, self._unwritten
         for block in blocks:
-            if (key := block.block_hash) is None or self.stopped:
+            if (key := block.block_hash) is None:
                 continue
-            page = block.block_id
-            if known := self._unwritten[page].key if page in self._unwritten else self._written.get(page):
-                if known != key:
+            page, end = block.block_id, block.block_hash_num_tokens
+            if keys[page] is not None:
+                if keys[page] != key:
                     self._fail()
-                continue
-            rules, end = self._groups[get_group_id(key)], block.block_hash_num_tokens
-            if end % rules.block_tokens == 0 and not (rules.prompt_only and end > request.num_prompt_tokens):
-                self._new.append(_Hashed(request.request_id, page, key))
-                self._unwritten[page] = self._new[-1]
+                    return
+            elif end % block_tokens == 0 and not (prompt_only and end > request.num_prompt_tokens):
+                keys[page], unwritten[page] = key, batch
+                batch.pages.append(page)
                 if end > share_tokens:
                     self._withheld.add(page)
+        if batch.pages:
+            self._new.append(batch)
 
-    def on_unhashed(self, block: Any) -> None:
-        """Stop sharing a page."""
-        self._unwritten.pop(block.block_id, None)
-        self._withheld.discard(block.block_id)
-        if self._written.pop(block.block_id, None):
-            self._shared.empty(block.block_id)
+    def on_unhashed(self, blocks: Sequence[Any]) -> None:
+        """Stop sharing pages."""
+        keys = self._keys
+        if pages := [block.block_id for block in blocks if keys[block.block_id] is not None]:
+            self._withdraw(pages)
 
     def on_freed(self, blocks: Sequence[Any]) -> None:
         """Record which step must finish before a load may write to these pages."""
+        idle_after, step = self._idle_after, self._scheduled + 1
         for block in blocks:
-            self._idle_after[block.block_id] = self._last_idle_after = self._scheduled + 1
+            idle_after[block.block_id] = step
+        if blocks:
+            self._last_idle_after = step
 
     def on_reset(self, reset: Callable[[], bool]) -> bool:
         """Reset vLLM's prefix cache, and stop sharing all pages if that succeeds."""
@@ -202,9 +218,22 @@ class PoolWatch:
         self.stopped = True
         self._clear()
 
+    def _pending(self, batch: _Batch) -> list[int]:
+        """Return the pages of a batch that have not been withdrawn since."""
+        unwritten = self._unwritten
+        return [page for page in batch.pages if unwritten.get(page) is batch]
+
+    def _withdraw(self, pages: list[int]) -> None:
+        for page in pages:
+            self._keys[page] = None
+        for page in self._unwritten.keys() & pages:
+            del self._unwritten[page]
+        self._withheld.difference_update(pages)
+        self._shared.empty(*pages)
+
     def _clear(self) -> None:
         self._unwritten.clear()
-        self._written.clear()
+        self._keys = [None] * len(self._keys)
         self._withheld.clear()
         self._shared.clear()
 

@@ -24,10 +24,10 @@ class PoolListener(Protocol):
         """Handle pages that are about to be overwritten."""
 
     def on_hashed(self, request: Any, blocks: Sequence[Any]) -> None:
-        """Handle a request's newly full pages. vLLM may have left some of them without a hash."""
+        """Handle a request's newly full pages of one group. vLLM may have left some of them without a hash."""
 
-    def on_unhashed(self, block: Any) -> None:
-        """Handle a page that is about to lose its hash."""
+    def on_unhashed(self, blocks: Sequence[Any]) -> None:
+        """Handle pages that lose their hashes. No worker has learned of that yet."""
 
     def on_freed(self, blocks: Sequence[Any]) -> None:
         """Handle pages that have lost their last reference."""
@@ -38,9 +38,17 @@ class PoolListener(Protocol):
 
 def hook_block_pool(pool: Any, listener: PoolListener) -> Callable[[], None]:
     """Patch vLLM's block pool to call ``listener``, and return a function that removes the patches."""
+    evicted: list[Any] | None = None  # during an allocation, which may evict thousands of pages one by one
 
     def allocate(original: Any, *arguments: Any, **named: Any) -> Any:
-        listener.on_allocated(blocks := original(*arguments, **named))
+        nonlocal evicted
+        evicted = unhashed = list[Any]()
+        try:
+            blocks = original(*arguments, **named)
+        finally:
+            evicted = None
+            listener.on_unhashed(unhashed)
+        listener.on_allocated(blocks)
         return blocks
 
     def cache(
@@ -51,8 +59,11 @@ def hook_block_pool(pool: Any, listener: PoolListener) -> Callable[[], None]:
         return result
 
     def unhash(original: Any, block: Any, *more: Any, **named: Any) -> Any:
-        listener.on_unhashed(block)
-        return original(block, *more, **named)
+        if evicted is None:
+            listener.on_unhashed([block])
+        else:
+            evicted.append(block)
+        return original(block, *more, **named) if more or named else original(block)  # unpacking is slow
 
     def free(original: Any, blocks: Any, *more: Any, **named: Any) -> Any:
         listener.on_freed(blocks)

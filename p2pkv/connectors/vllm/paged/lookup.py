@@ -16,6 +16,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -331,5 +332,5 @@ class Lookups:
                 pace = self._pace.of(first * hashes_per_block, hashes_per_block)
             if not lookup.repeated and first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
                 before = keys_of(request, layout, range(first))
-        keys = [key for run in runs for key in keys_of(request, layout, run)]
+        keys = list(chain.from_iterable(keys_of(request, layout, run) for run in runs))
         return MatchKeys(layout.namespace, keys, False, *pace, first, before, for_peer=lookup.repeated)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import compress
+from itertools import chain, compress
 from typing import NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
@@ -46,7 +46,7 @@ class Load(NamedTuple):
     @property
     def pages(self) -> list[int]:
         """The destination GPU pages of the load, across all KV cache groups."""
-        return [page for group in self.groups for page in group.pages]
+        return list(chain.from_iterable(group.pages for group in self.groups))
 
 
 class PoolUpdate(NamedTuple):

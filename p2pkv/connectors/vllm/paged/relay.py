@@ -87,12 +87,11 @@ class RelayedPool(SharedPool):
         self._shared_pages.update(filled)
         super().publish(filled.values())
 
-    def empty(self, page: int) -> None:
-        """Invalidate a GPU page in all shards before it is overwritten."""
-        if page in self._shared_pages:
-            del self._shared_pages[page]
-            self._changes[page] = None
-            super().empty(page)
+    def empty(self, *pages: int) -> None:
+        """Invalidate GPU pages in all shards before they are overwritten."""
+        shared = [page for page in pages if self._shared_pages.pop(page, None)]
+        self._changes.update(dict.fromkeys(shared))
+        super().empty(*shared)
 
     def clear(self) -> None:
         """Invalidate all GPU pages in all shards."""
@@ -223,6 +222,5 @@ class PoolMirror:
             else:
                 publisher.rename(layouts)
         # A refilled page may now belong to a group of which this shard has no layers.
-        for page in (*update.emptied, *(each[0] for each in update.filled)):
-            publisher.empty(page)
+        publisher.empty(*update.emptied, *[each[0] for each in update.filled])
         publisher.publish(update.filled)

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from itertools import compress, repeat
 from typing import Any, Final, NamedTuple
 
 from vllm.config import VllmConfig
@@ -288,8 +289,8 @@ class SchedulerSide:
         # These include the states that a kernel checkpoints inside a step, which the pool's hooks do not report.
         for name, states in planned.kv_connector_block_state.boundary_state_offloads.items():
             if name in self._unfinished:
-                blocks = [self._manager.block_pool.blocks[page] for _, page, _ in states]
-                self.watch.on_hashed(self._unfinished[name], blocks)
+                for _, page, _ in states:  # of several groups
+                    self.watch.on_hashed(self._unfinished[name], [self._manager.block_pool.blocks[page]])
         tracked = self.watch.scheduled(self._step, planned.preempted_req_ids or ())
         new_loads = self.requests.take_loads(computes=bool(planned.num_scheduled_tokens))
         loads = [load._replace(busy_pages=self.watch.busy(load.pages)) for load in new_loads]
@@ -320,7 +321,8 @@ class SchedulerSide:
         self._slow_copies += report.slow_copies
         report.done_by_rank = self._done_by_rank = self._done_by_rank | report.done_by_rank
         if (filled := self.watch.written(report.done)) and self.sync_weights():
-            self.pool.fill(each for each in filled if self._identity.shares(each[2]))
+            for group, pages, keys in filled:
+                self.pool.fill(compress(zip(pages, repeat(group), keys), self._identity.shares_each(keys)))
         size = self._layouts[0].hash_block_tokens
         while self._prefills and self._prefills[0].step <= max(report.step_s, default=0):
             step, tokens, position = self._prefills.popleft()

@@ -80,9 +80,11 @@ class _Recorder:
 
     def on_hashed(self, request: Any, blocks: Sequence[Any]) -> None:
         self.hashed |= _ids(blocks)
+        groups = {get_group_id(block.block_hash) for block in blocks if block.block_hash is not None}
+        _expect(len(groups) <= 1, "cached the pages of several KV cache groups in one call of cache_full_blocks")
 
-    def on_unhashed(self, block: Any) -> None:
-        self.unhashed.add(block.block_id)
+    def on_unhashed(self, blocks: Sequence[Any]) -> None:
+        self.unhashed |= _ids(blocks)
 
     def on_freed(self, blocks: Sequence[Any]) -> None:
         self.freed |= _ids(blocks)

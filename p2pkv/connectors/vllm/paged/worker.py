@@ -4,6 +4,7 @@ passes.
 
 from __future__ import annotations
 
+import operator
 import os
 import threading
 import time
@@ -299,8 +300,9 @@ class WorkerSide:
         busy = frozenset(load.pages) if load.busy_pages is None else load.busy_pages
         if not busy or step_start.query():
             return self._load_groups(load.groups, deadline)
-        now = [group.where([page not in busy for page in group.pages]) for group in load.groups]
-        later = [group.where([page in busy for page in group.pages]) for group in load.groups]
+        in_use = [(group, list(map(busy.__contains__, group.pages))) for group in load.groups]
+        now = [group.where(list(map(operator.not_, flags))) for group, flags in in_use]
+        later = [group.where(flags) for group, flags in in_use]
         if not self._load_groups(now, deadline):
             return False
         waiting_since = time.monotonic()
