@@ -52,6 +52,10 @@ A source counts as fast if its estimated throughput exceeds that of a single str
 transfers would underestimate such a source, because they use too few parallel streams and are dominated by fixed
 overhead.
 """
+OVERLAP_SAMPLE_S: Final = 0.05
+"""Minimum seconds in a sample that begins or ends while transfers are running. They report their bytes up to 25 ms
+late, so a shorter interval would be credited with too many or too few.
+"""
 TYPICAL_PEERS: Final = 9
 """Number of most recently measured peers over which the median peer throughput is computed."""
 SECONDS_MIN: Final = 1e-6
@@ -270,7 +274,9 @@ class Estimates:
             return
         if shared:
             seconds, size = self._overlapping_sample(known, moved, now)
-            if size == 0:
+            whole = known.since_begin and not known.transfers  # no bytes are unreported at either end of the interval
+            if size == 0 or (seconds < OVERLAP_SAMPLE_S and not whole):
+                known.received = size
                 return  # this interval becomes part of the next sample
         known.since, known.since_begin, known.received = now, False, 0
         pace = max(SECONDS_MIN, seconds) / size

@@ -244,3 +244,13 @@ def test_failure_rate_is_saved_and_validated() -> None:
     assert again.of(A, 1e6).failing == pytest.approx(0.75 * known.of(A, 0.0).failing)
     for wrong in (-0.1, 1.1, math.nan, math.inf):
         assert Estimates(stranger).restore([kept._replace(failing=wrong)], 0.0) == 0
+
+
+def test_overlapping_transfers_that_report_late_give_their_total_rate() -> None:
+    estimates, source, size = Estimates(lambda source: Estimate(0.0, 2e9)), Source(9, Tier.DRAM), 10_000_000
+    for _ in range(4):
+        estimates.begin(source, size, 0.0)
+    for now in (0.0197, 0.0198, 0.0199, 0.02):
+        estimates.on_bytes_received(source, size)
+        estimates.end(source, 0, RateSample(0.0, now, size, size), now)
+        assert estimates.of(source, now).bytes_per_s == pytest.approx(2e9)
