@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from p2pkv.bench.harness import raw_nixl
+from p2pkv.bench.harness.agents import fleet
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, ratio
 from p2pkv.bench.node.turns import SOURCES, WRITE_THROUGH, Case, TurnRow, measure
 from p2pkv.bench.saves_replica import Model
-from p2pkv.errors import InvalidArgument
+from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
+from p2pkv.launch.engine import find_vllm_python
 
 PROMPT_TOKENS: Final = 98_304
 SMALL: Final = Model("dense", layers=1, block_bytes=8 << 10, ranks=8, window_tokens=0, block_tokens=64)
@@ -31,7 +36,22 @@ TURN_MS_MAX: Final = {"memory": 5.0, "peer": 8.0, "pages": 8.0, "disk": 8.0}
 """Limits for 64-token blocks. Those for 16-token blocks are twice as high."""
 GB_PER_S_MIN: Final = {"peer": 200, "pages": 200, "disk": 25, "prefill-to-disk": 25, "prefill": 64}
 """The rates that must not fill the event loop. Eight replicas prefill up to 8 GB/s each."""
-OVERRIDES: Final = {"prefill-to-disk": WRITE_THROUGH, "holder of the pages": {"save": "false"}}
+OVERRIDES: Final = {
+    "prefill-to-disk": WRITE_THROUGH,
+    "holder of the pages": {"save": "false"},
+    "scheduler": {"cost_aware": "false", "lookup_deadline_ms": "20000"},
+}
+SCHEDULER_TIMEOUT_S: Final = 900.0
+
+
+class SchedulerRow(Row, frozen=True, kw_only=True):
+    """The median CPU time of a turn on vLLM's scheduler thread: vLLM's own, and what ``P2PKVConnector`` adds."""
+
+    model: str
+    block_tokens: int
+    turn: str
+    connector_ms: float
+    vllm_ms: float
 
 
 def cases(sources: Collection[str], sizes: Collection[str], *, quick: bool) -> Iterator[Case]:
@@ -59,6 +79,8 @@ def run(
 ) -> Report:
     """Measure the given sources and block sizes, by default all, with new agents for each case.
 
+    A full run of all sources also measures vLLM's scheduler thread.
+
     Raises:
         InvalidArgument: a source or a size is unknown, or ``disk`` is not a directory.
     """
@@ -74,8 +96,25 @@ def run(
     for number, case in enumerate(chosen, 1):
         progress.say(f"case {number} of {len(chosen)}: {_name(case)}")
         turns.append(measure(case, disk))
-    rows: list[Row] = [*turns]
+    rows: list[Row] = [*turns, *(() if sources or quick else measure_scheduler(progress))]
     return make_report(name, rows, list(targets(chosen, turns)), quick=quick, overrides=OVERRIDES)
+
+
+def measure_scheduler(progress: Progress) -> list[SchedulerRow]:
+    """Run :mod:`.scheduler_thread` in vLLM's environment. Without one, say so and return no rows."""
+    try:
+        python = find_vllm_python()
+    except ConfigError as error:
+        progress.say(f"vLLM's scheduler thread is not measured: {error.message}")
+        return []
+    progress.say("vLLM's scheduler thread")
+    with fleet() as agents:
+        agent = agents.start("agent", capacity_bytes=512 << 20, transport="tcp")
+        command = [str(python), "-P", str(Path(__file__).with_name("scheduler_thread.py")), "--socket", agent.socket]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=SCHEDULER_TIMEOUT_S, check=False)
+    if done.returncode:
+        raise P2PKVError(f"the measurement of vLLM's scheduler failed:\n{done.stderr[-2000:]}")
+    return msgspec.json.decode(done.stdout.splitlines()[-1], type=list[SchedulerRow])
 
 
 def targets(chosen: Sequence[Case], rows: Sequence[TurnRow]) -> Iterator[Target]:
