@@ -20,13 +20,15 @@ from p2pkv._native import BlockRange
 from p2pkv.fetch.context import FetchContext
 from p2pkv.fetch.destination import HoldersOf, OnFetched
 from p2pkv.fetch.estimates import RateSample
+from p2pkv.fetch.health import PeerHealth
+from p2pkv.fetch.plan import ON_DISK, Source
 from p2pkv.fetch.schedule import Batch, Schedule
 from p2pkv.fetch.single_flight import SingleFlight
 from p2pkv.fetch.stats import PullCounts, Pulled
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.transport.base import STATUSES, CancelToken, PullRequest, PullResult, Transport
-from p2pkv.types import Status
+from p2pkv.types import Status, Tier
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +52,8 @@ EARLY_DELIVERY_BYTES: Final = 128 << 20
 """Received blocks of at least this size, which a GPU takes milliseconds to copy, are delivered once they make up half
 of what the caller still awaits. The caller's copies thus overlap the transfer, and the last copy is short.
 """
+RECENT_S: Final = 15.0
+"""Seconds for which a measured throughput is trusted to size a long batch."""
 DEAD_CONNECTION_FACTOR: Final = 6
 """Multiplier for the stall timeout of a KV block request whose peer still responds on other connections. The request is
 aborted only after it has made no progress for at least the multiplied timeout.
@@ -125,6 +129,8 @@ class FetchRequest:
             fetcher.estimate,
             block_bytes=self._block_bytes,
             batch_bytes_max=fetcher.batch_bytes_max,
+            # Recompute deadlines assume short batches.
+            allows_long=lambda source: until is None and _is_predictable(fetcher.peers, source),
             salt=fetcher.salt,
         )
         self._claims = SingleFlight(
@@ -552,6 +558,11 @@ class FetchRequest:
         counts = PullCounts(len(batch.positions) - missing, missing, len(rejected), len(missed))
         only_busy = set(failures) == {Status.BUSY}  # retried several times per second, so not logged
         self._fetcher.count_failures(node, counts, "" if result is None or only_busy else result.reason)
+
+
+def _is_predictable(peers: PeerHealth, source: Source) -> bool:
+    """Return whether a source was measured recently and reports progress. A peer is silent while it stages blocks."""
+    return (source.tier is Tier.DRAM or source == ON_DISK) and peers.age_s(source) < RECENT_S
 
 
 def _failures(batch: Batch, result: PullResult | None) -> dict[Status, Ranges]:

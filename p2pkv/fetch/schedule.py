@@ -34,6 +34,11 @@ UNSURE_BYTES: Final = 8 << 20
 UNSURE_GROWTH: Final = 4
 """Factor by which the batch size grows after each complete batch from a source with an uncertain estimate. The first
 batch is small, and batches grow until they are long enough to measure the source."""
+LONG_BATCH_S: Final = 0.5
+LONG_BATCH_BYTES: Final = 64 << 20
+"""A batch that no other source could take over grows to this size, if that takes at most ``LONG_BATCH_S``. Smaller
+batches would only add requests and deliveries.
+"""
 HORIZON_BLOCKS: Final = 8_192
 """Maximum number of a fetch's unrequested blocks that are assigned to sources in one planning pass, in prompt order.
 This also bounds a batch, whose slots take about 2 ms to reserve.
@@ -115,6 +120,7 @@ class Schedule:
         block_bytes: size of each block in bytes.
         batch_bytes_max: callback that returns the current maximum size of a batch in bytes. A batch always has at least
             one block.
+        allows_long: callback that returns whether a source may get long batches if it is the only one.
         salt: per-node seed for breaking ties between equally fast sources.
     """
 
@@ -124,11 +130,13 @@ class Schedule:
         *,
         block_bytes: int,
         batch_bytes_max: Callable[[], int],
+        allows_long: Callable[[Source], bool] = lambda source: False,
         salt: int = 0,
     ) -> None:
         self._estimate = estimate
         self._block_bytes = max(1, block_bytes)
         self._batch_bytes_max = batch_bytes_max
+        self._allows_long = allows_long
         self._salt = salt
         self._groups: dict[_Sources, Ranges] = {}  # the offered blocks, by their remaining candidate sources
         self._late: dict[Source, Ranges] = {}  # the blocks for which a source was late; it is their last resort
@@ -371,7 +379,9 @@ class Schedule:
     def _batch_blocks(self, source: Source) -> int:
         estimate = self._estimate(source)
         size = BATCH_S * estimate.bytes_per_s
-        if estimate.spread >= UNSURE_SPREAD:
+        if len(self._offered) == 1 and self._allows_long(source):
+            size = max(size, min(LONG_BATCH_BYTES, LONG_BATCH_S * estimate.bytes_per_s))
+        elif estimate.spread >= UNSURE_SPREAD:
             size = min(size, max(UNSURE_BYTES, self._uncertain_bytes.get(source, 0)))
         return max(1, int(min(size, self._batch_bytes_max())) // self._block_bytes)
 

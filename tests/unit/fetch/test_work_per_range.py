@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from p2pkv.fetch import request as request_module
 from p2pkv.fetch.destination import Fetched
+from p2pkv.fetch.plan import Estimate
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.transport.base import PullRequest, PullResult
@@ -64,6 +65,18 @@ async def test_progress_is_delivered_in_a_few_shrinking_parts(
     reports: list[Fetched] = []
     await Bench(one_by_one).fetcher.fetch(Chain.of(NS, [n.to_bytes(8) for n in range(64)]), NEVER_S, reports.append)
     assert [len(each.positions) for each in reports] == sizes
+
+
+@pytest.mark.parametrize(
+    ("holders", "age_s", "until", "blocks"),
+    [(1, 0, None, 5), (2, 0, None, 1), (1, math.inf, None, 1), (1, 0, lambda _: math.inf, 1)],
+    ids=["only source", "two sources", "unmeasured", "recompute deadline"],
+)
+async def test_long_batches_need_a_single_measured_source(holders: int, age_s: float, until, blocks: int) -> None:
+    bench = Bench(*[responds()] * holders)
+    bench.fetcher.estimate, bench.known.age_s = lambda _: Estimate(0.0, 10 * LENGTH), lambda _: age_s
+    await bench.fetcher.fetch(Chain.of(NS, KEYS), NEVER_S, record_into({}), until=until)
+    assert len(bench.peers[1].asked[0]) == blocks
 
 
 async def stalls_after_one_block(request: PullRequest) -> PullResult:
