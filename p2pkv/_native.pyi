@@ -301,7 +301,8 @@ class BlockRange:
     """An immutable sequence of blocks of one namespace. An entry without a block is a *hole*.
 
     It keeps the blocks' metadata alive, but not their slots. Packed results have one element per entry, which is zero
-    for a hole. Indexing and iteration create an object per block, so they are for rare paths.
+    for a hole. Indexing and iteration create an object per block, so they are for rare paths. So is construction
+    from blocks: freeing such a range needs the GIL.
     """
 
     def __init__(self, entries: Iterable[Block | None] = ()) -> None: ...
@@ -519,9 +520,6 @@ class Store:
     def unverified(self, namespace: int, keys: Sequence[bytes]) -> BlockRange: ...
     def unverified_blocks(self) -> int: ...
     def corrupt_blocks(self) -> int: ...
-    def verify_block(self, arena: int, block: Block) -> None:
-        """Hash an unverified block without the GIL, and delete it if it is corrupt. ``arena`` is the base address."""
-
     def verify_range(self, arena: int, blocks: BlockRange) -> bytes:
         """Hash the unverified blocks without the GIL, and delete corrupt ones. Return a byte per entry: 1 if verified.
 
@@ -537,41 +535,10 @@ class Store:
         """Open a namespace. Return False if a single slot would be larger than the arena."""
 
     def drop(self, namespace: int) -> int: ...
-    def pin(
-        self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int, verified_only: bool = False
-    ) -> tuple[int, float, float, list[Block | None], int]:
-        """Lease blocks, and return the fields of ``p2pkv.store.base.Pinned``."""
-
     def release(self, lease_id: int, now: float, holder: int | None = None) -> bool: ...
     def expire(self, now: float) -> int: ...
-    def reserve(self, namespace: int, key: bytes, now: float, mover: _Mover | None = None) -> Block | int:
-        """Reserve a slot. Return the block, or an error code: 1 exists, 2 busy, 3 no space, 4 invalid.
-
-        If retained blocks are in the way, ``mover`` receives them, each with a reservation. It must copy their bytes,
-        and end each reservation with :meth:`commit_move` or :meth:`abort`."""
-
     def commit_move(self, block: Block, copy: Block) -> bool:
         """Replace a block with its copy. Return False, and free the copy, if the block was removed meanwhile."""
-
-    def reserve_all(
-        self, namespace: int, keys: Sequence[bytes], now: float, mover: _Mover | None = None
-    ) -> tuple[list[Block], bytes]:
-        """Reserve a slot per key. Return the reserved blocks, and per key 0 or the error code of :meth:`reserve`."""
-
-    def commit(self, block: Block, checksum: Buffer, now: float) -> int:
-        """Commit a reservation. Return 0 on success, 1 if its namespace was dropped, or 2 if it had already ended.
-
-        Raises ValueError if the checksum is not 16 bytes long."""
-    def commit_all(self, blocks: Sequence[Block], checksums: bytes, now: float) -> int:
-        """Commit reservations in order, stopping at one that has already ended. Return the number processed."""
-
-    def abort(self, block: Block) -> int:
-        """Cancel a reservation and free its slot. Return the same codes as :meth:`commit`."""
-
-    def park(self, block: Block, token: int) -> int:
-        """Quarantine a reservation's slot under ``token``. Return the same codes as :meth:`commit`.
-
-        Tokens from 2**63 upward are reserved for ``p2pkv.store.dram``."""
 
     def pin_range(
         self, namespace: int, keys: Sequence[bytes], ttl_s: float, now: float, holder: int, verified_only: bool = False
@@ -597,20 +564,13 @@ class Store:
     def lookup_range(self, namespace: int, keys: Sequence[bytes]) -> BlockRange: ...
     def delete_range(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
     def clear(self, token: int) -> int: ...
-    def lookup(self, namespace: int, key: bytes) -> Block | None: ...
     def present(self, namespace: int, keys: Sequence[bytes]) -> bytes: ...
     def touch(self, namespace: int, keys: Sequence[bytes], now: float) -> int: ...
-    def delete(self, namespace: int, key: bytes) -> bool: ...
     def count(self, namespace: int) -> int: ...
     def keys(self, namespace: int, limit: int) -> list[bytes]: ...
     def hot(self, namespace: int, limit: int, after: bytes) -> list[bytes]: ...
     def count_marks(self, namespace: int, from_key: bytes, most: int, now: float) -> bytes:
         """Apply engines' direct reads to the LRU order. Return the key to resume from, which is empty at the end."""
-    def cool(self, share: float) -> list[Block]:
-        """Mark the ``share`` of each slot size's blocks that is next in eviction order as cold; return the new ones.
-
-        The blocks are not pinned, so a caller that copies one must check afterwards that it is still stored."""
-
     def room(self, namespace: int) -> tuple[int, int, int]:
         """Return the stored blocks, free slots and queued victims of this namespace's slot size."""
 
@@ -619,9 +579,6 @@ class Store:
         :meth:`borrow` are included only if ``queued`` is true.
 
         A store id (*place*) is the namespace as 8 little-endian bytes, followed by the block hash."""
-
-    def next_range(self, namespace: int, most: int) -> BlockRange:
-        """Return this namespace's blocks among the next ``most`` victims of its slot size, including queued ones."""
 
     def evictable(self, namespace: int, most: int) -> BlockRange:
         """Return up to ``most`` of a namespace's blocks that are neither pinned nor retained, coldest first."""
@@ -663,19 +620,8 @@ class Store:
         """Treat all borrowed blocks as recently used blocks of this store."""
 
     def borrowed_bytes(self) -> int: ...
-    def choose(self, places: Sequence[bytes]) -> bytes:
+    def choose(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Queue blocks to be evicted first, in order, unless spared later. Return a byte per block: 1 if queued."""
-
-    def spare(self, places: Sequence[bytes]) -> bytes:
-        """Move blocks to the most recently used end, in reverse order, cancelling any :meth:`choose`.
-
-        Return a byte per block: 1 if it is stored."""
-
-    def record(self, block: Block) -> bytes:
-        """Return a block's journal record (``store/core/records.hpp``), or ``b""`` if the block is not stored."""
-
-    def record_gone(self, namespace: int, key: bytes) -> bytes:
-        """Return the journal record for a block's deletion."""
 
     def record_range(self, blocks: BlockRange) -> bytes:
         """Return the journal records (``store/core/records.hpp``) of the blocks that are still stored."""

@@ -23,14 +23,14 @@ This module uses no I/O, clock or randomness.
 from __future__ import annotations
 
 import enum
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import msgspec
 
 from p2pkv._native import Block, BlockRange
 from p2pkv.errors import InvalidArgument
 
-__all__ = ["Block", "BlockRange", "BlockState", "LeaseLimits", "Pinned", "PinnedRange", "Reservation", "StoreStats"]
+__all__ = ["Block", "BlockRange", "BlockState", "LeaseLimits", "PinnedRange", "Reservation", "StoreStats"]
 
 PAGE_BYTES: Final = 4096
 """The alignment in bytes of the arena slots that hold KV blocks. sendfile, O_DIRECT and RDMA registration all need
@@ -62,32 +62,8 @@ Reservation: TypeAlias = Block
 """A KV block whose arena slot is reserved but not yet committed (state WRITING). Only the caller that reserved the slot
 may write the block's bytes.
 
-That caller must commit, abort or quarantine the reservation exactly once. ``commit`` returns this same object as the
-stored block.
+That caller must commit, abort or quarantine the reservation exactly once.
 """
-
-
-B = TypeVar("B")
-
-
-class Pinned(msgspec.Struct, Generic[B], frozen=True):
-    """The result of pinning KV blocks, which protects them from eviction under a lease.
-
-    Attributes:
-        lease_id: the id to pass to ``release``, or 0 if nothing was pinned.
-        ttl_s: the granted lease duration in seconds. This is the requested duration, clamped to the store's limits.
-        expires_at: the time at which the lease expires, on the monotonic clock of the process that owns the store.
-        blocks: one entry per requested key, with ``None`` for a miss.
-        considered: the number of leading keys that were processed, normally ``len(blocks)``. Processing stops early if
-            the reader or the store reaches its limit on pinned bytes or leases. The remaining keys must be treated as
-            BUSY rather than missing.
-    """
-
-    lease_id: int
-    ttl_s: float
-    expires_at: float
-    blocks: list[B | None]
-    considered: int
 
 
 class PinnedRange(msgspec.Struct, frozen=True):

@@ -34,9 +34,7 @@ from p2pkv.errors import InvalidArgument, LayoutMismatch, LocalProtocolError, Ou
 from p2pkv.store.base import (
     Block,
     BlockRange,
-    BlockState,
     LeaseLimits,
-    Pinned,
     PinnedRange,
     Reservation,
     StoreStats,
@@ -60,15 +58,8 @@ Lower IDs are reserved for slots that C++ threads quarantine.
 BYTES_MAX: Final = 1 << 62
 """Upper bound for byte limits passed to the C++ store, which uses 64-bit counters. Effectively means unlimited."""
 
-_RESERVE_STATUS: Final = (Status.OK, Status.EXISTS, Status.BUSY, Status.NO_SPACE, Status.INVALID)
-"""The status for each result code of ``_native.Store.reserve``."""
-
-_RESERVE_STATUS_TABLE: Final = bytes(_RESERVE_STATUS).ljust(256, bytes([Status.INVALID]))
-
 _TIERS: Final = tuple(Tier)
 
-_DONE: Final = 0
-_DROPPED: Final = 1
 _ALREADY_ENDED: Final = 2
 
 ALWAYS_ACCEPTED_BYTES: Final = 128 << 20
@@ -255,92 +246,6 @@ class DramStore:
 
     # ---- writing
 
-    def reserve(self, namespace: int, key: bytes, now: float) -> Reservation | Status:
-        """Reserve an arena slot for a new block, evicting other blocks if necessary.
-
-        The caller must commit, abort or quarantine the reservation. A reservation never expires, because a transfer may
-        be writing to the slot.
-
-        On failure, return a status instead of a reservation:
-
-        * EXISTS: the block is already stored. It is marked as recently used.
-        * BUSY: another writer has reserved a slot for this block.
-        * NO_SPACE: no block can be evicted, or the namespace is fenced.
-        * INVALID: the namespace is unknown, or the key is not 8 to 64 bytes long.
-        """
-        if self.fences and self.is_fenced(namespace):
-            return Status.NO_SPACE
-        result = self.core.reserve(namespace, key, now, self._mover)
-        if isinstance(result, int):
-            return _RESERVE_STATUS[result]
-        return result
-
-    def reserve_all(self, namespace: int, keys: Sequence[bytes], now: float) -> tuple[list[Reservation], bytes]:
-        """Reserve an arena slot for each block key, as :meth:`reserve` does. Return the successful reservations, and
-        one status byte per key that is OK if a slot was reserved. In a fenced namespace it is MISS, so that a load does
-        not wait for space.
-        """
-        if self.is_fenced(namespace):
-            return [], bytes([Status.MISS]) * len(keys)
-        slots, result = self.core.reserve_all(namespace, keys, now, self._mover)
-        return slots, result.translate(_RESERVE_STATUS_TABLE)
-
-    def commit(self, reservation: Reservation, checksum: bytes, now: float) -> Block | None:
-        """Make a fully written block visible and immutable. ``checksum`` is the xxh3_128 of its bytes.
-
-        Return the block, or None if its namespace has been dropped since the reservation; the slot is then freed.
-
-        Raises:
-            InvalidArgument: the checksum is not 16 bytes long; the reservation remains valid.
-            LocalProtocolError: the reservation has already ended.
-        """
-        if len(checksum) != CHECKSUM_BYTES:
-            raise InvalidArgument("a block checksum must be 16 bytes long", length=len(checksum))
-        outcome = self.core.commit(reservation, checksum, now)
-        if outcome == _DONE:
-            return reservation
-        if outcome == _DROPPED:
-            return None
-        raise _already_ended_error(reservation)
-
-    def commit_all(self, reservations: Sequence[Reservation], checksums: bytes, now: float) -> None:
-        """Commit several reservations in order. ``checksums`` holds their checksums back to back.
-
-        Raises:
-            InvalidArgument: the checksums do not match the reservations in number; nothing is committed.
-            LocalProtocolError: a reservation has already ended; those before it are committed.
-        """
-        if len(checksums) != len(reservations) * CHECKSUM_BYTES:
-            raise InvalidArgument("each reservation needs a checksum of 16 bytes", length=len(checksums))
-        if (done := self.core.commit_all(reservations, checksums, now)) < len(reservations):
-            raise _already_ended_error(reservations[done])
-
-    def abort(self, reservation: Reservation) -> None:
-        """Cancel a reservation and free its slot. No transfer may still be writing to the slot.
-
-        Raises:
-            LocalProtocolError: the reservation has already ended.
-        """
-        if self.core.abort(reservation) > _DROPPED:
-            raise _already_ended_error(reservation)
-
-    def quarantine(self, reservation: Reservation, token: Hashable) -> None:
-        """Cancel a reservation, but keep its slot allocated because a transfer may still write to the slot.
-
-        ``clear_quarantine(token)`` frees the slot later. ``token`` identifies the possible writer: a transfer handle, a
-        connection, or an instance of the NIXL worker process. The block's key can be reserved again immediately, in a
-        different slot.
-
-        Raises:
-            LocalProtocolError: the reservation has already been committed or cancelled.
-        """
-        number = self._tokens.get(token)
-        if number is None:
-            number = next(self._next_token)
-        if self.core.park(reservation, number) > _DROPPED:
-            raise _already_ended_error(reservation)
-        self._tokens[token] = number
-
     def reserve_range(self, namespace: int, keys: Sequence[bytes], now: float) -> tuple[BlockRange, bytes]:
         """Reserve an arena slot for each new block, evicting others if necessary. Return an entry and a status per key.
 
@@ -398,29 +303,6 @@ class DramStore:
         return 0 if number is None else self.core.clear(number)
 
     # ---- reading
-
-    def pin(
-        self,
-        namespace: int,
-        keys: Sequence[bytes],
-        ttl_s: float,
-        now: float,
-        holder: int,
-        *,
-        verified_only: bool = False,
-    ) -> Pinned[Block]:
-        """Take a lease that protects the requested blocks from eviction. Blocks that are not stored are skipped.
-
-        The lease lasts until ``release`` is called or for ``ttl_s`` seconds, clamped to the configured range.
-        ``holder`` is the lease's owner, and lease limits apply per holder.
-
-        The blocks are marked as recently used in reverse key order. A prompt's blocks are therefore evicted from the
-        end, which leaves a usable prefix.
-
-        ``verified_only`` also skips adopted blocks that have yet to be verified. Set it unless the reader compares the
-        bytes with their checksum itself.
-        """
-        return Pinned(*self.core.pin(namespace, keys, ttl_s, now, holder, verified_only))
 
     def pin_range(
         self,
@@ -481,13 +363,6 @@ class DramStore:
         """
         return self.core.expire(now)
 
-    def lookup(self, namespace: int, key: bytes) -> Block | None:
-        """Return the metadata of a stored block, or None if the block is not stored.
-
-        This does not update the LRU order or pin the block, so the block's slot may be reused at any time.
-        """
-        return self.core.lookup(namespace, key)
-
     def lookup_range(self, namespace: int, keys: Sequence[bytes]) -> BlockRange:
         """Find stored blocks without updating the LRU order or pinning them. Their slots may be reused at any time."""
         return self.core.lookup_range(namespace, keys)
@@ -505,10 +380,6 @@ class DramStore:
     def spare_unevictable(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Return a byte per key: 1 if its block is retained or pinned. Mark retained ones as most recently used."""
         return self.core.spare_unevictable(namespace, keys)
-
-    def delete(self, namespace: int, key: bytes) -> bool:
-        """Delete a block, and return whether it existed. Its slot is freed only when its leases have ended."""
-        return self.core.delete(namespace, key)
 
     def delete_range(self, namespace: int, keys: Sequence[bytes]) -> bytes:
         """Delete blocks, and return a byte per key: 1 if it existed. A slot is freed when its leases have ended."""
@@ -616,7 +487,3 @@ def _unpack_u64(packed: bytes) -> array[int]:
     words = array("Q")
     words.frombytes(packed)
     return words
-
-
-def _already_ended_error(reservation: Reservation) -> LocalProtocolError:
-    return LocalProtocolError("the slot reservation has already ended", state=BlockState(reservation.state).name)

@@ -79,10 +79,11 @@ OK, REJECTED = bytes([Status.OK]), bytes([Status.REJECTED])
 def store_unverified(io: IoWorkers, slot: Any) -> None:
     """Store the unverified contents of an aborted slot under the key that was requested."""
     content = ctypes.string_at(io._arena + slot.offset, slot.length)
-    block = io._store.reserve(slot.namespace, slot.key, time.monotonic())
+    slots, _ = io._store.reserve_range(slot.namespace, [slot.key], time.monotonic())
+    block = slots[0]
     assert isinstance(block, _native.Block)
     ctypes.memmove(io._arena + block.offset, content, len(content))
-    io._store.commit(block, xxhash.xxh3_128_digest(content), time.monotonic())
+    io._store.commit_range(slots, xxhash.xxh3_128_digest(content), time.monotonic())
 
 
 def misreport_leases(change: Callable[[Pinned], Pinned]) -> None:

@@ -6,10 +6,10 @@ from p2pkv.agent.tiers.prompt_heads import PromptHeads
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
-from p2pkv.store.dram import DramStore
 from tests.cluster.agents import Cluster, make_layout, visible
 from tests.cluster.blocks import new_keys
 from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, put
+from tests.unit.store.single_blocks import SingleBlockStore
 
 SIZE = 65_536
 
@@ -64,7 +64,7 @@ def test_fetched_prompt_is_delivered_whole_and_keeps_its_beginning(
 
 
 def test_quota_evicts_the_ends_of_prompts_that_were_saved_together() -> None:
-    store, order, quotas = DramStore(100 * PAGE), PromptOrder(), Quotas([f"default={14 * PAGE}"], 0, key="")
+    store, order, quotas = SingleBlockStore(100 * PAGE), PromptOrder(), Quotas([f"default={14 * PAGE}"], 0, key="")
     namespace, one, other = store.register(LAYOUT), new_keys(8), new_keys(8)
     for keys in one, other:
         order.record(Chain.of(namespace, keys))

@@ -25,7 +25,6 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import LeaseLimits, Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.transport.base import (
     CancelToken,
     PinnedBlocks,
@@ -40,6 +39,7 @@ from p2pkv.transport.tcp.transport import TcpTransport
 from p2pkv.types import Layout, Status
 from p2pkv.wire.peer import Address, NodeMetadata
 from tests.cluster.agents import FOREVER_MS, make_layout
+from tests.unit.store.single_blocks import SingleBlockStore
 
 ARENA_BYTES = 96 << 20
 LEASE_TTL_S = FOREVER_MS / 1000
@@ -76,7 +76,7 @@ class NullTransport:
 class Source:
     """The block source of the NIXL transport. ``on_pin`` gets each lease's blocks before the reader does."""
 
-    def __init__(self, store: DramStore) -> None:
+    def __init__(self, store: SingleBlockStore) -> None:
         self.store = store
         self.on_pin: Callable[[_native.BlockRange], None] = lambda _: None
         self.ttl_max_s = LEASE_TTL_S
@@ -138,7 +138,7 @@ class Node:
         self.kind = kind
         self.id = random.SystemRandom().getrandbits(63) | 1
         self.arena = Arena.create(ARENA_BYTES)
-        self.store = DramStore(
+        self.store = SingleBlockStore(
             ARENA_BYTES,
             leases=LeaseLimits(bytes_per_holder_max=ARENA_BYTES // 2, leases_per_holder_max=LEASES_PER_HOLDER_MAX),
         )

@@ -10,11 +10,11 @@ import pytest
 from p2pkv.agent.ops import drain_copies
 from p2pkv.agent.ops.types import DrainRequest
 from p2pkv.agent.tiers import shared
-from p2pkv.store.base import Reservation
 from p2pkv.store.shared.directory import DirectoryBackend
 from p2pkv.types import Layout
 from tests.storage.test_shared_changes import until
 from tests.storage.test_tier_findings import Start, start  # noqa: F401
+from tests.unit.store.single_blocks import put_unwritten
 
 LAYOUT = Layout(model="drained", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=4096)
 KEY = b"k" * 16
@@ -31,9 +31,7 @@ async def test_copies_in_failed_storage_do_not_count(
         monkeypatch.setattr(shared, name, 600.0)
     agent, tier = await start(write="through", stop_s=0.0)
     namespace = agent.plane.tiers.blocks.layouts.open(LAYOUT)
-    slot = agent.plane.tiers.blocks.reserve(namespace, KEY)
-    assert isinstance(slot, Reservation)
-    agent.plane.store.commit(slot, bytes(16), 0.0)
+    put_unwritten(agent.plane.store, namespace, [KEY])
     agent.plane.tiers.blocks.stored(namespace, [KEY])
     await until(lambda: tier.store.counters.written_blocks and not tier.demotion.waiting)
     thawed = threading.Event()

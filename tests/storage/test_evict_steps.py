@@ -22,6 +22,7 @@ from tests.storage import test_shared_repair
 from tests.storage.test_shared_changes import until
 from tests.storage.test_shared_store import SIZE, SPACE, key
 from tests.unit.agent import nodes
+from tests.unit.store.single_blocks import put_unwritten
 
 LAYOUT = make_layout(SIZE)
 FIRST = Evict(7, Step.LOCAL, True, Selection(model=LAYOUT.model), False, "alice")
@@ -43,9 +44,9 @@ async def evict(agent, **selection):
 
 async def test_transfer_that_began_earlier_does_not_land(agent):
     store = agent.plane.store
-    slot = store.reserve(LAYOUT.namespace, key(0), 0.0)
+    slots, _ = store.reserve_range(LAYOUT.namespace, [key(0)], 0.0)
     assert (await evict(agent)).state == "complete"
-    assert store.commit(slot, bytes(16), 0.0) is None
+    assert slots.count == 1 and store.commit_range(slots, bytes(16), 0.0) == b"\0"
 
 
 async def test_pull_in_flight_does_not_restore_an_evicted_prompt(start, monkeypatch):
@@ -77,8 +78,8 @@ async def test_fence_covers_the_selection_until_the_coordinator_falls_silent(age
         await steps.handle(99, FIRST)
     await steps.handle(1, FIRST)
     opened_later, other = store.register(LAYOUT.replace(tenant="blue")), store.register(LAYOUT.replace(model="other"))
-    assert store.reserve(LAYOUT.namespace, key(0), 0.0) is Status.NO_SPACE
-    assert store.reserve_all(opened_later, [key(0)], 0.0) == ([], bytes([Status.MISS]))
+    assert store.reserve_range(LAYOUT.namespace, [key(0)], 0.0)[0].count == 0
+    assert store.reserve_range(opened_later, [key(0)], 0.0)[1] == bytes([Status.MISS])
     assert not store.is_fenced(other)
     monkeypatch.setattr(evict_steps, "ABANDON_S", 0.0)
     await steps.handle(1, FIRST)
@@ -100,10 +101,10 @@ async def test_upload_in_flight_at_a_peer_is_evicted_too(cell, agent, monkeypatc
         return write(name, head, body, lambda: True)
 
     monkeypatch.setattr(tier.store.objects, "write", slow_write)
-    blocks.store.commit(blocks.reserve(blocks.layouts.open(LAYOUT), key(0)), bytes(16), 0.0)
+    put_unwritten(blocks.store, blocks.layouts.open(LAYOUT), [key(0)])
     tier.demotion.write_now(LAYOUT.namespace, [key(0)])
     await until(uploading.is_set)
-    blocks.store.delete(LAYOUT.namespace, key(0))
+    blocks.store.delete_range(LAYOUT.namespace, [key(0)])
     job = agent.ops.evictions.start(Selection(), "alice", dry_run=False)
     state = (await agent.ops.evictions.result(job, 0.3)).state
     resume.set()
@@ -159,7 +160,7 @@ async def test_node_whose_caches_were_not_listed_is_unconfirmed(agent):
 async def test_retained_blocks_that_are_gone_free_their_share_at_once(agent, monkeypatch, cause):
     blocks, guard = agent.plane.tiers.blocks, agent.plane.retention.guard
     monkeypatch.setattr(guard, "tick", lambda: None)
-    blocks.store.commit(blocks.reserve(LAYOUT.namespace, key(0)), bytes(16), 0.0)
+    put_unwritten(blocks.store, LAYOUT.namespace, [key(0)])
     await agent.plane.retention.retain(LAYOUT, [key(0)], "old", 3_600_000)
     guard.capacity_bytes, layout = guard.used_bytes(), LAYOUT
     if cause == "eviction":
@@ -167,5 +168,5 @@ async def test_retained_blocks_that_are_gone_free_their_share_at_once(agent, mon
     else:
         blocks.layouts.close(LAYOUT)
         blocks.layouts.open(layout := LAYOUT.replace(block_tokens=32))
-    blocks.store.commit(blocks.reserve(layout.namespace, key(1)), bytes(16), 0.0)
+    put_unwritten(blocks.store, layout.namespace, [key(1)])
     assert (await agent.plane.retention.retain(layout, [key(1)], "new", 3_600_000)).blocks == 1

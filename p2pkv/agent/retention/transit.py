@@ -50,7 +50,7 @@ class TransitPins:
             return
         slot_bytes = slot_bytes_in(store, layout)
         keys = present[: self._room_bytes(layout.tenant) // slot_bytes]
-        if keys and (pinned := store.pin(namespace, keys, TRANSIT_S, time.monotonic(), HOLDER)).lease_id:
+        if keys and (pinned := store.pin_range(namespace, keys, TRANSIT_S, time.monotonic(), HOLDER)).lease_id:
             pin = _Pin(layout.tenant, lease_id, namespace, set(keys), len(keys) * slot_bytes, pinned.lease_id)
             self._pins[pin] = asyncio.get_running_loop().call_later(EARLY * pinned.ttl_s, self._end, pin)
 

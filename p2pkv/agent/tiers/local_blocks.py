@@ -28,9 +28,9 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.arena import Arena
-from p2pkv.store.base import BlockRange, PinnedRange, Reservation
+from p2pkv.store.base import BlockRange, PinnedRange
 from p2pkv.store.dram import DramStore
-from p2pkv.types import DEFAULT_TENANT, Status, Tier
+from p2pkv.types import DEFAULT_TENANT, Tier
 
 if TYPE_CHECKING:
     from p2pkv.agent.tiers.disk import DiskTier
@@ -161,18 +161,6 @@ class LocalBlocks:
         """Return the size of a namespace's blocks, or 0 if this node does not know the namespace."""
         return self.store.block_bytes(namespace)
 
-    def reserve(self, namespace: int, key: bytes) -> Reservation | Status:
-        """Reserve an arena slot for a KV block. Return the reservation, or a status that explains why no slot was
-        reserved.
-        """
-        return self.store.reserve(namespace, key, time.monotonic())
-
-    def reserve_all(self, namespace: int, keys: Sequence[bytes]) -> tuple[list[Reservation], bytes]:
-        """Reserve arena slots for several KV blocks. Return the reservations and one status per key. The status is OK
-        if a slot was reserved for that key.
-        """
-        return self.store.reserve_all(namespace, keys, time.monotonic())
-
     def reserve_range(self, namespace: int, keys: Sequence[bytes]) -> tuple[BlockRange, bytes]:
         """Reserve arena slots. Return an entry and a status per key; the entry is a hole unless the status is OK."""
         return self.store.reserve_range(namespace, keys, time.monotonic())
@@ -184,16 +172,6 @@ class LocalBlocks:
         self.publish()
         for each in self.below:
             each.demotion.stored(namespace, keys)
-
-    def abort(self, slot: Reservation) -> None:
-        """Free the arena slot that was reserved for a KV block whose transfer did not complete."""
-        self.store.abort(slot)
-
-    def quarantine(self, slot: Reservation, token: tuple[str, int]) -> None:
-        """Quarantine the arena slot of a failed transfer, so that the slot is not reused while the transfer may still
-        write to it.
-        """
-        self.store.quarantine(slot, token)
 
     def abort_range(self, slots: BlockRange) -> None:
         """Free the reserved slots of KV blocks whose transfer did not complete."""

@@ -32,7 +32,7 @@ from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.index.prefix import PrefixIndex
-from p2pkv.store.base import PAGE_BYTES, Reservation, slot_bytes_for
+from p2pkv.store.base import PAGE_BYTES, slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import STORE_BATCH_BLOCKS
 from p2pkv.types import CHECKSUM_BYTES, Layout, Tier
@@ -82,9 +82,9 @@ class Node:
     def put(self, hashes: Sequence[bytes]) -> None:
         """Store blocks, and announce the changes."""
         store, now = self.store, self._cell.clock()
-        for key in hashes:
-            if isinstance(place := store.reserve(self.namespace, key, now), Reservation):
-                store.commit(place, bytes(CHECKSUM_BYTES), now)
+        for first in range(0, len(hashes), STORE_BATCH_BLOCKS):
+            slots, _ = store.reserve_range(self.namespace, hashes[first : first + STORE_BATCH_BLOCKS], now)
+            store.commit_range(slots, bytes(CHECKSUM_BYTES * len(slots)), now)
         if (changes := store.take_changes()) is not None:
             self._cell.index.apply(self.number, pack_keys(changes.gone), Tier.GONE)
             self._cell.index.apply(self.number, pack_keys(changes.dram), Tier.DRAM)
@@ -105,7 +105,7 @@ class Node:
         window = self.pool.borrower.window(namespace, prefix[-1]) or len(prefix)
         for first in range(0, len(prefix), window):
             part = prefix[first : first + window]
-            lease = store.pin(namespace, part, 1.0, now, 1).lease_id
+            lease = store.pin_range(namespace, part, 1.0, now, 1).lease_id
             self._cell.sent += store.present(namespace, part).count(0)
             self.put(part)
             store.release(lease, now)

@@ -25,76 +25,6 @@ void bind_block_range(nb::module_& m);
 
 namespace {
 
-nb::list to_list(const Blocks& blocks) {
-    nb::list out = nb::steal<nb::list>(PyList_New(static_cast<Py_ssize_t>(blocks.size())));
-    if (!out.is_valid()) throw nb::python_error();
-    for (size_t i = 0; i < blocks.size(); ++i) {
-        nb::object item = blocks[i] == nullptr ? nb::none() : nb::cast(blocks[i]);
-        PyList_SetItem(out.ptr(), static_cast<Py_ssize_t>(i), item.release().ptr());
-    }
-    return out;
-}
-
-nb::tuple pin(Store& store, uint64_t space, nb::handle keys, double ttl_s, double now, uint64_t holder, bool verified_only) {
-    const PinnedBlocks got = store.pin_blocks(space, Keys(keys).views(), ttl_s, now, holder, verified_only);
-    return nb::make_tuple(got.lease, got.ttl_s, got.expires_at, to_list(got.blocks), got.considered);
-}
-
-// Reserve a slot. `mover` is None, or a callable that carries out a list of (from, to) moves. See Store::reserve.
-Reserved reserve_moving(Store& store, uint64_t space, std::string_view key, double now, nb::handle mover, BlockRef* out) {
-    constexpr int kRoundsMax = 4;  // one suffices, unless a copy fails or another thread takes the vacated slots
-    for (int round = 0; round < kRoundsMax && !mover.is_none(); ++round) {
-        Moves moves;
-        const Reserved got = store.reserve(space, key, now, out, &moves);
-        if (moves.empty()) return got;
-        nb::list pairs;
-        for (const Move& move : moves) pairs.append(nb::make_tuple(move.from, move.to));
-        mover(pairs);
-    }
-    return store.reserve(space, key, now, out);
-}
-
-nb::object reserve(Store& store, uint64_t space, nb::handle key, double now, nb::handle mover) {
-    BlockRef block;
-    const Reserved got = reserve_moving(store, space, view(key), now, mover, &block);
-    return got == Reserved::ok ? nb::cast(std::move(block)) : nb::cast(static_cast<int>(got));
-}
-
-nb::tuple reserve_all(Store& store, uint64_t space, nb::handle keys, double now, nb::handle mover) {
-    const Keys all(keys);
-    Blocks blocks;
-    std::vector<Reserved> got;
-    for (const std::string_view key : all.views()) {
-        BlockRef block;
-        got.push_back(reserve_moving(store, space, key, now, mover, &block));
-        if (got.back() == Reserved::ok) blocks.push_back(std::move(block));
-    }
-    return nb::make_tuple(to_list(blocks), pack(got));
-}
-
-int commit(Store& store, Block& block, nb::handle checksum, double now) {
-    Py_buffer buffer;
-    if (PyObject_GetBuffer(checksum.ptr(), &buffer, PyBUF_SIMPLE) != 0) throw nb::python_error();
-    Digest digest;
-    const bool fits = buffer.len == static_cast<Py_ssize_t>(digest.size());
-    if (fits) std::memcpy(digest.data(), buffer.buf, digest.size());
-    PyBuffer_Release(&buffer);
-    if (!fits) throw nb::value_error("a block checksum must be 16 bytes long");
-    return static_cast<int>(store.commit(block, digest, now));
-}
-
-// Commits in order, stopping at a reservation that has already ended. Returns the number of blocks processed.
-size_t commit_all(Store& store, const std::vector<Block*>& blocks, nb::bytes checksums, double now) {
-    Digest digest;
-    if (checksums.size() != blocks.size() * digest.size()) throw nb::value_error("a block checksum must be 16 bytes long");
-    for (size_t i = 0; i < blocks.size(); ++i) {
-        if (blocks[i] == nullptr) throw nb::type_error("a reservation must be a Block");
-        std::memcpy(digest.data(), checksums.c_str() + i * digest.size(), digest.size());
-        if (store.commit(*blocks[i], digest, now) == Ended::over) return i;
-    }
-    return blocks.size();
-}
-
 nb::tuple pin_range(Store& store, uint64_t space, nb::handle keys, double ttl_s, double now, uint64_t holder, bool verified_only) {
     PinnedBlocks got = store.pin_blocks(space, Keys(keys).views(), ttl_s, now, holder, verified_only);
     return nb::make_tuple(got.lease, got.ttl_s, got.expires_at, BlockRange{std::move(got.blocks)}, got.considered);
@@ -131,12 +61,6 @@ nb::list cool_ranges(Store& store, double share) {
     return out;
 }
 
-BlockRange next_range(const Store& store, uint64_t space, size_t most) {
-    Blocks blocks = store.next(space, most, true);
-    std::erase_if(blocks, [&](const BlockRef& block) { return block->space_id != space; });
-    return {std::move(blocks)};
-}
-
 nb::tuple next_places(const Store& store, uint64_t space, size_t most, bool queued) {
     std::vector<uint64_t> keys;
     nb::list places;
@@ -145,20 +69,6 @@ nb::tuple next_places(const Store& store, uint64_t space, size_t most, bool queu
         places.append(to_bytes(std::string(reinterpret_cast<const char*>(&block->space_id), sizeof space).append(block->key())));
     }
     return nb::make_tuple(pack(keys), places);
-}
-
-// Apply a hint to blocks that are given as a namespace id plus a key.
-nb::bytes hint_places(Store& store, nb::handle all, bool spare) {
-    const Keys places(all);
-    std::vector<uint8_t> out(places.views().size());
-    for (size_t n = 0; n < out.size(); ++n) {
-        const size_t i = spare ? out.size() - 1 - n : n;
-        uint64_t space;
-        if (places.views()[i].copy(reinterpret_cast<char*>(&space), sizeof space) < sizeof space) continue;
-        const std::string_view key[] = {places.views()[i].substr(sizeof space)};
-        out[i] = (spare ? store.spare(space, key, true) : store.choose(space, key))[0];
-    }
-    return pack(out);
 }
 
 nb::bytes record_range(const Store& store, const BlockRange& range) {
@@ -390,19 +300,9 @@ void bind_store(nb::module_& m) {
              })
         .def("open", &Store::open, "namespace"_a, "block_bytes"_a, "slot_bytes"_a)
         .def("drop", &Store::drop, "namespace"_a, nb::call_guard<nb::gil_scoped_release>())
-        .def("pin", &pin, "namespace"_a, "keys"_a, "ttl_s"_a, "now"_a, "holder"_a, "verified_only"_a = false)
         .def("release", &release, "lease_id"_a, "now"_a, "holder"_a = nb::none())
         .def("expire", &Store::expire, "now"_a)
-        .def("reserve", &reserve, "namespace"_a, "key"_a, "now"_a, "mover"_a = nb::none())
-        .def("reserve_all", &reserve_all, "namespace"_a, "keys"_a, "now"_a, "mover"_a = nb::none())
         .def("commit_move", &Store::commit_move, "block"_a, "copy"_a)
-        .def("commit", &commit, "block"_a, "checksum"_a, "now"_a)
-        .def("commit_all", &commit_all, "blocks"_a, "checksums"_a, "now"_a)
-        .def("abort", [](Store& store, Block& block) { return static_cast<int>(store.abort(block)); }, "block"_a)
-        .def(
-            "park",
-            [](Store& store, Block& block, uint64_t token) { return static_cast<int>(store.park(block, token)); },
-            "block"_a, "token"_a)
         .def("pin_range", &pin_range, "namespace"_a, "keys"_a, "ttl_s"_a, "now"_a, "holder"_a, "verified_only"_a = false)
         .def("share", &Store::share, "lease_id"_a, "ttl_s"_a, "now"_a, "holder"_a)
         .def("reserve_range", &reserve_range, "namespace"_a, "keys"_a, "now"_a, "mover"_a = nb::none())
@@ -421,13 +321,6 @@ void bind_store(nb::module_& m) {
             "namespace"_a, "keys"_a)
         .def("clear", &Store::clear, "token"_a)
         .def(
-            "lookup",
-            [](const Store& store, uint64_t space, nb::handle key) -> nb::object {
-                BlockRef block = store.lookup(space, view(key));
-                return block == nullptr ? nb::none() : nb::cast(std::move(block));
-            },
-            "namespace"_a, "key"_a)
-        .def(
             "present",
             [](const Store& store, uint64_t space, nb::handle keys) {
                 return pack(store.present(space, Keys(keys).views()));
@@ -439,14 +332,10 @@ void bind_store(nb::module_& m) {
                 return store.touch(space, Keys(keys).views(), now);
             },
             "namespace"_a, "keys"_a, "now"_a)
-        .def(
-            "delete", [](Store& store, uint64_t space, nb::handle key) { return store.erase(space, view(key)); },
-            "namespace"_a, "key"_a)
         .def("count", &Store::count, "namespace"_a)
         .def("keys", &keys_of, "namespace"_a, "limit"_a)
         .def("hot", &hot, "namespace"_a, "limit"_a, "after"_a)
         .def("count_marks", &count_marks, "namespace"_a, "from_key"_a, "most"_a, "now"_a)
-        .def("cool", [](Store& store, double share) { return to_list(store.cool(share)); }, "share"_a)
         .def(
             "room",
             [](const Store& store, uint64_t space) {
@@ -455,7 +344,6 @@ void bind_store(nb::module_& m) {
             },
             "namespace"_a)
         .def("next", &next_places, "namespace"_a, "most"_a, "queued"_a = false)
-        .def("next_range", &next_range, "namespace"_a, "most"_a)
         .def("evictable", &Store::evictable_range, "namespace"_a, "most"_a)
         .def("cool_ranges", &cool_ranges, "share"_a)
         .def("lru_moves", &Store::lru_moves, "namespace"_a)
@@ -491,13 +379,9 @@ void bind_store(nb::module_& m) {
             "namespace"_a, "keys"_a)
         .def("keep_borrowed", &Store::keep_borrowed)
         .def("borrowed_bytes", &Store::borrowed_bytes)
-        .def("choose", [](Store& store, nb::handle places) { return hint_places(store, places, false); }, "places"_a)
-        .def("spare", [](Store& store, nb::handle places) { return hint_places(store, places, true); }, "places"_a)
-        .def("record", [](const Store& store, const Block& block) { return to_bytes(store.record(block)); }, "block"_a)
         .def(
-            "record_gone",
-            [](Store& store, uint64_t space, nb::handle key) { return to_bytes(store.record_gone(space, view(key))); },
-            "namespace"_a, "key"_a)
+            "choose", [](Store& store, uint64_t space, nb::handle keys) { return pack(store.choose(space, Keys(keys).views())); },
+            "namespace"_a, "keys"_a)
         .def("record_range", &record_range, "blocks"_a)
         .def("record_gone_range", &record_gone_range, "namespace"_a, "keys"_a)
         .def("records", &records)
@@ -510,7 +394,6 @@ void bind_store(nb::module_& m) {
             "unverified",
             [](const Store& store, uint64_t space, nb::handle keys) { return BlockRange{store.unverified(space, Keys(keys).views())}; },
             "namespace"_a, "keys"_a)
-        .def("verify_block", &verify_block, "arena"_a, "block"_a, nb::call_guard<nb::gil_scoped_release>())
         .def("verify_range", &verify_range, "arena"_a, "blocks"_a)
         .def("verify_next", &verify_next, "arena"_a, "bytes_wanted"_a, nb::call_guard<nb::gil_scoped_release>())
         .def("unverified_blocks", &Store::unverified_blocks)

@@ -12,18 +12,18 @@ from p2pkv.connectors import store as store_module
 from p2pkv.index.chain import Chain
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.pooled import PooledAdvisor
 from p2pkv.wire.engine import MatchKeys, Store
 from tests.cluster.agents import Cluster
 from tests.unit.agent.tiers.test_eviction import LAYOUT, PAGE, keys_of, put
+from tests.unit.store.single_blocks import SingleBlockStore
 
 
 class Node:
     """A real store under the default policy, and one engine's connection."""
 
     def __init__(self, blocks: int = 256) -> None:
-        self.store, self.now, self.uses = DramStore(blocks * PAGE, extent_bytes=blocks * PAGE), 0.0, list[int]()
+        self.store, self.now, self.uses = SingleBlockStore(blocks * PAGE, extent_bytes=blocks * PAGE), 0.0, list[int]()
         self.namespace = self.store.register(LAYOUT)
         self.advisor = PooledAdvisor(self.store, self.namespace)
         listeners = PromptListeners(self._on_lookup, lambda batch: self.advisor.extend(batch, self.now))

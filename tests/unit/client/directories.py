@@ -15,9 +15,9 @@ from p2pkv.client import Layout
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import Reservation
 from p2pkv.store.directory import DirectoryFiles
-from p2pkv.store.dram import DramStore
 from p2pkv.wire.engine import CODEC, Ready
 from p2pkv.wire.engine_types import ENGINE_PROTOCOL_MAX
+from tests.unit.store.single_blocks import SingleBlockStore
 
 
 class Held:
@@ -26,7 +26,7 @@ class Held:
     def __init__(self, blocks: int, block_bytes: int) -> None:
         self.layout: Final = Layout(model="m", revision="r", kv_dtype="u8", block_tokens=16, block_bytes=block_bytes)
         self.arena = Arena.create(blocks * block_bytes, huge="none")
-        self.store = DramStore(self.arena.capacity_bytes, extent_bytes=block_bytes)
+        self.store = SingleBlockStore(self.arena.capacity_bytes, extent_bytes=block_bytes)
         self.files = DirectoryFiles(self.store, self.arena.capacity_bytes)
         self.namespace = self.store.register(self.layout)
         self.keys = [bytes([i + 1]) * 16 for i in range(blocks)]

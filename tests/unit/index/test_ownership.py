@@ -61,6 +61,21 @@ def test_deltas_are_bounded_and_the_rest_follows() -> None:
     assert [d.seq for d in deltas] == [1, 2, 3, 4]
 
 
+def test_backlog_is_published_completely_under_new_changes() -> None:
+    """Both cancelled changes and those taken from behind newer ones leave gaps in the queue, which are closed."""
+    log, announced = OwnershipLog(1), []
+    log.record(range(600_000), Tier.DRAM, 0.0)
+    log.record(range(50_000, 550_000), Tier.GONE, 0.0)
+    for step in range(40):
+        log.record([600_000 + step], Tier.DRAM, 1.0)
+        log.record([599_999 + step] if step % 2 else [], Tier.GONE, 1.0)
+        for delta in log.poll(1.0 if step < 39 else 2.0):
+            keys = memoryview(delta.keys_by_tier[Tier.DRAM]).cast("Q").tolist()
+            assert keys == sorted(keys), "a prompt keeps its order"
+            announced += keys
+    assert sorted(announced) == [*range(50_000), *range(550_000, 600_000), *range(600_001, 600_040, 2)]
+
+
 def test_newest_blocks_are_published_first() -> None:
     log = OwnershipLog(1, keys_per_delta=10)
     for key in range(30):

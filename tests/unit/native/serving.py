@@ -13,10 +13,10 @@ import xxhash
 from p2pkv import _native
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import LeaseLimits, Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status
 from p2pkv.wire.frame import HEADER, HEADER_BYTES, Frame
 from p2pkv.wire.peer import CODEC, GOT_RECORD, Get, PeerError, PeerType, Release
+from tests.unit.store.single_blocks import SingleBlockStore
 
 NODE = 0xA1
 BLOCK = 65_536
@@ -132,7 +132,7 @@ class Owner:
         file: int | None = None,
     ) -> None:
         self.arena = Arena.create(capacity_bytes)
-        self.store = DramStore(self.arena.capacity_bytes, leases=leases)
+        self.store = SingleBlockStore(self.arena.capacity_bytes, leases=leases)
         self.server = _native.Server(
             self.store.core,
             self.arena.fd if file is None else file,

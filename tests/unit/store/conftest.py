@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout
 from tests.unit.store.reference.store import ReferenceStore
+from tests.unit.store.single_blocks import SingleBlockStore
 
 
 def _layout(block_bytes: int = 4096, **fields: object) -> Layout:
@@ -28,7 +28,7 @@ def key() -> Callable[[int], bytes]:
     return lambda i: i.to_bytes(8, "little") + bytes(8)
 
 
-@pytest.fixture(params=[DramStore, ReferenceStore], ids=["core", "reference"])
-def implementation(request: pytest.FixtureRequest) -> type[DramStore] | type[ReferenceStore]:
+@pytest.fixture(params=[SingleBlockStore, ReferenceStore], ids=["core", "reference"])
+def implementation(request: pytest.FixtureRequest) -> type[SingleBlockStore] | type[ReferenceStore]:
     """The store class under test. Each test runs against both the C++ core and the reference model."""
     return request.param  # type: ignore[no-any-return]

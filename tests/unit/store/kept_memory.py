@@ -11,9 +11,9 @@ import xxhash
 from p2pkv import memfd
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import Block, Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.store.slot_table import FILES, SlotTable
 from p2pkv.types import Layout
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 SLOTS = 16
@@ -42,7 +42,9 @@ class Kept:
         if self.run:
             self.table.close()
         self.run += 1
-        self.store = DramStore(**{"capacity_bytes": SLOTS * PAGE, "extent_bytes": 4 * PAGE, **sizes}, copy=self._copy)
+        self.store = SingleBlockStore(
+            **{"capacity_bytes": SLOTS * PAGE, "extent_bytes": 4 * PAGE, **sizes}, copy=self._copy
+        )
         for layout in layouts:
             self.store.register(layout)
         self.table: SlotTable = SlotTable(

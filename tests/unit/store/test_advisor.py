@@ -12,12 +12,12 @@ from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.store_replay import StoreReplay
 from p2pkv.index.chain import Chain
 from p2pkv.store.base import Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
 from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import POLICIES, Key, Policy, policy_class
 from p2pkv.store.eviction.reuse import ReuseAware
 from p2pkv.types import Layout
+from tests.unit.store.single_blocks import SingleBlockStore
 from tests.unit.store.test_dram_model import KEY, World, run
 
 PAGE = 4096
@@ -31,7 +31,7 @@ class SmallStore:
     """A store of ten blocks."""
 
     def __init__(self, layout: Callable[..., Layout], blocks: int = 10) -> None:
-        self.store = DramStore(blocks * PAGE, extent_bytes=blocks * PAGE)
+        self.store = SingleBlockStore(blocks * PAGE, extent_bytes=blocks * PAGE)
         self.core = self.store.core
         self.namespace = self.store.register(layout(PAGE))
 
@@ -42,7 +42,7 @@ class SmallStore:
             self.store.commit(place, bytes(16), now)
 
     def places(self, keys: Sequence[bytes]) -> list[bytes]:
-        return [DramStore.place_of(self.namespace, key) for key in keys]
+        return [SingleBlockStore.place_of(self.namespace, key) for key in keys]
 
     def here(self, keys: Sequence[bytes]) -> list[bytes]:
         return [key for key, here in zip(keys, self.store.present(self.namespace, keys), strict=True) if here]
@@ -56,7 +56,7 @@ def small(layout: Callable[..., Layout]) -> SmallStore:
 def test_chosen_blocks_are_evicted_first_despite_use(small: SmallStore) -> None:
     small.put(old := keys_of("old", 10))
     chosen = [old[7], old[3], old[5]]
-    assert small.core.choose(small.places([*chosen, b"not here"])) == b"\1\1\1\0"
+    assert small.core.choose(small.namespace, [*chosen, b"not here"]) == b"\1\1\1\0"
     small.store.touch(small.namespace, old, 1.0)
     assert small.core.room(small.namespace) == (10, 0, 3)
     for number, gone in enumerate(chosen):
@@ -67,17 +67,17 @@ def test_chosen_blocks_are_evicted_first_despite_use(small: SmallStore) -> None:
 
 def test_spared_blocks_are_evicted_last_tail_first(small: SmallStore) -> None:
     small.put(old := keys_of("old", 10))
-    small.core.choose(small.places(old[:2]))
-    assert small.core.spare(small.places([*old[:4], b"not here"])) == b"\1\1\1\1\0"
+    small.core.choose(small.namespace, old[:2])
+    assert small.core.spare_owned(small.namespace, [*old[:4], b"not here"]) == b"\1\1\1\1\0"
     _, places = small.core.next(small.namespace, 100)
     assert places == small.places([*old[4:], *old[3::-1]])
 
 
 def test_leased_blocks_cannot_be_chosen(small: SmallStore) -> None:
     small.put(old := keys_of("old", 10))
-    small.core.choose(small.places(old[:4]))
+    small.core.choose(small.namespace, old[:4])
     pinned = small.store.pin(small.namespace, old[:5], 10.0, 0.0, 1)
-    assert small.core.choose(small.places([old[4]])) == b"\0"
+    assert small.core.choose(small.namespace, [old[4]]) == b"\0"
     small.put(keys_of("new", 5))
     assert small.here(old) == old[:5]
     small.store.release(pinned.lease_id, 0.0)
@@ -85,25 +85,25 @@ def test_leased_blocks_cannot_be_chosen(small: SmallStore) -> None:
 
 def test_chosen_blocks_are_reported_for_demotion_once(small: SmallStore) -> None:
     small.put(old := keys_of("old", 10))
-    assert [block.key for block in small.core.cool(0.3)] == old[:3]
-    small.core.choose(small.places([old[9], old[1], old[8]]))
-    assert [block.key for block in small.core.cool(0.5)] == [old[9], old[8]]
-    small.core.spare(small.places([old[9]]))
-    small.core.choose(small.places([old[9], old[7]]))
+    assert small.core.cool_ranges(0.3)[0].hashes() == old[:3]
+    small.core.choose(small.namespace, [old[9], old[1], old[8]])
+    assert small.core.cool_ranges(0.5)[0].hashes() == [old[9], old[8]]
+    small.core.spare_owned(small.namespace, [old[9]])
+    small.core.choose(small.namespace, [old[9], old[7]])
     small.store.delete(small.namespace, old[7])
-    assert [block.key for block in small.core.cool(0.5)] == [old[9]]
+    assert small.core.cool_ranges(0.5)[0].hashes() == [old[9]]
     small.store.check_integrity()
 
 
 def test_hints_never_share_a_slot(layout: Callable[..., Layout]) -> None:
-    class Advised(DramStore):
+    class Advised(SingleBlockStore):
         """A store that constantly receives eviction hints."""
 
         random = random.Random(3)
 
         def reserve(self, namespace: int, key: bytes, now: float) -> Any:
-            places = [self.place_of(namespace, key) for key in self.random.choices(KEY, k=4)]
-            self.random.choice([self.core.choose, self.core.spare, lambda _: self.core.cool(0.4)])(places)
+            keys, core = self.random.choices(KEY, k=4), self.core
+            self.random.choice([core.choose, core.spare_owned, lambda *_: core.cool_ranges(0.4)])(namespace, keys)
             return super().reserve(namespace, key, now)
 
     for seed in range(3):
@@ -190,7 +190,7 @@ def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> N
 def test_kv_groups_of_different_sizes_keep_a_prompt_equally_long(layout: Callable[..., Layout]) -> None:
     """Half of the prompts come again long before the store has been refilled, and need all three groups."""
     sizes, rng = [16 * PAGE, 8 * PAGE, PAGE], random.Random(1)
-    store = DramStore(128 * 256 * PAGE // 2, extent_bytes=128 * PAGE)
+    store = SingleBlockStore(128 * 256 * PAGE // 2, extent_bytes=128 * PAGE)
     namespaces = [store.register(layout(size).replace(group=group)) for group, size in enumerate(sizes)]
     advisor, fit = EvictionAdvisor(store, namespaces[0], ReuseAware), store.stats().capacity_bytes // (4 * sum(sizes))
     again = [(n + rng.uniform(0.05, 0.5) * fit, n) for n in range(4 * fit) if rng.random() < 0.5]
@@ -218,7 +218,7 @@ def test_borrowed_blocks_are_evicted_first_and_never_demoted(layout: Callable[..
     small.put(keys := keys_of("old", 10))
     small.core.borrow(small.namespace, keys[7:])
     assert small.core.owned(small.namespace, keys) == b"\1" * 7 + bytes(3)
-    assert {block.key for block in small.core.cool(1.0)} == set(keys[:7])
+    assert set(small.core.cool_ranges(1.0)[0].hashes()) == set(keys[:7])
     small.put(keys_of("new", 2))
     assert small.here(keys) == keys[:8]
     small.store.check_integrity()

@@ -13,10 +13,11 @@ import pytest
 
 from p2pkv import _native
 from p2pkv.errors import InvalidArgument
-from p2pkv.store.base import Block, BlockState, LeaseLimits, Pinned
-from p2pkv.store.dram import TOKENS_FROM, DramStore
+from p2pkv.store.base import Block, BlockRange, BlockState, LeaseLimits
+from p2pkv.store.dram import TOKENS_FROM
 from p2pkv.types import Layout, Status, Tier
 from tests.unit.index.keys_oracle import index_key
+from tests.unit.store.single_blocks import SingleBlockStore
 from tests.unit.store.twin import Twin
 
 PAGE = 4096
@@ -25,7 +26,7 @@ MakeLayout = Callable[..., Layout]
 Key = Callable[[int], bytes]
 
 
-def put(store: DramStore | Twin, namespace: int, key: bytes, now: float = 0.0) -> Block:
+def put(store: SingleBlockStore | Twin, namespace: int, key: bytes, now: float = 0.0) -> Block:
     got = store.reserve(namespace, key, now)
     assert not isinstance(got, Status), got
     block = store.commit(got, SUM, now)
@@ -37,19 +38,19 @@ def put(store: DramStore | Twin, namespace: int, key: bytes, now: float = 0.0) -
 
 
 def test_python_threads_share_one_store(layout: MakeLayout) -> None:
-    store = DramStore(64 * PAGE, extent_bytes=8 * PAGE, leases=LeaseLimits())
+    store = SingleBlockStore(64 * PAGE, extent_bytes=8 * PAGE, leases=LeaseLimits())
     ours = store.register(layout(PAGE))
 
     def work(holder: int) -> None:
         rng = random.Random(holder)
         for step in range(4_000):
             key = rng.randrange(40).to_bytes(16, "little")
-            got = store.core.reserve(ours, key, step / 1000)
+            got = store.reserve(ours, key, step / 1000)
             if isinstance(got, Block):
                 assert (
-                    store.core.abort(got) == 0 if rng.random() < 0.1 else store.core.commit(got, SUM, step / 1000) == 0
+                    store.abort_range(BlockRange([got])) if rng.random() < 0.1 else store.commit(got, SUM, step / 1000)
                 )
-            pinned: Pinned[Block] = Pinned(*store.core.pin(ours, [key], 1.0, step / 1000, holder))
+            pinned = store.pin(ours, [key], 1.0, step / 1000, holder)
             generations = [block.generation for block in pinned.blocks if block is not None]
             if pinned.lease_id:
                 assert [block.generation for block in pinned.blocks if block is not None] == generations
@@ -108,7 +109,7 @@ def test_event_compaction_matches_reference(layout: MakeLayout, key: Key) -> Non
 @pytest.mark.parametrize("changes", [1, 3, 16, 17, 500])
 def test_changes_hold_latest_state_per_key(changes: int, layout: MakeLayout, key: Key) -> None:
     rng = random.Random(changes)
-    twins = [DramStore(4 * PAGE, extent_bytes=4 * PAGE) for _ in range(2)]
+    twins = [SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE) for _ in range(2)]
     for store in twins:
         namespace = store.register(layout(PAGE))
     for _ in range(changes):
@@ -130,7 +131,7 @@ def test_changes_hold_latest_state_per_key(changes: int, layout: MakeLayout, key
 
 
 def test_referenced_block_keeps_its_identity(layout: MakeLayout, key: Key) -> None:
-    store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
+    store = SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     block = put(store, namespace, key(1))
     pinned = store.pin(namespace, [key(1), key(1)], 1.0, 0.0, 7)
@@ -139,7 +140,7 @@ def test_referenced_block_keeps_its_identity(layout: MakeLayout, key: Key) -> No
 
 
 def test_block_outlives_its_slot_and_store(layout: MakeLayout, key: Key) -> None:
-    store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
+    store = SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     block, writing = put(store, namespace, key(1)), store.reserve(namespace, key(2), 0.0)
     assert not isinstance(writing, Status)
@@ -148,7 +149,7 @@ def test_block_outlives_its_slot_and_store(layout: MakeLayout, key: Key) -> None
     core = store.core
     del store
     gc.collect()
-    assert core.commit(writing, SUM, 0.0) == 0  # a reference keeps the core alive
+    assert core.commit_range(BlockRange([writing]), SUM, 0.0) == b"\1"  # a reference keeps the core alive
     del core
     gc.collect()
     assert (writing.length, writing.checksum) == (PAGE, SUM)
@@ -156,19 +157,19 @@ def test_block_outlives_its_slot_and_store(layout: MakeLayout, key: Key) -> None
 
 
 def test_foreign_reservation_is_rejected(layout: MakeLayout, key: Key) -> None:
-    ours, theirs = (DramStore(4 * PAGE, extent_bytes=4 * PAGE) for _ in range(2))
+    ours, theirs = (SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE) for _ in range(2))
     for store in (ours, theirs):
         namespace = store.register(layout(PAGE))
     reservation = theirs.reserve(namespace, key(1), 0.0)
     assert not isinstance(reservation, Status)
     put(ours, namespace, key(2))
-    assert ours.core.commit(reservation, SUM, 0.0) == 2
+    assert ours.core.commit_range(BlockRange([reservation]), SUM, 0.0) == b"\2"
     ours.check_integrity()
     assert theirs.commit(reservation, SUM, 0.0) is reservation
 
 
 def test_blocks_are_read_only(layout: MakeLayout, key: Key) -> None:
-    store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
+    store = SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE)
     block = put(store, store.register(layout(PAGE)), key(1))
     for name in ("offset", "generation", "state", "pins", "checksum"):
         with pytest.raises(AttributeError):
@@ -178,7 +179,7 @@ def test_blocks_are_read_only(layout: MakeLayout, key: Key) -> None:
 
 
 def test_keys_that_are_not_bytes_and_holders_that_are_not_numbers_are_refused(layout: MakeLayout, key: Key) -> None:
-    store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
+    store = SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     with pytest.raises(TypeError):
         store.pin(namespace, ["12345678"], 1.0, 0.0, 1)  # type: ignore[list-item]
@@ -191,11 +192,11 @@ def test_keys_that_are_not_bytes_and_holders_that_are_not_numbers_are_refused(la
 
 def test_sizes_that_do_not_fit_are_refused() -> None:
     with pytest.raises(InvalidArgument, match="smaller than one extent"):
-        DramStore(PAGE, extent_bytes=2 * PAGE)
+        SingleBlockStore(PAGE, extent_bytes=2 * PAGE)
     with pytest.raises(InvalidArgument, match="multiple of 4096"):
-        DramStore(16 * PAGE, extent_bytes=5000)
+        SingleBlockStore(16 * PAGE, extent_bytes=5000)
     with pytest.raises(InvalidArgument, match="ttl"):
-        DramStore(16 * PAGE, leases=LeaseLimits(ttl_min_s=2.0, ttl_max_s=1.0))
+        SingleBlockStore(16 * PAGE, leases=LeaseLimits(ttl_min_s=2.0, ttl_max_s=1.0))
 
 
 # ---- what the agent adds
@@ -203,7 +204,7 @@ def test_sizes_that_do_not_fit_are_refused() -> None:
 
 def test_lease_ids_cannot_be_guessed_unless_a_test_asks_for_that(layout: MakeLayout, key: Key) -> None:
     def ids(seed: int | None) -> list[int]:
-        store = DramStore(4 * PAGE, extent_bytes=4 * PAGE, lease_seed=seed)
+        store = SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE, lease_seed=seed)
         namespace = store.register(layout(PAGE))
         put(store, namespace, key(1))
         out = []
@@ -220,13 +221,13 @@ def test_lease_ids_cannot_be_guessed_unless_a_test_asks_for_that(layout: MakeLay
 
 
 def test_native_quarantine_tokens_are_separate(layout: MakeLayout, key: Key) -> None:
-    store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
+    store = SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     mine, native = (store.reserve(namespace, key(i), 0.0) for i in (1, 2))
     assert not isinstance(mine, Status)
     assert not isinstance(native, Status)
     store.quarantine(mine, 1)
-    assert store.core.park(native, 1) == 0
+    assert store.core.park_range(BlockRange([native]), 1) == 1
     assert store.clear_quarantine(1) == 1
     assert native.state == BlockState.PARKED
     assert store.core.clear(1) == 1
@@ -235,7 +236,7 @@ def test_native_quarantine_tokens_are_separate(layout: MakeLayout, key: Key) -> 
 
 
 def test_index_keys_are_those_of_the_index(layout: MakeLayout) -> None:
-    store = DramStore(4 * PAGE, extent_bytes=4 * PAGE)
+    store = SingleBlockStore(4 * PAGE, extent_bytes=4 * PAGE)
     namespace = store.register(layout(PAGE))
     name = bytes(range(200, 232))
     put(store, namespace, name)
@@ -243,7 +244,7 @@ def test_index_keys_are_those_of_the_index(layout: MakeLayout) -> None:
 
 
 def test_store_is_not_kept_alive_by_observers() -> None:
-    store = DramStore(4 * PAGE)
+    store = SingleBlockStore(4 * PAGE)
     gone = weakref.ref(store)
     del store
     gc.collect()

@@ -21,8 +21,8 @@ from p2pkv.errors import ConfigError
 from p2pkv.store.arena import Arena
 from p2pkv.store.base import Reservation
 from p2pkv.store.directory import ENTRIES_MIN, DirectoryFiles
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 
@@ -41,7 +41,7 @@ class Scene:
     def __init__(self, slots: int, block_bytes: int = PAGE, *, unchecked: bool = False) -> None:
         self.block_bytes = block_bytes
         self.arena = Arena.create(slots * block_bytes, huge="none")
-        self.store = DramStore(self.arena.capacity_bytes, extent_bytes=block_bytes)
+        self.store = SingleBlockStore(self.arena.capacity_bytes, extent_bytes=block_bytes)
         self.files = DirectoryFiles(self.store, self.arena.capacity_bytes)
         self.namespace = self.store.register(layout_of(block_bytes))
         table, marks = self.files.descriptors()
@@ -258,7 +258,7 @@ def test_table_is_read_only(scene: Scene) -> None:
 
 @pytest.mark.parametrize("nth", [1, 2])
 def test_allocation_failure_raises_config_error_without_leaks(monkeypatch: pytest.MonkeyPatch, nth: int) -> None:
-    store = DramStore(16 * PAGE, extent_bytes=PAGE)
+    store = SingleBlockStore(16 * PAGE, extent_bytes=PAGE)
     create, calls = memfd.create, 0
 
     def fails(name: str, **options: bool) -> int:
@@ -277,7 +277,7 @@ def test_allocation_failure_raises_config_error_without_leaks(monkeypatch: pytes
 
 
 def test_failed_marks_mapping_releases_table() -> None:
-    store = DramStore(16 * PAGE, extent_bytes=PAGE)
+    store = SingleBlockStore(16 * PAGE, extent_bytes=PAGE)
     table = memfd.create("p2pkv-left-behind")
     with pytest.raises(OSError, match="descriptor"):
         store.core.publish(table, -1, ENTRIES_MIN)

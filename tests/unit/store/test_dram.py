@@ -13,10 +13,10 @@ import pytest
 
 from p2pkv.errors import InvalidArgument, LayoutMismatch, LocalProtocolError, OutOfSpace
 from p2pkv.store.base import Block, BlockState, LeaseLimits, Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status, Tier
 from tests.unit.index.keys_oracle import index_key
 from tests.unit.store.reference.store import ReferenceStore
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 SUM = bytes(range(16))
@@ -28,7 +28,7 @@ PEER, OTHER = 1, 2  # holders
 class Bench:
     """A store with one namespace of one-page blocks, and shorthands for common operations."""
 
-    def __init__(self, store: DramStore, namespace: int, key: Key) -> None:
+    def __init__(self, store: SingleBlockStore, namespace: int, key: Key) -> None:
         self.store, self.namespace, self.key = store, namespace, key
 
     def reserve(self, i: int, now: float = 0.0) -> Reservation:
@@ -57,9 +57,9 @@ MakeBench = Callable[..., Bench]
 
 
 @pytest.fixture
-def bench(implementation: type[DramStore], layout: MakeLayout, key: Key) -> Iterator[MakeBench]:
+def bench(implementation: type[SingleBlockStore], layout: MakeLayout, key: Key) -> Iterator[MakeBench]:
     """``bench(slots, ...)`` makes a store of ``slots`` one-page blocks, whose integrity is checked after the test."""
-    made: list[DramStore] = []
+    made: list[SingleBlockStore] = []
 
     def make(slots: int = 4, extent_slots: int = 0, **options: object) -> Bench:
         options.setdefault("pinned_bytes_max", slots * PAGE)
@@ -498,7 +498,7 @@ def test_malformed_and_oversized_layouts_are_refused(bench: MakeBench, layout: M
 
 def test_namespaces_are_bounded(bench: MakeBench, layout: MakeLayout, monkeypatch: pytest.MonkeyPatch) -> None:
     b = bench()
-    monkeypatch.setattr(sys.modules[type(b.store).__module__], "NAMESPACES_MAX", 2)
+    monkeypatch.setattr(sys.modules[b.store.register.__module__], "NAMESPACES_MAX", 2)
     b.store.register(layout(PAGE, tenant="a"))
     with pytest.raises(OutOfSpace):
         b.store.register(layout(PAGE, tenant="b"))
@@ -669,7 +669,7 @@ def test_stats_add_up(bench: MakeBench) -> None:
     }
 
 
-def test_the_defaults_fit_any_capacity(implementation: type[DramStore], layout: MakeLayout, key: Key) -> None:
+def test_the_defaults_fit_any_capacity(implementation: type[SingleBlockStore], layout: MakeLayout, key: Key) -> None:
     for capacity in (PAGE, 3 << 20, 1 << 30):
         store = implementation(capacity)
         b = Bench(store, store.register(layout(PAGE)), key)

@@ -22,13 +22,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from p2pkv.store.base import Block, BlockState, LeaseLimits, Reservation, slot_bytes_for
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status, Tier
 from tests.unit.index.keys_oracle import index_key
 from tests.unit.store.reference import store as reference
 from tests.unit.store.reference.eviction import Lru
 from tests.unit.store.reference.slots import SlotAllocator
 from tests.unit.store.reference.store import ReferenceStore
+from tests.unit.store.single_blocks import SingleBlockStore
 from tests.unit.store.twin import Different, Twin
 
 pytestmark = pytest.mark.deep
@@ -364,8 +364,8 @@ def damage(layout: Callable[..., Layout], make: Callable[..., Any]) -> str:
 def test_model_detects_missing_lease_guard(layout: Callable[..., Layout]) -> None:
     """``Store::held`` is the one guard between leases and reuse."""
 
-    def make(*args: Any, **options: Any) -> DramStore:
-        store = DramStore(*args, **options)
+    def make(*args: Any, **options: Any) -> SingleBlockStore:
+        store = SingleBlockStore(*args, **options)
         store.core.ignore_leases_for_tests(True)
         return store
 
@@ -380,7 +380,7 @@ def test_model_detects_missing_lease_guard_in_reference(
 
 
 def test_model_detects_missing_quarantine(
-    implementation: type[DramStore], layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
+    implementation: type[SingleBlockStore], layout: Callable[..., Layout], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(implementation, "quarantine", lambda store, reservation, token: store.abort(reservation))
     assert "somebody else's hands" in damage(layout, implementation)
@@ -526,7 +526,7 @@ TestDramMachine = DramMachine.TestCase
 
 @pytest.mark.parametrize("seed", range(2))
 def test_with_one_layout_and_no_leases_the_store_is_exactly_an_lru_cache(
-    seed: int, implementation: type[DramStore], layout: Callable[..., Layout]
+    seed: int, implementation: type[SingleBlockStore], layout: Callable[..., Layout]
 ) -> None:
     rng, slots = random.Random(seed), 40
     store = implementation(slots * PAGE, extent_bytes=8 * PAGE)

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from p2pkv.store.disk import DiskStore
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Status
+from tests.unit.store.single_blocks import SingleBlockStore
 from tests.unit.store.test_disk import MIB, content, get, put
 
 PAGE = 4096
@@ -20,7 +20,7 @@ class Memory:
 
     def __init__(self, layout, key):
         self.pages, self.now, self.after_copy = [b""] * PAGES, 0.0, lambda block: None
-        self.store = DramStore(PAGES * PAGE, extent_bytes=8 * PAGE, copy=self.copy)
+        self.store = SingleBlockStore(PAGES * PAGE, extent_bytes=8 * PAGE, copy=self.copy)
         self.small = self.store.register(layout(PAGE, model="small"))
         self.kept = [key(i) for i in range(0, PAGES, 4)]
         assert all(self.put(self.small, key(i)) for i in range(PAGES))
@@ -64,8 +64,8 @@ def test_size_with_queued_victims_takes_from_one_that_the_policy_has_abandoned(l
     memory = Memory(layout, key)
     store, large = memory.store, memory.store.register(layout(2 * PAGE, model="large"))
     assert all(memory.put(large, key(1_000 + i)) for i in range(8))
-    store.core.choose([store.place_of(memory.small, key(i)) for i in range(PAGES)])
-    store.core.choose([store.place_of(large, key(1_000))])
+    store.core.choose(memory.small, [key(i) for i in range(PAGES)])
+    store.core.choose(large, [key(1_000)])
     assert memory.put(large, key(2_000)) and store.count(large) == 9
 
 

@@ -76,7 +76,7 @@ def write_sample(kept: Kept) -> None:
     kept.reserve(9)
     lease(kept, 1)
     kept.store.release(lease(kept, 0), 1.0)
-    kept.store.core.choose([kept.store.place_of(SPACE, key(number)) for number in (5, 4)])
+    kept.store.core.choose(SPACE, [key(number) for number in (5, 4)])
     kept.store.core.borrow(SPACE, [key(6)])
     kept.store.delete(SPACE, key(7))
     assert in_directory(directory_reader(kept), 2)
@@ -217,6 +217,17 @@ def test_moved_block_still_needs_verification(kept: Kept) -> None:
     assert kept.store.present(SPACE, keys) == bytes(4)
 
 
+def test_continuation_stays_behind_its_predecessor_across_a_restart(kept: Kept) -> None:
+    for number in range(6):
+        kept.put(number)
+    assert not kept.store.core.touch_behind(SPACE, [key(3)], key(9), 1.0)
+    assert kept.store.core.touch_behind(SPACE, [key(3), key(4)], key(1), 1.0)
+    assert kept.store.core.touch_behind(SPACE, [key(5)], key(4), 1.0)
+    for _ in range(2):
+        assert kept.store.evictable(SPACE, 6) == [key(number) for number in (0, 5, 4, 3, 1, 2)]
+        kept.restart()
+
+
 def test_block_evicted_during_verification_is_not_corrupt(kept: Kept) -> None:
     kept.put(1)
     kept.restart()
@@ -299,7 +310,7 @@ def churn(kept: Kept, rng: random.Random, started: int) -> None:
         settle(kept)
         for _ in range(10):
             space, keys = rng.choice((SMALL, LARGE)).namespace, [key(rng.randrange(64)) for _ in range(6)]
-            for slot in kept.store.reserve_all(space, keys, 1.0)[0]:
+            for slot in kept.store.reserve_range(space, keys, 1.0)[0].compact():
                 kept.write(slot)
             pinned = kept.store.pin(space, keys, 1.0, 1.0, 1)
             kept.store.delete(space, keys[0])

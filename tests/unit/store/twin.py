@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
-from p2pkv.store.base import Block, Pinned, Reservation, StoreStats
-from p2pkv.store.dram import DramStore
+from p2pkv.store.base import Block, Reservation, StoreStats
 from p2pkv.types import Layout, Status, Tier
 from tests.unit.store.reference import store as reference
 from tests.unit.store.reference.store import ReferenceStore
+from tests.unit.store.single_blocks import Pinned, SingleBlockStore
 
 ATTRIBUTES = ("namespace", "key", "offset", "length", "generation", "used_at", "state", "pins", "checksum")
 
@@ -25,10 +25,10 @@ def same(core: object, expected: object, what: str) -> None:
 
 
 class Twin:
-    """A DramStore and a ReferenceStore behind one interface. It returns the core's blocks."""
+    """A SingleBlockStore and a ReferenceStore behind one interface. It returns the core's blocks."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
-        self.tested = DramStore(*args, **options, lease_seed=0)
+        self.tested = SingleBlockStore(*args, **options, lease_seed=0)
         self.reference = ReferenceStore(*args, **options, lease_seed=0)
         self._twins: dict[Block, reference.Block] = {}
 

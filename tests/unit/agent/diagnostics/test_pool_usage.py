@@ -38,8 +38,8 @@ class Node:
         self.sample = ArenaSample(self.store)
 
     def put(self, layout: Layout, names: Iterable[int]) -> None:
-        slots, _ = self.store.reserve_all(self.store.register(layout), hashes(names), 0.0)
-        self.store.commit_all(slots, bytes(16 * len(slots)), 0.0)
+        slots, _ = self.store.reserve_range(self.store.register(layout), hashes(names), 0.0)
+        self.store.commit_range(slots, bytes(16 * len(slots)), 0.0)
 
     def publish(self) -> None:
         changes = self.store.take_changes()

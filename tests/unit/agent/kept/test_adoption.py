@@ -194,7 +194,7 @@ async def test_deleted_block_of_a_lease_is_not_fetched_again(kept):
     node = await kept()
     keys = await node.put(4)
     await node.plane.retention.retain(BLUE, keys, "lease", HOUR_MS)
-    node.plane.store.delete(BLUE.namespace, keys[-1])
+    node.plane.store.delete_range(BLUE.namespace, [keys[-1]])
     await node.stop()
     guard = (await kept()).plane.retention.guard
     await until(guard.used_bytes)

@@ -22,10 +22,10 @@ from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.base import Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.engine import Warm
 from p2pkv.wire.peer import HOT_MAX
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
@@ -48,7 +48,7 @@ class Leaving:
         """The holders according to the index."""
         self.offered: list[bytes] = []
         self.warmed: list[Warm] = []
-        self.store = DramStore(10_000 * PAGE)
+        self.store = SingleBlockStore(10_000 * PAGE)
         self.in_use: set[Layout] = set()
         card = SimpleNamespace(features=[FEATURE], layouts=[], samples_memory=False)
         self.network: Any = SimpleNamespace(

@@ -38,7 +38,7 @@ async def test_count_follows_the_peers_replies_without_gossip(
 
     async def evict(copies: OtherCopies) -> bool:
         for key in keys[:evicted]:
-            peer.plane.store.delete(BLUE.namespace, key)
+            peer.plane.store.delete_range(BLUE.namespace, [key])
         return False
 
     monkeypatch.setattr(peer.plane.tiers.blocks, "_announce", lambda *_: None)
@@ -143,7 +143,7 @@ async def test_beginning_on_disk_goes_before_the_end_in_memory(start: Start, tmp
     keys, blocks = await leaving.put(32), leaving.plane.tiers.blocks
     await until(lambda: all(blocks.disk.store.present(BLUE.namespace, keys)))
     for key in keys[:16]:
-        leaving.plane.store.delete(BLUE.namespace, key)
+        leaving.plane.store.delete_range(BLUE.namespace, [key])
     blocks.publish()
     await leaving.sees(peer)
     await peer.sees(leaving, keys)

@@ -19,10 +19,10 @@ from p2pkv.agent.tiers.layouts import Layouts
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.errors import Busy
 from p2pkv.store.base import Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Warm, Warming
 from p2pkv.wire.peer import HOT_MAX, HotKeys, HotKeysRequest, Replicate, Replicated
+from tests.unit.store.single_blocks import SingleBlockStore
 
 MIB = 1 << 20
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=MIB)
@@ -36,7 +36,7 @@ def keys_of(name: str, count: int) -> list[bytes]:
 class Fetches:
     """A fake fetcher that delivers every block one loop iteration after reserving its slot, evicting if needed."""
 
-    def __init__(self, store: DramStore) -> None:
+    def __init__(self, store: SingleBlockStore) -> None:
         self._store = store
         self.sizes: list[int] = []
         self.used: Callable[[Sequence[bytes]], None] = lambda hashes: None
@@ -59,7 +59,7 @@ class Scene:
     """A node with an arena of a given size in MiB, and one peer that lists the given keys for each layout."""
 
     def __init__(self, capacity_mib: int, told: dict[Layout, list[bytes]], quotas: Sequence[str] = ()) -> None:
-        self.store = DramStore(capacity_mib * MIB, extent_bytes=MIB)
+        self.store = SingleBlockStore(capacity_mib * MIB, extent_bytes=MIB)
         self.fetches = Fetches(self.store)
         self.state = NodeState()
         self.asked = 0

@@ -16,9 +16,9 @@ from p2pkv.agent.prefetch.hot_keys import FEATURE, HotKeysClient, HotKeysServer,
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.gossip.net.link import error_from_peer, peer_error
 from p2pkv.store.base import Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, NodeId
 from p2pkv.wire.peer import HOT_MAX, HotKeys, HotKeysRequest
+from tests.unit.store.single_blocks import SingleBlockStore
 
 A, B, C, D = (bytes([i]) * 8 for i in range(4))
 
@@ -52,7 +52,7 @@ class Owner:
     """A holder that lists its store, and a one-peer fake network for querying it."""
 
     def __init__(self, slots: int) -> None:
-        self.store = DramStore(slots * PAGE)
+        self.store = SingleBlockStore(slots * PAGE)
         self.namespace = self.store.register(LAYOUT)
         self.others = self.store.register(LAYOUT.replace(rank=1))
         self.asked: list[HotKeysRequest] = []

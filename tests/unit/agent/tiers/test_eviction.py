@@ -12,10 +12,10 @@ from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import ConfigError
 from p2pkv.index.chain import Chain
 from p2pkv.store.base import Reservation
-from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.lru import Lru
 from p2pkv.store.eviction.policy import Key
 from p2pkv.types import Layout
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
@@ -48,7 +48,7 @@ def keys_of(name: str, count: int) -> list[bytes]:
     return [f"{name}-{i:08}".encode() for i in range(count)]
 
 
-def put(store: DramStore, namespace: int, keys: Sequence[bytes]) -> None:
+def put(store: SingleBlockStore, namespace: int, keys: Sequence[bytes]) -> None:
     for key in keys:
         place = store.reserve(namespace, key, 0.0)
         assert isinstance(place, Reservation)
@@ -61,7 +61,7 @@ async def turns() -> None:
 
 
 async def test_failing_policy_is_logged_once_and_lru_takes_over(caplog: pytest.LogCaptureFixture) -> None:
-    store = DramStore(100 * PAGE, extent_bytes=100 * PAGE)
+    store = SingleBlockStore(100 * PAGE, extent_bytes=100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:Broken")
     for number in range(5):
         policy.on_lookup(Chain.of(namespace, keys := keys_of(f"prompt {number}", 60)))
@@ -75,7 +75,7 @@ async def test_failing_policy_is_logged_once_and_lru_takes_over(caplog: pytest.L
 async def test_lookup_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eviction, "WAITING_BLOCKS_MAX", 100)
     monkeypatch.setattr(RecordingPolicy, "told", [])
-    store = DramStore(100 * PAGE)
+    store = SingleBlockStore(100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:RecordingPolicy")
     for _ in range(5):
         policy.on_lookup(Chain.of(namespace, keys_of("prompt", 60)))
@@ -87,7 +87,7 @@ async def test_lookup_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_policy_clock_is_monotonic_with_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eviction, "STEP_BLOCKS", 1)
     monkeypatch.setattr(RecordingPolicy, "times", [])
-    store = DramStore(100 * PAGE, extent_bytes=100 * PAGE)
+    store = SingleBlockStore(100 * PAGE, extent_bytes=100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, f"{__name__}:RecordingPolicy")
     for number in range(20):
         policy.on_lookup(Chain.of(namespace, keys := keys_of(f"prompt {number}", 30)))
@@ -97,7 +97,7 @@ async def test_policy_clock_is_monotonic_with_a_backlog(monkeypatch: pytest.Monk
 
 
 async def test_lookups_of_a_dropped_namespace_are_discarded() -> None:
-    store = DramStore(100 * PAGE)
+    store = SingleBlockStore(100 * PAGE)
     namespace, policy = store.register(LAYOUT), Eviction(store, "ours")
     policy.on_lookup(Chain.of(namespace, keys_of("prompt", 60)))
     await turns()
@@ -113,5 +113,5 @@ async def test_lookups_of_a_dropped_namespace_are_discarded() -> None:
 @pytest.mark.parametrize("name", ["belady", "no_such_module:Lru"])
 def test_unknown_policy_is_a_config_error(name: str) -> None:
     with pytest.raises(ConfigError, match=r"store\.eviction") as refused:
-        Eviction(DramStore(100 * PAGE), name)
+        Eviction(SingleBlockStore(100 * PAGE), name)
     assert refused.value.hint

@@ -6,8 +6,9 @@ import pytest
 
 from p2pkv.agent.tiers.layouts import ADVERTISED_MAX, Layouts
 from p2pkv.errors import LayoutMismatch, OutOfSpace
-from p2pkv.store.dram import NAMESPACES_MAX, DramStore
+from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.types import Layout, Status
+from tests.unit.store.single_blocks import SingleBlockStore
 
 PAGE = 4096
 LAYOUT = Layout(model="m", revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=PAGE)
@@ -17,7 +18,7 @@ OTHER = LAYOUT.replace(block_tokens=32, block_bytes=2 * PAGE)
 class Scene:
     def __init__(self) -> None:
         self.changes = self.drops = 0
-        self.store = DramStore(64 * PAGE)
+        self.store = SingleBlockStore(64 * PAGE)
         self.layouts = Layouts(self.store, self._changed, self._dropped)
 
     def put(self, namespace: int) -> None:

@@ -11,8 +11,8 @@ from p2pkv.agent.tiers.quotas import Quotas, used_by_tenant
 from p2pkv.errors import ConfigError
 from p2pkv.store.disk_manifest import SLOT_BYTES_MIN
 from p2pkv.store.disks import Disks
-from p2pkv.store.dram import DramStore
 from p2pkv.types import Layout, Status
+from tests.unit.store.single_blocks import SingleBlockStore
 from tests.unit.store.test_disk import put
 
 SIZE = 4096
@@ -23,7 +23,7 @@ def layout(tenant: str, model: str = "m") -> Layout:
     return Layout(model=model, revision="r", kv_dtype="bf16", block_tokens=16, block_bytes=SIZE, tenant=tenant)
 
 
-def fill(store: DramStore, space: Layout, names: range) -> None:
+def fill(store: SingleBlockStore, space: Layout, names: range) -> None:
     store.register(space)
     for i in names:
         slot = store.reserve(space.namespace, i.to_bytes(16, "little"), float(i))
@@ -31,13 +31,13 @@ def fill(store: DramStore, space: Layout, names: range) -> None:
         store.commit(slot, bytes(16), float(i))
 
 
-def enforce(quotas: Quotas, store: DramStore) -> int:
+def enforce(quotas: Quotas, store: SingleBlockStore) -> int:
     excess = quotas.excess(store)
     return sum(store.delete(namespace, key) for namespace, keys in excess.items() for key in keys)
 
 
 def test_quota_evicts_only_the_tenants_coldest_blocks() -> None:
-    store = DramStore(MIB)
+    store = SingleBlockStore(MIB)
     batch, prod = layout("batch"), layout("prod")
     for first in range(0, 100, 10):  # in turns
         fill(store, prod, range(first, first + 5))
@@ -50,7 +50,7 @@ def test_quota_evicts_only_the_tenants_coldest_blocks() -> None:
 
 
 def test_the_quota_counts_all_caches_of_a_tenant() -> None:
-    store = DramStore(MIB)
+    store = SingleBlockStore(MIB)
     fill(store, layout("a", "large"), range(60))
     fill(store, layout("a", "small"), range(20))
     fill(store, layout(""), range(20))
@@ -60,7 +60,7 @@ def test_the_quota_counts_all_caches_of_a_tenant() -> None:
 
 def test_quota_applies_when_all_blocks_are_hot() -> None:
     """The tenant's coldest blocks are far behind other tenants' in the eviction order."""
-    store = DramStore(512 * MIB)
+    store = SingleBlockStore(512 * MIB)
     fill(store, layout("cold"), range(20_000))
     fill(store, layout("hot"), range(300))
     assert enforce(Quotas([f"hot={100 * SIZE}"], MIB, key="store.quotas"), store) == 200
@@ -76,11 +76,11 @@ def test_small_blocks_count_with_their_whole_slot_on_the_disk(tmp_path: Path) ->
 
 
 def test_layouts_are_scanned_only_after_new_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    store, quotas = DramStore(MIB), Quotas([f"a={10 * SIZE}"], MIB, key="store.quotas")
+    store, quotas = SingleBlockStore(MIB), Quotas([f"a={10 * SIZE}"], MIB, key="store.quotas")
     fill(store, layout("a"), range(10))
     assert not quotas.excess(store)
     with monkeypatch.context() as patch:
-        patch.setattr(DramStore, "layouts", lambda self: pytest.fail("no block came"))
+        patch.setattr(SingleBlockStore, "layouts", lambda self: pytest.fail("no block came"))
         assert not quotas.excess(store)
     fill(store, layout("a"), range(10, 12))
     assert quotas.excess(store) and enforce(quotas, store) == 2, "the excess is named until it has gone"

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from p2pkv.errors import InvalidArgument, LayoutMismatch, LocalProtocolError, OutOfSpace
-from p2pkv.store.base import BlockState, LeaseLimits, Pinned, StoreStats, extent_bytes_for, slot_bytes_for
+from p2pkv.store.base import BlockState, LeaseLimits, StoreStats, extent_bytes_for, slot_bytes_for
 from p2pkv.types import (
     BLOCK_HASH_BYTES_MAX,
     BLOCK_HASH_BYTES_MIN,
@@ -30,6 +30,7 @@ from tests.unit.store.reference.eviction import EvictionPolicy, Lru, NoEviction
 from tests.unit.store.reference.integrity import check_reference
 from tests.unit.store.reference.lease import CountedBits, Lease, LeaseTable
 from tests.unit.store.reference.slots import SlotAllocator
+from tests.unit.store.single_blocks import Pinned
 
 NAMESPACES_MAX: Final = 1024
 """The maximum number of namespaces. It equals what one agent may advertise (wire.peer.LAYOUTS_MAX)."""
