@@ -124,12 +124,6 @@ class Workers:
 
     fd: int
     def __init__(self, threads: int) -> None: ...
-    def submit(self, job: int, work: int, items: Sequence[tuple[int, int, int]], deadline_s: float = -1.0) -> None:
-        """Queue a job of (dst, src, length) items. ``work`` is 0 to copy, 1 to copy and hash, or 2 to hash the source.
-
-        The memory must stay valid until the job is drained. Writing stops ``deadline_s`` seconds from now (checked
-        every 256 KiB); a negative value means no deadline."""
-
     def submit_blocks(
         self,
         job: int,
@@ -141,7 +135,10 @@ class Workers:
         source_base: int,
         deadline_s: float,
     ) -> None:
-        """Queue a job like :meth:`submit`, for blocks at packed 64-bit offsets from two base addresses."""
+        """Queue a job for blocks at packed 64-bit offsets. ``work`` is 0 to copy, 1 to copy and hash, or 2 to hash.
+
+        The memory must stay valid until the job is drained. Writing stops ``deadline_s`` seconds from now (checked
+        every 256 KiB); a negative value means no deadline."""
 
     def verify(
         self,

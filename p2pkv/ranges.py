@@ -105,16 +105,19 @@ class Ranges(Sequence[int]):
 
     def shift(self, by: int) -> Ranges:
         """Add ``by`` to every position, and drop those that become negative."""
+        if not by:
+            return self
         return Ranges(self._mask << by if by >= 0 else self._mask >> -by)
 
     def at(self, indices: Ranges) -> Ranges:
         """Return ``self[i]`` for each ``i`` in ``indices``. This maps results for :meth:`pick` back to positions."""
         if not indices._mask:
             return EMPTY
-        if indices.stop > len(self):
+        count = self._mask.bit_count()
+        if indices._mask.bit_length() > count:
             raise IndexError("position index out of range")
-        if len(self.runs) == 1:
-            return indices.shift(self.runs[0].start)
+        if indices._mask.bit_count() == count:
+            return self
         mask, rest = 0, indices._mask
         for run in self.runs:
             mask |= (rest & (1 << len(run)) - 1) << run.start
@@ -201,7 +204,7 @@ class Ranges(Sequence[int]):
     @overload
     def __getitem__(self, index: slice) -> Ranges: ...
     def __getitem__(self, index: int | slice) -> int | Ranges:
-        whole = range(len(self))
+        whole = range(self._mask.bit_count())
         if isinstance(index, slice):
             return self if whole[index] == whole else self.at(Ranges.of(whole[index]))
         return self.at(Ranges(1 << whole[index])).start

@@ -13,7 +13,7 @@ import logging
 import os
 import socket
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
@@ -244,20 +244,6 @@ class IoWorkers:
         assert isinstance(verified, VerifyResult)
         return verified
 
-    async def copy(
-        self, work: CopyOperation, items: Sequence[tuple[int, int, int]], *, deadline_s: float = -1.0
-    ) -> CopyResult:
-        """Copy or checksum memory ranges on the native copy threads. Each item is (destination, source, length).
-
-        Nothing is written after ``deadline_s`` seconds. A negative value means no deadline. If the calling task is
-        cancelled, the copy continues, and this call waits for it to finish because the memory is still in use.
-        """
-        job = next(self._ids)
-        self._copiers.submit(job, work, items, deadline_s)
-        copied = await self._job(job, None)
-        assert isinstance(copied, CopyResult)
-        return copied
-
     async def copy_blocks(
         self,
         work: CopyOperation,
@@ -269,9 +255,10 @@ class IoWorkers:
         source_base: int = 0,
         deadline_s: float = -1.0,
     ) -> CopyResult:
-        """Do the same as :meth:`copy` for blocks of one length, given by their offsets from two base addresses.
+        """Copy or checksum blocks of one length, given by their offsets from two base addresses, on the copy threads.
 
-        ``to`` is empty if the blocks are only hashed.
+        ``to`` is empty if the blocks are only hashed. Nothing is written after ``deadline_s`` seconds, unless that is
+        negative. If the calling task is cancelled, this call still waits for the copy, because the memory is in use.
         """
         job = next(self._ids)
         self._copiers.submit_blocks(job, work, to, source, length, to_base, source_base, deadline_s)

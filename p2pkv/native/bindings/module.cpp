@@ -2,8 +2,6 @@
 // address, because it stays mapped for the life of the process; a caller's memory is passed as a buffer.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/string.h>
-#include <nanobind/stl/tuple.h>
-#include <nanobind/stl/vector.h>
 
 #include <algorithm>
 #include <cstring>
@@ -64,16 +62,6 @@ bool copy_runs(nb::handle rows) {
 uintptr_t address_of(nb::handle object) {
     Buffer buffer(object, false);
     return reinterpret_cast<uintptr_t>(buffer.data());
-}
-
-using Item = std::tuple<uintptr_t, uintptr_t, size_t>;
-
-std::vector<WorkItem> to_items(const std::vector<Item>& items) {
-    std::vector<WorkItem> out;
-    out.reserve(items.size());
-    for (const auto& [dst, src, length] : items)
-        out.push_back({reinterpret_cast<void*>(dst), reinterpret_cast<const void*>(src), length});
-    return out;
 }
 
 Work to_work(int work) {
@@ -162,12 +150,6 @@ NB_MODULE(_native, m) {
     nb::class_<Workers>(m, "Workers")
         .def(nb::init<unsigned>(), "threads"_a)
         .def_prop_ro("fd", &Workers::fd)
-        .def(
-            "submit",
-            [](Workers& self, uint64_t job, int work, const std::vector<Item>& items, double deadline_s) {
-                self.submit(job, to_work(work), to_items(items), to_deadline(deadline_s));
-            },
-            "job"_a, "work"_a, "items"_a, "deadline_s"_a = -1.0)
         .def("submit_blocks", submit_blocks, "job"_a, "work"_a, "to"_a, "source"_a, "length"_a, "to_base"_a, "source_base"_a,
              "deadline_s"_a)
         .def("verify", submit_verify, "job"_a, "store"_a, "arena"_a, "blocks"_a, "places"_a, "checksums"_a,

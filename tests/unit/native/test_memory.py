@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv import _native, memfd
-from tests.unit.native.working import COPY_HASH, HASH, checksum, copy_hash, run
+from tests.unit.native.working import COPY_HASH, HASH, checksum, copy_hash, run, submit
 
 KIB = 1 << 10
 PIECE = 256 * KIB
@@ -94,7 +94,7 @@ def test_copy_survives_sigbus(shrinking: tuple[int, mmap.mmap]) -> None:
     assert not _native.copy(mapping, other)
     assert copy_hash(other, mapping) == copy_hash(mapping, other) == b""
     address = _native.address_of(mapping)
-    ok, _ = run(HASH, [(0, address, 4096), (0, address, 8192)])
+    ok, _ = run(HASH, [(0, address, 4096), (0, address + 2048, 4096)])
     assert ok == b"\x01\x00"
     assert _native.copy(memoryview(other)[:4096], memoryview(mapping)[:4096])
 
@@ -176,14 +176,14 @@ def test_worker_threads_finish_every_job_with_its_own_results(threads: int) -> N
     try:
         jobs: dict[int, tuple[list[bytearray], list[bytes]]] = {}
         for job in range(1, 30):
-            sources = [bytearray(noise(1000 * job + i)) for i in range(job % 5)]
+            sources = [bytearray(noise(1000 * job + i)[i:]) for i in range(job % 5)]
             targets = [bytearray(len(source)) for source in sources]
             jobs[job] = targets, [bytes(source) for source in sources]
             items = [
                 (_native.address_of(target), _native.address_of(source), len(source))
                 for target, source in zip(targets, sources, strict=True)
             ]
-            workers.submit(job, 1, items)
+            submit(workers, job, 1, items)
             keep.append(sources)
         done: dict[int, tuple[bytes, bytes]] = {}
         while len(done) < len(jobs):
@@ -209,8 +209,8 @@ def test_a_small_job_does_not_wait_for_all_of_a_large_one() -> None:
     workers = _native.Workers(1)
     source, target = bytearray(1 << 20), bytearray(1 << 20)
     item = (_native.address_of(target), _native.address_of(source), len(source))
-    workers.submit(1, 1, [item] * 100_000)
-    workers.submit(2, 1, [item])
+    submit(workers, 1, 1, [item] * 100_000)
+    submit(workers, 2, 1, [item])
     try:
         assert select.select([workers.fd], [], [], 30)[0]
         assert [job for job, *_ in workers.drain()] == [2]
@@ -222,7 +222,7 @@ def test_workers_stop_with_pending_jobs() -> None:
     workers = _native.Workers(1)
     source, target = bytearray(8 << 20), bytearray(8 << 20)
     for job in range(50):
-        workers.submit(job, 1, [(_native.address_of(target), _native.address_of(source), len(source))])
+        submit(workers, job, 1, [(_native.address_of(target), _native.address_of(source), len(source))])
     workers.stop()
     workers.stop()
     assert len(workers.drain()) <= 50

@@ -109,8 +109,8 @@ async def test_block_too_late_for_its_place_is_still_committed(bench: Bench) -> 
 @pytest.mark.parametrize("size", [100, 300_000])
 async def test_copy_returns_the_checksum(bench: Bench, size: int) -> None:
     source, target = bytearray(os.urandom(size)), bytearray(size)
-    item = (_native.address_of(target), _native.address_of(source), size)
-    copied = await bench.io.copy(CopyOperation.COPY_HASH, [item])
+    addresses = [array("Q", [_native.address_of(each)]) for each in (target, source)]
+    copied = await bench.io.copy_blocks(CopyOperation.COPY_HASH, *addresses, size)
     assert copied.ok == b"\x01" and target == source and copied.digest(0) == xxhash.xxh3_128_digest(source)
 
 
