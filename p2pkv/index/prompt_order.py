@@ -33,6 +33,7 @@ class PromptOrder:
         self._recent: KeyMap[Chain] = KeyMap()  # by index key, the range that has the block
         self._older: KeyMap[Chain] = KeyMap()
         self._added = 0
+        self._end_max = 0  # of all ranges so far
         self._looked_up: OrderedDict[int, None] = OrderedDict()  # the first block of each recent prompt
         self._growing: OrderedDict[int, GrowingPrompt] = OrderedDict()  # recently stored prompts, by their last block
         self._growing_blocks = 0
@@ -61,7 +62,7 @@ class PromptOrder:
 
     def reaches_beyond(self, keys: bytes, blocks: int) -> bool:
         """Return whether any of the keys was recorded in a range that ends after a prompt's first ``blocks`` blocks."""
-        return any(
+        return self._end_max > blocks and any(
             known is not None and known.end > blocks
             for ranges in (self._recent, self._older)
             for _, known in ranges.runs(keys)
@@ -147,6 +148,7 @@ class PromptOrder:
 
     def _add(self, blocks: Chain) -> None:
         self._recent.assign(blocks.keys, blocks)
+        self._end_max = max(self._end_max, blocks.end)
         self._added += len(blocks) + RANGE_BLOCKS * bool(blocks)
         if self._added >= self._generation_blocks:
             self._recent, self._older, self._added = KeyMap(), self._recent, 0

@@ -102,6 +102,7 @@ class SaveQueue:
         self._in_progress = 0  # blocks of the current round that have no outcome yet
         self._timeouts = 0  # consecutive fetches that timed out without saving a block
         self._batch_blocks = max(1, min(BATCH_BLOCKS, pool.spec.pages // 8))
+        self._next_batch_at = 0.0
         self._batch_ready = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -168,17 +169,19 @@ class SaveQueue:
 
     async def _run(self) -> None:
         while self._waiting:
+            if (pause_s := self._next_batch_at - time.monotonic()) > 0:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await self._batch_ready.wait()
             for namespace in list(self._waiting):
                 waiting = iter(self._waiting.pop(namespace))
                 keys = list(itertools.islice(waiting, ROUND_BLOCKS))
                 if rest := dict.fromkeys(waiting):
                     self._waiting[namespace] = rest
                 await self._save_round(namespace, keys)
+            self._next_batch_at = time.monotonic() + BATCH_S
             if self._waiting_blocks() < self._batch_blocks:
                 self._batch_ready.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(BATCH_S):
-                        await self._batch_ready.wait()
 
     async def _save_round(self, namespace: int, keys: list[bytes]) -> None:
         service = self._service

@@ -12,9 +12,11 @@ import time
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from p2pkv.agent.hbm.pools import LocatedPages, Pools
+from p2pkv.agent.hbm.workers import PendingCopy
 from p2pkv.agent.tiers.local_blocks import LocalBlocks
 from p2pkv.ranges import Ranges
 from p2pkv.store.base import BlockRange
@@ -74,14 +76,19 @@ class PagesTransport:
             positions = _as_ranges(found.positions)
             slots = request.slots.select(positions.flags(len(statuses)))
             order = SavePages(found.pool.groups[request.namespace], found.pages, array("Q", slots.offsets()).tolist())
-            saved = asyncio.gather(*(worker.save(order) for worker in found.workers))
-            waiting = asyncio.shield(saved)
-            request.cancel.on_cancel(waiting.cancel)
-            await asyncio.wait([waiting], timeout=began + request.deadline_s - time.monotonic())
-            if not saved.done():
-                token = self._clear_after(saved)
+            ended = asyncio.Event()
+            copy = PendingCopy(len(found.workers), ended.set)
+            request.cancel.on_cancel(ended.set)
+            timer = asyncio.get_running_loop().call_later(began + request.deadline_s - time.monotonic(), ended.set)
+            for worker in found.workers:
+                worker.save(order, copy)
+            await ended.wait()
+            timer.cancel()
+            if copy.pending:
+                token = next(self._tokens)
+                copy.on_done = partial(self._local_blocks.clear_quarantine, (self.name, token))
                 return PullResult(bytes(statuses), moved, "a worker timed out", positions, token, waited_s)
-            if not all(saved.result()):
+            if copy.failed:
                 continue
             waited_s = waited_s or time.monotonic() - began
             intact = found.intact()
@@ -96,11 +103,6 @@ class PagesTransport:
     def _orders(self, request: PullRequest) -> Iterator[LocatedPages]:
         for found in self.pools.find(request.namespace, request.hashes):
             yield from split_into_orders(found, found.pool.groups[request.namespace])
-
-    def _clear_after(self, saved: asyncio.Future[list[bool]]) -> int:
-        token = next(self._tokens)
-        saved.add_done_callback(lambda _: self._local_blocks.clear_quarantine((self.name, token)))
-        return token
 
     async def _commit(self, slots: BlockRange) -> int:
         """Compute the checksums of filled arena slots on the copy threads, and commit the slots. Return their total

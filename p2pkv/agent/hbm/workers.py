@@ -35,6 +35,28 @@ further commands would tie up more of the arena.
 """
 
 
+class PendingCopy:
+    """A copy command that all workers of an engine execute, each for its own shard.
+
+    Attributes:
+        on_done: callback invoked once no worker can write to the destination slots any more.
+        pending: the number of workers that may still write to them.
+        failed: whether any worker has disconnected without confirming its copy.
+    """
+
+    def __init__(self, workers: int, on_done: Callable[[], None]) -> None:
+        self.on_done = on_done
+        self.pending = workers
+        self.failed = False
+
+    def finish(self, copied: bool) -> None:
+        """Record the outcome of one worker."""
+        self.failed |= not copied
+        self.pending -= 1
+        if not self.pending:
+            self.on_done()
+
+
 class WorkerConnection:
     """The connection to one engine worker process. The constructor takes ownership of the socket, and sends the arena's
     file descriptor to the worker.
@@ -50,7 +72,7 @@ class WorkerConnection:
         self._page_bytes = [sum(part.length for part in parts) for parts in pages.groups]
         self._on_gone = on_gone
         self._ids = itertools.count()
-        self._saves: dict[int, asyncio.Future[bool]] = {}
+        self._saves: dict[int, PendingCopy] = {}
         self._order_started_at = 0.0  # a worker executes one order at a time
         sock.setblocking(False)
         self._wire = EngineWire(sock, on_frame=self._on_frame, on_end=self._on_end, on_bad_frame=lambda error: None)
@@ -69,19 +91,13 @@ class WorkerConnection:
         """Return the size in bytes of this worker rank's shard of one GPU page in the given KV-cache group."""
         return self._page_bytes[group] if group < len(self._page_bytes) else 0
 
-    def save(self, order: SavePages) -> asyncio.Future[bool]:
-        """Send the engine worker a command to copy GPU pages into the arena.
-
-        The returned future completes once the worker can no longer write to the destination slots. Its result is True
-        if all pages were copied.
-        """
+    def save(self, order: SavePages, copy: PendingCopy) -> None:
+        """Send the engine worker a command to copy GPU pages into the arena, and report its outcome to ``copy``."""
         order_id = next(self._ids) & 0xFFFFFFFF
-        saved: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if not self._saves:
             self._order_started_at = time.monotonic()
-        self._saves[order_id] = saved
+        self._saves[order_id] = copy
         self._wire.send(WORKER_CODEC.encode(order, order_id))
-        return saved
 
     def serve(self, seconds: float) -> None:
         """Tell the engine worker to serve peers' reads of its GPU pages for the given number of seconds."""
@@ -91,7 +107,7 @@ class WorkerConnection:
         if not isinstance(WORKER_CODEC.decode(frame), PagesSaved) or frame.request_id not in self._saves:
             raise RemoteProtocolError("the engine worker's response matches no pending request")
         self._order_started_at = time.monotonic()
-        self._saves.pop(frame.request_id).set_result(True)
+        self._saves.pop(frame.request_id).finish(True)
 
     def _on_end(self, reason: str) -> None:
         self._wire.close()
@@ -99,6 +115,6 @@ class WorkerConnection:
         if reason:  # the worker may still execute its orders, so their slots stay in quarantine
             log.warning("engine worker %s was disconnected: %s", self.pages.name, reason)
             return
-        for saved in self._saves.values():
-            asyncio.get_running_loop().call_later(SETTLE_S, saved.set_result, False)
+        for copy in self._saves.values():
+            asyncio.get_running_loop().call_later(SETTLE_S, copy.finish, False)
         self._saves.clear()

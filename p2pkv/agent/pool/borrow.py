@@ -194,15 +194,19 @@ class Borrower:
         self._eviction.on_lookup(chain)
 
     def _start_returning(self, loan: _Loan) -> None:
-        if loan.to_return and not loan.returning:
+        if not loan.returning and self._returnable(loan):
             loan.returning = True
             self._spawn(self._return_blocks(loan))
+
+    def _returnable(self, loan: _Loan) -> Ranges:
+        prompt, wanted = loan.prompt, loan.to_return
+        return wanted.having(self._store.present(prompt.namespace, wanted.pick(prompt.hashes)))
 
     async def _return_blocks(self, loan: _Loan) -> None:
         """Hand the home the blocks that it lacks. Those that it does not take stay here, in LRU order."""
         assert loan.home is not None
         namespace, hashes = loan.prompt.namespace, loan.prompt.hashes
-        while ready := loan.to_return.having(self._store.present(namespace, loan.to_return.pick(hashes))):
+        while ready := self._returnable(loan):
             loan.to_return -= ready
             moved = await self._mover.move(loan.home, namespace, ready.pick(hashes))
             self._stats.returned_bytes += len(moved) * self._store.block_bytes(namespace)
