@@ -51,10 +51,16 @@ thread_local PendingCopy pending;
 XXH_FORCE_INLINE void accumulate_and_copy(xxh_u64* XXH_RESTRICT sums, const xxh_u8* XXH_RESTRICT input,
                                           const xxh_u8* XXH_RESTRICT secret, size_t stripes) {
     PendingCopy copy = pending;
+    // Stay behind the checksum, and skip xxHash's own buffer: a load stalls after a store to the same offset in a page.
+    const uintptr_t behind = reinterpret_cast<uintptr_t>(input) - reinterpret_cast<uintptr_t>(copy.src);
+    if (copy.lines < stripes || behind > copy.lines * kLineBytes) return XXH3_accumulate(sums, input, secret, stripes);
+    alignas(64) xxh_u64 local[XXH_ACC_NB];  // stays in registers, whereas the stores might alias `sums`
+    std::memcpy(local, sums, sizeof local);
     for (size_t i = 0; i < stripes; ++i) {
-        XXH3_accumulate(sums, input + i * XXH_STRIPE_LEN, secret + i * XXH_SECRET_CONSUME_RATE, 1);
-        if (copy.lines != 0) copy.copy_line();
+        XXH3_accumulate(local, input + i * XXH_STRIPE_LEN, secret + i * XXH_SECRET_CONSUME_RATE, 1);
+        copy.copy_line();
     }
+    std::memcpy(sums, local, sizeof local);
     pending = copy;
 }
 
