@@ -64,9 +64,9 @@ END
 chmod +x "$root/init"
 (cd "$root" && find . | busybox cpio -o -H newc 2>/dev/null) >"$scratch/initrd"
 
-timeout 1200 qemu-system-x86_64 -accel tcg -cpu max -smp 2,sockets=2 -m 3G -nodefaults -display none -serial stdio -no-reboot \
-  -object memory-backend-ram,id=m0,size=1536M -numa node,cpus=0,memdev=m0 \
-  -object memory-backend-ram,id=m1,size=1536M -numa node,cpus=1,memdev=m1 \
+timeout 1200 qemu-system-x86_64 -accel tcg -cpu max -smp 2,sockets=2 -m 4G -nodefaults -display none -serial stdio -no-reboot \
+  -object memory-backend-ram,id=m0,size=2G -numa node,cpus=0,memdev=m0 \
+  -object memory-backend-ram,id=m1,size=2G -numa node,cpus=1,memdev=m1 \
   -kernel "$kernel"/boot/vmlinuz-* -initrd "$scratch/initrd" -append "console=ttyS0 quiet panic=-1 mitigations=off TERM=dumb" \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap </dev/null | tee "$scratch/log"
 grep -qF "the command ended with 0." "$scratch/log"

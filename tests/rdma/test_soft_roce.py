@@ -113,7 +113,6 @@ def register_in_slices(count):
 def test_each_slice_is_a_region_and_the_most_slices_fit_the_metadata():
     (one, _), (three, lengths) = (run(unconfined, register_in_slices, count) for count in (1, 3))
     assert lengths.count(DESCRIPTOR_BYTES_MAX + (1 << 20)) == 3 * len(DEVICES), lengths
-    print(f"metadata: {one} bytes with one slice, {three} with three")
     assert (one + (three - one) / 2 * SLICES_MAX) * RAILS_MAX / len(DEVICES) < 65_536
 
 
@@ -135,7 +134,8 @@ def test_the_check_fails_for_an_agent_that_is_forced_off_rdma(cell):
         pull(*offered(forced, a))
 
 
-def test_engines_read_each_others_pages(cell):
+def test_engines_read_each_others_pages(cell, monkeypatch):
+    monkeypatch.setenv("UCX_NET_DEVICES", "rxe0:1,rxe1:1")  # each device costs each worker 70 MB
     a, b, _ = cell
     with contextlib.closing(Engine(a.socket, ranks=2)) as holder, contextlib.closing(Engine(b.socket)) as reader:
         holder.compute(keys := new_keys(32), range(32))

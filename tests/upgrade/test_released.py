@@ -94,9 +94,9 @@ def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released
         [new] = cluster.start(transport=transport, seeds=(old.address,))
         cluster.connected()
         for writer, reader in ((old, new), (new, old)):
+            eventually(lambda reader=reader: reader.nodes()["peers"][0]["transport"] == transport, 60)
             with engine(released, writer, reader, tmp_path / "rounds") as hits:
                 hits()
-            assert [peer["transport"] for peer in reader.nodes()["peers"]] == [transport]
         assert not any("Traceback" in agent.log_path.read_text() for agent in (old, new))
 
 

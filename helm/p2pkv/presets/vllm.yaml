@@ -3,6 +3,7 @@
 config:
   store:
     capacity: 256GiB
+# Enough for 100 Gb/s of TCP in both directions, and for saves (docs/large-nodes.md).
 resources:
   requests:
     cpu: "8"
