@@ -91,6 +91,13 @@ def pull(cache, keys):
     assert out == blocks_of(keys, MIB.block_bytes)
 
 
+def is_connected(reader, holder):
+    """Return whether a whole pull uses RDMA. Under emulation, the first handshakes time out."""
+    before = sum(packets())
+    pull(*offered(reader, holder))
+    return sum(packets()) - before >= (8 << 20) // MTU
+
+
 def test_doctor_registers_memory_with_every_device():
     said = subprocess.run(
         [sys.executable, "-m", "p2pkv.cli", "doctor", "--json"], capture_output=True, text=True
@@ -119,8 +126,7 @@ def test_each_slice_is_a_region_and_the_most_slices_fit_the_metadata():
 def test_agents_choose_rdma_and_stripe_a_pull_over_all_rails(cell):
     a, b, _ = cell
     assert sorted(transports_of(a)) == ["nixl", "tcp"]
-    cache, keys = offered(b, a)
-    eventually(lambda: all(cache.get_into(keys[:1], [bytearray(1 << 20)], PATIENCE_MS)), 120, why="a handshake in time")
+    eventually(lambda: is_connected(b, a) and is_connected(a, b), 240, why="a handshake in time")
     with over_rdma(8 << 20) as sent:
         pull(*offered(b, a))
     assert min(sent) > sum(sent) / len(DEVICES) / 2, sent

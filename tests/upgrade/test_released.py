@@ -97,7 +97,8 @@ def test_agents_of_both_versions_form_one_cell_and_read_from_each_other(released
             eventually(lambda reader=reader: reader.nodes()["peers"][0]["transport"] == transport, 60)
             with engine(released, writer, reader, tmp_path / "rounds") as hits:
                 hits()
-        assert not any("Traceback" in agent.log_path.read_text() for agent in (old, new))
+        for log in (agent.log_path.read_text() for agent in (old, new)):
+            assert "Traceback" not in log, log
 
 
 @since_1_0

@@ -130,7 +130,7 @@ class Prefaulter:
         return f"the arena is spread unevenly across NUMA nodes: {shares}"
 
     def _measure(self) -> dict[int, int]:
-        command = [sys.executable, "-m", "p2pkv.store.numa", str(self._arena.fd), str(self._allocated_bytes)]
+        command = [sys.executable, "-P", "-m", "p2pkv.store.numa", str(self._arena.fd), str(self._allocated_bytes)]
         output = subprocess.check_output(command, env=_environment(), pass_fds=[self._arena.fd], timeout=MEASURE_S)
         return msgspec.json.decode(output, type=dict[int, int])
 
@@ -162,7 +162,7 @@ class Prefaulter:
         kind = "huge" if self._arena.backing.pages is ArenaPages.THP else "small"
         numbers = (self._arena.fd, self._arena.capacity_bytes, self._wanted_bytes, threads)
         return subprocess.Popen(
-            [sys.executable, "-m", "p2pkv.store.prefault", *map(str, numbers), kind + ",rest" * (cpus < 2)],
+            [sys.executable, "-P", "-m", "p2pkv.store.prefault", *map(str, numbers), kind + ",rest" * (cpus < 2)],
             env=_environment(),
             pass_fds=[self._arena.fd],
             stdin=subprocess.PIPE,

@@ -365,7 +365,7 @@ def spawn(
     root = str(Path(__file__).resolve().parents[3])  # the child must import this same package, installed or not
     paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
     command = [
-        sys.executable, "-m", "p2pkv.transport.nixl.worker",
+        sys.executable, "-P", "-m", "p2pkv.transport.nixl.worker",  # -P: not a p2pkv in the working directory
         "--arena-fd", str(arena_fd),
         "--arena-bytes", str(arena_bytes),
         "--name", name,

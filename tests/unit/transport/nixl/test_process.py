@@ -440,7 +440,9 @@ async def test_a_malformed_frame_ends_the_process(garbage: bytes) -> None:
 
 
 @needs_nixl
-async def test_an_arena_smaller_than_announced_is_refused() -> None:
+async def test_an_arena_smaller_than_announced_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "p2pkv.py").touch()  # the process must not import from its working directory
+    monkeypatch.chdir(tmp_path)
     fd = memfd.create("arena")
     os.ftruncate(fd, MIB)
     process = NixlProcess(fd, 2 * MIB, node=1, epoch=1)
