@@ -35,6 +35,8 @@ KEPT_SHARE: Final = 0.25
 """Minimum fraction of the host's or container's memory that must stay available. With ``store.prefault: auto``,
 prefaulting stops below this fraction.
 """
+CHECK_SHARE: Final = 0.01
+"""Fraction of all memory by which the arena grows between checks of the available memory, which take a millisecond."""
 STOP_S: Final = 1.0
 """Seconds to wait for the prefault process to exit after it is killed. Exiting takes milliseconds, unless the arena has
 terabytes of small pages.
@@ -141,11 +143,14 @@ class Prefaulter:
             log.warning("cannot prefault the arena: %s", error)
             return
         try:
+            check_at_bytes = 0
             while process.poll() is None:
-                memory = available_memory()
-                if self._auto and memory.bytes < KEPT_SHARE * memory.total_bytes:
-                    log.info("memory is low (%s): the rest of the arena is not prefaulted", memory.limited_by)
-                    return
+                if self._auto and (allocated := os.fstat(self._arena.fd).st_blocks * 512) >= check_at_bytes:
+                    memory = available_memory()
+                    if memory.bytes < KEPT_SHARE * memory.total_bytes:
+                        log.info("memory is low (%s): the rest of the arena is not prefaulted", memory.limited_by)
+                        return
+                    check_at_bytes = allocated + int(CHECK_SHARE * memory.total_bytes)
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             process.kill()
