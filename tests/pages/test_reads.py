@@ -8,8 +8,11 @@ import pytest
 
 from p2pkv.client import gets
 from p2pkv.connectors.pages import direct, worker
+from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.types import Tier
+from p2pkv.wire.engine import Pin, Pinned
+from p2pkv.wire.fields import pack_hashes
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.transports import NIXL, TCP, options
@@ -67,18 +70,26 @@ def test_workers_with_rdma_read_directly_although_their_agents_have_none(cluster
 @pytest.mark.parametrize("kind", [NIXL])
 def test_fragmented_load_works_with_packed_and_legacy_messages(cluster, start, kind, monkeypatch):
     a, b = cluster.start(2, **options(kind))
+    monkeypatch.setattr(direct, "PROBE_S", 30.0)
     start(a).compute(keys := new_keys(9), range(8, -1, -1))
     local, cache = [keys[at] for at in (1, 4, 5)], b.open(LAYOUT)
     assert all(cache.put(local, [block_of(key) for key in local]))
     visible(cache, keys)
-    assert start(b, ranks=2).load(keys, range(10, 19))
+    assert (reader := start(b, ranks=2)).load(keys, range(10, 19))
     for module in (worker, gets):
         monkeypatch.setattr(module, "PACKED_READS", "unknown to the agent")
     assert start(b, ranks=2).load(keys, range(10, 19))
     assert b.metric('p2pkv_get_blocks_total{source="peer"}') + b.metric('p2pkv_get_blocks_total{source="local"}') == 18
 
+    def pages_leased_by_a_load():
+        before = a.metric(served := 'p2pkv_hbm_served_pages_total{result="intact"}')
+        assert reader.load(keys, range(9))
+        return a.metric(served) - before
 
-def test_evicted_pages_are_reloaded_from_arena(cluster, start):
+    eventually(lambda: pages_leased_by_a_load() == 6, 60, why="the ranks overlap, and so share a lease")
+
+
+def test_evicted_pages_are_reloaded_from_arena_and_malformed_pins_rejected(cluster, start):
     (a,) = cluster.start()
     engine, cache = start(a, ranks=2, save=True), a.open(LAYOUT)
     engine.compute(keys := new_keys(8), range(8))
@@ -86,6 +97,9 @@ def test_evicted_pages_are_reloaded_from_arena(cluster, start):
     in_tier(cache, keys, a, Tier.HBM)
     engine.compute(new_keys(8), range(8))
     in_tier(cache, keys, a, Tier.DRAM)
+    for malformed in [b"", pack_hashes([bytes(7)])] * 130:  # more than may be in flight
+        with pytest.raises(InvalidArgument, match="malformed"):
+            engine.pool.connection.request(Pin(LAYOUT.namespace, malformed, 1), Pinned, deadline=request_deadline())
     assert engine.load(keys, range(20, 28))
     assert cache.get_into(keys[:1], [out := bytearray(LAYOUT.block_bytes)]) == [True]
     assert out == block_of(keys[0]).tobytes()

@@ -154,6 +154,19 @@ def test_forwarding_and_retention_work_beside_an_agent_without_them(released):
         assert not any("Traceback" in agent.log() for agent in (old, busy))
 
 
+@since_1_1
+@pytest.mark.parametrize("transport", [TCP, NIXL])
+def test_ranks_read_pages_through_agents_of_both_versions(released, cluster, transport):
+    [old] = cluster.start(transport=transport, program=agent_of(released))
+    [new] = cluster.start(transport=transport, seeds=(old.address,))
+    with contextlib.closing(Engine(old.socket, ranks=2)) as a, contextlib.closing(Engine(new.socket, ranks=2)) as b:
+        for holder, reader, agent in ((a, b, new), (b, a, old)):
+            holder.compute(keys := new_keys(8), range(8))
+            visible(agent.open(LAYOUT), keys, 60)
+            assert reader.load(keys, range(20, 12, -1))
+    assert (new.metric("p2pkv_blocks") == 0) == (transport == "nixl")
+
+
 @since_1_0
 def test_a_released_engine_shares_its_pages_through_this_agent(source, released, cluster):
     """The release's own test engine fills pages. The agent saves them, and an engine of this version loads them."""

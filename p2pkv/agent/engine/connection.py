@@ -16,7 +16,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, cast, get_args
 
 import msgspec
 
@@ -45,6 +45,7 @@ from p2pkv.wire.engine import (
     EngineError,
     FailedCheck,
     Get,
+    Keep,
     Load,
     Ok,
     Open,
@@ -64,8 +65,8 @@ from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 
 log = logging.getLogger(__name__)
 
-AnyRequest = Pin | Get | Load | ReleaseLease | RequestWithFds | Request
-ReleaseRequest = ReleaseLease | UnmapRegion
+AnyRequest = Pin | Get | Keep | Load | RequestWithFds | Request
+REQUEST_TYPES: Final = frozenset(get_args(AnyRequest))
 Send = Callable[[bytes], None]
 UNMAP_POLL_S: Final = 0.25
 
@@ -204,11 +205,14 @@ class EngineConnection:
                 raise RemoteProtocolError("an engine's first message must be ATTACH", got=type(message).__name__)
             self._on_attach(message, frame.request_id)
             return
-        if not isinstance(message, AnyRequest):
+        if isinstance(message, ReleaseLease):  # has no response, and is never rejected
+            self._on_release(message)
+            return
+        if type(message) not in REQUEST_TYPES:
             raise RemoteProtocolError("the engine sent a message that is not a request", got=type(message).__name__)
         try:
             self._admit(message)
-            self._on_request(message, frame.request_id)
+            self._on_request(cast(AnyRequest, message), frame.request_id)
         except P2PKVError as error:
             self._reject(frame.request_id, error)
         except Exception as error:
@@ -221,8 +225,8 @@ class EngineConnection:
             Busy: the request is rejected. Its file descriptors are closed, so that the next request does not get them.
         """
         rejection: Busy | None = None
-        if isinstance(message, ReleaseRequest):
-            return  # these free resources, and the engine may not wait for a response
+        if isinstance(message, UnmapRegion):
+            return  # this frees resources, and the engine may not wait for a response
         if self._context.state.stopping:
             rejection = Busy("the agent is shutting down")
         elif self.in_flight >= self._context.in_flight_max:
@@ -277,8 +281,6 @@ class EngineConnection:
             self._on_pin(message, request_id, self._wire.send)
         elif isinstance(message, Load):
             self._session.load(message, partial(self._on_loaded, request_id))
-        elif isinstance(message, ReleaseLease):
-            self._on_release(message)
         elif isinstance(message, RequestWithFds):
             self._on_map(message, request_id)
         elif isinstance(answer := self._session.handle(message), msgspec.Struct):
