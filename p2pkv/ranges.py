@@ -134,7 +134,7 @@ class Ranges(Sequence[int]):
         if values and values == values[:1] * len(self):
             yield self, values[0]
             return
-        rest = values
+        rest = bytes(values)
         while rest:
             yield self.having(values, rest[0]), rest[0]
             rest = rest.translate(None, rest[:1])

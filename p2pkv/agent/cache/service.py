@@ -21,7 +21,6 @@ from p2pkv.fetch.plan import Plan, Prefill
 from p2pkv.index.chain import Chain
 from p2pkv.index.prefix import PrefixIndex, is_inferable
 from p2pkv.ranges import Ranges
-from p2pkv.store.base import Reservation
 from p2pkv.store.dram import NAMESPACES_MAX
 from p2pkv.store.verifier import Verifier
 from p2pkv.transport.io_workers import IoWorkers
@@ -54,7 +53,7 @@ class CacheService:
         blocks: LocalBlocks,
         index: PrefixIndex,
         holders: KnownHolders,
-        fetcher: Fetcher[Reservation],
+        fetcher: Fetcher,
         cost_model: CostModel,
         io: IoWorkers,
         lease_ttl_s: float,
