@@ -12,6 +12,8 @@ from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.tiers.eviction import Eviction
 from p2pkv.errors import P2PKVError
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.policy import Key
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
@@ -87,7 +89,8 @@ class Forwarder:
                 victim = advisor.next_victim(blocks, GAIN_MIN * prices[node], skipped, self._eviction.clock())
                 if victim is None or len(skipped) == SKIPS_MAX:
                     return
-                if not (self._is_last_copy(victim) and await self._forward(advisor, victim, node, prices)):
+                chain = self._last_copy(advisor, victim)
+                if not (chain and await self._forward(advisor, victim, chain, node, prices)):
                     skipped.add(victim.key)
                     await asyncio.sleep(0)  # listing a long prompt takes milliseconds
         finally:
@@ -116,19 +119,26 @@ class Forwarder:
         assert isinstance(response, Price)  # the link pairs requests with the type of their answers
         return response
 
-    def _is_last_copy(self, victim: Victim) -> bool:
-        exclusive = victim.chain.hashes[victim.shared :]
-        if len(victim.chain) > KEYS_MAX or not any(self._store.present(victim.namespace, exclusive)):
-            return False
-        holders = self._peers.holders(victim.chain.keys)
-        return not holders or holders[0][1] < len(victim.chain)
+    def _last_copy(self, advisor: PooledAdvisor, victim: Victim) -> Chain | None:
+        """Return the blocks of a victim that this node still stores, unless a peer has all of them."""
+        blocks, holders = len(victim.keys) // KEY_BYTES, self._peers.holders(victim.keys)
+        if blocks > KEYS_MAX or (holders and holders[0][1] >= blocks) or (chain := advisor.chain_of(victim)) is None:
+            return None
+        exclusive = chain.hashes[victim.shared :]
+        return (
+            chain
+            if any(1 in self._store.present(chain.namespace, part) for part in (exclusive[:1], exclusive))
+            else None
+        )
 
-    async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
+    async def _forward(
+        self, advisor: PooledAdvisor, victim: Victim, prompt: Chain, node: int, prices: dict[int, float]
+    ) -> bool:
         """Offer a prompt to a peer, and return whether this node gave it up.
 
         The peer's entry in ``prices`` is updated, or removed if the peer fails.
         """
-        namespace, chain = victim.namespace, list(victim.chain.hashes)
+        namespace, chain = prompt.namespace, list(prompt.hashes)
         self._outgoing = outgoing = namespace, frozenset(chain[victim.shared :])
         try:
             response = await self._peers.request(node, Offer(namespace, chain, victim.usage))
@@ -142,7 +152,7 @@ class Forwarder:
             if len(moved) < len(stored):
                 del prices[node]
             elif self._outgoing is outgoing:
-                advisor.release(victim.chain, victim.shared, self._eviction.clock())
+                advisor.release(prompt, victim.shared, self._eviction.clock())
                 return True
         except P2PKVError:
             self._stats.failed_requests += 1

@@ -29,8 +29,7 @@ class Victim(NamedTuple):
 
     key: Key
     """The index key of its last block."""
-    namespace: int
-    chain: Chain
+    keys: bytes
     usage: list[Usage]
     shared: int
 
@@ -119,11 +118,14 @@ class PooledAdvisor(EvictionAdvisor):
         for keys, usage, shared, _ in self._leaves.next_victims(
             blocks, value_min, len(skipped) + 1, self._advance(now)
         ):
-            if (last := unpack_keys(keys)[-1]) not in skipped:
-                namespace, hashes = self._tracked.hashes(keys)
-                if hashes:
-                    return Victim(last, namespace, Chain(namespace, hashes, keys), usage, shared)
+            if (last := unpack_keys(keys)[-1]) not in skipped and 0 not in self._tracked.keeps(keys):
+                return Victim(last, keys, usage, shared)
         return None
+
+    def chain_of(self, victim: Victim) -> Chain | None:
+        """List the blocks of a victim, unless some are no longer tracked. This creates an object per block."""
+        namespace, hashes = self._tracked.hashes(victim.keys)
+        return Chain(namespace, hashes, victim.keys) if hashes else None
 
     def adopt(self, chain: Chain, usage: Sequence[Usage], now: float) -> None:
         """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""
