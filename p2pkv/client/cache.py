@@ -532,4 +532,4 @@ class Cache:
 
 def _ends_with(before: object, last: list[bytes]) -> bool:
     """Return whether an unvalidated list of keys ends with the only key of ``last``."""
-    return isinstance(before, Sequence) and bool(before) and type(key := before[-1]) is bytes and [key] == last
+    return isinstance(before, Sequence) and bool(last and before) and type(key := before[-1]) is bytes and [key] == last
