@@ -22,7 +22,7 @@ struct IoResult {
 
 double monotonic_s();
 // Direct I/O transfers whole pages.
-constexpr uint64_t kPageBytes = 4096;
+using store::kPageBytes;
 constexpr uint64_t whole_pages(uint64_t bytes) { return (bytes + kPageBytes - 1) / kPageBytes * kPageBytes; }
 
 class BlockFile {
