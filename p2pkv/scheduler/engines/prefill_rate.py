@@ -54,6 +54,7 @@ class _QueuedRequest(NamedTuple):
     expected_s: float
     expires_at: float  # when the request is assumed to have left the queue
     read_s: float
+    bypassed: bool = False  # a stream whose first token the router will not see
 
 
 class PrefillEstimator:
@@ -103,6 +104,7 @@ class PrefillEstimator:
         if self._queue:
             for number in [number for number, each in self._queue.items() if each.expires_at <= now]:
                 self._dequeue(number, self._queue[number].expires_at)
+            self._expire_bypassed(now)
         if not self._queue:
             return 0.0
         oldest, *behind = self._queue.values()
@@ -114,6 +116,7 @@ class PrefillEstimator:
 
         Unlike in :meth:`queue_s`, an overdue request adds nothing. It may wait for something else, such as a grammar.
         """
+        self._expire_bypassed(now)
         streamed = [each for each in self._queue.values() if each.expires_at == float("inf")]
         if not streamed:
             return 0.0
@@ -135,18 +138,22 @@ class PrefillEstimator:
         self.unstreamed_s += 0.0 if streams else expected_s
         return number
 
-    def stop_observing(self, number: int, now: float) -> float:
-        """Treat a request as unstreamed, because the router will not see its first token. Return the predicted time
-        of that token.
+    def stop_observing(self, number: int) -> None:
+        """Record that the router will not see a stream's first token.
+
+        The request keeps its place, so that an overdue prefill delays it. It leaves the queue once it has been the
+        oldest for its predicted time, or when a later request has its first token or ends.
         """
-        total_s, sent = self.queue_s(now), self._queue.get(number)
-        if sent is None:
-            return now
-        if sent.expires_at == float("inf"):
-            behind_s = sum(each.expected_s for later, each in self._queue.items() if later > number)
-            sent = self._queue[number] = sent._replace(expires_at=now + total_s - behind_s)
-            self.unstreamed_s += sent.expected_s
-        return sent.expires_at
+        if (sent := self._queue.get(number)) is not None:
+            self._queue[number] = sent._replace(bypassed=True)
+
+    def _expire_bypassed(self, now: float) -> None:
+        while self._queue:
+            number, oldest = next(iter(self._queue.items()))
+            due_at = max(oldest.at, self._ended_at) + oldest.expected_s
+            if not oldest.bypassed or due_at > now:
+                return
+            self._dequeue(number, due_at)
 
     def end(self, number: int, now: float, tokens: int) -> None:
         """Remove a request from the engine's estimated prefill queue when its first token arrives.
@@ -158,6 +165,8 @@ class PrefillEstimator:
         if sent is None:
             return
         alone = len(self._queue) == 1 and sent.at >= self._ended_at  # overlapping prefills cannot be timed separately
+        for earlier in [n for n, each in self._queue.items() if n < number and each.bypassed]:
+            self._dequeue(earlier, now)
         self._dequeue(number, now)
         if alone and tokens >= TOKENS_MIN and sent.expires_at == float("inf"):
             self._add_sample(now - sent.at, tokens, now)

@@ -436,10 +436,7 @@ class RoutedRequest:
     def on_body_bypassed(self) -> None:
         """Record that the caller will not pass the response body to :meth:`on_chunk` after all."""
         if self._current is not None and self._queue_number is not None:
-            first_token_at = self._current.endpoint.pace.stop_observing(self._queue_number, time.monotonic())
-            if self._in_flight is not None:
-                self._in_flight.until, self._in_flight = first_token_at + INDEX_S, None
-            self._traffic.on_capacity()
+            self._current.endpoint.pace.stop_observing(self._queue_number)
 
     def on_chunk(self, chunk: bytes) -> None:
         """Inspect a chunk of the response body, to measure the TTFT and to find errors and the token usage."""

@@ -16,10 +16,13 @@ def test_only_time_beyond_a_step_makes_an_engine_look_slower(tokens: int, second
     assert pace.token_s == pytest.approx(slowdown * TOKEN_S, rel=0.01)
 
 
-def test_unobserved_stream_leaves_the_queue_as_predicted_and_is_not_measured() -> None:
+def test_bypassed_streams_leave_the_queue_in_order() -> None:
     pace = PrefillEstimator()
-    numbers = [pace.begin(0.0, seconds) for seconds in (1.0, 2.0, 4.0)]
-    assert [pace.stop_observing(number, 0.5) for number in numbers] == [1.0, 3.0, 7.0]
-    assert (pace.queue_s(4.0), pace.sent) == (3.0, 1)
-    pace.end(numbers[2], 5.0, 1_000)
-    assert pace.token_s == 0
+    first, *bypassed, last = (pace.begin(0.0, seconds) for seconds in (1.0, 2.0, 4.0, 8.0))
+    for number in bypassed:
+        pace.stop_observing(number)
+    assert (pace.queue_s(20.0), pace.sent) == (19.0 + 14.0, 4), "the overdue prefill delays them"
+    pace.end(first, 20.0, 0)
+    assert (pace.streamed_backlog_s(23.0), pace.sent) == (11.0, 2)
+    pace.end(last, 24.0, 1_000)
+    assert (pace.sent, pace.token_s) == (0, 0)
