@@ -75,6 +75,7 @@ class Fleet:
     async def open(self, front, api="completions", first=True, **more):
         body = {"model": "m", "prompt": "x", "stream": True, "first": first} | more
         client = await self.session.post(f"{front.url}/v1/{api}", data=json.dumps(body))
+        self.exits.callback(client.close)
         self.streams[-1].client = client
         assert not first or await client.content.readexactly(len(EVENT)) == EVENT
         return self.streams[-1]
