@@ -71,6 +71,9 @@ class BlockFile:
     def take_results(self) -> list[tuple[int, int]]:
         """Return (operation, errno) for each error since the last call, and errno 0 for each run of successes."""
 
+def find_on_disks(disks: Sequence[BlockFile], blocks: BlockRange) -> bytes:
+    """Return a byte per arena block: 1 if one of the disks has a copy."""
+
 def write_to_disks(
     writable: Sequence[BlockFile], disks: Sequence[BlockFile], blocks: BlockRange, memory: memoryview, seconds: float
 ) -> bytes:

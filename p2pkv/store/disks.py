@@ -90,6 +90,9 @@ class Disks:
             if any(disk.present(namespace, [key])):
                 disk.discard_corrupt(namespace, key)
 
+    def has_copies(self, blocks: BlockRange) -> bytes:
+        return _native.find_on_disks(self.files, blocks)
+
     def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
         disks = self._writable()
         outcomes = _native.write_to_disks([disk.file for disk in disks], self.files, blocks, memory, seconds)

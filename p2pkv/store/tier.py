@@ -6,7 +6,7 @@ Methods documented as blocking perform I/O and must be called from worker thread
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from p2pkv.store.base import BlockRange
@@ -104,8 +104,8 @@ class LowerTier(Protocol):
         """
         ...
 
-    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        """Return one byte per key: 1 if the tier has the block, else 0."""
+    def has_copies(self, blocks: BlockRange) -> bytes:
+        """Return one byte per arena block: 1 if the tier has a copy, else 0."""
         ...
 
     def record_timeout(self) -> None:

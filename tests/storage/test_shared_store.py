@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import http.client
 import mmap
@@ -22,8 +23,10 @@ from p2pkv.index.hashing import index_keys, unpack_keys
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.shared.blocks import HEAD_BYTES, NOTE, SharedBlock, SharedStore, object_name
 from p2pkv.store.shared.objects import WrongLength
+from p2pkv.store.shared.reader import SharedReader
 from p2pkv.store.shared.urls import open_backend
 from tests.cluster.agents import eventually
+from tests.unit.store.test_disk import reserve
 
 SIZE = 100_000
 SPACE = 0x1122334455667788
@@ -110,9 +113,14 @@ def test_an_object_of_another_length_is_deleted_and_can_be_written_again(
     assert put(store, 1) and get(store, 1) == content(1)
 
 
-def test_blocks_of_a_layout_that_is_not_known_here_are_not_read(tmp_path: Path) -> None:
-    """With an unknown block size they would appear to have the wrong length and be deleted."""
-    assert open_store(str(tmp_path), 0).pin(SPACE, [key(1)], 1.0).blocks == [None]
+async def test_blocks_of_a_layout_that_is_no_longer_known_here_are_not_deleted(tmp_path: Path) -> None:
+    """With an unknown block size they would appear to have the wrong length."""
+    assert put(open_store(str(tmp_path)), 1)
+    reader, ended = SharedReader(open_store(str(tmp_path), 0), memory(bytes(SIZE)), threads=1), asyncio.Event()
+    read = reader.start(reserve(SPACE, key(1), SIZE)[1], b"\1", 60.0, ended.set)
+    await ended.wait()
+    await reader.stop(60.0)
+    assert read.checksums == xxhash.xxh3_128_digest(content(1))
 
 
 def test_a_note_of_another_length_is_replaced(store: SharedStore) -> None:

@@ -15,7 +15,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import compress
 from typing import Final, Literal
 
 from p2pkv._native import WriteQueue
@@ -233,10 +232,10 @@ class Demotion:
 
     def _absent(self, blocks: BlockRange) -> BlockRange:
         """Return the blocks that the tier lacks, and mark its copies of the others as used."""
-        present = self._tier.present(blocks.namespace, hashes := blocks.hashes())
+        present = self._tier.has_copies(blocks)
         if self._order is not None and self._capacity_bytes > self._memory_bytes and 1 in present:
             # These copies may soon be the only ones. They must last as long as those that are written now.
-            self._order.on_used(blocks.namespace, list(compress(hashes, present)) if 0 in present else hashes)
+            self._order.on_used(blocks.namespace, blocks.select(present) if 0 in present else blocks)
         return blocks.select(present.translate(_NOT))
 
     def _worth_writing(self, blocks: BlockRange) -> BlockRange:
@@ -251,8 +250,7 @@ class Demotion:
     def _count_missed(self) -> None:
         """Count the blocks that were evicted before their write, unless the tier or memory has another copy."""
         for lost in self._queue.take_lost():
-            hashes = lost.hashes()
-            in_tier, in_memory = (each.present(lost.namespace, hashes) for each in (self._tier, self._store))
+            in_tier, in_memory = self._tier.has_copies(lost), self._store.present(lost.namespace, lost.hashes())
             missed = len(Ranges.where(in_tier, 0) & Ranges.where(in_memory, 0))
             self.missed_blocks += missed
             self.missed_while_paused += missed * self._backlog_paused
@@ -395,8 +393,8 @@ class Demotion:
                 slot_bytes = slot_bytes_for(layout.block_bytes)
                 keys = page.keys[: int(min(len(page.keys), free_bytes / slot_bytes))]
                 used[layout.tenant] += len(keys) * slot_bytes
-                absent = self._tier.present(layout.namespace, keys).translate(_NOT)
-                self._queue.add(self._store.lookup_range(layout.namespace, keys).select(absent))
+                blocks = self._store.lookup_range(layout.namespace, keys).compact()
+                self._queue.add(blocks.select(self._tier.has_copies(blocks).translate(_NOT)))
                 self._start_writes()
                 while self._writing and self._clock() < until:
                     await asyncio.sleep(0.001)

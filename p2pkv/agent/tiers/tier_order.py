@@ -9,12 +9,13 @@ from array import array
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Final, NamedTuple
 
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import KEY_BYTES, unpack_keys
+from p2pkv.index.hashing import KEY_BYTES, index_keys, unpack_keys
 from p2pkv.index.key_map import KeyMap
 from p2pkv.index.prompt_order import PromptOrder
+from p2pkv.store.base import BlockRange
 
 USED_MAX: Final = 1 << 17
 """Maximum number of used blocks that wait for the next round. Older ones are dropped."""
@@ -26,6 +27,18 @@ IDLE_S: Final = 1.0
 URGENT_SHARE: Final = 1 / 256
 """Only writes evict. Uses are merged for up to ``IDLE_S`` seconds, until this share of the tier has been written."""
 REORDER_STOP_S: Final = 2.0
+
+
+class _Use(NamedTuple):
+    """Blocks that were used together, with their index keys."""
+
+    namespace: int
+    keys: bytes
+    blocks: Sequence[bytes] | BlockRange
+
+    def hashes(self, run: range) -> Sequence[bytes]:
+        part = self.blocks[run.start : run.stop]
+        return part.hashes() if isinstance(part, BlockRange) else part
 
 
 class TierOrder:
@@ -41,7 +54,7 @@ class TierOrder:
         self._touch = touch
         self._pause_s = pause_s
         self._prompts = prompts
-        self._used: deque[Chain] = deque()
+        self._used: deque[_Use] = deque()
         self._used_blocks = 0
         self._stopped = False
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="p2pkv-order")
@@ -56,15 +69,16 @@ class TierOrder:
         if self._written_share >= URGENT_SHARE:
             self._urgent.set()
 
-    def on_used(self, namespace: int, keys: Sequence[bytes]) -> None:
+    def on_used(self, namespace: int, blocks: Sequence[bytes] | BlockRange) -> None:
         """Schedule marking the blocks as used, followed by all known blocks before them."""
-        if keys:
-            self._used.append(Chain.of(namespace, keys[:USED_MAX]))
-            self._used_blocks += len(self._used[-1])
+        if blocks := blocks[:USED_MAX] if len(blocks) > USED_MAX else blocks:
+            keys = blocks.index_keys() if isinstance(blocks, BlockRange) else index_keys(namespace, blocks)
+            self._used.append(_Use(namespace, keys, blocks))
+            self._used_blocks += len(blocks)
         if 2 * self._used_blocks > USED_MAX:
             self._urgent.set()
         while self._used_blocks > USED_MAX:
-            self._used_blocks -= len(self._used.popleft())
+            self._used_blocks -= len(self._used.popleft().blocks)
         if self._used and (self._task is None or self._task.done()) and not self._stopping.is_set():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -99,7 +113,7 @@ class TierOrder:
             hashes = ordered[blocks.namespace]
             for run, known in self._prompts.runs(blocks.keys):
                 if known is None:
-                    hashes += blocks.hashes[run.start : run.stop]
+                    hashes += blocks.hashes(run)
                 elif taken.get(known.unpacked[0], 0) < len(known):
                     keys = blocks.keys[run.start * KEY_BYTES : run.stop * KEY_BYTES]
                     hashes += self._take_path(_last_of(keys, known), taken)

@@ -52,6 +52,22 @@ nb::bytes write_to_disks(const Files& writable, const Files& all, const BlockRan
     return pack(outcomes);
 }
 
+nb::bytes find_on_disks(const Files& files, const BlockRange& range) {
+    std::vector<std::string_view> keys;
+    keys.reserve(range.blocks.size());
+    for (const auto& block : range.blocks) {
+        if (block == nullptr) throw nb::value_error("each entry of the range must be a block");
+        keys.push_back(block->key());
+    }
+    std::vector<uint8_t> found(keys.size());
+    if (keys.empty()) return pack(found);
+    for (const BlockFile* file : files) {
+        const std::vector<uint8_t> here = file->metadata.present(range.blocks.front()->space_id, keys);
+        for (size_t i = 0; i < found.size(); ++i) found[i] |= here[i];
+    }
+    return pack(found);
+}
+
 // The readers, with the Python objects that must outlive their threads.
 struct DiskReaders {
     DiskReaders(nb::tuple files, nb::handle memory, unsigned threads, uint64_t report_bytes, unsigned errors_max)
@@ -87,6 +103,7 @@ void bind_disk(nb::module_& m) {
             return out;
         });
 
+    m.def("find_on_disks", &find_on_disks, "disks"_a, "blocks"_a);
     m.def("write_to_disks", &write_to_disks, "writable"_a, "disks"_a, "blocks"_a, "memory"_a, "seconds"_a);
 
     nb::class_<Read>(m, "DiskRead")

@@ -304,6 +304,9 @@ class SharedStore:
         self.counters.read_bytes += block.length
         return checksum
 
+    def has_copies(self, blocks: BlockRange) -> bytes:
+        return self.present(blocks.namespace, blocks.hashes())
+
     def write_range(self, blocks: BlockRange, memory: memoryview, seconds: float) -> bytes:
         outcomes, until = bytearray([WriteOutcome.POSTPONED]) * len(blocks), time.monotonic() + seconds
         for at, block in enumerate(blocks):

@@ -33,8 +33,8 @@ class SlowTier:
     def register(self, layout: Layout) -> bool:
         return True
 
-    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        return bytes(key in self.keys for key in keys)
+    def has_copies(self, blocks: BlockRange) -> bytes:
+        return bytes(key in self.keys for key in blocks.hashes())
 
     def write_range(self, blocks: BlockRange, *_: object) -> bytes:
         self.uploading.set()

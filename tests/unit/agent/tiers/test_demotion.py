@@ -48,8 +48,8 @@ class Node:
     def register(self, layout: Layout) -> bool:
         return True
 
-    def present(self, namespace: int, keys: Sequence[bytes]) -> bytes:
-        return bytes(key in self.writes[-8:] for key in keys)
+    def has_copies(self, blocks: BlockRange) -> bytes:
+        return bytes(key in self.writes[-8:] for key in blocks.hashes())
 
     def write_range(self, blocks: BlockRange, *_: object) -> bytes:
         self.writes += blocks.hashes()
