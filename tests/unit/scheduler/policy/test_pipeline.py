@@ -18,7 +18,7 @@ from p2pkv.scheduler.requests.body import RequestBody
 from p2pkv.scheduler.routing.in_flight import KEYS_MAX, InFlightPrompts
 from p2pkv.scheduler.routing.placement import SHORTLIST_SIZE, ordered
 from p2pkv.scheduler.routing.predict import NO_MATCH, PrefixMatch, predict
-from p2pkv.scheduler.routing.ranking import cache_of
+from p2pkv.scheduler.routing.prompt_reader import cache_of
 from p2pkv.types import Tier
 
 LLM_D = """
