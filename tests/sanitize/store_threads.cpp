@@ -93,7 +93,9 @@ class Worker {
 
     void step() {
         const uint64_t dice = draw(100);
-        if (dice < 55)
+        if (dice < 5)
+            put_range();
+        else if (dice < 55)
             put();
         else if (dice < 92)
             read();
@@ -129,12 +131,29 @@ class Worker {
         }
     }
 
+    void put_range() {
+        const std::string names[] = {key(), key(), key()};
+        const std::string_view keys[] = {names[0], names[1], names[2]};
+        const Blocks slots = store_.reserve_range(space(), keys, now()).slots.blocks;
+        for (const BlockRef& block : slots) {
+            if (block == nullptr) continue;
+            if (!shared_.pages.begin_write(*block)) report.problem = "two writers in one slot";
+            shared_.pages.end_write(*block);
+        }
+        const Digest checksums[2] = {};
+        for (const Ended ended : store_.commit_range(std::span(slots).first(2), checksums, now())) report.puts += ended == Ended::done;
+        store_.abort_range(slots);
+        if (draw(4) == 0) store_.erase_range(space(), keys);
+    }
+
     void read() {
         std::vector<std::string> names;
         for (uint64_t n = 1 + draw(4); n != 0; --n) names.push_back(key());
         const std::vector<std::string_view> keys(names.begin(), names.end());
-        const Pinned pinned = store_.pin(space(), keys, 0.05, now(), id_);
+        Pinned pinned = store_.pin(space(), keys, 0.05, now(), id_);
         if (pinned.lease == 0) return;
+        if (const uint64_t shared = draw(4) == 0 ? store_.share(pinned.lease, 0.05, now(), id_) : 0)
+            store_.release(std::exchange(pinned.lease, shared), now(), id_);
         bool same = all_there(pinned);
         if (draw(2) == 0) std::this_thread::yield();
         same = all_there(pinned) && same;

@@ -91,7 +91,8 @@ class PoolMeter:
 
     async def _measure(self) -> float:
         plane = self._plane
-        peers = plane.network.live_with(FEATURE)
+        if not (peers := plane.network.live_with(FEATURE)):
+            return 1.0
         stride = max((peer.card.index_stride for peer in peers if peer.card.samples_memory), default=1.0)
         weights = plane.tiers.blocks.sample.weights(stride)
         holding = plane.index.presence(pack_keys(weights))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from typing import Final
 
 from p2pkv._native import group_keys
@@ -67,7 +66,4 @@ class ArenaSample:
             self._block_bytes |= dict.fromkeys(unpack_keys(selected), size)
 
     def _by_size(self) -> dict[int, bytes]:
-        by_size: defaultdict[int, list[int]] = defaultdict(list)
-        for key, size in self._block_bytes.items():
-            by_size[size].append(key)
-        return {size: pack_keys(keys) for size, keys in by_size.items()}
+        return group_keys(pack_keys(self._block_bytes), pack_keys(self._block_bytes.values()))

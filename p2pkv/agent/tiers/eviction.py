@@ -159,7 +159,8 @@ class Eviction:
             log.exception("the eviction policy failed; falling back to LRU until the agent restarts")
             self._policy = self._advisor = None
             self._waiting.clear()
-        self._on_chosen()
+        if not more:
+            self._on_chosen()
         if self._waiting or more:
             self.schedule_step()
 

@@ -100,7 +100,7 @@ class Sealer:
     def seal(self, payload: bytes) -> bytes:
         """Encrypt a payload with the active key and return the complete datagram."""
         key = self.keyring.in_use
-        if key != self._key:
+        if key is not self._key:
             self._key, self._cipher = key, cipher(key, self._cell, self._incarnation)
         counter = next(self._counters)
         header = HEADER.pack(VERSION, 0, key.id, *self._incarnation, counter)

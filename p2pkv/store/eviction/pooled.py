@@ -140,4 +140,6 @@ class PooledAdvisor(EvictionAdvisor):
 
     def borrow(self, chain: Chain) -> None:
         """Mark blocks as copies of a peer's blocks, except those that the policy keeps."""
-        self._store.borrow(chain.namespace, list(compress(chain.hashes, self.tracks(chain).translate(_NOT))))
+        kept = self.tracks(chain)
+        spare = list(compress(chain.hashes, kept.translate(_NOT))) if 1 in kept else chain.hashes
+        self._store.borrow(chain.namespace, spare)

@@ -66,7 +66,7 @@ async def test_deleting_agent_restarts_before_the_peer_returns(pair):
     for _ in range(2):  # the second start reads the compacted journal
         await pair.restart_node()
     await pair.expect(await pair.start_peer(), 3)
-    await until(lambda: not pair.node._missed_deletes._snapshot())
+    await until(lambda: not list(pair.node._missed_deletes._snapshot()))
     await pair.restart_node()
     assert not pair.node._missed_deletes._owed
 
@@ -112,6 +112,6 @@ async def test_peer_that_never_returns_is_forgotten(pair, monkeypatch):
     await pair.stop_peer()
     await pair.delete()
     missed = pair.node._missed_deletes
-    assert missed._snapshot()
+    assert list(missed._snapshot())
     monkeypatch.setattr(roster, "REMEMBER_S", 0)
-    await until(lambda: not (missed.absent or missed._snapshot()))
+    await until(lambda: not (missed.absent or list(missed._snapshot())))
