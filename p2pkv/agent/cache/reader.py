@@ -139,6 +139,7 @@ class BlockReader(ABC):
         if positions:
             window = service.loans and service.loans.window(namespace, self._keys[positions.stop - 1])
             count, heads = window or len(positions), service.blocks.heads
+            count = -(-len(positions) // max(1, round(len(positions) / count)))  # equal parts, without a small last one
             self._oversized = self._oversized or heads.oversized(namespace, self._keys)
             if self._oversized:
                 count = min(count, heads.part_blocks(namespace))
