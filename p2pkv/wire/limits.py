@@ -14,6 +14,7 @@ NAME_CHARS_MAX: Final = 256
 TEXT_CHARS_MAX: Final = 1_024
 """Maximum length of a free-text field, such as the message of an ERROR."""
 
+NIXL_METADATA_BYTES_MAX: Final = 65_536
 ERROR_FIELDS_MAX: Final = 32
 NODES_MAX: Final = 65_536
 """Maximum number of per-node entries in the response to a block lookup (MATCHED). The limit exceeds the number of nodes

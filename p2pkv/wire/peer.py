@@ -24,7 +24,7 @@ from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
 from p2pkv.wire import eviction, hand_over, pages, pool, prefetch, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
-from p2pkv.wire.limits import KEYS_MAX
+from p2pkv.wire.limits import KEYS_MAX, NIXL_METADATA_BYTES_MAX
 
 LAYOUTS_MAX: Final = 1_024
 
@@ -111,7 +111,7 @@ class NixlEndpoint(msgspec.Struct, frozen=True, array_like=True):
     """The details needed to read from a NIXL process: its agent name, UCX metadata, and arena address and size."""
 
     name: Name
-    metadata: Annotated[bytes, Meta(max_length=65_536)]
+    metadata: Annotated[bytes, Meta(max_length=NIXL_METADATA_BYTES_MAX)]
     base: U64
     arena_bytes: U64
 

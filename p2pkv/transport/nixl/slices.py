@@ -16,8 +16,8 @@ SLICES_MAX: Final = 136
 """Larger arenas get larger slices, because peers accept only 64 KiB of metadata, with a key per slice and device."""
 
 
-def slices(arena_bytes: int, stride_bytes: int = STRIDE_BYTES) -> list[range]:
-    """Return the byte ranges to register. Each starts at a multiple of ``stride_bytes``."""
-    stride_bytes *= -(-arena_bytes // (stride_bytes * SLICES_MAX))
+def slices(arena_bytes: int, stride_bytes: int = STRIDE_BYTES, *, most: int = SLICES_MAX) -> list[range]:
+    """Return up to ``most`` byte ranges to register. Each starts at a multiple of ``stride_bytes``."""
+    stride_bytes *= -(-arena_bytes // (stride_bytes * max(1, min(most, SLICES_MAX))))
     starts = range(0, max(1, arena_bytes - DESCRIPTOR_BYTES_MAX), stride_bytes)
     return [range(start, min(start + stride_bytes + DESCRIPTOR_BYTES_MAX, arena_bytes)) for start in starts]

@@ -36,6 +36,7 @@ from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX, slices
 from p2pkv.transport.rails import load_verbs
 from p2pkv.wire.frame import FrameDecoder
+from p2pkv.wire.limits import NIXL_METADATA_BYTES_MAX
 
 PACKAGES: Final = ("nixl_cu13", "nixl_cu12", "nixl_rocm")
 """Names of NIXL's packages: those for CUDA in the order that the ``nixl`` meta package tries them, then ROCm's.
@@ -302,6 +303,19 @@ def describe_package(package: str) -> str:
         return name
 
 
+def register(nixl: Any, arena: int, arena_bytes: int, scratch: int) -> list[object]:
+    """Register the scratch buffer, and the arena in as many slices as fit the metadata that peers accept.
+
+    A region's metadata depends on the backend and the number of devices, so it is measured on the scratch buffer.
+    """
+    empty_bytes = len(nixl.get_agent_metadata())
+    first = nixl.register_memory([(scratch, wire.TEST_READ_BYTES, 0, "")], "DRAM")
+    used_bytes = len(nixl.get_agent_metadata())
+    most = (NIXL_METADATA_BYTES_MAX - used_bytes) // max(1, used_bytes - empty_bytes)
+    regions = [(arena + each.start, len(each), 0, "") for each in slices(arena_bytes, most=most)]
+    return [first, nixl.register_memory(regions, "DRAM")]
+
+
 def start(options: argparse.Namespace, send: Callable[[msgspec.Struct, int], None]) -> NixlWorker:
     """Create the NIXL agent, register the arena, and send READY to the p2pkv agent."""
     os.environ["UCX_RCACHE_ENABLE"] = "n"  # UCX's registration cache would merge the overlapping slices
@@ -314,9 +328,7 @@ def start(options: argparse.Namespace, send: Callable[[msgspec.Struct, int], Non
     scratch_base = ctypes.addressof(ctypes.c_char.from_buffer(scratch))
     nixl = module.nixl_agent(options.name, module.nixl_agent_config(enable_prog_thread=False, backends=[]))
     create_backend(nixl, options.backend)
-    regions = [(arena.address + each.start, len(each), 0, "") for each in slices(options.arena_bytes)]
-    regions.append((scratch_base, len(scratch), 0, ""))
-    registered = nixl.register_memory(regions, "DRAM")
+    registered = register(nixl, arena.address, options.arena_bytes, scratch_base)
     globals()["_kept"] = arena, scratch, registered  # must never be freed, because peers know the addresses
     send(wire.Ready(nixl.get_agent_metadata(), arena.address, describe_package(module.__name__)), 0)
     return NixlWorker(nixl, scratch_base, send)

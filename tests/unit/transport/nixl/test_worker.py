@@ -11,7 +11,17 @@ import pytest
 
 from p2pkv.transport.nixl import messages as wire
 from p2pkv.transport.nixl.slices import DESCRIPTOR_BYTES_MAX
-from p2pkv.transport.nixl.worker import IDLE_S, NAP_MAX_S, PACKAGES, SETTLE_S, NixlWorker, descriptors, load_nixl
+from p2pkv.transport.nixl.worker import (
+    IDLE_S,
+    NAP_MAX_S,
+    PACKAGES,
+    SETTLE_S,
+    NixlWorker,
+    descriptors,
+    load_nixl,
+    register,
+)
+from p2pkv.wire.limits import NIXL_METADATA_BYTES_MAX
 from tests.unit.transport.nixl.blocks import words
 
 SCRATCH = 1 << 30
@@ -215,3 +225,15 @@ def test_rocm_loads_its_own_build_beside_those_for_cuda(tmp_path: Path, monkeypa
         monkeypatch.setitem(sys.modules, package, None)
         del sys.modules[package]
     assert load_nixl().__name__ == "nixl_rocm"
+
+
+@pytest.mark.parametrize(("region_bytes", "count"), [(100, 133), (800, 67)])  # the latter is libfabric's with 32 rails
+def test_the_slices_fit_the_metadata_that_peers_accept(region_bytes: int, count: int) -> None:
+    regions: list[tuple[int, int, int, str]] = []
+    nixl = SimpleNamespace(
+        register_memory=lambda added, kind: regions.extend(added),
+        get_agent_metadata=lambda: bytes(4_000 + region_bytes * len(regions)),
+    )
+    register(nixl, 1 << 40, 512 << 30, SCRATCH)
+    assert len(nixl.get_agent_metadata()) <= NIXL_METADATA_BYTES_MAX
+    assert len(regions) == 1 + count and sum(regions[-1][:2]) == (1 << 40) + (512 << 30)
