@@ -97,11 +97,11 @@ def get_through_agent(
     namespace: int,
     keys: Sequence[bytes],
     block_bytes: int,
-    copy: Callable[[PinnedPart], bool],
+    copy: Callable[[PinnedPart], Sequence[int]],
     deadline: float,
 ) -> bytearray:
     """Request blocks from the agent, and return a status for each key. ``copy`` copies blocks out of the arena as they
-    arrive, and returns whether it succeeded.
+    arrive, and returns the positions that it could not copy.
 
     Raises:
         InvalidArgument: the agent rejected the request as invalid.
@@ -110,13 +110,15 @@ def get_through_agent(
     with contextlib.closing(pin_blocks(connection, namespace, keys, block_bytes, statuses, deadline)) as parts:
         for part in parts:
             try:
-                copied = copy(part)
+                failed = copy(part)
             finally:
                 connection.release(part.lease)
             # If the lease has expired, for example because this process was stopped, the slots may have been reused.
-            if not copied or time.monotonic() >= part.expires_at:
+            if time.monotonic() >= part.expires_at:
                 for run in part.runs:
-                    statuses[run.start : run.stop] = bytes([Status.TIMEOUT if copied else Status.LOST]) * len(run)
+                    statuses[run.start : run.stop] = bytes([Status.TIMEOUT]) * len(run)
+            for at in failed:
+                statuses[at] = Status.LOST
     return statuses
 
 
@@ -138,6 +140,8 @@ def _validate(answer: object, arena_bytes: int, count: int, block_bytes: int) ->
     return pinned
 
 
-def into_buffers(arena: memoryview, buffers: Sequence[memoryview], part: PinnedPart) -> bool:
-    """Copy pinned blocks into the buffers at their positions. Return False if some memory is inaccessible."""
-    return all(_native.copy(buffers[at], arena[offset : offset + buffers[at].nbytes]) for at, offset in part.blocks())
+def into_buffers(arena: memoryview, buffers: Sequence[memoryview], part: PinnedPart) -> list[int]:
+    """Copy pinned blocks into the buffers at their positions. Return the positions of inaccessible buffers."""
+    return [
+        at for at, offset in part.blocks() if not _native.copy(buffers[at], arena[offset : offset + buffers[at].nbytes])
+    ]

@@ -243,12 +243,14 @@ class PageWorker:
                 raise
             return b""
 
-    def _copy_out(self, agent: _Agent, parts: Sequence[wire.PagePart], pages: Sequence[int], part: PinnedPart) -> bool:
+    def _copy_out(
+        self, agent: _Agent, parts: Sequence[wire.PagePart], pages: Sequence[int], part: PinnedPart
+    ) -> Sequence[int]:
         destinations: list[int] = []
         for run in part.runs:
             destinations += pages[run.start : run.stop]
         self._device.copy(runs_of(in_arena(parts, agent.arena.address), destinations, part.offsets))
-        return True
+        return ()
 
     # --- orders
 

@@ -207,10 +207,10 @@ def test_truncated_arena_gives_lost_without_crash() -> None:
     os.ftruncate(fd, 4 * 4096)
     agent = Agent(LAYOUT.replace(block_bytes=4096), _native.Mapping(fd, 4 * 4096, True))
     os.ftruncate(fd, 4096)
-    asked, _ = agent.ask()
+    asked, _ = agent.ask(2)
     request_id, _ = agent.asked()
-    agent.say(request_id, Got(1, 9999, [0], b"\0", b"", [Extent(2 * 4096, 4096)], False))
-    assert asked.result() == [Status.LOST]
+    agent.say(request_id, Got(1, 9999, [0, 1], b"\0\0", b"", [Extent(2 * 4096, 4096), Extent(0, 4096)], False))
+    assert asked.result() == [Status.LOST, Status.OK]
     agent.close()
     os.close(fd)
 
