@@ -20,6 +20,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from functools import reduce
+from operator import or_
 from typing import Final
 
 from p2pkv.fetch.plan import Estimate, Source, plan
@@ -410,8 +412,11 @@ class Schedule:
                 self._runs[source] = self._runs.get(source, EMPTY) | waiting & horizon
         return bool(groups)
 
-    def _divide(self, horizon: Ranges, groups: Iterable[tuple[Ranges, list[Source]]]) -> None:
-        """Assign the blocks in ``horizon`` by a plan. ``groups`` has their ready sources."""
+    def _divide(self, horizon: Ranges, groups: list[tuple[Ranges, list[Source]]]) -> None:
+        """Assign the first blocks of ``horizon`` by a plan. ``groups`` has their ready sources."""
+        run_starts = reduce(or_, (group - group.shift(1) for group, _ in groups))
+        while len(run_starts & horizon) > HORIZON_RUNS:  # before listing the runs, because each batch causes a pass
+            horizon &= Ranges.span(0, (horizon.start + horizon.stop) // 2)
         runs = sorted((run.start, len(run), ready) for group, ready in groups for run in (group & horizon).runs)
         sources: list[tuple[range, list[Source]]] = []  # by index in the horizon, because a plan has no gaps
         stop = 0
@@ -419,7 +424,5 @@ class Schedule:
             start = sources.pop()[0].start if sources and sources[-1][1] is ready else stop
             stop += count
             sources.append((range(start, stop), ready))
-            if len(sources) == HORIZON_RUNS:
-                break
         planned = plan(sources, self._estimate, block_bytes=self._block_bytes, deadline_s=math.inf, salt=self._salt)
         self._runs = {run.source: horizon.at(run.positions) for run in planned.runs}

@@ -6,10 +6,12 @@ gets exactly one result for each block.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right, insort
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
-from typing import Final, Protocol, TypeVar
+from operator import itemgetter
+from typing import Final, Protocol
 
 from p2pkv.fetch.admission import Admission
 from p2pkv.fetch.destination import Fetched, HoldersOf, OnFetched
@@ -22,7 +24,8 @@ from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
 
-K = TypeVar("K")
+_Watch = tuple[int, int, int]
+"""The start and stop of claimed positions that another fetch awaits, and the offset of its positions from these."""
 
 BACKGROUND_SHARE: Final = 0.5
 """Fraction of the maximum number of in-flight KV blocks that background fetches may use. The remainder is reserved for
@@ -117,8 +120,7 @@ class SingleFlight:
         self._duplicates: dict[int, list[int]] = {}  # a repeated hash gets the result of its first occurrence
         self._repeated = EMPTY  # those first occurrences
         self._awaited: dict[SingleFlight, Ranges] = {}  # the positions that each other fetch is pulling
-        # The claimed positions that other fetches await, by fetch and by the offset of its positions from these.
-        self._watchers: dict[tuple[SingleFlight, int], Ranges] = {}
+        self._watchers: dict[SingleFlight, list[_Watch]] = {}  # ascending and disjoint for each fetch
 
     def raise_priority(self) -> None:
         """Raise a background fetch, and the fetches that it waits for, to foreground priority."""
@@ -167,10 +169,11 @@ class SingleFlight:
             return
         self._claimed -= released
         self._fetcher.flights.remove(self._chain.namespace, released.pick(self._chain.hashes))
-        for (watcher, offset), watched in list(self._watchers.items()):
-            if ended := watched & released:
-                _subtract(self._watchers, (watcher, offset), ended)
-                watcher._on_awaited_result(self, ended.shift(offset), status)
+        for watcher, watches in list(self._watchers.items()):
+            if ended := Ranges.join(_watched(watches, released)):
+                watcher._on_awaited_result(self, ended, status)
+                if self not in watcher._awaited:
+                    del self._watchers[watcher]
 
     # --- claiming
 
@@ -249,11 +252,12 @@ class SingleFlight:
             self._watch(watcher, start, hashes[:half])
             self._watch(watcher, start + half, hashes[half:])
         else:
-            self._watchers[watcher, start - here] = self._watchers.get((watcher, start - here), EMPTY) | watched
+            insort(self._watchers.setdefault(watcher, []), (here, here + len(hashes), start - here))
 
     def _on_awaited_result(self, other: SingleFlight, positions: Ranges, status: Status) -> None:
         """Report blocks that another fetch has received, or queue those that it failed to get for this fetch."""
-        _subtract(self._awaited, other, positions)
+        if rest := self._awaited.pop(other) - positions:
+            self._awaited[other] = rest
         if status is Status.OK:
             self.report(positions, Status.OK)
         else:
@@ -261,8 +265,9 @@ class SingleFlight:
         self.schedule_step()
 
 
-def _subtract(table: dict[K, Ranges], key: K, positions: Ranges) -> None:
-    """Remove positions from an entry, and delete the entry once it is empty."""
-    table[key] -= positions
-    if not table[key]:
-        del table[key]
+def _watched(watches: list[_Watch], released: Ranges) -> Iterator[range]:
+    """Yield the waiting fetch's positions of the released blocks, without visiting its other watches."""
+    for run in released.runs:
+        first = bisect_right(watches, run.start, key=itemgetter(1))
+        for start, stop, offset in watches[first : bisect_left(watches, run.stop, first, key=itemgetter(0))]:
+            yield range(max(start, run.start) + offset, min(stop, run.stop) + offset)

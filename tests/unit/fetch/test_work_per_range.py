@@ -13,14 +13,33 @@ from hypothesis import strategies as st
 
 from p2pkv.fetch import request as request_module
 from p2pkv.fetch.destination import Fetched
-from p2pkv.fetch.plan import Estimate
+from p2pkv.fetch.plan import Estimate, Source, source_runs
 from p2pkv.index.chain import Chain
 from p2pkv.ranges import Ranges
 from p2pkv.transport.base import PullRequest, PullResult
-from p2pkv.types import Status
+from p2pkv.types import Status, Tier
 from tests.unit.fetch.test_fetcher import KEYS, LENGTH, NS, Bench, paused, record_into, responds, settle
 
 NEVER_S = 600.0
+
+
+async def lines_to_fetch(bench: Bench, *prompts: list[bytes]) -> int:
+    """Fetch prompts concurrently, and return the number of the package's lines that this executed."""
+    count, before = itertools.count(), sys.gettrace()
+
+    def trace(frame, *_):
+        if frame.f_globals["__name__"].startswith("p2pkv."):
+            next(count)
+            return trace
+        return None
+
+    sys.settrace(trace)
+    try:
+        results = await asyncio.gather(*(bench.fetch(keys, NEVER_S) for keys in prompts))
+    finally:
+        sys.settrace(before)
+    assert set(itertools.chain(*results)) == {Status.OK} and bench.is_clean()
+    return next(count)
 
 
 @pytest.mark.parametrize("first_holder", [Status.OK, Status.MISS])
@@ -29,21 +48,8 @@ async def test_python_work_does_not_grow_with_the_prompt(first_holder: Status, m
 
     async def lines(blocks: int) -> int:
         bench = Bench(responds(lambda _: first_holder), responds(), room=blocks)
-        keys, count, before = [n.to_bytes(8) for n in range(blocks)], itertools.count(), sys.gettrace()
-
-        def trace(frame, *_):
-            if frame.f_globals["__name__"].startswith("p2pkv."):
-                next(count)
-                return trace
-            return None
-
-        sys.settrace(trace)
-        try:
-            results = await asyncio.gather(bench.fetch(keys, NEVER_S), bench.fetch(keys[7:], NEVER_S))
-        finally:
-            sys.settrace(before)
-        assert {*results[0], *results[1]} == {Status.OK} and bench.is_clean()
-        return next(count)
+        keys = [n.to_bytes(8) for n in range(blocks)]
+        return await lines_to_fetch(bench, keys, keys[7:])
 
     assert await lines(6_144) < 1.2 * await lines(1_536)
 
@@ -137,3 +143,29 @@ def test_overlapping_fetches_in_any_order_get_their_own_results(prompts: list[li
         assert len(pulled) == len(set(pulled)) and bench.is_clean()
 
     asyncio.run(run())
+
+
+async def test_work_for_a_fetch_that_joins_in_reverse_is_linear(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
+
+    async def lines(blocks: int) -> int:
+        bench, keys = Bench(responds(), room=blocks), [n.to_bytes(8) for n in range(blocks)]
+        bench.fetcher.estimate = lambda _: Estimate(0.0, 1e9)
+        bench.fetcher.batch_bytes_max = lambda: 8 * LENGTH
+        return await lines_to_fetch(bench, keys, keys[::-1])
+
+    assert await lines(1_024) < 4.4 * await lines(256)
+
+
+async def test_planning_visits_a_bounded_number_of_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(request_module, "CHECK_DELAY_S", NEVER_S)
+    monkeypatch.setattr("p2pkv.fetch.schedule.HORIZON_RUNS", 16)
+    both = [Source(1, Tier.DRAM), Source(2, Tier.DRAM)]
+
+    async def lines(blocks: int) -> int:
+        bench = Bench(responds(), responds(), room=blocks)
+        bench.fetcher.estimate = lambda _: Estimate(0.0, 1e9)
+        bench.fetcher.holders = lambda chain: source_runs(both[n % 2 :] for n in range(len(chain)))
+        return await lines_to_fetch(bench, [n.to_bytes(8) for n in range(blocks)])
+
+    assert await lines(1_024) < 5 * await lines(256)
