@@ -85,8 +85,8 @@ class TierOrder:
     async def _run(self) -> None:
         loop, took_s = asyncio.get_running_loop(), 0.0
         while self._used:
-            not_before = loop.time() + max(self._pause_s, took_s)
-            for event, until in (self._urgent, loop.time() + IDLE_S), (self._stopping, not_before):
+            not_before = time.monotonic() + max(self._pause_s, took_s)
+            for event, until in (self._urgent, time.monotonic() + IDLE_S), (self._stopping, not_before):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         await event.wait()
