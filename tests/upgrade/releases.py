@@ -52,6 +52,6 @@ def script_in(site, name):
 
 def agent_of(site):
     """Return the arguments that run the agent in ``site``. Its child processes must not import this tree either."""
-    variables = {"PYTHONSAFEPATH": "1", "PYTHONPATH": sysconfig.get_path("purelib")}
+    variables = {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{site}:{sysconfig.get_path('purelib')}"}
     children = f"import os; os.environ.update({variables!r}); sys.executable = sys._base_executable"
     return running_in(site, f"{children}; from p2pkv.cli import main; main(['agent', *sys.argv[1:]])")
