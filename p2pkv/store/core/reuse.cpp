@@ -12,6 +12,9 @@ namespace {
 
 constexpr double kFirstS = 0.5;
 constexpr double kPerOctave = 2;
+// The holding time charged for the first age step. It must be less than the second step's 0.207 s, or the newest blocks would
+// be worth less than older ones with the same probability of reuse.
+constexpr double kFirstHeldS = 0.2;
 
 // The prior probability of reuse in each age step. With equal probabilities older blocks have less value, which is LRU.
 constexpr double kPriorChance = 0.1;
@@ -27,7 +30,7 @@ constexpr float kBlocksMax = 1e15f;
 constexpr size_t kKindsMax = 4096;
 
 BySteps lengths() {
-    BySteps out{kFirstS};
+    BySteps out{kFirstHeldS};
     for (size_t step = 1; step + 1 < kSteps; ++step) out[step] = step_end(step) - step_end(step - 1);
     out[kSteps - 1] = step_end(kSteps - 2);
     return out;
