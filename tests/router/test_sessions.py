@@ -23,8 +23,7 @@ FINAL = {"x-dynamo-session-final": "true"}
 
 class Cell:
     def __init__(self, cluster, engine):
-        # Under LRU, a turnover always evicts every block that is not retained.
-        [self.agent], self.engine = cluster.start(1, settings={"store.eviction": "lru"}), engine
+        [self.agent], self.engine = cluster.start(1), engine
         self.cache = self.agent.open(LAYOUT)
 
     def router(self, *settings):
