@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
-from itertools import compress
+from operator import add
 from typing import Final
 
 from p2pkv.agent.data_plane import DataPlane
@@ -27,6 +27,8 @@ TIME_FRACTION: Final = 0.005
 """Target fraction of the event loop's time to spend on measurements. It sets the interval in a large cell."""
 RATE_WINDOW_S: Final = 30.0
 
+_FLAG: Final = {tier: bytes(other == tier for other in range(256)) for tier in (Tier.HBM, Tier.DRAM)}
+
 
 async def distinct_fraction(index: PrefixIndex, weights: Mapping[int, float], slots: Iterable[int]) -> float:
     """Return the fraction of this node's stored bytes that is its part of the distinct bytes.
@@ -39,20 +41,21 @@ async def distinct_fraction(index: PrefixIndex, weights: Mapping[int, float], sl
         slots: the index slots of the peers that may hold these blocks. The event loop runs after each one.
     """
     keys = pack_keys(weights)
-    holders: dict[Tier, Counter[int]] = {Tier.HBM: Counter(), Tier.DRAM: Counter()}
+    holders = {tier: [0] * len(weights) for tier in _FLAG}
     own = index.tiers(SELF_SLOT, keys)
     for slot in slots:
         tiers = index.tiers(slot, keys)
         for tier, counts in holders.items():
             if tier in tiers:
-                counts.update(compress(weights, map(tier.value.__eq__, tiers)))
+                counts[:] = map(add, counts, tiers.translate(_FLAG[tier]))
         await asyncio.sleep(0)
     distinct = 0.0
-    for (key, weight), own_tier in zip(weights.items(), own, strict=True):
+    alike = Counter(zip(weights.values(), own, holders[Tier.DRAM], holders[Tier.HBM], strict=True))
+    for (weight, own_tier, in_dram, in_hbm), blocks in alike.items():
         if own_tier != Tier.HBM:
-            distinct += weight / (1 + holders[Tier.DRAM][key])
-        elif not holders[Tier.DRAM][key]:
-            distinct += weight / (1 + holders[Tier.HBM][key])
+            distinct += blocks * weight / (1 + in_dram)
+        elif not in_dram:
+            distinct += blocks * weight / (1 + in_hbm)
     return distinct / sum(weights.values()) if weights else 1.0
 
 

@@ -117,7 +117,10 @@ class Home:
         return advisor.price(namespace, blocks + advisor.room(namespace).headroom, self._eviction.clock())
 
     def _advisor(self, node: int, namespace: int) -> PooledAdvisor:
-        self._intake.accept(self._layout(node, namespace))
+        if (registered := self._store.layout(namespace)) is not None:
+            self._intake.check(registered)
+        else:
+            self._intake.accept(self._layout(node, namespace))
         advisor = self._eviction.pooled(namespace)
         if advisor is None:
             raise Busy("this node's eviction policy cannot take part in the pool")
