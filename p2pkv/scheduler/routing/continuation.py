@@ -155,6 +155,16 @@ class Continuation:
         depths = [match.nodes[node][0] for node in match.nodes.keys() & {each.node for each in decoders}]
         return depths.count(max(depths, default=0)) > 1
 
+    def assumes_unseen_turns(self, match: PrefixMatch) -> bool:
+        """Return whether :meth:`extend` would count many tokens that only another router can have sent to an engine."""
+        unseen = self._tokens_in(self.reply.begin - self._sent_bytes)
+        return self._appends and unseen > FREE_TOKENS and _is_intact(match)
+
+    def confirms_unseen_turns(self, exact: PrefixMatch) -> bool:
+        """Return whether the lookup of the prompt's own tokens shows that another router has served it in part."""
+        sent, served = self._tokens_in(self._sent_bytes), self._tokens_in(self.reply.begin)
+        return served - sent > FREE_TOKENS and exact.reach * exact.block_tokens > (sent + served) / 2
+
     def needs_refresh(self, endpoint: Endpoint, now: float) -> bool:
         """Return whether to tokenize the prompt in the background, once it has been sent to ``endpoint``."""
         known = self.known.value
@@ -174,7 +184,8 @@ class Continuation:
         sent = self._tokens_in(self._sent_bytes) // block_tokens
         served = max(sent, self._tokens_in(self.reply.begin) // block_tokens) if self._appends else sent
         if turn is not None and turn.in_flight is not None and now < turn.in_flight.until:
-            if sent > match.reach:
+            evicted = match.reach < turn.in_flight.listed and not _is_intact(match)
+            if sent > match.reach and (turn.in_flight.until == math.inf or not evicted):
                 match = match._replace(in_flight=(turn.endpoint, sent))
             if turn.in_flight.until == math.inf and served == sent:
                 return match  # other nodes cannot pull it yet

@@ -29,12 +29,13 @@ _DEPTHS: Final = (1, 2, 3, *(steps << doubling for doubling in range(20) for ste
 
 class InFlightPrompt:
     """A prompt that an engine is prefilling. ``until`` is the time at which this record expires, and is set by the code
-    that forwards the request.
+    that forwards the request. ``listed`` is the number of its blocks that the index had when it was sent.
     """
 
-    __slots__ = ("blocks", "endpoint", "last", "until")
+    __slots__ = ("blocks", "endpoint", "last", "listed", "until")
 
-    def __init__(self, endpoint: Endpoint, keys: Sequence[int]) -> None:
+    def __init__(self, endpoint: Endpoint, keys: Sequence[int], listed: int) -> None:
+        self.listed = listed
         self.endpoint = endpoint
         self.blocks = len(keys)
         self.last = keys[-1]
@@ -54,7 +55,7 @@ class InFlightPrompts:
         """
         if len(self._new) >= KEYS_MAX:
             self._new, self._old = {}, self._new
-        prompt = InFlightPrompt(endpoint, keys)
+        prompt = InFlightPrompt(endpoint, keys, known)
         for depth in _between(known, len(keys)):
             self._new[keys[depth - 1]] = prompt
         return prompt

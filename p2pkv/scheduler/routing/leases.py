@@ -6,6 +6,7 @@ after the response, so it neither delays nor fails a request, and only requests 
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
 import math
@@ -69,25 +70,41 @@ class Leases:
         self.results = dict.fromkeys(LeaseResult, 0)
         self._observer = observer
         self._pending = Tasks(PENDING_MAX)
+        self._requests: dict[asyncio.Task[None], LeaseRequest] = {}
         self._failed_at, self._failure = -math.inf, ""
 
     def submit(self, request: LeaseRequest, node: int) -> None:
-        """Start to retain or release a prompt, through the agent ``node`` if that is alive."""
+        """Start to retain or release a prompt, through the agent ``node`` if that is alive.
+
+        A release keeps its place among the lease's other requests, however long those wait for their tokens. They only
+        add to the lease, so they need no order among themselves.
+        """
         if self._pending.full:
             self._on_failure(LeaseResult.FAILED, f"{PENDING_MAX} earlier requests are still in flight")
             return
-        self._pending.start(self._run(request, node), "retention lease")
+        earlier = [
+            task
+            for task, each in self._requests.items()
+            if each.lease_id == request.lease_id and bool(each.ttl_s) != bool(request.ttl_s)
+        ]
+        task = self._pending.start(self._run(request, node, earlier), "retention lease")
+        self._requests[task] = request
+        task.add_done_callback(self._requests.pop)
 
     async def finish(self) -> None:
         """Wait for the requests in flight, up to a timeout, and cancel the rest."""
         await self._pending.wait(CONNECT_S)
+        if self._pending:
+            log.warning("%d prompts were not retained or released before the router stopped", len(self._pending))
         await self._pending.stop()
 
     def problems(self, now: float) -> list[tuple[str, str]]:
         """Return the latest failure as a (kind, message) pair, if it is recent."""
         return [("retention", self._failure)] if now - self._failed_at < RECENT_S else []
 
-    async def _run(self, request: LeaseRequest, node: int) -> None:
+    async def _run(self, request: LeaseRequest, node: int, earlier: list[asyncio.Task[None]]) -> None:
+        if earlier:
+            await asyncio.wait(earlier)
         try:
             if request.ttl_s:
                 await self._retain(request, node)

@@ -37,6 +37,8 @@ BACKGROUND_BYTES: Final = 64 << 20
 """Total size of the bodies in background tokenization beyond which further requests get none."""
 REWRITES_S: Final = 3_600.0
 """Seconds for which the router remembers that a model's template has rewritten earlier turns."""
+OTHER_ROUTERS_S: Final = 600.0
+"""Seconds for which the router assumes that other routers serve the turns that it misses, once it has verified that."""
 THREAD_MESSAGES: Final = 1_000
 LMCACHE_TAG: Final = "lmcache.tag."
 
@@ -128,6 +130,7 @@ class PromptReader:
         self._known = PrefixTable[KnownPrompt](KNOWN_BYTES)
         self._turns = PrefixTable[Turn](TURNS_BYTES)
         self._rewrites_until: dict[str, float] = {}  # only for models that have a cache
+        self._other_routers_until = -math.inf
         self._background = Tasks()  # bounded by _is_busy
         self._background_bytes = 0
 
@@ -135,9 +138,9 @@ class PromptReader:
         self, body: RequestBody, headers: Mapping[str, str], engines: Engines, *, needed: bool, retained: bool
     ) -> Prompt:
         """Read a request's prompt. Text is tokenized only if it is ``needed`` for routing or is to be ``retained``."""
-        outline, needed = None, needed or retained
+        outline, found, needed = None, None, needed or retained
         if needed and body.prompt is not None and needs_tokenizer(body):
-            large = body.prompt.text_bytes > THREAD_BYTES or len(body.prompt.messages) > THREAD_MESSAGES
+            large = len(body.json.text) > THREAD_BYTES or len(body.prompt.messages) > THREAD_MESSAGES
             arguments = body, credentials(headers)
             outline = await asyncio.to_thread(outline_of, *arguments) if large else outline_of(*arguments)
         source = _Source(body, outline, headers.get("authorization", ""), engines.decoders, retained)
@@ -151,6 +154,8 @@ class PromptReader:
                 continuation, reading = found
                 return Prompt(source, reading, identity, continuation, known=continuation.known.value)
         reading, known = await self._tokenize(source, _tokenizers(source) if needed else ())
+        if found and found[0].confirms_unseen_turns(self._observer.match(reading.keys)):
+            self._other_routers_until = time.monotonic() + OTHER_ROUTERS_S
         return Prompt(source, reading, identity or reading.tokens.packed, tokenized=reading, known=known)
 
     def on_sent(self, prompt: Prompt, endpoint: Endpoint, in_flight: InFlightPrompt | None, *, exact: bool) -> None:
@@ -215,6 +220,8 @@ class PromptReader:
         if found.exact or (found.follows_turn and not found.rewritten):
             return None
         match = self._observer.match(reading.keys, continued=True)
+        if time.monotonic() >= self._other_routers_until and found.assumes_unseen_turns(match):
+            return Tokenization.AMBIGUOUS  # the client may have written them itself
         return Tokenization.AMBIGUOUS if found.is_ambiguous(match, with_ranks(engines.decoders)) else None
 
     def _start(self, prompt: Prompt, reason: Tokenization, serving: Endpoint | None) -> None:

@@ -261,7 +261,7 @@ class EngineRanker:
         prompt, endpoint = chosen.prepared.prompt, candidate.endpoint
         in_flight = self._in_flight.add(endpoint, keys, known) if len(keys) > known else None
         if in_flight is None and keys and prompt.estimated:  # the blocks after the known keys
-            in_flight = InFlightPrompt(endpoint, keys)
+            in_flight = InFlightPrompt(endpoint, keys, len(keys))
         through_cell = chosen.handoff is not None and chosen.handoff.transfer is Transfer.CELL
         self.prompts.on_sent(prompt, endpoint, in_flight, exact=through_cell)
         return in_flight

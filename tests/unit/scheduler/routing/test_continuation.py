@@ -157,10 +157,39 @@ async def test_four_routers_keep_the_hit_rate_of_one(path, monkeypatch):
 async def test_turns_that_another_router_served_count_as_cached(cell):
     first = cell.router
     await cell.serve(chat(0))
-    cell.router = cell.new_router()
-    await cell.serve(chat(5))
-    cell.router = first
-    assert (await cell.serve(chat(6))).order[0].local == pytest.approx(cell.hit, rel=0.01) and not cell.waited
+    for turn, waited in (5, "ambiguous"), (11, None):
+        cell.router = cell.new_router()
+        await cell.serve(chat(turn))
+        cell.router = first
+        assert (await cell.serve(chat(turn + 1))).order[0].local == pytest.approx(cell.hit, rel=0.01)
+        assert cell.waited == waited
+
+
+async def test_turns_that_the_client_wrote_are_no_hits(cell):
+    for turn in 0, 6, 12:
+        assert (await cell.serve(chat(turn))).order[0].local == cell.hit
+
+
+async def test_an_eviction_just_after_a_turn_is_noticed(cell):
+    await cell.serve(chat(0), at=0)
+    (await cell.serve(chat(1))).prepared.prompt.turn.in_flight.until = time.monotonic() + 600
+    cell.observer.index.remove_node(1)
+    assert (await cell.route(chat(2))).order[0].local == 0
+
+
+async def test_a_release_does_not_overtake_a_lease_that_waits_for_its_tokens(cell):
+    leases, sent, session = cell.traffic().leases, asyncio.Queue(), {"x-session-id": "s"}
+    leases._agent = lambda _: SimpleNamespace(card=SimpleNamespace(features=()))
+    leases._send = lambda agent, request, response: sent.put(type(request).__name__)
+    await cell.serve(chat(0))
+    turns = [await cell.route(chat(turn), headers=session, prompt_cache_retention="1m") for turn in (1, 2)]
+    turns.append(await cell.route(chat(3), headers=session | {"x-dynamo-session-final": "true"}))
+    for chosen in turns:
+        cell.router.picked(chosen, chosen.order[0])
+        leases.submit(chosen.prepared.lease, 2)
+    assert [await sent.get() for _ in turns] == ["PlaceLease", "PlaceLease", "EndLease"]
+    await leases.finish()
+    assert sent.empty() and not leases._requests
 
 
 @pytest.mark.parametrize("field", ["cache_salt", "tools", "system", "chat_template_kwargs", "lora_path", "unknown"])
@@ -296,7 +325,7 @@ async def test_a_prefetch_names_the_blocks_of_later_turns(cell):
         return SimpleNamespace(blocks=0)
 
     network.supports, network.call = lambda *_: True, call
-    chosen, selection = await cell.route(chat(5)), SimpleNamespace(current=lambda: cell.engines)
+    chosen, selection = await cell.route(chat(2)), SimpleNamespace(current=lambda: cell.engines)
     HeldRequest(cell.traffic(), chosen.prepared, selection, None).prefetch()
     assert not cell.waited and await asked.get() == (2, len(tokens_of(cell.body)) // 64)
 
@@ -317,7 +346,7 @@ async def test_background_tokenization_is_bounded(cell, monkeypatch, limit):
     for seed in range(2):
         await cell.serve(chat(0, seed))
     for seed in range(2):
-        chosen = await cell.route(chat(15, seed))
+        chosen = await cell.route([*chat(0, seed), message("user", "file", 13_000)])
         cell.router.picked(chosen, chosen.order[0])
     assert cell.router.prompts.tokenizations["refresh"] == 1
     assert await cell.waits(chat(16), prompt_cache_retention="1h") == "busy"
