@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import Mapping
 from http import HTTPStatus
@@ -100,6 +101,22 @@ class BodyWriter:
     async def drain(self) -> None:
         """Wait until the connection's send buffer has room, or the client has disconnected."""
         await self._cycle.flow.drain()
+
+
+def _disable_chunking(cycle: RequestResponseCycle) -> None:
+    """Make a response of unknown length end with its connection, as HTTP/1.0 requires. uvicorn would send chunks."""
+    send, unframed = cycle.send, False
+
+    async def send_unchunked(message: Any) -> None:
+        nonlocal unframed
+        if message["type"] == "http.response.start":
+            if unframed := all(name.lower() != b"content-length" for name, _ in message.get("headers", ())):
+                cycle.chunked_encoding, cycle.keep_alive, cycle.expected_content_length = False, False, sys.maxsize
+        elif unframed and not message.get("more_body"):
+            cycle.expected_content_length = len(message.get("body", b""))
+        await send(message)
+
+    cycle.send = send_unchunked  # type: ignore[method-assign]
 
 
 class _Rejection(Exception):
@@ -290,6 +307,8 @@ class LimitedHttpProtocol(WithoutUpgrades):
         if self.cycle is previous:  # the head offered an upgrade, and will be parsed again
             return
         self.scope["state"][_CYCLE] = ref(self.cycle)  # weak, because the cycle holds the scope
+        if self.scope["http_version"] == "1.0":
+            _disable_chunking(self.cycle)
         self._in_head, self._in_body = False, True
         self._body_left = int(dict(self.headers).get(b"content-length", 0))
         self.headers = []  # trailers must not become headers of a request that is already being served

@@ -192,7 +192,10 @@ class Engine:
                     return
                 for line in engine.stream_events or [*(f"data: {i}" for i in range(tokens)), "data: [DONE]"]:
                     time.sleep(TOKEN_S)
-                    self.wfile.write(f"{len(line) + 2:x}\r\n{line}\n\n\r\n".encode())
+                    for at, part in enumerate(f"{line}\n\n".split("\0")):
+                        if at:
+                            time.sleep(TOKEN_S)
+                        self.wfile.write(f"{len(part):x}\r\n{part}\r\n".encode())
                     if engine.breaks_streams:
                         self.close_connection = True
                         return
@@ -243,7 +246,7 @@ class Engine:
         self.headers: Any = None
         """The headers of the latest inference request."""
         self.stream_events: list[str] | None = None
-        """Events that streams send instead of tokens. If empty, streams break off."""
+        """Events that streams send instead of tokens. If empty, streams break off. A NUL splits an event."""
         self.breaks_streams = False
         """If set, streams break off after their first event."""
         self.prefilled.set()

@@ -19,6 +19,7 @@ from tests.router.process import RouterProcess, ask
 SHORT = {"model": "m", "prompt": "x"}
 STREAM = SHORT | {"stream": True, "max_tokens": 1}
 LATE_ERROR = ["data: 0", 'data: {"error": {"message": "EngineCore died", "code": 500}}', "data: [DONE]"]
+SPLIT_ERROR = [each.replace("error", "er\0ror") for each in LATE_ERROR]
 
 
 @pytest.fixture
@@ -50,6 +51,7 @@ def succeeds(url: str, body: object) -> bool:
     [
         ("breaks_streams", True, "mid_response", False),
         ("stream_events", LATE_ERROR, "mid_response", False),
+        ("stream_events", SPLIT_ERROR, "mid_response", False),
         ("status", 500, "status", False),
         ("stream_events", LATE_ERROR, "mid_response", True),
         ("status", 500, "status", True),
@@ -130,3 +132,12 @@ def test_disconnects_and_bad_requests_are_not_failures(engines: tuple[Engine, En
         assert not succeeds(url, STREAM)
         eventually(lambda: metric(router, "open_requests") == 0)
         assert metric(router, "engine_failures_total") == 0
+
+
+def test_an_event_is_judged_only_once_it_is_complete(engines: tuple[Engine, Engine]) -> None:
+    with start(engines) as router:
+        engines[0].stream_events = ["data: 0", 'data: {"error": {\0"code": 400}}']
+        eventually(lambda: not succeeds(router.url, STREAM))
+        assert metric(router, "engine_failures_total") == 0
+        engines[0].stream_events = SPLIT_ERROR[1:]
+        assert succeeds(router.url, STREAM) and metric(router, "retries_total") == 1

@@ -5,6 +5,7 @@ It ignores the host's proxy settings and credentials, stores no cookies, and doe
 
 from __future__ import annotations
 
+import asyncio
 import io
 import socket
 import time
@@ -18,6 +19,7 @@ from yarl import URL
 from p2pkv.config.files import encoding_of
 from p2pkv.errors import ConfigError
 from p2pkv.scheduler.engines.raw_headers import raw_headers
+from p2pkv.scheduler.engines.relay import read_chunk
 
 CONNECT_S: Final = 2.0
 IDLE_TIMEOUT_S: Final = 3.0
@@ -61,7 +63,7 @@ async def read_limited(response: aiohttp.ClientResponse) -> bytes:
         ValueError: the response is too large.
     """
     body = bytearray()
-    async for part in response.content.iter_any():
+    while part := await read_chunk(response):
         body += part
         if len(body) > ANSWER_BYTES_MAX:
             raise ValueError(f"the response has more than {ANSWER_BYTES_MAX} bytes")
@@ -171,10 +173,13 @@ class EngineClient:
     ) -> bytes:
         headers = raw_headers([("authorization", authorization)] if authorization else [])
         headers["content-type"] = "application/json"
-        timeout = aiohttp.ClientTimeout(total=within_s)
-        async with self._session.request(
-            method, URL(url, encoded=True), data=data, headers=headers, timeout=timeout, raise_for_status=True
-        ) as response:
+        unlimited = aiohttp.ClientTimeout()  # its total would not cover read_chunk()
+        async with (
+            asyncio.timeout(within_s),
+            self._session.request(
+                method, URL(url, encoded=True), data=data, headers=headers, timeout=unlimited, raise_for_status=True
+            ) as response,
+        ):
             return await read_limited(response)
 
     def _read_key(self) -> None:

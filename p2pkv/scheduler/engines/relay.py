@@ -13,6 +13,31 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
 
+async def read_chunk(response: aiohttp.ClientResponse) -> bytes:
+    """Return the next part of a response's body, or b"" at its end. The request's total timeout does not apply.
+
+    aiohttp's own reads wait forever after malformed chunk framing, because it reports that only to the connection.
+
+    Raises:
+        aiohttp.ClientError, OSError: the response broke off, or the engine was silent for the read timeout.
+    """
+    body, taken = response.content, b""
+
+    def take(chunk: bytes) -> bool:
+        nonlocal taken
+        taken = chunk
+        return False
+
+    while not (chunk := taken or body.read_nowait()) and not body.is_eof():
+        handler = response.connection and response.connection.protocol
+        if handler is not None and handler.exception() is not None:
+            raise aiohttp.ClientPayloadError("the response body is not valid HTTP/1")
+        if handler is None or not handler.is_connected():
+            return await body.readany()
+        await _Tap(handler, body, take).run()
+    return chunk
+
+
 async def relay_body(
     response: aiohttp.ClientResponse, write: Callable[[bytes], bool], drain: Callable[[], Awaitable[None]]
 ) -> None:
@@ -25,7 +50,7 @@ async def relay_body(
     Raises:
         aiohttp.ClientError, OSError: the response broke off, or the engine was silent for the read timeout.
     """
-    while chunk := await response.content.readany():
+    while chunk := await read_chunk(response):
         handler = response.connection and response.connection.protocol
         if write(chunk) and handler is not None and handler.is_connected():
             await _Tap(handler, response.content, write).run()
@@ -92,8 +117,6 @@ class _Tap(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._handler.connection_lost(exc)
-        if not self._body.is_eof() and self._body.exception() is None:  # aiohttp does not pass on a parser error
-            self._body.set_exception(aiohttp.ClientPayloadError("the response body is not valid HTTP/1"))
         self._detach()
 
     def pause_writing(self) -> None:

@@ -15,7 +15,7 @@ from starlette.types import Send
 from p2pkv.scheduler.engines.client import FAILURES, NOT_CONNECTED, reason
 from p2pkv.scheduler.engines.endpoint import Endpoint
 from p2pkv.scheduler.engines.health import Failure
-from p2pkv.scheduler.engines.relay import relay_body
+from p2pkv.scheduler.engines.relay import read_chunk, relay_body
 from p2pkv.scheduler.plugins import Candidate
 from p2pkv.scheduler.requests.handoff import SIDECAR_HEADERS
 from p2pkv.scheduler.routing.disaggregation import Transfer
@@ -27,6 +27,7 @@ from p2pkv.scheduler.server.retry import (
     Retries,
     error_in_stream,
     is_failure,
+    is_partial_event,
     is_rank_error,
 )
 from p2pkv.scheduler.server.traffic import HandoffResult, Refused, Traffic
@@ -239,20 +240,20 @@ class Exchange:
         resources.callback(response.close)
         reply = _Reply(candidate, response)
         if response.status == 400 and candidate.endpoint.rank is not None:
-            reply.first_chunk = await response.content.readany()
+            reply.first_chunk = await read_chunk(response)
         if response.status != 200:
             return reply
         if reply.is_stream and self._routed.memory_is_short and self._routed.prefill is None:
             self._routed.drop_body()
             self._can_retry = False
         if reply.is_stream and not self._head_sent:
-            first = asyncio.ensure_future(response.content.readany())
+            first = asyncio.ensure_future(_first_event(response))
             resources.callback(first.cancel)
             if not (await asyncio.wait([first], timeout=HOLD_HEAD_S))[0]:
                 await self._send_head(reply, self._routed.headers())
             reply.first_chunk = await first
         else:
-            reply.first_chunk = await response.content.readany()
+            reply.first_chunk = await (_first_event(response) if reply.is_stream else read_chunk(response))
         if reply.is_stream and not reply.first_chunk and scope["method"] == "POST":
             raise aiohttp.ClientPayloadError("the engine's response stream ended before the first event")
         return reply
@@ -289,7 +290,7 @@ class Exchange:
         try:
             ready, read_bytes = inspect(reply.first_chunk), len(reply.first_chunk)
             # A correction changes the length, so the headers wait for it.
-            while correction is not None and not ready and (chunk := await reply.response.content.readany()):
+            while correction is not None and not ready and (chunk := await read_chunk(reply.response)):
                 ready, read_bytes = inspect(chunk), read_bytes + len(chunk)
             await self._send_head(reply, added, len(ready) - read_bytes if ready else 0)
             client.write(ready)
@@ -302,3 +303,11 @@ class Exchange:
             return
         self._routed.on_end()
         await self._send({"type": "http.response.body", "body": b"" if correction is None else correction.flush()})
+
+
+async def _first_event(response: aiohttp.ClientResponse) -> bytes:
+    """Read enough of a stream to tell whether it starts with an error."""
+    start = await read_chunk(response)
+    while is_partial_event(start) and (more := await read_chunk(response)):
+        start += more
+    return start

@@ -23,7 +23,7 @@ from p2pkv.scheduler.routing.placement import ordered, place_prefill
 from p2pkv.scheduler.routing.ranking import RoutingDecision
 from p2pkv.scheduler.server.held import HeldRequest
 from p2pkv.scheduler.server.prefill import RemotePrefill
-from p2pkv.scheduler.server.retry import error_in_stream, is_failure, is_rank_error
+from p2pkv.scheduler.server.retry import EVENT_BYTES_MAX, error_in_stream, is_failure, is_rank_error
 from p2pkv.scheduler.server.selection import EngineSelection, unavailable
 from p2pkv.scheduler.server.traffic import BODIES, HandoffResult, Traffic
 
@@ -38,6 +38,7 @@ reported as a mismatch. The engine's count may omit trailing tokens such as a th
 _NO_FIELDS: Final = JsonObject(b"")
 _LENGTH: Final = re.compile(r"[0-9]{1,100}")
 # Generated text cannot match these, because its quotes are escaped.
+_OVERLAP_BYTES: Final = 64  # longer than a match of the patterns below
 _CACHED_TOKENS: Final = re.compile(rb'"cache(?:d|_read_input)_tokens": ?([0-9]{1,9})[,}]')
 _PROMPT_TOKENS: Final = re.compile(rb'"prompt_tokens": ?([1-9][0-9]{0,8})[,}]')
 
@@ -77,6 +78,7 @@ class RoutedRequest:
         self._in_flight: InFlightPrompt | None = None
         self._history_keys: Sequence[int] = ()
         self._succeeded = False
+        self._partial_line = b""  # of the response body
         self._cached_tokens: int | None = None
         self._prompt_tokens: int | None = None
 
@@ -350,6 +352,8 @@ class RoutedRequest:
 
     def on_end(self) -> None:
         """Record that the response has ended normally. A successful inference shows that the engine is healthy."""
+        if self._partial_line and self._succeeded:
+            self.on_chunk(b"\n")
         if self._current is not None and self._succeeded and self._is_inference:
             self._traffic.on_engine_success(self._current.endpoint.engine)
 
@@ -443,11 +447,17 @@ class RoutedRequest:
         at, chosen = self._current, self._chosen
         if at is None or chosen is None or not chunk:
             return
+        lines = chunk = self._partial_line + chunk
+        self._partial_line = chunk[chunk.rfind(b"\n") + 1 :]
+        if len(self._partial_line) > EVENT_BYTES_MAX:
+            self._partial_line = chunk[-_OVERLAP_BYTES:]
+        elif self._partial_line:  # an error's status code may be yet to come
+            lines = chunk[: -len(self._partial_line)]
         if not self._succeeded:
             if at.endpoint.rank is not None and is_rank_error(chunk):  # behind Envoy, it is too late for this request
                 self.without_rank()
             return
-        if status := error_in_stream(chunk):
+        if status := error_in_stream(lines):
             self._succeeded = False
             if is_failure(status):
                 self.on_failure(Failure.MID_RESPONSE, f"its stream reported error {status}")

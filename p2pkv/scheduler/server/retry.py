@@ -19,6 +19,8 @@ BROKEN: Final = 0
 established. ``BROKEN`` means that the connection ended before any of the response body arrived.
 """
 OVERLOADED: Final = frozenset({429, 502, 503, 504})
+EVENT_BYTES_MAX: Final = 8 << 10
+"""Size up to which an event that arrives in parts is reassembled for inspection."""
 # Generated text cannot match these, because its quotes are escaped.
 _ERROR_EVENT: Final = re.compile(rb'^(?:event: ?error\r?\n)?data: ?\{ ?"(?:error"|type": ?"error")', re.MULTILINE)
 _ERROR_CODE: Final = re.compile(rb'"code": ?([45][0-9][0-9])\b')
@@ -28,6 +30,12 @@ _RANK_ERROR: Final = re.compile(rb'"message": ?"data_parallel_rank [0-9]+ is out
 def is_rank_error(chunk: bytes) -> bool:
     """Return whether an error response of vLLM says that the requested data-parallel rank does not exist."""
     return _RANK_ERROR.search(chunk) is not None
+
+
+def is_partial_event(start: bytes) -> bool:
+    """Return whether a stream's first bytes are an incomplete event whose end is worth waiting for."""
+    is_event = b"data:".startswith(start[:5]) or b"event:".startswith(start[:6])
+    return is_event and len(start) < EVENT_BYTES_MAX and b"\n\n" not in start and b"\n\r\n" not in start
 
 
 def error_in_stream(chunk: bytes, *, first_event_only: bool = False) -> int | None:

@@ -92,6 +92,14 @@ async def test_body_writer_waits_for_a_slow_client_and_keeps_the_connection(serv
     assert b"\0\r\n3\r\nend\r\n0\r\n\r\nHTTP/1.1 200" in await reader.read()
 
 
+async def test_http_1_0_gets_no_chunks(served: EchoServer, caplog: pytest.LogCaptureFixture) -> None:
+    for path, end in (b"/fill", b"end"), (b"/", b"[0 bytes, 1 headers]"):
+        reader = await served.send(b"GET %b HTTP/1.0\r\nconnection: keep-alive\r\n\r\n" % path)
+        head, _, body = (await reader.read()).partition(b"\r\n\r\n")
+        assert b"chunked" not in head and body.lstrip(b"\0") == end
+    assert "Exception" not in caplog.text
+
+
 CASES = {
     "long URL": (b"GET /" + b"a" * 66_000 + b" HTTP/1.1\r\n\r\n", [414]),
     "endless URL": (b"GET /" + b"a" * (1 << 20), [414]),

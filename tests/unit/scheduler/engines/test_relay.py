@@ -84,6 +84,24 @@ async def malformed_chunk_raises(link):
         await relaying
 
 
+async def malformed_first_chunk_raises(link):
+    relaying = await link.request()
+    link.engine.write(b"not a size\r\n")
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await relaying
+
+
+async def malformed_chunk_raises_after_a_full_writer(link):
+    relaying = await link.request()
+    link.room.clear()
+    await link.passes()
+    link.engine.write(b"not a size\r\n")
+    await link.requests.read()
+    link.room.set()
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await relaying
+
+
 async def silence_raises(link):
     relaying = await link.request(silence_s=0.05)
     link.engine.write(b"1\r\na\r\n")
@@ -124,6 +142,8 @@ async def full_writer_stops_the_engine(link):
         body_ends_with_its_length_or_its_connection,
         truncated_body_raises,
         malformed_chunk_raises,
+        malformed_first_chunk_raises,
+        malformed_chunk_raises_after_a_full_writer,
         silence_raises,
         writers_exception_reaches_the_caller,
         full_writer_stops_the_engine,
