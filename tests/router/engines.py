@@ -135,7 +135,8 @@ class Engine:
                     self.close_connection = True
                     return
                 if engine.holds:
-                    engine.hung_up += not self.rfile.read(1)
+                    if not self.rfile.read(1):  # other requests change the count during this wait
+                        engine.hung_up += 1
                     self.close_connection = True
                     return
                 if (peer := engine.needs_room_of) and not self.wait_for_room(peer, body):

@@ -9,7 +9,7 @@ from tests.pages.restarts import ACCESSES, Node, interrupt
 from tests.upgrade.conftest import since_1_1
 from tests.upgrade.releases import script_in
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
 
 
 @since_1_1

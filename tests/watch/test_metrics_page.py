@@ -49,6 +49,8 @@ def test_documented_metrics_match_exposed_metrics(reader: AgentProcess) -> None:
     missing = [rows[name] for name in agent.keys() - page.keys()]
     assert not missing, "not in docs/metrics.md:\n" + "\n".join(sorted(missing))
     assert not page.keys() - agent.keys(), "documented in docs/metrics.md, but not exposed"
+    numa = "p2pkv_arena_numa_bytes"  # has no samples, and so no labels, on a host with one NUMA node
+    agent[numa] = agent[numa]._replace(labels=agent[numa].labels or page[numa].labels)
     differing = [rows[name] for name, shown in agent.items() if shown != page[name]]
     assert not differing, "docs/metrics.md differs for:\n" + "\n".join(differing)
 

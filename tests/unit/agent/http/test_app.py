@@ -75,7 +75,8 @@ async def test_work_is_skipped_after_client_disconnects() -> None:
     assert done == ["third"]
 
 
-async def test_large_bodies_hold_a_slot_until_the_request_ends() -> None:
+async def test_large_bodies_hold_a_slot_until_the_request_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "Throttle", lambda: Throttle(waited_s=lambda: 0.0))  # a busy host would delay them
     body = b" " * (limits.SHORT_BYTES + 1)
     in_flight, may_end = 0, asyncio.Event()
 
