@@ -102,17 +102,29 @@ def index_table(report: Report) -> str:
     return table(["Prefixes", "Lookup p50, µs", "Lookup p99, µs", "Insert, ns per key", "Bytes per entry"], rows)
 
 
-def saves_table(report: Report) -> str:
-    """Return the event loop's cost of saving GPU pages."""
-    head = [
-        "Load",
-        "Event loop, µs per block",
-        "Measured at, blocks/s",
-        "Target, blocks/s",
-        "Loop utilization at target",
-    ]
-    columns = ("case", "net_us_per_block", "blocks_per_s", "target_blocks_per_s", "loop_share")
-    return table(head, ([row[name] for name in columns] for row in report["rows"]))
+def node_table(report: Report) -> str:
+    """Return the event loop's time by source: per turn for each shape of small blocks, and per GB for real ones."""
+    by_source: dict[str, dict[str, float]] = {}
+    for row in (row for row in report["rows"] if "source" in row):
+        name = f"{row['source']}, {row['transport'].upper()}" if row["source"] in ("peer", "pages") else row["source"]
+        if row["block_bytes"] >= 1 << 20:
+            column, value = f"{row['block_bytes'] >> 20} MiB blocks, TP{row['ranks']}, ms per GB", row["ms_per_gb"]
+        else:
+            column, value = f"{row['model']}, {row['block_tokens']} tokens, TP{row['ranks']}, ms", row["loop_ms"]
+        by_source.setdefault(name, {})[column] = value
+    columns = list(dict.fromkeys(column for each in by_source.values() for column in each))
+    rows = ([name, *(each.get(column, "") for column in columns)] for name, each in by_source.items())
+    return table(["Source", *columns], rows)
+
+
+def scheduler_table(report: Report) -> str:
+    """Return the connector's time on vLLM's scheduler thread, beside vLLM's own."""
+    by_model: dict[str, dict[str, str]] = {}
+    for row in (row for row in report["rows"] if "turn" in row):
+        times = f"{row['connector_ms']:.1f} ({row['vllm_ms']:.1f})"
+        by_model.setdefault(f"{row['model']}, {row['block_tokens']} tokens", {})[row["turn"]] = times
+    rows = ([name, each["prefill"], each["load"], each["hbm_hit"]] for name, each in by_model.items())
+    return table(["Model and block", "Prefill, ms", "Load, ms", "Hit in HBM, ms"], rows)
 
 
 def restart_table(report: Report) -> str:
@@ -227,7 +239,8 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "fetch": fetch_table,
     "faults": faults_table,
     "index": index_table,
-    "saves": saves_table,
+    "node": node_table,
+    "node_scheduler": scheduler_table,
     "restart": restart_table,
     "rivals": baselines_table,
     "hit": hit_table,
