@@ -53,7 +53,7 @@ class PromptHeads:
     def protect_batch(self, batch: StoreBatch, stored: int = 0) -> None:
         """Order a batch to be evicted before the earlier blocks of its prompt, before and after it is stored.
 
-        While the prompt is among the most recently used blocks, only the batch moves.
+        While the prompt is among the most recently used blocks and its end has not been read, only the batch moves.
 
         Args:
             stored: the number of its blocks that storing them has marked as used since the last call.
@@ -63,7 +63,9 @@ class PromptHeads:
         if batch.previous is not None and prompt.marked_at is not None and len(prompt) <= ONE_PROMPT_FRACTION * room:
             prompt.marked_at += stored
             is_recent = core.lru_moves(namespace) - prompt.marked_at <= STALE_FRACTION * room
-            if is_recent and core.touch_behind(namespace, blocks.hashes, batch.previous, time.monotonic()):
+            # Reading a prompt in parts leaves its first block as the coldest.
+            in_order = is_recent and 1 not in self._store.lookup_range(namespace, [batch.previous]).used()
+            if in_order and core.touch_behind(namespace, blocks.hashes, batch.previous, time.monotonic()):
                 return
         self.protect(prompt.joined(), batch.start, batch.start + len(blocks))
         prompt.marked_at = core.lru_moves(namespace)
