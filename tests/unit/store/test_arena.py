@@ -208,8 +208,8 @@ def test_huge_pages_are_used_where_they_are_reserved() -> None:
     assert free_huge_pages() == before
 
 
-def pmd_mapped_kib() -> int:
-    areas = Path("/proc/self/smaps").read_text().split("/memfd:p2pkv-arena")[1]
+def pmd_mapped_kib(arena: Arena) -> int:
+    areas = Path("/proc/self/smaps").read_text().split(f"\n{arena.base_address:x}-")[1]
     return int(next(line for line in areas.splitlines() if line.startswith("ShmemPmdMapped:")).split()[1])
 
 
@@ -223,7 +223,7 @@ def test_huge_pages_are_used_despite_system_setting(tmp_path: Path, setting: str
     made.view(3 * MIB, len(content))[:] = content
     assert make_pages(made.fd, made.capacity_bytes, made.capacity_bytes, 2, huge=True, rest=False) == 0
     assert not any(bytes(made.view(0, made.capacity_bytes)[:: 1 * MIB])[:3])  # mapped here, too, once they are touched
-    assert pmd_mapped_kib() == 64 << 10
+    assert pmd_mapped_kib(made) == 64 << 10
     assert made.view(3 * MIB, len(content)) == content
     made.close()
 
@@ -249,5 +249,6 @@ def test_closing_under_a_view_leaves_the_view_readable() -> None:
 
 
 def test_the_arena_is_left_out_of_core_dumps(arena: Arena) -> None:
-    flags = Path("/proc/self/smaps").read_text().split("/memfd:p2pkv-arena")[1].partition("VmFlags:")[2].splitlines()[0]
+    area = Path("/proc/self/smaps").read_text().split(f"\n{arena.base_address:x}-")[1]
+    flags = area.partition("VmFlags:")[2].splitlines()[0]
     assert "dd" in flags.split()
