@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -18,6 +19,11 @@ from p2pkv.index.chain import Chain
 from p2pkv.ranges import EMPTY, Ranges
 from p2pkv.types import Status
 from p2pkv.wire.engine_types import BlockOrigin
+
+DEADLINE_TOLERANCE: Final = 0.05
+"""Fraction of its remaining time by which a request's deadline may differ from that of a read that it joins. Ranks
+compute the deadline of a load separately, milliseconds apart.
+"""
 
 
 class PinRequest:
@@ -75,6 +81,10 @@ class PinRequest:
         for read in list(self._reads):
             read.cancel()
 
+    def accepts(self, deadline: float) -> bool:
+        """Return whether a shared read's deadline can stand for this request's own."""
+        return abs(deadline - self._deadline) <= DEADLINE_TOLERANCE * (self._deadline - time.monotonic())
+
     def on_read_started(self, read: BlockGet | SharedGet) -> None:
         """Keep the request in flight until the read ends."""
         self._reads.add(read)
@@ -121,13 +131,14 @@ class PinRequest:
 class SharedGet:
     """One read for the PIN requests of a replica's ranks. Implements :class:`~.rendezvous.SharedWork`.
 
-    It has the first rank's deadline, because a load that fails on one rank fails on all. ``holder`` owns the leases
-    that keep the blocks pinned for ranks that have yet to join.
+    It has the first rank's deadline. A rank with another deadline reads for itself, and the fetcher still transfers
+    each block once. ``holder`` owns the leases that keep the blocks pinned for ranks that have yet to join.
     """
 
     def __init__(self, service: CacheService, chain: Chain, deadline_s: float, holder: int) -> None:
         self._store = service.store
         self._chain = chain
+        self._deadline = time.monotonic() + deadline_s
         self._holder = holder
         self._requests: list[PinRequest] = []
         self._kept: list[SettledBlocks] = []
@@ -145,6 +156,9 @@ class SharedGet:
 
     def add(self, request: PinRequest) -> None:
         """Give a rank's request the results so far, and all later ones."""
+        if self._requests and self._get is not None and not request.accepts(self._deadline):
+            request.read(self._chain)
+            return
         self._requests.append(request)
         request.on_read_started(self)
         for settled in self._kept:

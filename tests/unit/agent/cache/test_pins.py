@@ -26,7 +26,7 @@ class Replica:
         self.rendezvous = rendezvous.Rendezvous(["0", "1", "2"])
         self.blocks, self.leases = [{}, {}, {}], [[], [], []]
 
-    def pin(self, rank, keys=KEYS):
+    def pin(self, rank, keys=KEYS, deadline_s=600.0):
         service, namespace = self.bench.service, self.bench.namespace
 
         def respond(settled, more):
@@ -36,11 +36,11 @@ class Replica:
 
         def create(ranks):
             self.reads += 1
-            return SharedGet(service, Chain.of(namespace, keys), 600.0, 99)
+            return SharedGet(service, Chain.of(namespace, keys), deadline_s, 99)
 
         counted = Counted.NOTHING if rank else Counted.BLOCKS
         options = {"lease_ttl_s": 30.0, "counted": counted, "wait_for_room": True, "on_done": self.in_flight.remove}
-        self.in_flight.add(request := PinRequest(service, 600.0, rank + 1, respond=respond, **options))
+        self.in_flight.add(request := PinRequest(service, deadline_s, rank + 1, respond=respond, **options))
         self.rendezvous.join(str(rank), namespace, pack_hashes(keys), request, create)
         return request
 
@@ -129,3 +129,19 @@ async def test_incomplete_requests_are_bounded(replica, monkeypatch):
     for key in replica.put():
         replica.pin(0, [key])
     assert replica.release(0) == 2
+
+
+@pytest.mark.parametrize("deadlines_s", [(60.0, 600.0), (600.0, 60.0)])
+async def test_each_rank_times_out_at_its_own_deadline(replica, bench, deadlines_s):
+    fetches = {}
+    for rank, deadline_s in enumerate(deadlines_s):
+        replica.pin(rank, deadline_s=deadline_s)
+        fetches[deadline_s] = bench.fetcher.on_fetched
+    fetches[60.0](Fetched(Ranges.span(0, 4), Status.TIMEOUT, False))
+    assert replica.leases[:2] == [[0] if each == 60.0 else [] for each in deadlines_s]
+    contents = replica.put()
+    fetches[600.0](Fetched(Ranges.span(0, 4), Status.OK, False))
+    assert replica.blocks[:2] == [{} if each == 60.0 else contents for each in deadlines_s]
+    bench.fetcher.end.set()
+    while replica.in_flight:
+        await asyncio.sleep(0)
