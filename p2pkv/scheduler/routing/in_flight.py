@@ -71,6 +71,8 @@ class InFlightPrompts:
         for depth in reversed(_between(known, len(keys))):
             prompt = self._new.get(keys[depth - 1]) or self._old.get(keys[depth - 1])
             if prompt is not None and now < prompt.until:
+                if prompt.until != math.inf and known < prompt.listed:
+                    continue  # its prefill has ended, and its prefix has been evicted
                 whole = prompt.blocks <= len(keys) and keys[prompt.blocks - 1] == prompt.last
                 if whole_only and not whole:
                     continue

@@ -297,6 +297,14 @@ def test_prefill_rate_is_learned_from_metrics_and_slow_samples_expire() -> None:
     assert pace.expected_s(1e-4, SLOW_SAMPLE_TTL_S + 3) == 1e-4
 
 
+def test_a_computed_prompt_whose_prefix_was_evicted_is_not_in_flight() -> None:
+    in_flight, first = InFlightPrompts(), engine(3)
+    prompt = in_flight.add(first, KEYS[:250], 200)
+    assert in_flight.longest(KEYS, 0, 1.0) == (first, 250)
+    prompt.until = 2.0
+    assert [in_flight.longest(KEYS, known, 1.0) for known in (0, 200)] == [None, (first, 250)]
+
+
 def test_a_prompt_that_is_being_computed_counts_at_its_engine() -> None:
     in_flight, first = InFlightPrompts(), engine(3)
     prompt = in_flight.add(first, KEYS[:250], 0)
