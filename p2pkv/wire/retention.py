@@ -85,6 +85,7 @@ class PlaceLease(msgspec.Struct, frozen=True, array_like=True):
     lease_id: LeaseId
     ttl_ms: U32
     more: Annotated[list[tuple[Layout, Hashes]], Meta(max_length=PARTS_MAX)] = []  # granted or refused with ``keys``
+    age_ms: U32 | None = None  # the time for which the router has delayed the request
 
 
 class EndLease(msgspec.Struct, frozen=True, array_like=True):
@@ -101,6 +102,8 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
 
     With ``reserves_for``, this is a short lease that only reserves room for the lease of that ID. The grant that
     follows names it as its ``reservation``. Agents of 1.1.0 ignore both fields, and hold two ordinary leases.
+
+    ``age_ms`` is the time since the lease was requested. If it was released in that time, the receiver keeps nothing.
     """
 
     layout: Layout
@@ -110,6 +113,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     stamp: U64
     reserves_for: Name = ""
     reservation: Name = ""
+    age_ms: U32 = 0
 
 
 class Granted(msgspec.Struct, frozen=True, array_like=True):

@@ -27,6 +27,7 @@ from p2pkv.agent.kept.adoption import FEATURE as KEEPER
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.retention import kept, saved
 from p2pkv.agent.retention.guard import STEP_BLOCKS, Guard
+from p2pkv.agent.retention.releases import RecentReleases
 from p2pkv.agent.retention.table import Entry, LeaseTable
 from p2pkv.agent.retention.transit import TransitPins
 from p2pkv.agent.state import NodeState
@@ -66,10 +67,12 @@ HAND_OVERS_MAX: Final = 16
 STALL_S: Final = 10.0
 RESERVATION_MS: Final = 60_000
 """Duration of a reservation, which matters only if its revocation is lost."""
+RESERVATION_PREFIX: Final = "reservation-"
 HINT: Final = "Release other leases, or raise retention.share or retention.quotas."
 
 Part = tuple[Layout, Sequence[bytes]]
 """Blocks of one cache, at most as many as fit in a message."""
+_Ask = Callable[[int, Grant], Awaitable[Granted]]
 _Response = TypeVar("_Response", bound=msgspec.Struct)
 
 
@@ -100,26 +103,41 @@ class Retention:
         self._usable = transfers.sources.peers.usable
         self._node = network.card.node
         self._transit = TransitPins(tiers, self.guard)
+        self._releases = RecentReleases()
         self._handed_over: set[Entry] = set()
         self._latest: dict[tuple[str, str], asyncio.Event] = {}  # set when a lease's latest request has ended
         network.on(Grant, lambda _, grant: self._on_grant(grant))
         network.on(Revoke, lambda _, revoke: self._on_revoke(revoke))
         network.on(
-            PlaceLease, lambda _, place: self.retain(place.layout, place.keys, place.lease_id, place.ttl_ms, place.more)
+            PlaceLease,
+            lambda _, place: self.retain(
+                place.layout, place.keys, place.lease_id, place.ttl_ms, place.more, age_ms=place.age_ms
+            ),
         )
         network.on(EndLease, lambda _, end: self.release(end.tenant, end.lease_id))
 
     # --- requests of this node's clients, and of routers
 
     async def retain(
-        self, layout: Layout, hashes: Sequence[bytes], lease_id: str, ttl_ms: int, more: Sequence[Part] = ()
+        self,
+        layout: Layout,
+        hashes: Sequence[bytes],
+        lease_id: str,
+        ttl_ms: int,
+        more: Sequence[Part] = (),
+        *,
+        age_ms: int | None = None,
     ) -> Retained:
         """Call :meth:`retain_parts`, and summarize its results under the first part's node."""
-        placed = await self.retain_parts([(layout, hashes), *more], lease_id, ttl_ms)
+        placed = await self.retain_parts([(layout, hashes), *more], lease_id, ttl_ms, age_ms=age_ms)
         return Retained(placed[0].node, min(each.ttl_ms for each in placed), sum(each.blocks for each in placed))
 
-    async def retain_parts(self, parts: Sequence[Part], lease_id: str, ttl_ms: int) -> list[Retained]:
+    async def retain_parts(
+        self, parts: Sequence[Part], lease_id: str, ttl_ms: int, *, age_ms: int | None = None
+    ) -> list[Retained]:
         """Keep all parts somewhere in the cell, or none. The duration is capped at ``retention.ttl_max_s``.
+
+        A request that was made ``age_ms`` ago keeps nothing if the lease has been released since.
 
         Raises:
             InvalidArgument: a part has no blocks, the parts' tenants differ, or the duration is 0.
@@ -128,11 +146,16 @@ class Retention:
         if not ttl_ms or not all(hashes for _, hashes in parts) or len({layout.tenant for layout, _ in parts}) != 1:
             raise InvalidArgument("retention needs at least one block, one tenant and a duration of at least 1 ms")
         ttl_ms, tenant = min(ttl_ms, self._ttl_max_ms), parts[0][0].tenant
-        reservation, reserved_on = f"reservation-{secrets.token_hex(8)}", list[int]()
+        reservation, reserved_on = RESERVATION_PREFIX + secrets.token_hex(8), list[int]()
+        received_at = time.monotonic()
+
+        async def ask(node: int, grant: Grant) -> Granted:
+            age_now_ms = 0 if age_ms is None else age_ms + int((time.monotonic() - received_at) * 1000)
+            return await self._grant(node, msgspec.structs.replace(grant, age_ms=min(age_now_ms, 0xFFFFFFFF)))
 
         async def reserve(node: int, grant: Grant) -> Granted:
             if node == self._node and len(parts) == 1:  # nothing can fail or time out after this
-                return await self._grant(node, grant)
+                return await ask(node, grant)
             short = msgspec.structs.replace(grant, lease_id=reservation, ttl_ms=RESERVATION_MS, reserves_for=lease_id)
             reserved_on.append(node)  # a node that times out may still act on the request
             try:
@@ -154,7 +177,7 @@ class Retention:
                     node, granted = places[at]
                     others = [other for other in holders[at] if other != node]
                     if node in reserved_on:
-                        node, granted = await self._confirm(node, grant, reservation, others)
+                        node, granted = await self._confirm(node, grant, reservation, others, ask)
                     taken, ends = list(compress(grant.keys, granted.protected)), stamp - (ttl_ms - granted.ttl_ms)
                     holders[at] = [other for other in others if other != node and taken]
                     revokes[at] = Revoke(tenant, lease_id, grant.layout.namespace, taken, ends)
@@ -213,9 +236,7 @@ class Retention:
         nodes = [node for node in members if node not in holders and self._usable(node)]
         yield from random.sample(nodes, min(len(nodes), OTHERS_TRIED))
 
-    async def _place(
-        self, grant: Grant, holders: Sequence[int], ask: Callable[[int, Grant], Awaitable[Granted]]
-    ) -> tuple[int, Granted]:
+    async def _place(self, grant: Grant, holders: Sequence[int], ask: _Ask) -> tuple[int, Granted]:
         """Return the first node that accepts a grant, and its response."""
         reasons, until = [], time.monotonic() + PLACEMENT_S
         for node in self._candidates(holders):
@@ -231,12 +252,14 @@ class Retention:
         self.refused += 1
         raise Busy(f"none of {len(reasons)} nodes can retain the blocks; {self.last_refusal}", hint=HINT)
 
-    async def _confirm(self, node: int, grant: Grant, reservation: str, others: Sequence[int]) -> tuple[int, Granted]:
+    async def _confirm(
+        self, node: int, grant: Grant, reservation: str, others: Sequence[int], ask: _Ask
+    ) -> tuple[int, Granted]:
         """Turn a node's reservation into a lease. If the node has failed since, place the grant elsewhere."""
         try:
-            return node, await self._grant(node, msgspec.structs.replace(grant, reservation=reservation))
+            return node, await ask(node, msgspec.structs.replace(grant, reservation=reservation))
         except P2PKVError:
-            return await self._place(grant, others, self._grant)
+            return await self._place(grant, others, ask)
 
     async def _grant(self, node: int, grant: Grant) -> Granted:
         granted = await (self._on_grant(grant) if node == self._node else self._request(node, grant, Granted))
@@ -268,6 +291,8 @@ class Retention:
         if not grant.keys:
             raise InvalidArgument("the grant has no blocks")
         ttl_ms, namespace = min(grant.ttl_ms, self._ttl_max_ms), grant.layout.namespace
+        if self._releases.released_after(grant.layout.tenant, grant.lease_id, time.monotonic() - grant.age_ms / 1000):
+            return _nothing_granted(grant)
         hashes, stamp = list(dict.fromkeys(grant.keys)), max(0, grant.stamp - (grant.ttl_ms - ttl_ms))
         entry = Entry(grant.layout, namespace, grant.lease_id, hashes, stamp, time.monotonic() + ttl_ms / 1000)
         if not (reserved := self.table.has(grant.layout.tenant, grant.reservation)):
@@ -300,6 +325,8 @@ class Retention:
     def _on_revoke(self, revoke: Revoke) -> Revoked:
         self._transit.release(revoke.tenant, revoke.lease_id, revoke.namespace, revoke.keys)
         if not revoke.keys:
+            if not revoke.lease_id.startswith(RESERVATION_PREFIX):
+                self._releases.record(revoke.tenant, revoke.lease_id, time.monotonic())
             return Revoked(self.table.release(revoke.tenant, revoke.lease_id))
         return Revoked(
             self.table.trim(revoke.tenant, revoke.lease_id, revoke.namespace, revoke.keys, before=revoke.stamp)
@@ -434,6 +461,10 @@ class Retention:
         await self.stop()
         if directory is not None and self.guard.uses_disk and (own := self._own()):
             await saved.write(directory, own)
+
+
+async def _nothing_granted(grant: Grant) -> Granted:
+    return Granted(bytes(len(grant.keys)), 0)
 
 
 def _may_return_with_leases(peer: PeerView) -> bool:

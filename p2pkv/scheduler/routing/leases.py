@@ -117,6 +117,7 @@ class Leases:
             self._on_failure(LeaseResult.REFUSED if isinstance(error, Busy) else LeaseResult.FAILED, error.message)
 
     async def _retain(self, request: LeaseRequest, node: int) -> None:
+        requested_at = time.monotonic()
         reading = await request.prompt.exact()
         if not reading.tokens.packed:
             raise InvalidArgument("the router could not tokenize it")
@@ -126,7 +127,8 @@ class Leases:
         if parts := [part async for part in found]:
             agent = self._agent(node)
             for (layout, hashes), *more in in_requests(parts, agent.card.features):
-                await self._send(agent, PlaceLease(layout, hashes, request.lease_id, ttl_ms, more), Retained)
+                age_ms = int((time.monotonic() - requested_at) * 1000)  # another router may have released it since
+                await self._send(agent, PlaceLease(layout, hashes, request.lease_id, ttl_ms, more, age_ms), Retained)
             self.results[LeaseResult.RETAINED] += 1
 
     def _agent(self, preferred: int) -> PeerView:

@@ -192,6 +192,22 @@ async def test_a_release_does_not_overtake_a_lease_that_waits_for_its_tokens(cel
     assert sent.empty() and not leases._requests
 
 
+async def test_a_lease_says_how_long_it_has_waited_for_its_tokens(cell, monkeypatch):
+    leases, sent = cell.traffic().leases, asyncio.Queue()
+    leases._agent = lambda _: SimpleNamespace(card=SimpleNamespace(features=()))
+    leases._send = lambda agent, request, response: sent.put(request)
+    lease, clock = (await cell.serve(chat(0), prompt_cache_retention="1m")).prepared.lease, [0.0]
+    monkeypatch.setattr("p2pkv.scheduler.routing.leases.time", SimpleNamespace(monotonic=lambda: clock[0]))
+
+    async def exact():
+        clock[0] += 3
+        return await lease.prompt.exact()
+
+    leases.submit(lease._replace(prompt=SimpleNamespace(exact=exact)), 2)
+    assert (await sent.get()).age_ms == 3_000
+    await leases.finish()
+
+
 @pytest.mark.parametrize("field", ["cache_salt", "tools", "system", "chat_template_kwargs", "lora_path", "unknown"])
 async def test_another_value_of_a_field_is_another_conversation(cell, field):
     await cell.serve(chat(0), **{field: "a"})
