@@ -456,6 +456,7 @@ class _PullProgress:
         local = self.wanted.pick_bytes(request.slots.offsets(), OFFSET_BYTES)
         self.blocks = ReadBlocks(remote, local, request.slots.block_bytes)
         self._missing = self.wanted
+        self._unverified = EMPTY  # complete blocks whose verification has not started
         self._arrived = Counter[range]()  # a batch's blocks -> bytes that have arrived of each
 
     def on_received(self, batch: Batch) -> None:
@@ -465,11 +466,14 @@ class _PullProgress:
         if self._arrived[batch.blocks] == self.blocks.block_bytes:
             blocks = self.wanted.at(Ranges.of(batch.blocks))
             self._missing -= blocks
-            self._verifications.append(asyncio.get_running_loop().create_task(self._verify(blocks, self.bytes)))
+            if not self._unverified:  # batches that end together share one job and one report
+                self._verifications.append(asyncio.get_running_loop().create_task(self._verify()))
+            self._unverified |= blocks
         else:
             self._request.on_progress(EMPTY, b"", b"", self.bytes)
 
-    async def _verify(self, blocks: Ranges, received_bytes: int) -> None:
+    async def _verify(self) -> None:
+        blocks, self._unverified, received_bytes = self._unverified, EMPTY, self.bytes
         checksums = blocks.pick_bytes(self._checksums, CHECKSUM_BYTES)
         left_s = max(0.0, self._deadline - time.monotonic())
         verified = await self._io.verify(*self._request.select(blocks), checksums, deadline_s=left_s)

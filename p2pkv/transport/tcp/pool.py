@@ -13,10 +13,10 @@ from p2pkv.wire.peer import CODEC, Release
 
 RELEASE_NOW: Final = CODEC.encode(Release(0))
 RELEASE_S: Final = 0.02
-"""Minimum time in seconds that a pooled connection stays idle before a RELEASE message is sent to unpin the KV blocks
+"""Typical time in seconds that a pooled connection stays idle before a RELEASE message is sent to unpin the KV blocks
 last read over it.
 
-The actual delay is up to twice this value. The next GET request on the connection unpins those blocks implicitly, so
+The actual delay varies by half this value. The next GET request on the connection unpins those blocks implicitly, so
 waiting often saves the message. Sending and handling a RELEASE costs about as much as a small GET response.
 """
 IDLE_S: Final = 60.0
@@ -98,9 +98,9 @@ class IdleConnections:
         sock.close()  # closing also releases the lease
 
     def _release(self) -> None:
-        """Send RELEASE on connections that have been idle for ``RELEASE_S``, so that the owners unpin their blocks."""
-        now = time.monotonic()
-        for sock in [sock for sock, since in self._unreleased.items() if now - since >= RELEASE_S]:
+        """Send RELEASE on connections that have been idle for a while, so that the owners unpin their blocks."""
+        latest = time.monotonic() - RELEASE_S / 2  # one wakeup covers all streams of a pull, even if it comes early
+        for sock in [sock for sock, since in self._unreleased.items() if since <= latest]:
             del self._unreleased[sock]
             with contextlib.suppress(OSError):  # the owner has closed the connection, which released the lease
                 sock.send(RELEASE_NOW, socket.MSG_NOSIGNAL)

@@ -146,13 +146,14 @@ async def test_blocks_are_settled_while_others_are_in_flight(reader: Reader) -> 
     reader.owner.length = length
     pull = reader.pull(3, length)
     await reader.connect()
-    for landed in (1, 2, 3):
-        request_id = await reader.read()
-        assert len(reader.news) < landed
-        reader.script.say((wire.Ended(), request_id))
+    first, second = await reader.read(), await reader.read()
+    reader.script.say((wire.Ended(), first))
+    third = await reader.read()
+    assert reader.news in ([], [([0], length)])
+    reader.script.say((wire.Ended(), second), (wire.Ended(), third))  # these share one verification
     result = await pull
     assert (list(result.statuses), result.bytes_moved, set(result.unsafe)) == ([Status.OK] * 3, 3 * length, frozenset())
-    assert reader.news == [([0], length), ([1], 2 * length), ([2], 3 * length)]
+    assert reader.news == [([0], length), ([1, 2], 3 * length)]
     assert reader.owner.pins[0].serve, "without RDMA hardware the owner's process has to take part"
     await asyncio.wait_for(reader.owner.released.wait(), 30)
 
