@@ -134,7 +134,7 @@ class Transfers:
         Leases of local engines are excluded, because they can cover tens of gigabytes but use no network bandwidth.
         """
         leased = self._tiers.store.core.leased_bytes()
-        return sum(size for holder, size in leased if self._network.peer(holder) is not None)
+        return sum(size for holder, size in leased if self._network.cell.knows(holder))
 
     async def _fetch_admitted(
         self, namespace: int, hashes: Sequence[bytes], timeout_s: float, source: Source | None

@@ -31,10 +31,10 @@ def join_pool(
     """Build this node's pool member, and register its request handlers if the node takes part."""
     link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
     disk = tiers.blocks.disk.store if tiers.blocks.disk is not None else None
-    member = PoolMember(
+    member: PoolMember = PoolMember(
         store=tiers.store,
         eviction=tiers.eviction,
-        peers=NetworkPeers(network, index, transfers.sources.peers.usable),
+        peers=NetworkPeers(network, index, transfers.sources.peers.usable, lambda: member.epochs),
         intake=transfers.intake,
         enabled=takes_part(config),
         bytes_per_s=max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s)),

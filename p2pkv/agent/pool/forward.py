@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from itertools import compress
 from typing import Final
 
@@ -39,6 +41,19 @@ PROMPTS_PER_ROUND: Final = 64
 SKIPS_MAX: Final = 16
 
 
+@dataclass
+class _Outgoing:
+    """The blocks that this node gives up if a peer takes their prompt."""
+
+    namespace: int
+    hashes: Sequence[bytes]
+
+    @cached_property
+    def hash_set(self) -> frozenset[bytes]:
+        """Built on demand, because a refused offer usually ends before the next lookup."""
+        return frozenset(self.hashes)
+
+
 class Forwarder:
     """Offers this node's next victims to peers, one prompt at a time. Runs on the event loop thread."""
 
@@ -55,12 +70,13 @@ class Forwarder:
         self._stored = 0  # blocks since the last round
         self._rounds = 0
         self._running = False
-        self._outgoing: tuple[int, frozenset[bytes]] | None = None
+        self._outgoing: _Outgoing | None = None
 
     def on_use(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that blocks were used or promised to a peer. If they are being forwarded, this node keeps them."""
         self._namespace = namespace
-        if self._outgoing is not None and self._outgoing[0] == namespace and not self._outgoing[1].isdisjoint(hashes):
+        outgoing = self._outgoing
+        if outgoing is not None and outgoing.namespace == namespace and not outgoing.hash_set.isdisjoint(hashes):
             self._outgoing = None
 
     def on_blocks_stored(self, count: int) -> None:
@@ -139,7 +155,7 @@ class Forwarder:
         The peer's entry in ``prices`` is updated, or removed if the peer fails.
         """
         namespace, chain = prompt.namespace, list(prompt.hashes)
-        self._outgoing = outgoing = namespace, frozenset(chain[victim.shared :])
+        self._outgoing = outgoing = _Outgoing(namespace, chain[victim.shared :])
         try:
             response = await self._peers.request(node, Offer(namespace, chain, victim.usage))
             assert isinstance(response, Offered)

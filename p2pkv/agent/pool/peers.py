@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 import msgspec
@@ -53,9 +53,17 @@ class NetworkPeers:
 
     Args:
         usable: returns whether a peer's circuit breaker is closed.
+        members: returns the nodes to sample from. They need not all be eligible.
     """
 
-    def __init__(self, network: PeerNetwork, index: PrefixIndex, usable: Callable[[int], bool]) -> None:
+    def __init__(
+        self,
+        network: PeerNetwork,
+        index: PrefixIndex,
+        usable: Callable[[int], bool],
+        members: Callable[[], Iterable[int]],
+    ) -> None:
+        self._members = members
         self._network = network
         self._index = index
         self._usable = usable
@@ -80,8 +88,12 @@ class NetworkPeers:
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""
-        members = [int(peer.node) for peer in self._network.peers() if self._can_be_home(peer)]
-        return random.sample(members, min(count, len(members)))
+        nodes, chosen = list(self._members()), list[int]()
+        while nodes and len(chosen) < count:  # checking all peers of a large cell would take milliseconds
+            node = nodes.pop(random.randrange(len(nodes)))
+            if self._can_be_home(self._network.peer(node)):
+                chosen.append(node)
+        return chosen
 
     async def request(self, node: int, message: msgspec.Struct) -> msgspec.Struct:
         """Send a request and return its response. Raise P2PKVError if the peer refuses or does not respond."""
