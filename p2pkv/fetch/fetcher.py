@@ -189,6 +189,7 @@ class Fetcher:
         background: bool = False,
         until: Callable[[int], float] | None = None,
         source: Source | None = None,
+        window: int | None = None,
     ) -> asyncio.Future[None]:
         """Start fetching KV blocks that are not in the local block store.
 
@@ -205,6 +206,7 @@ class Fetcher:
                 the first missing block has not arrived by that time, all missing blocks are reported as RECOMPUTE. The
                 function is called repeatedly, so the deadline may change.
             source: the only source to read from, whatever the block index says.
+            window: about how many blocks may be in flight. Later blocks get their slots as earlier ones are delivered.
         """
         fetch = FetchRequest(
             self,
@@ -215,6 +217,7 @@ class Fetcher:
             places=places,
             background=background,
             until=until,
+            window=window,
             holders=self.holders if source is None else lambda part: [(range(len(part)), [source])],
         )
         fetch.start()

@@ -41,9 +41,7 @@ OVERRUN_GRACE_S: Final = 0.05
 longer, a warning is logged.
 """
 CHECK_DELAY_S: Final = 0.002
-"""Delay in seconds before a fetch checks for slow or stalled block requests. The delay lets one check cover several
-state changes, and lets a fast fetch finish without any check.
-"""
+"""Minimum delay in seconds of a fetch's timer. A shorter timer may fire early, again and again."""
 DELIVERY_DELAY_S: Final = 0.1
 """Maximum time in seconds that received blocks wait for the rest of their request. Each delivery costs a lease, a reply
 to every rank and an announcement, so the number of deliveries must not follow the number of bytes.
@@ -103,6 +101,7 @@ class FetchRequest:
         places: array[int],
         background: bool,
         until: Callable[[int], float] | None,
+        window: int | None,
         holders: HoldersOf,
     ) -> None:
         self._fetcher = fetcher
@@ -118,9 +117,7 @@ class FetchRequest:
         self._error: Exception | None = None
         self._next: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
-        self._watching: asyncio.Handle | None = None
         self._delivery: asyncio.Handle | None = None
-        self._last_step = 0.0, True  # its time, and whether admission control let all batches start
         self._recompute = False
         self._cancelled = False
         self._last_status = bytearray(len(chain))  # by position, the failure at the last source; 0 if none
@@ -131,6 +128,7 @@ class FetchRequest:
             batch_bytes_max=fetcher.batch_bytes_max,
             # Recompute deadlines assume short batches.
             allows_long=lambda source: until is None and _is_predictable(fetcher.peers, source),
+            window=window,
             salt=fetcher.salt,
         )
         self._claims = SingleFlight(
@@ -200,8 +198,6 @@ class FetchRequest:
             except Exception as error:
                 self._error = error
             self._ending = True
-            if self._watching is not None:
-                self._watching.cancel()
             try:
                 self._finish()
             except Exception as error:
@@ -232,22 +228,19 @@ class FetchRequest:
             unasked = Status.MISS if now < self._deadline - EARLY_S else Status.TIMEOUT
             for positions, status in self._by_last_status(exhausted, unasked):
                 self._claims.abandon(positions, status)
-        self._last_step = now, self._start_pulls(now)
+        has_capacity = self._start_pulls(now)
         self._claims.flush_reports()
         if not self._claims.left:
             return False
-        if self._watching is None:
-            self._watching = self._loop.call_later(min(CHECK_DELAY_S, self._deadline - now), self._watch)
+        self._timer = self._loop.call_soon(self._watch, now, has_capacity)  # after the new requests have been sent
         return True
 
-    def _watch(self) -> None:
+    def _watch(self, now: float, has_capacity: bool) -> None:
         """Cancel slow block requests that idle sources could serve sooner, check for stalled requests, and set the
         timer for the next check.
+
+        ``now`` is the time of the last step, so that a pause that has ended since still wakes the fetch.
         """
-        self._watching = None
-        now, has_capacity = (
-            self._last_step
-        )  # not the current time: a pause that has ended since must still wake the fetch
         try:
             for batch in self.schedule.late(now) if has_capacity else ():
                 self._pulls[batch].cancel()
@@ -256,7 +249,7 @@ class FetchRequest:
             )
         except Exception as error:
             self._error, self._cancelled, until = error, True, now
-        self._timer = self._loop.call_at(until, self._step)
+        self._timer = self._loop.call_at(max(until, now + CHECK_DELAY_S), self._step)
 
     def _finish(self) -> None:
         """End the fetch by reporting a final status for every block that has not arrived. In-flight block requests are

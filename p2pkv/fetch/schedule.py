@@ -123,6 +123,7 @@ class Schedule:
         batch_bytes_max: callback that returns the current maximum size of a batch in bytes. A batch always has at least
             one block.
         allows_long: callback that returns whether a source may get long batches if it is the only one.
+        window: the number of blocks in flight that the sources in use share, or None for no limit.
         salt: per-node seed for breaking ties between equally fast sources.
     """
 
@@ -133,12 +134,14 @@ class Schedule:
         block_bytes: int,
         batch_bytes_max: Callable[[], int],
         allows_long: Callable[[Source], bool] = lambda source: False,
+        window: int | None = None,
         salt: int = 0,
     ) -> None:
         self._estimate = estimate
         self._block_bytes = max(1, block_bytes)
         self._batch_bytes_max = batch_bytes_max
         self._allows_long = allows_long
+        self._window = window
         self._salt = salt
         self._groups: dict[_Sources, Ranges] = {}  # the offered blocks, by their remaining candidate sources
         self._late: dict[Source, Ranges] = {}  # the blocks for which a source was late; it is their last resort
@@ -385,6 +388,8 @@ class Schedule:
             size = max(size, min(LONG_BATCH_BYTES, LONG_BATCH_S * estimate.bytes_per_s))
         elif estimate.spread >= UNSURE_SPREAD:
             size = min(size, max(UNSURE_BYTES, self._uncertain_bytes.get(source, 0)))
+        if self._window is not None:
+            size = min(size, self._window // len(self._runs.keys() | self._in_flight) * self._block_bytes)
         return max(1, int(min(size, self._batch_bytes_max())) // self._block_bytes)
 
     def _assign(self, now: float) -> bool:

@@ -39,6 +39,8 @@ class RegionLoad(BlockReader):
         InvalidArgument: a slot is outside the region, or the region is being unmapped.
     """
 
+    windows_held = 1  # blocks are copied to the region as they arrive
+
     def __init__(
         self,
         service: CacheService,

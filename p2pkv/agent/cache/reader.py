@@ -50,6 +50,9 @@ class BlockReader(ABC):
         lease_ttl_s: the lease duration in seconds.
     """
 
+    windows_held = 2
+    """Number of windows of a borrowed prompt that occupy the arena: the engine reads one while the next arrives."""
+
     def __init__(
         self,
         service: CacheService,
@@ -124,8 +127,7 @@ class BlockReader(ABC):
         self, positions: Ranges, *, places: array[int] | None = None, until: Callable[[int], float] | None = None
     ) -> None:
         """Start fetching KV blocks into the arena. Blocks that no node holds are immediately reported as misses, in a
-        single callback. A borrowed prompt is fetched in parts, so that it displaces few of this node's own blocks.
-        So is an oversized prompt, so that it does not displace its own beginning.
+        single callback. An oversized prompt is fetched in parts, so that it does not displace its own beginning.
 
         Args:
             places: memory addresses to which the blocks may also be written, indexed by position in the request.
@@ -137,13 +139,20 @@ class BlockReader(ABC):
             self._on_fetched(Fetched(unknown, Status.MISS, False))
             positions -= unknown
         if positions:
-            window = service.loans and service.loans.window(namespace, self._keys[positions.stop - 1])
-            count, heads = window or len(positions), service.blocks.heads
-            count = -(-len(positions) // max(1, round(len(positions) / count)))  # equal parts, without a small last one
+            heads = service.blocks.heads
             self._oversized = self._oversized or heads.oversized(namespace, self._keys)
-            if self._oversized:
-                count = min(count, heads.part_blocks(namespace))
+            count = heads.part_blocks(namespace) if self._oversized else len(positions)
             self._fetch_part(positions, count, places or array("Q"), until)
+
+    def _window(self, positions: Ranges) -> int | None:
+        """Return how many blocks of a borrowed prompt to fetch at a time, so that they displace few of this node's own.
+        Return None if a limit would save no memory.
+        """
+        loans = self._service.loans
+        window = loans.window(self._namespace, self._keys[positions.stop - 1]) if loans else None
+        if window is None or (windows := round(len(positions) / window)) <= self.windows_held:
+            return None
+        return -(-len(positions) // windows)  # equal sizes, without a small last one
 
     def _fetch_part(
         self, positions: Ranges, count: int, places: array[int], until: Callable[[int], float] | None
@@ -176,7 +185,7 @@ class BlockReader(ABC):
 
         left_s = self._deadline - time.monotonic()
         fetching = self._service.fetcher.fetch(
-            self._chain, left_s, on_fetched, positions=part, places=places, until=until
+            self._chain, left_s, on_fetched, positions=part, places=places, until=until, window=self._window(part)
         )
         self._fetches.add(fetching)
         fetching.add_done_callback(on_done)

@@ -34,7 +34,7 @@ LOANS_MAX: Final = 1_024
 LOAN_BLOCKS_MAX: Final = 1 << 19
 """Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
 WINDOW_FRACTION: Final = 1 / 32
-"""Fraction of the arena that a read of a borrowed prompt fills at a time. Each part evicts earlier ones."""
+"""Fraction of the arena that a read of a borrowed prompt fills at a time. Later blocks evict earlier ones."""
 WINDOW_BLOCKS_MIN: Final = 16
 
 Spawn = Callable[[Coroutine[None, None, None]], None]

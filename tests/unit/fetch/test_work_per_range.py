@@ -85,6 +85,17 @@ async def test_long_batches_need_a_single_measured_source(holders: int, age_s: f
     assert len(bench.peers[1].asked[0]) == blocks
 
 
+async def test_window_is_shared_and_does_not_wait_for_the_slowest_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.fetch.schedule.LATE_GRACE_S", NEVER_S)
+    bench, reports = Bench(paused(asyncio.Event(), asyncio.Event()), responds()), asyncio.Queue[Fetched]()
+    bench.fetcher.estimate = lambda _: Estimate(0.0, 100 * LENGTH)
+    bench.fetcher.stall_s = bench.fetcher.lost_s = NEVER_S
+    bench.fetcher.fetch(Chain.of(NS, [n.to_bytes(8) for n in range(64)]), NEVER_S, reports.put_nowait, window=8)
+    assert [len((await reports.get()).positions) for _ in range(6)] == [4] * 6
+    assert list(map(len, bench.peers[1].asked)) == [4]
+    await bench.fetcher.stop()
+
+
 async def stalls_after_one_block(request: PullRequest) -> PullResult:
     settle(request, {0: Status.OK})
     return await paused(asyncio.Event(), asyncio.Event())(request)

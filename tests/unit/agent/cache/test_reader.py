@@ -6,6 +6,7 @@ import asyncio
 import mmap
 import os
 from collections.abc import AsyncIterator, Callable, Sequence
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -13,6 +14,7 @@ import xxhash
 
 from p2pkv import memfd
 from p2pkv.agent.cache import loads
+from p2pkv.agent.cache.gets import BlockGet
 from p2pkv.agent.cache.loads import RegionLoad
 from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
@@ -64,7 +66,9 @@ class FakeFetcher:
         positions: Sequence[int],
         places: Sequence[int],
         until: Callable[[int], float] | None,
+        window: int | None,
     ) -> asyncio.Task[object]:
+        self.window = window
         self.keys, self.places = [chain.hashes[i] for i in positions], [places[i] for i in positions if places]
         self.on_fetched = on_fetched
         self.asked.set()
@@ -314,3 +318,19 @@ async def test_load_does_not_wait_if_the_store_never_evicts(bench: Bench) -> Non
     bench.bring(Fetched(Ranges.of([0]), Status.NO_SPACE, False))
     bench.fetcher.end.set()
     assert list((await load).statuses) == [Status.NO_SPACE] and not bench.fetcher.asked.is_set()
+
+
+@pytest.mark.parametrize(
+    ("pins", "allowed", "window"), [(False, 2, 2), (False, 3, None), (True, 1, 1), (True, 2, None)]
+)
+async def test_borrowed_prompt_is_one_fetch_with_a_window_if_that_saves_memory(
+    bench: Bench, pins: bool, allowed: int, window: int | None
+) -> None:
+    bench.service.loans = cast(Any, SimpleNamespace(window=lambda *_: allowed))
+    done = asyncio.Future[Any]() if pins else bench.load()
+    if pins:
+        options = {"lease_ttl_s": 10.0, "wait_for_room": True, "on_settled": lambda _: None, "on_done": done.set_result}
+        BlockGet(bench.service, Chain.of(bench.namespace, KEYS), 10.0, ENGINE, **options).start()
+    bench.fetcher.end.set()
+    await done
+    assert (bench.fetcher.keys, bench.fetcher.window) == (KEYS, window)
