@@ -23,8 +23,8 @@ Hashes = Annotated[list[BlockHash], Meta(max_length=KEYS_MAX)]
 Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 FieldNames = Annotated[list[Name], Meta(max_length=ERROR_FIELDS_MAX)]
-PackedHashes = bytes
-"""The msgpack encoding of :data:`Hashes`. A receiver can compare two of these without decoding them."""
+PackedHashes = memoryview
+"""The msgpack encoding of :data:`Hashes`. A receiver can compare two of these without copying or decoding them."""
 
 PACKED_READS: Final = "packed-reads"
 """Feature of an agent that accepts PIN from engines, and LEASE_RUNS from engines and peers."""
@@ -34,7 +34,7 @@ _hashes: Final[msgspec.msgpack.Decoder[list[bytes]]] = msgspec.msgpack.Decoder(H
 
 def pack_hashes(hashes: Sequence[bytes]) -> PackedHashes:
     """Encode a list or tuple of block hashes."""
-    return msgspec.msgpack.encode(hashes)
+    return memoryview(msgspec.msgpack.encode(hashes))
 
 
 def unpack_hashes(packed: PackedHashes) -> list[bytes]:

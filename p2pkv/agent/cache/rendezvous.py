@@ -58,18 +58,22 @@ class Rendezvous(Generic[M]):
         self._ranks = ranks
         self._requests: dict[tuple[int, int, bytes], _Request[M]] = {}  # oldest first
 
-    def join(self, rank: str, namespace: int, keys: bytes, member: M, create: Callable[[int], SharedWork[M]]) -> None:
+    def join(
+        self, rank: str, namespace: int, keys: memoryview, member: M, create: Callable[[int], SharedWork[M]]
+    ) -> None:
         """Add ``member`` to the work for a request. If there is none, call ``create`` with the number of ranks that
         may join it.
         """
-        name = namespace, len(keys), keys[-TAIL_BYTES:]
+        name = namespace, len(keys), bytes(keys[-TAIL_BYTES:])
         request = self._requests.pop(name, None) or _Request[M](set())
-        if rank not in request.missing or (request.work is not None and request.keys != keys):  # another load
+        # The lengths are equal, and ``==`` would compare a view byte by byte.
+        same_keys = request.work is None or request.keys.startswith(keys)
+        if rank not in request.missing or not same_keys:  # another load
             request.seal()
             request.missing = set(self._ranks)
         if request.work is None or not request.work.joinable:
             request.seal()
-            request.keys, request.work = keys, create(len(request.missing))
+            request.keys, request.work = bytes(keys), create(len(request.missing))
             request.timer = asyncio.get_running_loop().call_later(JOIN_S, request.seal)
         request.missing.remove(rank)
         request.work.add(member)
