@@ -1,7 +1,7 @@
 """Stub of the C++ extension (sources in ``p2pkv/native``). Lengths are in bytes; digests are 16 bytes each."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, overload
+from typing import overload
 
 from typing_extensions import Buffer
 
@@ -361,9 +361,9 @@ class PageTable:
     def remove_pool(self, pool: int) -> None:
         """Remove a pool; its number may be reused. Raises ValueError if it still has filled pages."""
     def apply(
-        self, pool: int, emptied: Sequence[int], filled: list[Any]
+        self, pool: int, emptied: Buffer, pages: Buffer, generations: Buffer, groups: Buffer, keys: Sequence[bytes]
     ) -> list[tuple[int, list[bytes], bytes, bytes, list[bytes]]]:
-        """Empty pages, then fill pages (``wire.pages.FilledPage``). An unknown page or group raises ValueError first.
+        """Empty pages, then fill pages (``wire.pages.UpdatePages``). An invalid update raises ValueError first.
 
         Return a row for each affected group: its number, the hashes of its filled pages, the index keys that were in
         no page before, the index keys that are in no page now, and the hashes of the latter.

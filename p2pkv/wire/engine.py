@@ -404,6 +404,7 @@ CODEC: Final = Codec(
         EngineType.ATTACH_WORKER: pages.AttachWorker,
         EngineType.ATTACH_POOL: pages.AttachPool,
         EngineType.PAGES_CHANGED: pages.PagesChanged,
+        EngineType.UPDATE_PAGES: pages.UpdatePages,
         EngineType.LEASE_RUNS: pages.LeaseRuns,
         EngineType.RUNS_LEASED: pages.RunsLeased,
         EngineType.LEASE_PAGES: pages.LeasePages,

@@ -52,6 +52,7 @@ class EngineType(enum.IntEnum):
     PAGES_RELEASED = 106
     LEASE_RUNS = 107
     RUNS_LEASED = 108
+    UPDATE_PAGES = 109
 
 
 ENGINE_PROTOCOL_MIN: Final = 3

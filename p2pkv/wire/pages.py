@@ -9,6 +9,7 @@ An engine sends a request that has a ``node`` field to its local agent, which fo
 
 from __future__ import annotations
 
+import struct
 from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -23,7 +24,11 @@ from p2pkv.wire.fields import U32, U64, BlockHash, Name, PackedHashes, Text
 from p2pkv.wire.limits import KEYS_MAX
 
 PAGES_MAX: Final = 1_024
-"""Maximum number of KV pages in one message. A message of this size occupies the agent's event loop for 1 to 2 ms."""
+"""Maximum number of KV pages in a message that lists them one by one."""
+UPDATE_PAGES_MAX: Final = 4_096
+"""Maximum number of KV pages in UPDATE_PAGES. A message of this size occupies the agent's event loop for about 2 ms."""
+PACKED_PAGES: Final = "packed-pages"
+"""Feature of an agent that accepts UPDATE_PAGES."""
 POOL_PAGES_MAX: Final = 1 << 24
 GROUPS_MAX: Final = 64
 RANKS_MAX: Final = 64
@@ -91,7 +96,7 @@ class AttachWorker(msgspec.Struct, frozen=True, array_like=True):
     The request carries a socket on which the worker receives the agent's commands (see :data:`WORKER_CODEC`). The
     worker must close that socket only after it has stopped writing to the arena.
 
-    If ``scheduler_counts_hits`` is true, the worker's reads do not count as saved prefill (see PAGES_CHANGED).
+    If ``scheduler_counts_hits`` is true, the worker's reads do not count as saved prefill (see UPDATE_PAGES).
     """
 
     files: ClassVar[int] = 1
@@ -122,12 +127,15 @@ class FilledPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     page: U32
     generation: Annotated[int, Meta(ge=1)]
-    group: U32
+    group: Annotated[int, Meta(ge=0, le=0xFF)]
     key: BlockHash
 
 
-class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
+class UpdatePages(msgspec.Struct, frozen=True, array_like=True):
     """Notification from an engine's scheduler that KV pages in its pool were emptied or filled. The response is OK.
+
+    ``emptied`` has page numbers as packed 32-bit integers. The next four fields are the columns of the filled pages
+    (see :class:`FilledPage`), with 32 bits per page number, 64 per generation and 8 per group.
 
     ``hit_tokens`` is the number of tokens that requests have loaded since the previous notification, and
     ``hit_prefill_us`` is their estimated prefill time, or 0. Only the scheduler knows whether a load succeeded in all
@@ -135,6 +143,40 @@ class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
 
     With ``flush_ms``, the agent delays its response for up to that long, until it has saved the queued pages.
     """
+
+    emptied: Annotated[bytes, Meta(max_length=4 * UPDATE_PAGES_MAX)]
+    pages: Annotated[bytes, Meta(max_length=4 * UPDATE_PAGES_MAX)]
+    generations: Annotated[bytes, Meta(max_length=GENERATION_BYTES * UPDATE_PAGES_MAX)]
+    groups: Annotated[bytes, Meta(max_length=UPDATE_PAGES_MAX)]
+    keys: Annotated[list[BlockHash], Meta(max_length=UPDATE_PAGES_MAX)]
+    hit_tokens: U64 = 0
+    hit_prefill_us: U64 = 0
+    flush_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
+
+    @classmethod
+    def of(
+        cls,
+        emptied: Sequence[int],
+        filled: Sequence[FilledPage] = (),
+        hit_tokens: int = 0,
+        hit_prefill_us: int = 0,
+        flush_ms: int = 0,
+    ) -> UpdatePages:
+        """Pack the pages."""
+        return cls(
+            struct.pack(f"<{len(emptied)}I", *emptied),
+            struct.pack(f"<{len(filled)}I", *[each.page for each in filled]),
+            struct.pack(f"<{len(filled)}Q", *[each.generation for each in filled]),
+            bytes([each.group for each in filled]),
+            [each.key for each in filled],
+            hit_tokens,
+            hit_prefill_us,
+            flush_ms,
+        )
+
+
+class PagesChanged(msgspec.Struct, frozen=True, array_like=True):
+    """The form of UPDATE_PAGES that agents of all versions accept."""
 
     emptied: Numbers
     filled: Annotated[list[FilledPage], Meta(max_length=PAGES_MAX)]

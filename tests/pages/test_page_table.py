@@ -4,13 +4,18 @@ import random
 from array import array
 
 import pytest
+from msgspec.structs import astuple, replace
 
 from p2pkv._native import PageTable
 from p2pkv.index.hashing import index_keys, pack_keys
 from p2pkv.types import DIGEST_NAMESPACE_BIT
-from p2pkv.wire.pages import FilledPage
+from p2pkv.wire.pages import FilledPage, UpdatePages
 
 NAMESPACES, PAGES = [11, 12], 200
+
+
+def apply(table, pool, emptied, filled, **columns):
+    return table.apply(pool, *astuple(replace(UpdatePages.of(emptied, filled), **columns))[:5])
 
 
 def indexed(namespace, keys):
@@ -40,7 +45,7 @@ def test_page_table_matches_model_under_churn(seed):
         for each in filled:
             model[pool, each.page] = each
             generations[pool][each.page] = rng.choice([generation] * 4 + [0])  # 0: reused, and not announced yet
-        changes = {group: rest for group, *rest in table.apply(pool, emptied, filled)}
+        changes = {group: rest for group, *rest in apply(table, pool, emptied, filled)}
         assert len(table) == len(held(0)) + len(held(1))
         assert table.filled_pages(pool) == sorted(page for owner, page in model if owner == pool)
         assert table.filled_count(pool) == len(table.filled_pages(pool))
@@ -69,7 +74,7 @@ def test_a_block_with_the_same_index_key_is_not_taken_for_another():
     ours, other = b"a" * 24 + b"same end", b"b" * 24 + b"same end"
     assert index_keys(namespace, [ours]) == index_keys(namespace, [other])
     pool = table.add_pool([namespace], array("Q", [1]))
-    table.apply(pool, [], [FilledPage(0, 1, 0, ours)])
+    apply(table, pool, [], [FilledPage(0, 1, 0, ours)])
     assert table.find([pool], namespace, [other, ours]) == [(pool, [1], [0], [1])]
 
 
@@ -77,19 +82,28 @@ def test_a_block_with_the_same_index_key_is_not_taken_for_another():
 def test_an_invalid_page_changes_nothing(wrong):
     table = PageTable()
     pool = table.add_pool([1], array("Q", [1, 1]))
-    table.apply(pool, [], [FilledPage(0, 1, 0, b"12345678")])
+    apply(table, pool, [], [FilledPage(0, 1, 0, b"12345678")])
     with pytest.raises(ValueError, match="page"):
-        table.apply(pool, [0], [FilledPage(*wrong)])
+        apply(table, pool, [0], [FilledPage(*wrong)])
     assert table.filled_pages(pool) == [0]
 
 
 def test_only_an_empty_pool_is_removed_and_its_number_starts_empty():
     table = PageTable()
     pool = table.add_pool([1], array("Q", [1]))
-    table.apply(pool, [], [FilledPage(0, 1, 0, b"12345678")])
+    apply(table, pool, [], [FilledPage(0, 1, 0, b"12345678")])
     with pytest.raises(ValueError, match="still has"):
         table.remove_pool(pool)
-    table.apply(pool, [0], [])
+    apply(table, pool, [0], [])
     table.remove_pool(pool)
     assert table.add_pool([2], array("Q", [1])) == pool
     assert (len(table), table.filled_pages(pool), table.without(pack_keys([7]))) == (0, [], pack_keys([7]))
+
+
+@pytest.mark.parametrize("column", ["pages", "generations", "groups"])
+@pytest.mark.parametrize("size", [0, 5, 9, 16])
+def test_columns_of_different_lengths_are_rejected(column, size):
+    table = PageTable()
+    pool = table.add_pool([1], array("Q", [1]))
+    with pytest.raises(ValueError, match=r"each filled page needs|within a value"):
+        apply(table, pool, [], [FilledPage(0, 1, 0, b"12345678")], **{column: bytes(size)})

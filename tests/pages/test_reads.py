@@ -2,17 +2,19 @@
 
 import json
 import time
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
 
 from p2pkv.client import gets
-from p2pkv.connectors.pages import direct, worker
+from p2pkv.connectors.pages import direct, pool, worker
 from p2pkv.connectors.pages.attached import request_deadline
 from p2pkv.errors import InvalidArgument, PeerUnavailable
 from p2pkv.types import Tier
 from p2pkv.wire.engine import Pin, Pinned
 from p2pkv.wire.fields import pack_hashes
+from p2pkv.wire.pages import UPDATE_PAGES_MAX
 from tests.cluster.agents import eventually, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.transports import NIXL, TCP, options
@@ -156,3 +158,13 @@ def test_multi_tenant_agent_rejects_page_connector(cluster, start):
     (a,) = cluster.start(settings={"engine.tenants": "12345=other"})
     with pytest.raises(InvalidArgument, match="P2PKVOffloadingConnector"):
         start(a)
+
+
+def test_more_pages_than_fit_a_message_are_shared_in_both_forms(cluster, monkeypatch):
+    (a,) = cluster.start()
+    for feature in pool.PACKED_PAGES, "unknown to the agent":
+        monkeypatch.setattr(pool, "PACKED_PAGES", feature)
+        keys = new_keys(UPDATE_PAGES_MAX + 1)
+        with closing(pool.SharedPool(a.socket, "test", [LAYOUT], ["w"], pages=len(keys), save=False)) as shared:
+            shared.fill((page, 0, key) for page, key in enumerate(keys))
+            in_tier(a.open(LAYOUT), keys, a, Tier.HBM)

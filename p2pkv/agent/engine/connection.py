@@ -60,6 +60,7 @@ from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.frame import Frame
 from p2pkv.wire.legacy_reads import from_get, to_got
 from p2pkv.wire.limits import HOLD_S
+from p2pkv.wire.pages import PACKED_PAGES
 from p2pkv.wire.retention import FEATURE as RETENTION
 from p2pkv.wire.retention import PARTS_FEATURE as RETENTION_PARTS
 
@@ -254,7 +255,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS],
+            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS, PACKED_PAGES],
         )
         descriptors: list[int] = []
         try:

@@ -17,7 +17,7 @@ from p2pkv import memfd
 from p2pkv._native import PageTable
 from p2pkv.agent.hbm.workers import WorkerConnection
 from p2pkv.errors import InvalidArgument
-from p2pkv.wire.pages import GENERATION_BYTES, AttachPool, PagesChanged
+from p2pkv.wire.pages import GENERATION_BYTES, AttachPool, UpdatePages
 
 OnChange = Callable[[int, bytes, bytes, Sequence[bytes]], None]
 """Callback invoked when KV blocks are added to or removed from this node's GPU pages.
@@ -102,16 +102,18 @@ class Pools:
         self.workers: dict[str, WorkerConnection] = {}
         self._on_change = on_change
 
-    def apply(self, pool: Pool, update: PagesChanged) -> dict[int, list[bytes]]:
+    def apply(self, pool: Pool, update: UpdatePages) -> dict[int, list[bytes]]:
         """Apply a scheduler's update of filled and emptied GPU pages. Return the hashes of the newly filled KV blocks,
         by namespace.
 
         Raises:
-            InvalidArgument: the update names a page or KV-cache group that the pool does not have. No changes are
-                applied.
+            InvalidArgument: the update names a page or KV-cache group that the pool does not have, or its columns
+                differ in length. No changes are applied.
         """
         try:
-            changes = self.table.apply(pool.number, update.emptied, update.filled)
+            changes = self.table.apply(
+                pool.number, update.emptied, update.pages, update.generations, update.groups, update.keys
+            )
         except ValueError as error:
             raise InvalidArgument(str(error)) from error
         namespaces = pool.spec.namespaces

@@ -39,12 +39,13 @@ from p2pkv.wire.pages import (
     PagesChanged,
     PagesLeased,
     ReleasePages,
+    UpdatePages,
     WorkerPages,
 )
 
 WORKERS_MAX: Final = 1_024
 
-PagesRequest = AskFabric | PagesChanged | LeaseRuns | LeasePages | DescribePool | ReleasePages
+PagesRequest = AskFabric | UpdatePages | PagesChanged | LeaseRuns | LeasePages | DescribePool | ReleasePages
 
 
 class Replica(NamedTuple):
@@ -213,7 +214,9 @@ class PagesSession:
             case AskFabric():
                 return self._tier.fabric
             case PagesChanged():
-                if self._pool is None and (message.emptied or message.filled):
+                return self.handle(UpdatePages.of(*msgspec.structs.astuple(message)))
+            case UpdatePages():
+                if self._pool is None and (message.emptied or message.keys):
                     raise InvalidArgument("the engine has not attached a KV page pool on this connection")
                 filled = {} if self._pool is None else self._tier.pools.apply(self._pool, message)
                 self._tier.savings.record_reported(message.hit_tokens, message.hit_prefill_us / 1e6)
@@ -262,6 +265,6 @@ class PagesSession:
         self._tier.remove_pool(pool)
         pages = pools.table.filled_pages(pool.number)
         for at in range(0, len(pages), PAGES_MAX):
-            pools.apply(pool, PagesChanged(pages[at : at + PAGES_MAX], []))
+            pools.apply(pool, UpdatePages.of(pages[at : at + PAGES_MAX]))
             await asyncio.sleep(0)
         pools.table.remove_pool(pool.number)

@@ -23,7 +23,7 @@ from p2pkv.gossip.tasks import Tasks
 from p2pkv.store.shared.urls import without_password
 from p2pkv.wire.eviction import FEATURE, MISSING_MAX, NOTES_MAX, ROWS_MAX, Evict, EvictProgress, Step
 from p2pkv.wire.limits import TEXT_CHARS_MAX
-from p2pkv.wire.pages import PAGES_MAX, PagesChanged
+from p2pkv.wire.pages import PAGES_MAX, UpdatePages
 
 log = logging.getLogger(__name__)
 
@@ -147,5 +147,5 @@ class EvictionSteps:
             pages = pools.table.filled_pages(pool.number) if pool in pools.all else []
             for at in range(0, len(pages), PAGES_MAX):
                 if pool in pools.all:
-                    pools.apply(pool, PagesChanged(pages[at : at + PAGES_MAX], []))
+                    pools.apply(pool, UpdatePages.of(pages[at : at + PAGES_MAX]))
                     await asyncio.sleep(0)

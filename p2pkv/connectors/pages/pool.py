@@ -13,13 +13,23 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+import msgspec
+
 from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.generations import Generations
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.types import Layout
 from p2pkv.wire.engine import Ok, Open, Opened
-from p2pkv.wire.pages import PAGES_MAX, AttachPool, FilledPage, PagesChanged
+from p2pkv.wire.pages import (
+    PACKED_PAGES,
+    PAGES_MAX,
+    UPDATE_PAGES_MAX,
+    AttachPool,
+    FilledPage,
+    PagesChanged,
+    UpdatePages,
+)
 
 FLUSH_S: Final = 1.0
 """Maximum time in seconds that a cache reset waits for pending saves. They normally take about 0.1 s."""
@@ -133,6 +143,7 @@ class PoolPublisher:
             self.connection = connection if layouts is self.layouts else None
         self._reconnect.ready()
         log.info("p2pkv: agent found, the KV cache is shared")
+        packed = PACKED_PAGES in connection.ready.features
         try:
             while not self._reconnect.closed.is_set() and not connection.hangup.poll(0):
                 with self._changed:
@@ -142,17 +153,18 @@ class PoolPublisher:
                     )
                     if layouts is not self.layouts:
                         return
-                    changes, flushed = self._take_changes()
+                    changes, flushed = self._take_changes(UPDATE_PAGES_MAX if packed else PAGES_MAX)
                 if changes.emptied or changes.filled or changes.hit_tokens or flushed:
-                    connection.request(changes, Ok, deadline=request_deadline())
+                    message = UpdatePages.of(*msgspec.structs.astuple(changes)) if packed else changes
+                    connection.request(message, Ok, deadline=request_deadline())
                 if flushed:
                     flushed.set()
         finally:
             self.connection = None
 
-    def _take_changes(self) -> tuple[PagesChanged, threading.Event | None]:
+    def _take_changes(self, pages_max: int) -> tuple[PagesChanged, threading.Event | None]:
         """Return the next message to the agent, and the flush that its response completes, if any."""
-        pages = list(itertools.islice(self._unpublished, PAGES_MAX))
+        pages = list(itertools.islice(self._unpublished, pages_max))
         contents = list(map(self._unpublished.pop, pages))
         filled, emptied = list(filter(None, contents)), list(itertools.compress(pages, map(operator.not_, contents)))
         flushed = None

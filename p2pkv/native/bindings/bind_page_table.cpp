@@ -47,21 +47,28 @@ void remove_pool(BoundTable& self, uint32_t pool) {
     self.generations.erase(pool);
 }
 
-nb::str interned(const char* name) { return nb::steal<nb::str>(PyUnicode_InternFromString(name)); }
+// Returns a copy, since the buffer need not be aligned.
+template <typename T>
+std::vector<T> unpack(nb::handle packed) {
+    const Buffer buffer(packed, false);
+    if (buffer.size() % sizeof(T) != 0) throw nb::value_error("packed pages or keys end within a value");
+    std::vector<T> values(buffer.size() / sizeof(T));
+    if (!values.empty()) std::memcpy(values.data(), buffer.data(), buffer.size());
+    return values;
+}
 
-nb::list apply(BoundTable& self, uint32_t pool, const std::vector<uint32_t>& emptied, nb::list filled) {
-    const nb::str page = interned("page"), group = interned("group"), generation = interned("generation"),
-                  key = interned("key");
-    std::vector<PageTable::Filled> pages;
-    std::vector<nb::object> keys;
-    pages.reserve(filled.size());
-    keys.reserve(filled.size());
-    for (const nb::handle each : filled) {
-        keys.push_back(nb::getattr(each, key));
-        pages.push_back({nb::cast<uint32_t>(nb::getattr(each, page)), nb::cast<uint32_t>(nb::getattr(each, group)),
-                         nb::cast<uint64_t>(nb::getattr(each, generation)), view(keys.back())});
-    }
-    const std::vector<PageTable::Change> changes = self.table.apply(pool, emptied, pages);
+nb::list apply(BoundTable& self, uint32_t pool, nb::handle emptied, nb::handle packed_pages, nb::handle packed_generations,
+               nb::handle packed_groups, nb::handle hashes) {
+    const auto numbers = unpack<uint32_t>(packed_pages);
+    const auto generations = unpack<uint64_t>(packed_generations);
+    const auto groups = unpack<uint8_t>(packed_groups);
+    const nb::tuple keys(hashes);
+    const size_t count = keys.size();
+    if (numbers.size() != count || generations.size() != count || groups.size() != count)
+        throw nb::value_error("each filled page needs a number, a generation, a group and a key");
+    std::vector<PageTable::Filled> pages(count);
+    for (size_t i = 0; i < count; ++i) pages[i] = {numbers[i], groups[i], generations[i], view(keys[i])};
+    const std::vector<PageTable::Change> changes = self.table.apply(pool, unpack<uint32_t>(emptied), pages);
     std::vector<nb::list> filled_by_group(changes.size());
     for (size_t i = 0; i < pages.size(); ++i) filled_by_group[pages[i].group].append(keys[i]);
     nb::list out;
@@ -86,13 +93,7 @@ nb::list find(const BoundTable& self, const std::vector<uint32_t>& pools, uint64
     return out;
 }
 
-nb::bytes without(const BoundTable& self, nb::handle packed) {
-    const Buffer buffer(packed, false);
-    if (buffer.size() % sizeof(uint64_t) != 0) throw nb::value_error("packed keys must be 8 bytes each");
-    std::vector<uint64_t> keys(buffer.size() / sizeof(uint64_t));  // a copy, since the buffer need not be aligned
-    if (!keys.empty()) std::memcpy(keys.data(), buffer.data(), buffer.size());
-    return pack(self.table.without(keys));
-}
+nb::bytes without(const BoundTable& self, nb::handle packed) { return pack(self.table.without(unpack<uint64_t>(packed))); }
 
 }  // namespace
 
@@ -102,7 +103,7 @@ void bind_page_table(nb::module_& m) {
         .def("__len__", [](const BoundTable& self) { return self.table.size(); })
         .def("add_pool", &add_pool, "namespaces"_a, "generations"_a)
         .def("remove_pool", &remove_pool, "pool"_a)
-        .def("apply", &apply, "pool"_a, "emptied"_a, "filled"_a)
+        .def("apply", &apply, "pool"_a, "emptied"_a, "pages"_a, "generations"_a, "groups"_a, "keys"_a)
         .def("find", &find, "pools"_a, "namespace"_a, "keys"_a)
         .def("without", &without, "keys"_a)
         .def("filled_pages", [](const BoundTable& self, uint32_t pool) { return self.table.filled_pages(pool); }, "pool"_a)

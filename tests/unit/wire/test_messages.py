@@ -58,7 +58,9 @@ endpoints = st.builds(peer.NixlEndpoint, names, st.binary(max_size=50), u64, u64
 tiers = st.lists(st.binary(max_size=64), max_size=5)
 parts = st.lists(st.lists(st.builds(pages.PagePart, u32, u32, u32, u32), max_size=2), max_size=2)
 workers = st.builds(pages.WorkerPages, names, u32, u32, st.sampled_from(["DRAM", "VRAM"]), u32, parts, st.binary())
-filled = st.builds(pages.FilledPage, u32, st.integers(1, 1 << 63), u32, st.binary(min_size=8, max_size=64))
+filled = st.builds(
+    pages.FilledPage, u32, st.integers(1, 1 << 63), st.integers(0, 255), st.binary(min_size=8, max_size=64)
+)
 PASSED_ON = [
     st.builds(Delete, u64, hashes),
     st.builds(Deleted, hashes),
@@ -182,6 +184,7 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(pages.Fabric, st.booleans(), st.dictionaries(names, names, max_size=2)),
         st.builds(pages.AttachWorker, workers),
         st.builds(pages.AttachPool, st.just([1]), st.just(["a"]), st.integers(1, 1 << 24), u32, st.booleans()),
+        st.builds(pages.UpdatePages.of, slots, st.lists(filled, max_size=2)),
         st.builds(pages.PagesChanged, slots, st.lists(filled, max_size=2)),
         st.builds(engine.Attach, u32, u32, names, u32),
         st.builds(engine.Ready, u32, u64, u32, u64, u32, u32),
