@@ -134,6 +134,10 @@ class PromptOrder:
 
     def ranges_to(self, key: int | None) -> Iterator[Chain]:
         """Yield the ranges of the prompt that ends with a block, the last range first, up to ``KEYS_MAX`` blocks."""
+        return (known[run.start : run.stop] for known, run in self.runs_to(key))
+
+    def runs_to(self, key: int | None) -> Iterator[tuple[Chain, range]]:
+        """Yield the blocks of :meth:`ranges_to` without copying them: each recorded range, and the indices in it."""
         visited: set[Chain] = set()  # keys that do not depend on their prefix can form a cycle
         left = KEYS_MAX
         while left and key is not None:
@@ -142,9 +146,9 @@ class PromptOrder:
                 return
             visited.add(known)
             end = known.index(key) + 1
-            part = known[max(0, end - left) : end]
-            yield part
-            key, left = part.predecessor, left - len(part)
+            run = range(max(0, end - left), end)
+            yield known, run
+            key, left = known.predecessor, left - len(run)
 
     def _add(self, blocks: Chain) -> None:
         self._recent.assign(blocks.keys, blocks)

@@ -7,7 +7,7 @@ import contextlib
 import time
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
@@ -36,9 +36,28 @@ class _Use(NamedTuple):
     keys: bytes
     blocks: Sequence[bytes] | BlockRange
 
-    def hashes(self, run: range) -> Sequence[bytes]:
-        part = self.blocks[run.start : run.stop]
-        return part.hashes() if isinstance(part, BlockRange) else part
+
+class _Run(NamedTuple):
+    """Consecutive indices of some blocks. Their hashes are copied only once, by the thread that touches them."""
+
+    blocks: Sequence[bytes] | BlockRange
+    indices: range
+
+
+def _steps(runs: Sequence[_Run]) -> Iterator[list[bytes]]:
+    """Yield the hashes of the runs in lists of up to :data:`STEP_BLOCKS`, the last list first."""
+    step: list[bytes] = []
+    for blocks, indices in reversed(runs):
+        stop = indices.stop
+        while stop > indices.start:
+            part = blocks[max(indices.start, stop - STEP_BLOCKS + len(step)) : stop]
+            step[:0] = part.hashes() if isinstance(part, BlockRange) else part
+            stop -= len(part)
+            if len(step) == STEP_BLOCKS:
+                yield step
+                step = []
+    if step:
+        yield step
 
 
 class TierOrder:
@@ -97,44 +116,42 @@ class TierOrder:
             await loop.run_in_executor(self._thread, self._touch_all, await self._take_prompts())
             took_s = time.monotonic() - began
 
-    def _touch_all(self, prompts: dict[int, list[bytes]]) -> None:
-        for namespace, keys in prompts.items():
-            for end in range(len(keys), 0, -STEP_BLOCKS):
-                if not self._stopped:
-                    self._touch(namespace, keys[max(0, end - STEP_BLOCKS) : end])
+    def _touch_all(self, prompts: dict[int, list[_Run]]) -> None:
+        for namespace, runs in prompts.items():
+            for hashes in _steps(runs):
+                if self._stopped:
+                    return
+                self._touch(namespace, hashes)
 
-    async def _take_prompts(self) -> dict[int, list[bytes]]:
+    async def _take_prompts(self) -> dict[int, list[_Run]]:
         """Return the used blocks and their predecessors: recent prompts first, and each prompt from its start."""
         used, self._used, self._used_blocks = self._used, deque(), 0
-        ordered: dict[int, list[bytes]] = defaultdict(list)
+        ordered: dict[int, list[_Run]] = defaultdict(list)
         taken: dict[int, int] = {}  # by the first key of a recorded range, how many of its blocks are in ``ordered``
         yield_at = time.monotonic() + STEP_S
         for blocks in reversed(used):
-            hashes = ordered[blocks.namespace]
+            runs = ordered[blocks.namespace]
             for run, known in self._prompts.runs(blocks.keys):
                 if known is None:
-                    hashes += blocks.hashes(run)
+                    runs.append(_Run(blocks.blocks, run))
                 elif taken.get(known.unpacked[0], 0) < len(known):
                     keys = blocks.keys[run.start * KEY_BYTES : run.stop * KEY_BYTES]
-                    hashes += self._take_path(_last_of(keys, known), taken)
+                    runs += self._take_path(_last_of(keys, known), taken)
                 if time.monotonic() >= yield_at:
                     await asyncio.sleep(0)
                     yield_at = time.monotonic() + STEP_S
         return ordered
 
-    def _take_path(self, key: int, taken: dict[int, int]) -> list[bytes]:
+    def _take_path(self, key: int, taken: dict[int, int]) -> list[_Run]:
         """Return the blocks of the prompt that ends with ``key``, except those already taken, and mark them taken."""
-        parts = []
-        for part in self._prompts.ranges_to(key):
-            before = taken.get(first := part.unpacked[0], 0)
-            taken[first] = max(before, len(part))
-            parts.append(part.hashes[before:] if before else part.hashes)
+        path = []
+        for known, run in self._prompts.runs_to(key):
+            before = taken.get(first := known.unpacked[run.start], 0)
+            taken[first] = max(before, len(run))
+            path.append(_Run(known.hashes, run[before:]))
             if before:
                 break
-        path: list[bytes] = []
-        for hashes in reversed(parts):
-            path += hashes
-        return path
+        return path[::-1]
 
     async def stop(self) -> None:
         """Apply the pending uses, for at most :data:`REORDER_STOP_S` seconds."""
@@ -149,6 +166,8 @@ class TierOrder:
 
 def _last_of(keys: bytes, known: Chain) -> int:
     """Return the one of ``keys`` that comes last in a range that has them all."""
+    if keys.rfind(known.keys[-KEY_BYTES:]) % KEY_BYTES == 0:
+        return known.unpacked[-1]
     unpacked = unpack_keys(keys)
     first, last = sorted(map(known.index, (unpacked[0], unpacked[-1])))
     between = known.keys[first * KEY_BYTES : (last + 1) * KEY_BYTES]

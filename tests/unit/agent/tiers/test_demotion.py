@@ -201,6 +201,17 @@ async def test_a_use_does_not_reach_beyond_the_shared_prefix_of_another_prompt()
     assert touched == [*KEYS[:2], *KEYS[8:11], *KEYS[2:6], KEYS[20]]
 
 
+async def test_touches_are_bounded_and_span_recorded_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.tiers.tier_order.STEP_BLOCKS", 4)
+    steps: list[list[bytes]] = []
+    order = TierOrder(prompts := PromptOrder(), lambda namespace, keys: steps.append(list(keys)), 600.0)
+    for end in 7, 8, 12:
+        prompts.record(Chain.of(1, KEYS[:end]))
+    order.on_used(1, [KEYS[9]])
+    await order.stop()
+    assert steps == [KEYS[6:10], KEYS[2:6], KEYS[:2]]
+
+
 async def test_writes_make_pending_uses_urgent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pkv.agent.tiers.tier_order.IDLE_S", 600.0)
     touched: list[bytes] = []
