@@ -102,16 +102,37 @@ def index_table(report: Report) -> str:
     return table(["Prefixes", "Lookup p50, µs", "Lookup p99, µs", "Insert, ns per key", "Bytes per entry"], rows)
 
 
-def node_table(report: Report) -> str:
-    """Return the event loop's time by source: per turn for each shape of small blocks, and per GB for real ones."""
-    by_source: dict[str, dict[str, float]] = {}
-    for row in (row for row in report["rows"] if "source" in row):
+def turns_by_source(report: Report, *, real: bool) -> dict[str, list[Report]]:
+    """Return the rows of `bench node` with real or with small blocks, by source and transport."""
+    by_source: dict[str, list[Report]] = {}
+    for row in (row for row in report["rows"] if "source" in row and (row["block_bytes"] >= 1 << 20) == real):
         name = f"{row['source']}, {row['transport'].upper()}" if row["source"] in ("peer", "pages") else row["source"]
-        if row["block_bytes"] >= 1 << 20:
-            column, value = f"{row['block_bytes'] >> 20} MiB blocks, TP{row['ranks']}, ms per GB", row["ms_per_gb"]
-        else:
-            column, value = f"{row['model']}, {row['block_tokens']} tokens, TP{row['ranks']}, ms", row["loop_ms"]
-        by_source.setdefault(name, {})[column] = value
+        by_source.setdefault(name, []).append(row)
+    return by_source
+
+
+def node_bytes_table(report: Report) -> str:
+    """Return the event loop's time for the longest prompt of real blocks, and the rates that would fill the loop."""
+
+    def cost(ms_per_gb: float | None) -> str:
+        rate = f" ({1000 / ms_per_gb:,.0f} GB/s)" if ms_per_gb and ms_per_gb > 0 else ""
+        return figure(ms_per_gb) + rate
+
+    rows = []
+    for name, turns in turns_by_source(report, real=True).items():
+        row = max(turns, key=lambda each: each["blocks"])
+        rows.append(
+            [name, row["loop_ms"], row["us_per_block"], cost(row["ms_per_gb"]), cost(row["marginal_ms_per_gb"])]
+        )
+    return table(["Source", "Turn, ms", "Per block, µs", "Total, ms per GB", "Marginal, ms per GB"], rows)
+
+
+def node_table(report: Report) -> str:
+    """Return the event loop's time per turn by source, for each shape of small blocks."""
+    by_source = {
+        name: {f"{row['model']}, {row['block_tokens']} tokens, TP{row['ranks']}, ms": row["loop_ms"] for row in turns}
+        for name, turns in turns_by_source(report, real=False).items()
+    }
     columns = list(dict.fromkeys(column for each in by_source.values() for column in each))
     rows = ([name, *(each.get(column, "") for column in columns)] for name, each in by_source.items())
     return table(["Source", *columns], rows)
@@ -240,6 +261,7 @@ TABLES: dict[str, Callable[[Report], str]] = {
     "faults": faults_table,
     "index": index_table,
     "node": node_table,
+    "node_bytes": node_bytes_table,
     "node_scheduler": scheduler_table,
     "restart": restart_table,
     "rivals": baselines_table,

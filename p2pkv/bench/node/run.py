@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +12,7 @@ import msgspec
 from p2pkv.bench.harness import raw_nixl
 from p2pkv.bench.harness.agents import fleet
 from p2pkv.bench.harness.progress import Progress
-from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, ratio
+from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, ratio, rounded
 from p2pkv.bench.node.turns import SOURCES, WRITE_THROUGH, Case, TurnRow, measure
 from p2pkv.bench.saves_replica import Model
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
@@ -23,6 +23,8 @@ SMALL: Final = Model("dense", layers=1, block_bytes=8 << 10, ranks=8, window_tok
 """With blocks this small, bytes cost almost nothing."""
 REAL: Final = SMALL._replace(block_bytes=4 << 20)
 REAL_PROMPT_BLOCKS: Final = 384
+SHORT_PROMPT_BLOCKS: Final = 96
+"""The second length of a prompt of real blocks, which separates the cost per GB from the fixed cost of a turn."""
 SIZES: Final = {
     "small": (
         SMALL._replace(ranks=1),
@@ -61,12 +63,14 @@ def cases(sources: Collection[str], sizes: Collection[str], *, quick: bool) -> I
             remote = source in ("peer", "pages")
             for transport in ("tcp", "nixl") if remote and raw_nixl.installed() else ("tcp",):
                 if size == "real":
-                    yield Case(source, transport, REAL, REAL_PROMPT_BLOCKS // (4 if quick else 1), 3, 1 if quick else 3)
+                    if quick or remote or source == "disk":
+                        yield Case(source, transport, REAL, SHORT_PROMPT_BLOCKS, 3, 1 if quick else 3)
+                    if not quick:
+                        yield Case(source, transport, REAL, REAL_PROMPT_BLOCKS, 3, 3)
                 elif source != "prefill-to-disk":
-                    for model in (SMALL,) if quick else SIZES[size]:
-                        yield Case(
-                            source, transport, model, PROMPT_TOKENS // model.block_tokens, 24, 4 if quick else 12
-                        )
+                    turns = 3 if quick or source == "prefill" else 8
+                    for model in (SMALL,) if quick or transport == "nixl" else SIZES[size]:
+                        yield Case(source, transport, model, PROMPT_TOKENS // model.block_tokens, 24, turns)
 
 
 def run(
@@ -77,7 +81,7 @@ def run(
     quick: bool = False,
     name: str = "node",
 ) -> Report:
-    """Measure the given sources and block sizes, by default all, with new agents for each case.
+    """Measure the given sources and block sizes, by default all.
 
     A full run of all sources also measures vLLM's scheduler thread.
 
@@ -92,12 +96,37 @@ def run(
     progress, chosen = Progress(), list(cases(sources or SOURCES, sizes or SIZES, quick=quick))
     if not chosen:
         raise InvalidArgument("prefill-to-disk is measured only with real blocks")
-    turns = []
-    for number, case in enumerate(chosen, 1):
-        progress.say(f"case {number} of {len(chosen)}: {_name(case)}")
-        turns.append(measure(case, disk))
-    rows: list[Row] = [*turns, *(() if sources or quick else measure_scheduler(progress))]
-    return make_report(name, rows, list(targets(chosen, turns)), quick=quick, overrides=OVERRIDES)
+    scheduler = [] if sources or quick else measure_scheduler(progress)  # first, so that a broken vLLM fails early
+    turns = with_marginal_costs(_measure_cells(chosen, disk, progress))
+    failed = at_most("node.failed_cases", len(chosen) - len(turns), 0, "cases", "could not be measured")
+    return make_report(name, [*turns.values(), *scheduler], [*targets(turns), failed], quick=quick, overrides=OVERRIDES)
+
+
+def _measure_cells(chosen: Sequence[Case], disk: Path | None, progress: Progress) -> dict[Case, TurnRow]:
+    """Measure the cases. Those of a cell that fails are reported and omitted, unless no cell has worked yet."""
+    rows: dict[Case, TurnRow] = {}
+    for cell in dict.fromkeys(case.cell for case in chosen):
+        together = [case for case in chosen if case.cell == cell]
+        names = ", ".join(map(_name, together))
+        progress.say(f"{len(rows)} of {len(chosen)} cases done; measuring {names}")
+        try:
+            rows.update(zip(together, measure(together, disk), strict=True))
+        except P2PKVError as error:
+            if not rows:
+                raise
+            progress.say(f"error: cannot measure {names}: {error}")
+    return {case: rows[case] for case in chosen if case in rows}
+
+
+def with_marginal_costs(rows: Mapping[Case, TurnRow]) -> dict[Case, TurnRow]:
+    """Return the rows, with the marginal time per GB in those that were also measured with a short prompt."""
+    result = dict(rows)
+    for case, row in rows.items():
+        if short := rows.get(case._replace(prompt_blocks=SHORT_PROMPT_BLOCKS)):
+            more_ms = ratio(row.loop_ms, 1) - ratio(short.loop_ms, 1)
+            more_gb = (row.blocks - short.blocks) * row.block_bytes / 1e9
+            result[case] = msgspec.structs.replace(row, marginal_ms_per_gb=rounded(ratio(more_ms, more_gb)))
+    return result
 
 
 def measure_scheduler(progress: Progress) -> list[SchedulerRow]:
@@ -117,17 +146,20 @@ def measure_scheduler(progress: Progress) -> list[SchedulerRow]:
     return msgspec.json.decode(done.stdout.splitlines()[-1], type=list[SchedulerRow])
 
 
-def targets(chosen: Sequence[Case], rows: Sequence[TurnRow]) -> Iterator[Target]:
+def targets(rows: Mapping[Case, TurnRow]) -> Iterator[Target]:
     """Check the time per turn of small blocks, the time per GB of real ones, and that the sources were used."""
-    for case, row in zip(chosen, rows, strict=True):
+    longest = max((case.prompt_blocks for case in rows if case.model == REAL), default=0)
+    for case, row in rows.items():
         name = f"node.{_name(case)}"
         if case.model != REAL and case.source in TURN_MS_MAX:
             limit = TURN_MS_MAX[case.source] * (2 if row.block_tokens == 16 else 1)
             yield at_most(name, ratio(row.loop_ms, 1), limit, "ms", "event loop time per turn")
-        elif case.model == REAL and case.source in GB_PER_S_MIN:
+        elif case.model == REAL and case.prompt_blocks == longest and case.source in GB_PER_S_MIN:
             limit = 1000 / GB_PER_S_MIN[case.source]
-            yield at_most(name, ratio(row.ms_per_gb, 1), limit, "ms/GB", "event loop time per GB")
-    least = min(row.from_source or 0.0 for row in rows)
+            yield at_most(name, ratio(row.ms_per_gb, 1), limit, "ms/GB", "event loop time of a whole turn, per GB")
+            if row.marginal_ms_per_gb is not None:
+                yield at_most(f"{name}.marginal", row.marginal_ms_per_gb, limit, "ms/GB", "time per additional GB")
+    least = min(row.from_source or 0.0 for row in rows.values())
     yield at_least("node.from_source", least, 0.9, "of the blocks", "came from the case's source, in the worst case")
 
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import contextlib
 import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -31,9 +32,10 @@ SOURCES: Final = {
 WRITE_THROUGH: Final = {"disk.write": "through"}
 GROWTH_DIVISOR: Final = 48
 """A turn adds 2,048 tokens to 98,304."""
-SETTLE_S: Final = 0.4
+SETTLE_S: Final = 0.3
 """Time after a turn in which the agents finish its saves and gossip."""
-IDLE_SAMPLES: Final = 3
+IDLE_S: Final = 1.0
+"""Length of a sample of the idle loops. It covers one period of the agents' housekeeping."""
 DISK_TIMEOUT_S: Final = 300.0
 DISK_BYTES_PER_BLOCK: Final = 64 << 10
 """A disk tier holds at most one block per this many bytes of its capacity."""
@@ -57,6 +59,11 @@ class Case(NamedTuple):
         return (self.prompt_blocks + self.prompt_blocks // GROWTH_DIVISOR) * len(self.model.layouts)
 
     @property
+    def cell(self) -> Case:
+        """A value that is equal for cases that can run on the same agents."""
+        return self if "disk" in self.source else self._replace(source="", turns=0)
+
+    @property
     def computes(self) -> bool:
         """Whether the prompts are cached nowhere."""
         return self.source.startswith("prefill")
@@ -69,6 +76,9 @@ class TurnRow(Row, frozen=True, kw_only=True):
         blocks: the blocks that a turn loads, or, for a prefill, saves.
         from_source: the fraction of those that the agent's counters attribute to the source.
         loop_ms: the time of both agents, of which ``peer_ms`` is the peer's.
+        gb_s: the rate at which this host moved the blocks during a turn.
+        ms_per_gb: all of ``loop_ms``, divided by the size of the blocks.
+        marginal_ms_per_gb: the additional time per additional GB, compared with the same case with a shorter prompt.
     """
 
     source: str
@@ -82,30 +92,61 @@ class TurnRow(Row, frozen=True, kw_only=True):
     loop_ms: float | None
     peer_ms: float | None
     us_per_block: float | None
+    gb_s: float | None
     ms_per_gb: float | None
+    marginal_ms_per_gb: float | None = None
 
 
-def measure(case: Case, disk_parent: Path | None = None) -> TurnRow:
-    """Start two agents, fill their arenas, and measure the case's turns. A disk tier is created in ``disk_parent``."""
-    model, counter = case.model, SOURCES[case.source]
-    prompts, batch = [new_keys(case.prompt_blocks) for _ in range(case.turns)], case.arena_prompts // 2
-    spent_s, blocks, counted = defaultdict[LocalAgent, float](float), 0, 0.0
+@dataclass
+class _Totals:
+    """Sums over measured intervals. ``agent_s`` and ``peer_s`` are event loop time."""
+
+    agent_s: float = 0.0
+    peer_s: float = 0.0
+    elapsed_s: float = 0.0
+    blocks: int = 0
+    blocks_from_source: float = 0.0
+
+
+def measure(cases: Sequence[Case], disk_parent: Path | None = None) -> list[TurnRow]:
+    """Start two agents, fill their arenas, and measure cases of one :attr:`Case.cell`.
+
+    A disk tier is created in ``disk_parent``.
+    """
+    prompts = {case: [new_keys(case.prompt_blocks) for _ in range(case.turns)] for case in cases}
     with tempfile.TemporaryDirectory(prefix="p2pkv-bench-", dir=disk_parent) as disk, fleet() as agents:
-        agent, peer = _start_cell(agents, case, prompts, disk)
-        with _replica(agent, case, case.pages) as replica:
-            replica.prefill(new_keys(case.prompt_blocks))  # so that the first turn also has to free pages
-            for first in range(0, len(prompts), batch):
-                with _placed(case, prompts[first : first + batch], agent, peer):
-                    _wait_for_disk(agent)
-                    if case.source in ("peer", "pages"):
-                        replica.wait_until_known(prompts[first : first + batch][-1][-1])
-                    counted -= agent.metrics(counter)[counter]
-                    with _loop_time([agent, peer], spent_s):
-                        blocks += sum(_turn(case, replica, each) for each in prompts[first : first + batch])
-                        if case.source == "prefill-to-disk":
-                            _wait_for_disk(agent)
-                    counted += agent.metrics(counter)[counter]
-    total_s = sum(spent_s.values())
+        agent, peer = _start_cell(agents, cases[0], prompts[cases[0]], disk)
+        idle = [_sample_idle(agent, peer)]
+        totals = {case: _run_turns(case, prompts[case], agent, peer) for case in cases}
+        idle.append(_sample_idle(agent, peer))
+        for each in agent, peer:
+            each.kill()  # a graceful stop would first move the blocks to the peer and the disk
+    return [_row(case, totals[case], idle) for case in cases]
+
+
+def _run_turns(case: Case, prompts: list[Prompt], agent: LocalAgent, peer: LocalAgent) -> _Totals:
+    totals, counter, size = _Totals(), SOURCES[case.source], case.arena_prompts // 2
+    with _replica(agent, case, case.pages) as replica:
+        replica.prefill(new_keys(case.prompt_blocks), case.prompt_blocks)  # so that the first turn also frees pages
+        for batch in (prompts[first : first + size] for first in range(0, len(prompts), size)):
+            with _placed(case, batch, agent, peer):
+                _wait_for_disk(agent)
+                if case.source in ("peer", "pages"):
+                    replica.wait_until_known(batch[-1][-1])
+                time.sleep(SETTLE_S)
+                totals.blocks_from_source -= agent.metrics(counter)[counter]
+                with _timed(agent, peer, totals):
+                    totals.blocks += sum(_turn(case, replica, each) for each in batch)
+                    if case.source == "prefill-to-disk":
+                        _wait_for_disk(agent)
+                totals.blocks_from_source += agent.metrics(counter)[counter]
+    return totals
+
+
+def _row(case: Case, totals: _Totals, idle: Sequence[_Totals]) -> TurnRow:
+    model, blocks = case.model, totals.blocks
+    peer_s = totals.peer_s - totals.elapsed_s * min(each.peer_s / each.elapsed_s for each in idle)
+    total_s = peer_s + totals.agent_s - totals.elapsed_s * min(each.agent_s / each.elapsed_s for each in idle)
     return TurnRow(
         source=case.source,
         transport=case.transport,
@@ -114,10 +155,11 @@ def measure(case: Case, disk_parent: Path | None = None) -> TurnRow:
         block_tokens=model.block_tokens,
         block_bytes=model.block_bytes,
         blocks=blocks // case.turns,
-        from_source=rounded(counted / case.turns / _blocks_of_turn(case)),
+        from_source=rounded(totals.blocks_from_source / case.turns / _blocks_of_turn(case)),
         loop_ms=rounded(total_s * 1e3 / case.turns),
-        peer_ms=rounded(spent_s[peer] * 1e3 / case.turns),
+        peer_ms=rounded(peer_s * 1e3 / case.turns),
         us_per_block=rounded(ratio(total_s * 1e6, blocks)),
+        gb_s=rounded(blocks * model.block_bytes / 1e9 / (totals.elapsed_s - case.turns * SETTLE_S)),
         ms_per_gb=rounded(ratio(total_s * 1e12, blocks * model.block_bytes)),
     )
 
@@ -135,6 +177,10 @@ def _start_cell(agents: Fleet, case: Case, prompts: list[Prompt], disk: str) -> 
         capacity = case.arena_prompts * case.pages * case.model.block_bytes
         return agents.start(name, capacity_bytes=capacity, transport=case.transport, settings=settings)
 
+    def fill(agent: LocalAgent) -> None:
+        agent.wait_for_peers(1)
+        _prefill(agent, case, [new_keys(case.prompt_blocks) for _ in range(case.arena_prompts + 1)])
+
     settings = {}
     if "disk" in case.source:
         disk_bytes = (case.turns + 1) * case.pages * max(case.model.block_bytes, DISK_BYTES_PER_BLOCK)
@@ -144,9 +190,8 @@ def _start_cell(agents: Fleet, case: Case, prompts: list[Prompt], disk: str) -> 
         _prefill(writer, case, prompts)
         writer.stop()
     cell = start("agent", settings | WRITE_THROUGH if settings and case.computes else settings), start("peer", {})
-    for agent in cell:
-        agent.wait_for_peers(1)
-        _prefill(agent, case, [new_keys(case.prompt_blocks) for _ in range(case.arena_prompts + 1)])
+    with ThreadPoolExecutor(len(cell)) as threads:
+        list(threads.map(fill, cell))
     return cell
 
 
@@ -201,20 +246,21 @@ def _turn(case: Case, replica: Replica, prompt: Prompt) -> int:
     return blocks
 
 
+def _sample_idle(agent: LocalAgent, peer: LocalAgent) -> _Totals:
+    time.sleep(SETTLE_S)
+    with _timed(agent, peer, totals := _Totals()):
+        time.sleep(IDLE_S)
+    return totals
+
+
 @contextlib.contextmanager
-def _loop_time(agents: list[LocalAgent], spent_s: dict[LocalAgent, float]) -> Iterator[None]:
-    """Add the event loop time that each agent takes in this context, beyond the least that it took while idle."""
-    idle_share = dict.fromkeys(agents, 1.0)
-    for _ in range(IDLE_SAMPLES):
-        began, before = time.monotonic(), {agent: _loop_seconds(agent) for agent in agents}
-        time.sleep(SETTLE_S)
-        for agent in agents:
-            share = (_loop_seconds(agent) - before[agent]) / (time.monotonic() - began)
-            idle_share[agent] = min(idle_share[agent], share)
-    began, before = time.monotonic(), {agent: _loop_seconds(agent) for agent in agents}
+def _timed(agent: LocalAgent, peer: LocalAgent, totals: _Totals) -> Iterator[None]:
+    """Add the duration of this context, and the agents' event loop time in it, to ``totals``."""
+    began, agent_s, peer_s = time.monotonic(), _loop_seconds(agent), _loop_seconds(peer)
     yield
-    for agent in agents:
-        spent_s[agent] += _loop_seconds(agent) - before[agent] - idle_share[agent] * (time.monotonic() - began)
+    totals.agent_s += _loop_seconds(agent) - agent_s
+    totals.peer_s += _loop_seconds(peer) - peer_s
+    totals.elapsed_s += time.monotonic() - began
 
 
 def _loop_seconds(agent: LocalAgent) -> float:

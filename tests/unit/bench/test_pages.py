@@ -10,6 +10,9 @@ import pytest
 from p2pkv.bench import ttft
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import at_most, make_report, times
+from p2pkv.bench.node import run as node
+from p2pkv.bench.node import turns
+from p2pkv.errors import P2PKVError
 from tests.unit.bench.test_ttft import Scene
 
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "write_benchmarks.py"
@@ -74,6 +77,28 @@ def test_losses_to_baselines_are_bold(script):
         "| TCP | 1MiB | Mooncake Store | 1 (1) | 2 (2) | **2.00** |",
         "| TCP | 1MiB | PeerCache | 4 (4) | 2 (2) | 0.50 |",
     ]
+
+
+def test_node_sections_survive_a_failed_cell(script, monkeypatch):
+    def measure(cases, disk):
+        """Return 10 ms for a turn and 20 us for a block."""
+        if cases[0].source == "prefill-to-disk":
+            raise P2PKVError("the disk is full")
+        for case in cases:
+            blocks = case.turns * case.prompt_blocks
+            totals = turns._Totals(0.01 * case.turns + 20e-6 * blocks, 0, 60, blocks, blocks)
+            yield turns._row(case, totals, [turns._Totals(elapsed_s=1)])
+
+    scheduler = [
+        node.SchedulerRow(model="dense", block_tokens=64, turn=turn, connector_ms=ms, vllm_ms=9)
+        for ms, turn in enumerate(("prefill", "load", "hbm_hit"))
+    ]
+    monkeypatch.setattr(node, "measure", measure)
+    monkeypatch.setattr(node, "measure_scheduler", lambda progress: scheduler)
+    assert "| disk | 40.7 | 40.7 | 133 | 40.7 |" in publish(script, "node", node=node.run())
+    assert "| disk | 17.7 | 46 | 11 (91 GB/s) | 4.77 (210 GB/s) |" in publish(script, "node_bytes")
+    assert "| dense, 64 tokens | 0.0 (9.0) | 1.0 (9.0) | 2.0 (9.0) |" in publish(script, "node_scheduler")
+    assert "| `node.failed_cases` | 1 |" in publish(script, "targets")
 
 
 def test_quick_runs_are_rejected(script, capsys):
