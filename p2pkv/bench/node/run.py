@@ -23,8 +23,12 @@ SMALL: Final = Model("dense", layers=1, block_bytes=8 << 10, ranks=8, window_tok
 """With blocks this small, bytes cost almost nothing."""
 REAL: Final = SMALL._replace(block_bytes=4 << 20)
 REAL_PROMPT_BLOCKS: Final = 384
-SHORT_PROMPT_BLOCKS: Final = 96
-"""The second length of a prompt of real blocks, which separates the cost per GB from the fixed cost of a turn."""
+QUICK_PROMPT_BLOCKS: Final = 96
+SHORT_PROMPT_BLOCKS: Final = 176
+"""The second length of a prompt of real blocks, which separates the cost per GB from the fixed cost of a turn.
+
+A shorter borrowed prompt would take fewer windows than the long one, because a window has a minimum number of blocks.
+"""
 SIZES: Final = {
     "small": (
         SMALL._replace(ranks=1),
@@ -62,11 +66,12 @@ def cases(sources: Collection[str], sizes: Collection[str], *, quick: bool) -> I
         for source in sources:
             remote = source in ("peer", "pages")
             for transport in ("tcp", "nixl") if remote and raw_nixl.installed() else ("tcp",):
-                if size == "real":
-                    if quick or remote or source == "disk":
-                        yield Case(source, transport, REAL, SHORT_PROMPT_BLOCKS, 3, 1 if quick else 3)
-                    if not quick:
-                        yield Case(source, transport, REAL, REAL_PROMPT_BLOCKS, 3, 3)
+                if size == "real" and quick:
+                    yield Case(source, transport, REAL, QUICK_PROMPT_BLOCKS, 3, 1)
+                elif size == "real":
+                    if remote or source == "disk":
+                        yield Case(source, transport, REAL, SHORT_PROMPT_BLOCKS, 3, 3)
+                    yield Case(source, transport, REAL, REAL_PROMPT_BLOCKS, 3, 3)
                 elif source != "prefill-to-disk":
                     turns = 3 if quick or source == "prefill" else 8
                     for model in (SMALL,) if quick or transport == "nixl" else SIZES[size]:
