@@ -54,8 +54,7 @@ index budget.
 """
 DELTAS_PER_FLUSH: Final = 64
 """Maximum number of block index deltas (batches of index changes) that this node gossips per flush interval. Remaining
-deltas are sent in later intervals. The limit allows about 100,000 index changes per second, and sending that many takes
-a fifth of the event loop's time.
+deltas are sent in later intervals. The limit allows about 100,000 index changes per second.
 """
 DELTAS_RECEIVED_PER_S: Final = 20_000
 """Maximum number of block index deltas per second that a node should receive from all peers combined. Processing this
@@ -466,8 +465,7 @@ class PeerNetwork:
         try:
             while self._core.pending:
                 frames, messages, events = self._core.take()
-                for payload, addresses in frames:
-                    self._datagrams.send(payload, addresses)
+                self._datagrams.send(frames)
                 for payload, address in messages:
                     self._control.send(address, payload)
                 for event in events:

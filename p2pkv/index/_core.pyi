@@ -82,8 +82,11 @@ class Pending:
     def record(self, keys: Buffer, told: bytes, tier: int, due: float) -> None:
         """Queue a move of these keys to ``tier``. ``told`` has one byte per key: the tier last published for it."""
 
-    def take(self, now: float, room: int, most: int) -> list[list[bytes]]:
-        """Dequeue at most ``room`` due changes in batches of ``most``. Each batch is packed keys, indexed by tier."""
+    def publish(self, published: PrefixIndex, now: float, room: int, most: int) -> list[tuple[int, list[bytes]]]:
+        """Apply at most ``room`` due changes to node 0 of ``published``, in batches of ``most``.
+
+        Return for each batch the resulting checksum, and the packed keys by tier, up to the last tier that has any.
+        """
 
     def restart(self, before: Sequence[tuple[int, bytes]]) -> None:
         """Queue the previously published (tier, keys) for immediate republication, and drop pending removals."""

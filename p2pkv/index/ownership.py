@@ -170,15 +170,10 @@ class OwnershipLog:
         """Return the changes to this node's set of KV blocks that are due to be sent to peers, grouped into at most
         ``deltas_max`` batches (deltas). Changes that do not fit are left for the next call.
         """
-        batches = self._pending.take(now, deltas_max * self._keys_per_delta, self._keys_per_delta)
-        return [self._publish(groups) for groups in batches]
-
-    def _publish(self, groups: list[bytes]) -> Delta:
-        for tier, keys in enumerate(groups):
-            if keys:
-                self._published.apply(_SELF, keys, tier)
-        self.seq += 1
-        return Delta(self.epoch, self.seq, self.checksum, _trimmed(groups))
+        first, most = self.seq + 1, self._keys_per_delta
+        batches = self._pending.publish(self._published, now, deltas_max * most, most)
+        self.seq += len(batches)
+        return [Delta(self.epoch, seq, checksum, keys) for seq, (checksum, keys) in enumerate(batches, first)]
 
     def restart(self, epoch: int) -> None:
         """Restart the log of this node's KV block changes under a new epoch number. All previously announced blocks are
@@ -196,12 +191,3 @@ class OwnershipLog:
         capsule has the same format as :attr:`PrefixIndex.entries`, and stores all entries under node number 0.
         """
         return self._published.entries
-
-
-def _trimmed(groups: list[bytes]) -> list[bytes]:
-    """Remove the trailing empty items from a list that holds one buffer of changed block keys per storage tier. The
-    result is an empty list if no tier has any keys.
-    """
-    while groups and not groups[-1]:
-        groups.pop()
-    return groups

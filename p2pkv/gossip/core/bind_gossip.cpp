@@ -61,9 +61,14 @@ void publish(Gossip& core, std::uint64_t seq, std::uint64_t checksum, const std:
 /// Returns and clears the core's pending frames, messages and events.
 nb::tuple take(Gossip& core) {
   nb::list frames, messages, events;
+  nb::list addresses;  // the frames of a broadcast share one list
+  const std::vector<gossip::ContactId>* listed = nullptr;
   for (const auto& frame : core.frames) {
-    nb::list addresses;
-    for (const gossip::ContactId id : *frame.to) addresses.append(core.address_of(id));
+    if (frame.to.get() != listed) {
+      listed = frame.to.get();
+      addresses = nb::list();
+      for (const gossip::ContactId id : *listed) addresses.append(core.address_of(id));
+    }
     frames.append(nb::make_tuple(bytes_of(*frame.payload), addresses));
   }
   for (const auto& message : core.messages)

@@ -1,17 +1,24 @@
 """The UDP socket for gossip. It encrypts outgoing frames and decrypts incoming frames, without interpreting their
 payloads.
 
+A burst of datagrams passes through the kernel in one system call per peer (UDP segmentation and receive offload). On
+the wire they are ordinary datagrams.
+
 Must be used only on the event loop's thread.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
 import logging
 import socket
+import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from time import monotonic
 from typing import Any, Final
 
@@ -23,9 +30,7 @@ from p2pkv.gossip.tasks import Tasks
 from p2pkv.wire.peer import Address
 
 READS_MAX: Final = 256
-"""Maximum number of datagrams to read each time the UDP socket becomes readable. The limit keeps other tasks on the
-event loop from being starved.
-"""
+"""Number of datagrams after which reading yields to the event loop, so that other tasks are not starved."""
 GATHER_S: Final = 0.005
 """Seconds to pause reading the UDP socket under load, so that datagrams are read in batches.
 
@@ -41,6 +46,15 @@ LOOK_UP_AGAIN_S: Final = 30.0
 """Initial seconds between DNS lookups of a peer's hostname. The interval doubles, up to :data:`LOOK_UP_MOST_S`."""
 LOOK_UP_MOST_S: Final = 480.0
 
+BURST_FRAMES: Final = 65_507 // FRAME_BYTES_MAX
+"""Maximum number of datagrams per system call. Together they must fit the largest UDP payload."""
+
+_UDP_SEGMENT: Final = 103  # from linux/udp.h
+_UDP_GRO: Final = 104
+_GRO_CONTROL_BYTES: Final = socket.CMSG_SPACE(4)
+_CANNOT_SEGMENT: Final = (errno.EIO, errno.EINVAL, errno.EMSGSIZE)
+"""Errors of a route that takes only single datagrams: it uses IPsec, lacks checksum offload, or has a small MTU."""
+
 SocketAddress = tuple[Any, ...]
 
 
@@ -51,6 +65,7 @@ class _Resolved:
     to: SocketAddress | None
     refresh_at: float = float("inf")  # an IP address never needs another lookup
     wait_s: float = LOOK_UP_AGAIN_S
+    segments: bool = True  # until the route refuses a burst
 
 
 class Datagrams:
@@ -88,6 +103,12 @@ class Datagrams:
         self._loop = asyncio.get_running_loop()
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+        self._buffer = memoryview(bytearray(1 << 16))
+        self._segments = False  # a kernel without the option would send a burst as one oversized datagram
+        with contextlib.suppress(OSError):
+            sock.getsockopt(socket.SOL_UDP, _UDP_SEGMENT)
+            self._segments = True
+            sock.setsockopt(socket.SOL_UDP, _UDP_GRO, 1)
         self._loop.add_reader(sock, self._readable)
 
     async def stop(self) -> None:
@@ -102,22 +123,40 @@ class Datagrams:
 
     # --- sending
 
-    def send(self, payload: bytes, addresses: list[str]) -> None:
-        """Encrypt a payload once and send it to every address. Datagrams that cannot be sent immediately are
-        dropped."""
-        frame = self._sealer.seal(payload)
-        sent = 0
+    def send(self, frames: Sequence[tuple[bytes, list[str]]]) -> None:
+        """Encrypt each payload once and send it to its addresses. Drop the datagrams that cannot be sent immediately.
+
+        Adjacent payloads of one size that share their list object form a burst. Retransmissions share none, so they
+        also repair the losses of a network that drops bursts.
+        """
+        for _, alike in groupby(frames, lambda frame: (len(frame[0]), id(frame[1]))):
+            payloads, addresses = zip(*alike, strict=True)
+            sealed = list(map(self._sealer.seal, payloads))
+            for start in range(0, len(sealed), BURST_FRAMES):
+                self._send_burst(sealed[start : start + BURST_FRAMES], addresses[0])
+
+    def _send_burst(self, frames: list[bytes], addresses: list[str]) -> None:
+        size, segments, sent = len(frames[0]), self._segments and len(frames) > 1, 0
+        control = [(socket.SOL_UDP, _UDP_SEGMENT, size.to_bytes(2, sys.byteorder))]
         for address in addresses:
             host = self._hosts.get(address) or self._resolve(address)
             if host.to is None:
                 continue
-            try:
-                self._sock.sendto(frame, host.to)
-                sent += 1
-            except OSError:  # full socket buffer, no route, or a local firewall rule
-                self._counters["frames_not_sent"] += 1
+            if segments and host.segments:
+                try:
+                    self._sock.sendmsg(frames, control, 0, host.to)
+                    sent += len(frames)
+                    continue
+                except OSError as error:
+                    host.segments = error.errno not in _CANNOT_SEGMENT
+            for frame in frames:
+                try:
+                    self._sock.sendto(frame, host.to)
+                    sent += 1
+                except OSError:  # full socket buffer, no route, or a local firewall rule
+                    self._counters["frames_not_sent"] += 1
         self._counters["frames_sent"] += sent
-        self._counters["frame_bytes_sent"] += sent * len(frame)
+        self._counters["frame_bytes_sent"] += sent * size
 
     def _resolve(self, address: str) -> _Resolved:
         """Resolve a peer's address. A hostname is resolved in the background, and datagrams to that host are dropped
@@ -172,19 +211,23 @@ class Datagrams:
             self._loop.remove_reader(self._sock)
             self._resume_timer = self._loop.call_later(GATHER_S, self._loop.add_reader, self._sock, self._readable)
         self._woken_at = now
-        for _ in range(READS_MAX):
+        left = READS_MAX
+        while left > 0:
             try:
-                data, source = self._sock.recvfrom(FRAME_BYTES_MAX + 1)
+                total, control, _, source = self._sock.recvmsg_into([self._buffer], _GRO_CONTROL_BYTES)
             except OSError:  # no more datagrams
                 break
-            self._counters["frame_bytes_received"] += len(data)
-            outcome = self._opener.open(data, now)
-            name = self._names.get(source) or self._name(source)
-            if isinstance(outcome, RejectReason):
-                self._on_rejected(outcome, data, name)
-            else:
-                self._counters["frames_received"] += 1
-                self._take(outcome.incarnation, name, outcome.payload)
+            self._counters["frame_bytes_received"] += total
+            name, burst = self._names.get(source) or self._name(source), self._buffer[:total].tobytes()
+            size = int.from_bytes(control[0][2], sys.byteorder) if control else 0
+            for frame in [burst[at : at + size] for at in range(0, total, size)] if size else (burst,):
+                left -= 1
+                outcome = self._opener.open(frame, now)
+                if isinstance(outcome, RejectReason):
+                    self._on_rejected(outcome, frame, name)
+                else:
+                    self._counters["frames_received"] += 1
+                    self._take(outcome.incarnation, name, outcome.payload)
         self._taken()
 
     def _name(self, source: SocketAddress) -> str:

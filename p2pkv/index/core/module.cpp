@@ -373,12 +373,18 @@ nb::list additions(const Pending& pending) {
   return by_tier;
 }
 
-nb::list take(Pending& pending, double now, std::size_t room, std::size_t most) {
+nb::list publish(Pending& pending, PrefixIndex& published, double now, std::size_t room, std::size_t most) {
   nb::list batches;
   for (const Pending::Groups& groups : pending.take(now, room, std::max<std::size_t>(1, most))) {
-    nb::list batch;
-    for (const std::string& keys : groups) batch.append(nb::bytes(keys.data(), keys.size()));
-    batches.append(batch);
+    std::uint32_t end = kTierMax + 1;
+    while (groups[end - 1].empty()) --end;  // no batch is empty
+    nb::list by_tier;
+    for (std::uint32_t tier = 0; tier < end; ++tier) {
+      const std::string& keys = groups[tier];
+      if (!keys.empty()) published.apply(0, Keys(keys.data(), keys.size() / sizeof(Key)), tier);
+      by_tier.append(nb::bytes(keys.data(), keys.size()));
+    }
+    batches.append(nb::make_tuple(published.checksum(0), by_tier));
   }
   return batches;
 }
@@ -437,7 +443,7 @@ NB_MODULE(_core, m) {
   nb::class_<Pending>(m, "Pending")
       .def(nb::init<>())
       .def("record", record, "keys"_a, "told"_a, "tier"_a, "due"_a)
-      .def("take", take, "now"_a, "room"_a, "most"_a)
+      .def("publish", publish, "published"_a, "now"_a, "room"_a, "most"_a)
       .def("restart", restart, "before"_a)
       .def("additions", additions)
       .def("growth", &Pending::growth)

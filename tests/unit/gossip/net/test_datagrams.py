@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections import Counter
 
 import pytest
@@ -59,17 +60,57 @@ async def test_frame_reaches_all_recipients(host: str, others: int) -> None:
         one, *rest = ends
         addresses = [end.address for end in rest]
         for number in range(3):
-            one.datagrams.send(b"frame %d" % number, addresses)
+            one.datagrams.send([(b"frame %d" % number, addresses)])
         for end in rest:
             await end.until(3)
             assert sorted(end.got) == [(one.incarnation, one.address, b"frame %d" % number) for number in range(3)]
         assert one.counters["frames_sent"] == 3 * others and one.counters["frames_not_sent"] == 0
-        rest[0].datagrams.send(b"back", [one.address])
+        rest[0].datagrams.send([(b"back", [one.address])])
         await one.until(1)
         assert one.got == [(rest[0].incarnation, rest[0].address, b"back")]
     finally:
         for end in ends:
             await end.close()
+
+
+SO_NO_CHECK = 11  # the kernel refuses to segment datagrams without checksums
+BURST = [bytes([n]) * size for n, size in enumerate([1_300, *[1_350] * 60, 700, 700, 20])]
+
+
+@pytest.mark.parametrize("refused", [False, True])
+async def test_burst_arrives_as_separate_frames_with_and_without_offload(refused: bool) -> None:
+    one, other = Endpoint("127.0.0.1", 1), Endpoint("127.0.0.1", 2)
+    one.datagrams._sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, refused)
+    try:
+        with socket.socket(type=socket.SOCK_DGRAM) as plain:  # as in earlier releases
+            plain.bind(("127.0.0.1", 0))
+            plain.settimeout(30)
+            addresses = [other.address, f"127.0.0.1:{plain.getsockname()[1]}"]
+            one.datagrams.send([(payload, addresses) for payload in BURST])
+            opener = Opener(public(), "c", 0.0)
+            opened = {opener.open(plain.recv(1 << 16), 0.0) for _ in BURST}
+        assert opened == {(one.incarnation, payload) for payload in BURST}
+        await other.until(len(BURST))
+        assert sorted(payload for _, _, payload in other.got) == BURST
+        assert one.counters["frames_sent"] == 2 * other.counters["frames_received"] == 2 * len(BURST)
+        assert one.counters["frame_bytes_sent"] == 2 * other.counters["frame_bytes_received"]
+        assert one.datagrams._hosts[other.address].segments != refused
+    finally:
+        await one.close()
+        await other.close()
+
+
+async def test_empty_and_oversized_datagrams_are_malformed() -> None:
+    one, other = Endpoint("127.0.0.1", 1), Endpoint("127.0.0.1", 2)
+    try:
+        for size in 0, 60_000:
+            one.datagrams._sock.sendto(bytes(size), other.listener.getsockname())
+        one.datagrams.send([(b"valid", [other.address])])
+        await other.until(1)
+        assert other.counters["frames_malformed"] == 2
+    finally:
+        await one.close()
+        await other.close()
 
 
 async def test_frequent_frames_are_read_in_batches(
@@ -79,7 +120,7 @@ async def test_frequent_frames_are_read_in_batches(
     monkeypatch.setattr(datagrams, "GATHER_S", 0.05)  # so that a busy machine passes too
     try:
         for number in range(300):
-            one.datagrams.send(b"%d" % number, [other.address])
+            one.datagrams.send([(b"%d" % number, [other.address])])
             for _ in range(10):
                 await asyncio.sleep(0)
         await other.until(300)
@@ -87,7 +128,7 @@ async def test_frequent_frames_are_read_in_batches(
         assert other.batches < 150
         await asyncio.sleep(0.1)  # idle, so the next frame is read immediately
         batches = other.batches
-        one.datagrams.send(b"late", [other.address])
+        one.datagrams.send([(b"late", [other.address])])
         await other.until(301)
         assert other.batches == batches + 1
     finally:
@@ -112,12 +153,12 @@ async def test_callback_exception_does_not_stop_receiving(monkeypatch: pytest.Mo
     monkeypatch.setattr(other.datagrams, "_take", take)
     try:
         for round_ in range(1, 6):  # both while batching and while not
-            one.datagrams.send(b"trouble", [other.address])
+            one.datagrams.send([(b"trouble", [other.address])])
             async with asyncio.timeout(30):
                 while failures < round_:
                     other.received.clear()
                     await other.received.wait()
-        one.datagrams.send(b"well", [other.address])
+        one.datagrams.send([(b"well", [other.address])])
         await other.until(1)
     finally:
         asyncio.get_running_loop().set_exception_handler(None)
@@ -132,7 +173,7 @@ async def test_hostnames_are_resolved_and_refreshed() -> None:
         addresses = [named, "no such name:1", "127.0.0.1:9", other.address]
         async with asyncio.timeout(10.0):
             while len(other.got) < 4:
-                one.datagrams.send(b"x", addresses)
+                one.datagrams.send([(b"x", addresses)])
                 await asyncio.sleep(0.02)
         # After a node moves, its cached address is used until the name has been resolved again.
         one.datagrams._hosts[named].to = ("127.0.0.1", 9)
@@ -143,7 +184,7 @@ async def test_hostnames_are_resolved_and_refreshed() -> None:
         count = len(other.got)
         async with asyncio.timeout(10.0):
             while len(other.got) == count:
-                one.datagrams.send(b"x", [named])
+                one.datagrams.send([(b"x", [named])])
                 await asyncio.sleep(0.02)
     finally:
         await one.close()
@@ -156,7 +197,7 @@ async def test_unknown_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> N
         with caplog.at_level(logging.WARNING):
             async with asyncio.timeout(30):
                 while one.counters["frames_unknown_key"] < 5:
-                    other.datagrams.send(b"x", [one.address])
+                    other.datagrams.send([(b"x", [one.address])])
                     await asyncio.sleep(0.005)
         assert not one.got and caplog.text.count(f"{other.address}: it is encrypted with an unknown cell key") == 1
     finally:
