@@ -14,6 +14,14 @@ std::string place_of(const Block& block) {
     return place.append(block.key());
 }
 
+// Guess where a walk of the eviction order will soon be: a prompt's blocks are usually adjacent in memory too (slab.hpp).
+[[gnu::always_inline]] inline void prefetch_hotter(const Block& block) {
+    constexpr uintptr_t kAhead = 12;
+    const auto here = reinterpret_cast<uintptr_t>(&block);
+    const uintptr_t guess = here + kAhead * (reinterpret_cast<uintptr_t>(block.order.after) - here);
+    for (size_t at = 0; at < sizeof(Block); at += 64) __builtin_prefetch(reinterpret_cast<const void*>(guess + at));
+}
+
 }  // namespace
 
 Block* Store::at_place(std::string_view place) const {
@@ -52,13 +60,18 @@ std::vector<std::string> Store::hot(uint64_t id, size_t limit, std::string_view 
 Blocks Store::cool(double share) {
     Blocks out;
     const std::lock_guard lock(mutex_);
-    std::unordered_set<const Block*> reported;
-    for (BlockRef& block : chosen_cold_)
-        if (block->cold && reported.insert(block.get()).second) out.push_back(std::move(block));
+    for (BlockRef& block : chosen_cold_) {
+        if (!block->cold) continue;
+        block->cold = false;  // briefly, so that a block that was chosen twice is reported once
+        out.push_back(std::move(block));
+    }
+    for (const BlockRef& block : out) block->cold = true;
     chosen_cold_.clear();
     for (const auto& size : sizes_)
-        size->lru.cool(static_cast<size_t>(share * static_cast<double>(size->lru.size())),
-                       [&](Block& block) { out.push_back(slots_.occupant(block)); });
+        size->lru.cool(static_cast<size_t>(share * static_cast<double>(size->lru.size())), [&](Block& block) {
+            prefetch_hotter(block);
+            out.push_back(slots_.occupant(block));
+        });
     return out;
 }
 
@@ -159,6 +172,7 @@ size_t Store::choose_next(uint64_t id, size_t most, const Keeps& keeps) {
     std::vector<Block*> blocks;
     std::vector<uint64_t> keys;
     for (Block* block = lru.first_not_chosen(); block != nullptr && blocks.size() < most; block = lru.hotter(*block)) {
+        prefetch_hotter(*block);
         blocks.push_back(block);
         keys.push_back(index::index_key(block->space_id, block->key()));
     }

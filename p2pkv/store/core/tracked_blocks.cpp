@@ -18,7 +18,8 @@ template <class Visit>
 void TrackedBlocks::each(IndexKeys keys, Visit&& visit) const {
     constexpr size_t kAhead = 16;
     for (size_t i = 0; i < keys.size(); ++i) {
-        if (i + kAhead < keys.size()) shards_[shard_of(keys[i + kAhead])].prefetch(keys[i + kAhead]);
+        if (const size_t far = i + 2 * kAhead; far < keys.size()) shards_[shard_of(keys[far])].prefetch(keys[far]);
+        if (const Entry* soon = i + kAhead < keys.size() ? find(keys[i + kAhead]) : nullptr) __builtin_prefetch(&soon->kept);
         visit(i, find(keys[i]));
     }
 }
