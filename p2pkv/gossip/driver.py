@@ -52,6 +52,8 @@ SLOW_TICK_S: Final = 1.0
 """Interval in seconds for closing idle connections, refreshing DNS names, checking the key file and dividing the
 index budget.
 """
+TIMER_SLACK_S: Final = 0.0015
+"""uvloop rounds both its clock and a delay to milliseconds. A timer that fired that early would spin until it is due."""
 DELTAS_PER_FLUSH: Final = 64
 """Maximum number of block index deltas (batches of index changes) that this node gossips per flush interval. Remaining
 deltas are sent in later intervals. The limit allows about 100,000 index changes per second.
@@ -480,7 +482,8 @@ class PeerNetwork:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = due
-            self._timer = asyncio.get_running_loop().call_later(max(0.0, due - monotonic()), self._on_timer)
+            loop, delay_s = asyncio.get_running_loop(), due - monotonic()
+            self._timer = loop.call_later(delay_s + TIMER_SLACK_S if delay_s > 0 else 0, self._on_timer)
 
     def _on_event(self, kind: str, node: int, slot: int, number: int, text: str) -> None:
         if kind in ("warning", "error"):
