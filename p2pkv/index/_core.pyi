@@ -79,23 +79,24 @@ class PrefixIndex:
 class Pending:
     """The changes that an ownership log has not published yet (see ``core/pending.hpp``)."""
 
-    def record(self, keys: Buffer, told: bytes, tier: int, due: float) -> None:
-        """Queue a move of these keys to ``tier``. ``told`` has one byte per key: the tier last published for it."""
+    def __init__(self, sets: PrefixIndex) -> None:
+        """Keep the published entries in node 0 of the empty index ``sets``, and the recorded ones in node 1."""
 
-    def publish(self, published: PrefixIndex, now: float, room: int, most: int) -> list[tuple[int, list[bytes]]]:
-        """Apply at most ``room`` due changes to node 0 of ``published``, in batches of ``most``.
+    def record(self, keys: Buffer, tier: int, due: float) -> None:
+        """Queue a move of these keys to ``tier``."""
+
+    def publish(self, now: float, room: int, most: int) -> list[tuple[int, list[bytes]]]:
+        """Publish at most ``room`` due changes in batches of ``most``.
 
         Return for each batch the resulting checksum, and the packed keys by tier, up to the last tier that has any.
         """
 
-    def restart(self, before: Sequence[tuple[int, bytes]]) -> None:
-        """Queue the previously published (tier, keys) for immediate republication, and drop pending removals."""
+    def restart(self, before: Buffer) -> None:
+        """Empty the published set, whose keys are ``before``, and queue those for immediate publication."""
 
-    def additions(self) -> list[bytes]:
-        """Return the packed keys that wait to be published, indexed by tier. Removals are omitted."""
-
-    def growth(self) -> list[int]:
-        """Return how much the number of published entries will change, indexed by tier. Item 0 is meaningless."""
+    @property
+    def queued(self) -> int:
+        """The number of queued keys, including those whose change was cancelled."""
 
     def __len__(self) -> int: ...
 

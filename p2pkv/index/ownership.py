@@ -47,6 +47,8 @@ SETTLED_SHARE: Final = 0.02
 """Maximum ratio of unpublished changes to published entries at which a log counts as settled."""
 
 _SELF: Final = 0
+_RECORDED: Final = 1
+"""The node under which the log's index lists the entries as they will be once all changes are published."""
 _TIERS: Final = (Tier.HBM, Tier.DRAM, Tier.SSD, Tier.SHARED)
 
 
@@ -91,19 +93,19 @@ class OwnershipLog:
         self._hold_s = hold_ms / 1000
         self._keys_per_delta = keys_per_delta
         # The native index takes about 21 bytes per entry, updates its checksum incrementally, and grows without pauses.
-        self._published = PrefixIndex(max_nodes=1)
-        self._pending = Pending()
+        self._sets = PrefixIndex(max_nodes=2)
+        self._pending = Pending(self._sets)
 
     def __len__(self) -> int:
         """Return the number of (block key, tier) entries that this node currently advertises to its peers."""
-        return self._published.count(_SELF)
+        return self._sets.count(_SELF)
 
     @property
     def checksum(self) -> int:
         """The checksum of all (block key, tier) entries that this node advertises to its peers, as of the most recently
         published batch of changes.
         """
-        return self._published.checksum(_SELF)
+        return self._sets.checksum(_SELF)
 
     def record(self, keys: Iterable[int], tier: Tier, now: float) -> None:
         """Record that the blocks with the given keys are now in ``tier``. Only the latest unpublished change of each
@@ -142,36 +144,27 @@ class OwnershipLog:
         return len(self._pending) <= SETTLED_SHARE * len(self)
 
     def _queue(self, keys: bytes, tier: int, now: float) -> None:
-        self._pending.record(keys, self._published.tiers(_SELF, keys), tier, now + self._hold_s)
+        self._pending.record(keys, tier, now + self._hold_s)
 
     def _keep_within_share(self, now: float) -> None:
         """Make the sampling coarser until the entries fit in the share, once all pending changes are published."""
-        while len(self) + len(self._pending) > self.share:
-            published, growth = self._published.count_by_tier(_SELF), self._pending.growth()
-            selected = {tier: published[tier - 1] + growth[tier] for tier in _TIERS}
-            if sum(selected.values()) <= self.share:
-                return
-            held = [count * self.sampling.stride_of(tier) for tier, count in selected.items()]
+        while self._sets.count(_RECORDED) > self.share:
+            selected = zip(_TIERS, self._sets.count_by_tier(_RECORDED), strict=True)
+            held = [count * self.sampling.stride_of(tier) for tier, count in selected]
             self._resample(choose_sampling(held, self.share).at_least(self.sampling), now)
 
     def _resample(self, sampling: Sampling, now: float) -> None:
         """Change the sampling, and withdraw the published and pending entries that it does not select."""
         self.sampling = sampling
-        pending = self._pending.additions()
-        for tier, keys in self._published.snapshot(_SELF):
+        for tier, keys in self._sets.snapshot(_RECORDED):
             self._queue(split_sample(keys, sampling.stride_of(tier))[1], Tier.GONE, now)
-        for tier in _TIERS:  # a pending move to another tier overrides the decision about the published entry
-            selected, others = split_sample(pending[tier], sampling.stride_of(tier))
-            self._queue(others, Tier.GONE, now)
-            if sampling.stride_of(tier) == 1:
-                self._queue(selected, tier, now)
 
     def poll(self, now: float, *, deltas_max: int = 64) -> list[Delta]:
         """Return the changes to this node's set of KV blocks that are due to be sent to peers, grouped into at most
         ``deltas_max`` batches (deltas). Changes that do not fit are left for the next call.
         """
         first, most = self.seq + 1, self._keys_per_delta
-        batches = self._pending.publish(self._published, now, deltas_max * most, most)
+        batches = self._pending.publish(now, deltas_max * most, most)
         self.seq += len(batches)
         return [Delta(self.epoch, seq, checksum, keys) for seq, (checksum, keys) in enumerate(batches, first)]
 
@@ -179,15 +172,13 @@ class OwnershipLog:
         """Restart the log of this node's KV block changes under a new epoch number. All previously announced blocks are
         queued to be announced to peers again immediately.
         """
-        before = self._published.snapshot(_SELF)
-        self._published.remove_node(_SELF)
         self.epoch = epoch
         self.seq = 0
-        self._pending.restart(before)
+        self._pending.restart(b"".join(keys for _, keys in self._sets.snapshot(_SELF)))
 
     @property
     def entries(self) -> object:
         """A PyCapsule through which native code reads the (block key, tier) entries that this node has published. The
         capsule has the same format as :attr:`PrefixIndex.entries`, and stores all entries under node number 0.
         """
-        return self._published.entries
+        return self._sets.entries

@@ -356,43 +356,16 @@ nb::object entries(nb::handle self) {
   });
 }
 
-void record(Pending& pending, nb::handle keys, nb::bytes told, std::uint32_t tier, double due) {
-  const KeysBuffer buffer(keys);
-  if (told.size() != buffer.keys().size() || tier > kTierMax) throw Invalid("record needs a valid tier for each key");
-  for (std::size_t i = 0; i < told.size(); ++i) {
-    const auto published = static_cast<unsigned char>(told.c_str()[i]);
-    if (published > kTierMax) throw Invalid("record needs a valid tier for each key");
-    if (i + 16 < told.size()) pending.prefetch(buffer.keys()[i + 16]);
-    pending.record(buffer.keys()[i], tier, published, due);
-  }
-}
-
-nb::list additions(const Pending& pending) {
-  nb::list by_tier;
-  for (const std::string& keys : pending.additions()) by_tier.append(nb::bytes(keys.data(), keys.size()));
-  return by_tier;
-}
-
-nb::list publish(Pending& pending, PrefixIndex& published, double now, std::size_t room, std::size_t most) {
+nb::list publish(Pending& pending, double now, std::size_t room, std::size_t most) {
   nb::list batches;
-  for (const Pending::Groups& groups : pending.take(now, room, std::max<std::size_t>(1, most))) {
-    std::uint32_t end = kTierMax + 1;
-    while (groups[end - 1].empty()) --end;  // no batch is empty
+  for (const auto& [checksum, keys] : pending.publish(now, room, std::max<std::size_t>(1, most))) {
+    std::size_t end = keys.size();
+    while (keys[end - 1].empty()) --end;  // no batch is empty
     nb::list by_tier;
-    for (std::uint32_t tier = 0; tier < end; ++tier) {
-      const std::string& keys = groups[tier];
-      if (!keys.empty()) published.apply(0, Keys(keys.data(), keys.size() / sizeof(Key)), tier);
-      by_tier.append(nb::bytes(keys.data(), keys.size()));
-    }
-    batches.append(nb::make_tuple(published.checksum(0), by_tier));
+    for (std::size_t tier = 0; tier < end; ++tier) by_tier.append(nb::bytes(keys[tier].data(), keys[tier].size()));
+    batches.append(nb::make_tuple(checksum, by_tier));
   }
   return batches;
-}
-
-void restart(Pending& pending, const std::vector<std::pair<std::uint32_t, nb::bytes>>& before) {
-  std::vector<std::pair<std::uint32_t, Keys>> groups;
-  for (const auto& [tier, keys] : before) groups.emplace_back(tier, Keys(keys.c_str(), keys.size() / sizeof(Key)));
-  pending.restart(groups);
 }
 
 }  // namespace
@@ -441,12 +414,13 @@ NB_MODULE(_core, m) {
       .def_prop_ro("entries", entries);
 
   nb::class_<Pending>(m, "Pending")
-      .def(nb::init<>())
-      .def("record", record, "keys"_a, "told"_a, "tier"_a, "due"_a)
-      .def("publish", publish, "published"_a, "now"_a, "room"_a, "most"_a)
-      .def("restart", restart, "before"_a)
-      .def("additions", additions)
-      .def("growth", &Pending::growth)
+      .def(nb::init<PrefixIndex&>(), "sets"_a, nb::keep_alive<1, 2>())
+      .def("record",
+           [](Pending& pending, nb::handle keys, std::uint32_t tier, double due) { pending.record(KeysBuffer(keys).keys(), tier, due); },
+           "keys"_a, "tier"_a, "due"_a)
+      .def("publish", publish, "now"_a, "room"_a, "most"_a)
+      .def("restart", [](Pending& pending, nb::handle before) { pending.restart(KeysBuffer(before).keys()); }, "before"_a)
+      .def_prop_ro("queued", &Pending::queued)
       .def("__len__", &Pending::size);
 
   nb::class_<KeyTags>(m, "KeyTags")

@@ -86,6 +86,7 @@ class PrefixIndex {
   Stats stats() const;
 
  private:
+  friend class Pending;
   friend class Holdings;
 
   struct Node {

@@ -50,16 +50,19 @@ std::size_t PrefixIndex::apply(std::int64_t node, const Keys& keys, std::int64_t
 std::size_t PrefixIndex::apply_locked(std::uint32_t node, const Keys& keys, std::uint32_t tier) {
   const std::size_t slice = tier == 0 ? kRemovedPerSlice : kKeysPerSlice;
   std::size_t changed = 0;
+  bool probes_each = true;  // whether the last slice needed the bucket of each key, or only of one per page
   for (std::size_t from = 0; from < keys.size();) {
     const std::size_t end = std::min(from + slice, keys.size());
     prepare(tier != 0);
     // Prefetch one slice ahead, so that the lock is not held during cache misses.
-    for (std::size_t i = from == 0 ? 0 : end; i < std::min(end + slice, keys.size()); ++i) table_.prefetch(keys[i]);
+    const std::size_t ahead = std::min(end + (probes_each ? slice : 1), keys.size()), keys_before = table_.keys();
+    for (std::size_t i = from == 0 ? 0 : end; i < ahead; ++i) table_.prefetch(keys[i]);
     const std::lock_guard lock(lock_);
     node_locked(node);
     Walk walk(pages_, table_, keys, from);
     KeyRun run;
-    while (walk.next(run, end)) {
+    std::size_t runs = 0;
+    for (; walk.next(run, end); ++runs) {
       if (run.found()) {
         changed += tier == 0 ? remove_entries(node, run.page, run.mask()) : add_entries(node, run.page, run.mask(), tier);
       } else if (tier != 0) {
@@ -68,6 +71,7 @@ std::size_t PrefixIndex::apply_locked(std::uint32_t node, const Keys& keys, std:
         walk.skip_to(run.from + run.count);
       }
     }
+    probes_each = runs > 2 || table_.keys() != keys_before;
     from = end;
   }
   return changed;

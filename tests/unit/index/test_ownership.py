@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterable
 
 import pytest
@@ -62,7 +63,7 @@ def test_deltas_are_bounded_and_the_rest_follows() -> None:
 
 
 def test_backlog_is_published_completely_under_new_changes() -> None:
-    """Both cancelled changes and those taken from behind newer ones leave gaps in the queue, which are closed."""
+    """Cancelled changes leave stale keys in the queue, and due changes are taken from behind newer ones."""
     log, announced = OwnershipLog(1), []
     log.record(range(600_000), Tier.DRAM, 0.0)
     log.record(range(50_000, 550_000), Tier.GONE, 0.0)
@@ -104,7 +105,7 @@ def test_overloaded_log_publishes_a_steady_share_of_the_store() -> None:
         log.poll(step, deltas_max=5)
         shares.append(len(log) / 4_000)
     assert min(shares[10:]) > 0.6, "the share should stay near 62 % without oscillating"
-    published_keys = {key for _, keys in log._published.snapshot(0) for key in unpack_keys(keys)}
+    published_keys = {key for _, keys in log._sets.snapshot(0) for key in unpack_keys(keys)}
     assert published_keys <= set(range(90 * 400, 100 * 400)), "evicted blocks should no longer be published"
 
 
@@ -174,3 +175,43 @@ def test_large_backlog_loses_no_change_while_it_grows_and_shrinks() -> None:
     log.record(keys[99::100], Tier.HBM, 0.0)
     changes = [(tier, key) for delta in log.poll(1e3) for tier, group in entries(delta) for key in group]
     assert sorted(changes) == [(Tier.HBM, key) for key in keys[99::100]]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_overlapping_ranges_and_repeated_keys_are_published_once(seed: int) -> None:
+    rng, log, replica = random.Random(seed), OwnershipLog(1), PrefixIndex(max_nodes=1)
+    recorded, published = [0] * 1_000, [0] * 1_000
+    for step in range(320):
+        for _ in range(rng.randrange(4) if step < 300 else 0):
+            first, tier = rng.randrange(700), rng.choice([Tier.GONE, *Tier])
+            keys = [*range(first, first + rng.randrange(300))][:: rng.choice([1, 1, 3, -1])] * rng.choice([1, 2])
+            log.record(keys, tier, step / 10)
+            for key in keys:
+                recorded[key] = tier
+        if step % 100 == 50:
+            log.restart(step)
+            replica.remove_node(0)
+            published = [0] * 1_000
+        for delta in log.poll(step / 10, deltas_max=rng.randint(1, 4)):
+            for tier, keys in entries(delta):
+                replica.apply(0, pack_keys(keys), tier)
+                for key in keys:
+                    assert published[key] != tier == recorded[key]
+                    published[key] = tier
+            assert replica.checksum(0) == delta.checksum
+        assert log.checksum == replica.checksum(0)
+        assert len(log._pending) == sum(a != b for a, b in zip(recorded, published, strict=True))
+    assert published == recorded and log._pending.queued == 0
+
+
+def test_queue_stays_bounded_while_the_same_blocks_come_and_go() -> None:
+    log = OwnershipLog(1)
+    for _ in range(100):
+        log.record(range(1_000), Tier.GONE, 0.0)
+        log.record(range(1_000), Tier.DRAM, 0.0)
+        assert log._pending.queued < 40_000
+    for first in range(1_000, 100_000, 1_000):
+        log.record(range(first, first + 1_000), Tier.DRAM, 0.0)
+        log.record(range(first, first + 1_000), Tier.GONE, 0.0)
+        assert log._pending.queued < 40_000
+    assert [key for delta in log.poll(1.0) for key in entries(delta)[0][1]] == [*range(1_000)]
