@@ -1,6 +1,6 @@
 """Tables by index key that are read and written a range of blocks at a time. This module performs no I/O.
 
-Keys are packed (:func:`p2pkv.index.hashing.pack_keys`). A key takes 32 to 64 bytes, and no Python object.
+Keys are packed (:func:`p2pkv.index.hashing.pack_keys`). A key takes 48 to 96 bytes, and no Python object.
 """
 
 from __future__ import annotations
