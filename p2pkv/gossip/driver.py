@@ -53,7 +53,7 @@ SLOW_TICK_S: Final = 1.0
 index budget.
 """
 TIMER_SLACK_S: Final = 0.0015
-"""uvloop rounds both its clock and a delay to milliseconds. A timer that fired that early would spin until it is due."""
+"""uvloop rounds its clock and each delay to milliseconds. A timer that fired early would spin until it is due."""
 DELTAS_PER_FLUSH: Final = 64
 """Maximum number of block index deltas (batches of index changes) that this node gossips per flush interval. Remaining
 deltas are sent in later intervals. The limit allows about 100,000 index changes per second.
