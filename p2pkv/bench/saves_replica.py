@@ -190,16 +190,16 @@ class Replica:
         # A lookup costs event loop time, so the copies are awaited first.
         wait_until("the pages to be copied", lambda: self.device.copied_bytes >= self._due_bytes)
         pause_s, deadline = 0.01, time.monotonic() + WAIT_S
-        while not self._find(key, deadline).local:
+        while not self._find([key], deadline).local:
             time.sleep(pause_s := 2 * pause_s)
 
-    def wait_until_known(self, key: bytes) -> None:
-        """Wait until the agent knows a holder of a block."""
-        wait_until("a block to be announced", lambda: self._find(key, request_deadline()).anywhere > 0)
+    def wait_until_known(self, keys: list[bytes]) -> None:
+        """Wait until the agent knows a holder of every block. A backlog is announced newest first."""
+        wait_until("a prompt to be announced", lambda: self._find(keys, request_deadline()).anywhere == len(keys))
 
-    def _find(self, key: bytes, deadline: float) -> Matched:
-        """Look up a block of the last group, unseen by the statistics and the eviction policy."""
-        query = MatchKeys(self._layouts[-1].namespace, [key], False, for_peer=True)
+    def _find(self, keys: list[bytes], deadline: float) -> Matched:
+        """Look up blocks of the last group, unseen by the statistics and the eviction policy."""
+        query = MatchKeys(self._layouts[-1].namespace, keys, False, for_peer=True)
         return self._connection().request(query, Matched, deadline=deadline)
 
     def _connection(self) -> Connection:

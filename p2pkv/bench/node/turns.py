@@ -132,7 +132,8 @@ def _run_turns(case: Case, prompts: list[Prompt], agent: LocalAgent, peer: Local
             with _placed(case, batch, agent, peer):
                 _wait_for_disk(agent)
                 if case.source in ("peer", "pages"):
-                    replica.wait_until_known(batch[-1][-1])
+                    for prompt in batch:
+                        replica.wait_until_known(prompt)
                 time.sleep(SETTLE_S)
                 totals.blocks_from_source -= agent.metrics(counter)[counter]
                 with _timed(agent, peer, totals):
