@@ -20,5 +20,5 @@ def test_random_kills_give_no_wrong_byte(cluster, kind):
 
 def test_random_kills_give_wrong_bytes_without_the_fence(cluster):
     with pytest.raises(AssertionError, match="WRONG KV") as caught:
-        kill_at_random(cluster, TCP, 200, SEED, "no-fence")  # a damaged block is often evicted before it is read
+        kill_at_random(cluster, TCP, 200, SEED, "no-fence")  # stops at the first wrong block
     print(caught.value)
