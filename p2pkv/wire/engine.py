@@ -242,6 +242,9 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
 
     ``more`` is true if the engine may look up the prompt's next blocks after a hit on all of these. The batches then
     count as one use. ``unplaced`` is true if blocks that the engine cannot name may precede ``before`` and ``keys``.
+
+    ``reported`` is true if the agent must not count computed tokens from this lookup, because REPORT_PREFILL or another
+    lookup covers the same tokens.
     """
 
     namespace: U64
@@ -255,6 +258,7 @@ class MatchKeys(msgspec.Struct, frozen=True, array_like=True):
     for_peer: bool = False
     more: bool = False
     unplaced: bool = False
+    reported: bool = False
 
 
 class NodeMatch(msgspec.Struct, frozen=True, array_like=True):
@@ -286,6 +290,32 @@ class Matched(msgspec.Struct, frozen=True, array_like=True):
     anywhere: U32
     nodes: Annotated[list[NodeMatch], Meta(max_length=NODES_MAX)]
     statuses: PerKey = b""
+
+
+PREFILL_REPORTS: Final = "prefill-reports"
+"""Feature of an agent that accepts REPORT_PREFILL."""
+MISSED_RUNS_MAX: Final = 1_024
+CAUSES_MAX: Final = 32
+
+
+class MissedBlocks(msgspec.Struct, frozen=True, array_like=True):
+    """Blocks of one prompt that an engine computes because its lookup did not find them."""
+
+    namespace: U64
+    keys: Hashes
+
+
+class ReportPrefill(msgspec.Struct, frozen=True, array_like=True):
+    """An engine's report of the prompt tokens that it has scheduled since its last report. The response is OK.
+
+    Each token is in one field. ``cached_tokens`` were loaded, or were in the engine's own cache. ``computed`` has the
+    tokens whose cause the engine knows, by cause. The agent finds the causes for ``missed``, so the engine must report
+    these blocks before it shares them.
+    """
+
+    cached_tokens: U64
+    computed: Annotated[dict[Name, U64], Meta(max_length=CAUSES_MAX)]
+    missed: Annotated[list[MissedBlocks], Meta(max_length=MISSED_RUNS_MAX)]
 
 
 class Prefetch(msgspec.Struct, frozen=True, array_like=True):
@@ -385,6 +415,7 @@ CODEC: Final = Codec(
         EngineType.RELEASE: ReleaseLease,
         EngineType.MATCH: MatchKeys,
         EngineType.MATCHED: Matched,
+        EngineType.REPORT_PREFILL: ReportPrefill,
         EngineType.OK: Ok,
         EngineType.PREFETCH: Prefetch,
         EngineType.REPLICATE: Replicate,

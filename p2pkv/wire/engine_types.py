@@ -38,6 +38,7 @@ class EngineType(enum.IntEnum):
     RETENTION_ENDED = 91
     PIN = 92
     PINNED = 93
+    REPORT_PREFILL = 94
     ERROR = 95
     ASK_FABRIC = 96
     FABRIC = 97

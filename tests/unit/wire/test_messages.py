@@ -209,6 +209,12 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
             u32,
             st.lists(st.builds(engine.NodeMatch, u64, u32, u32, u32, u32, u32), max_size=3),
         ),
+        st.builds(
+            engine.ReportPrefill,
+            u64,
+            st.dictionaries(names, u64, max_size=3),
+            st.lists(st.builds(engine.MissedBlocks, u64, hashes), max_size=2),
+        ),
         st.builds(engine.Prefetch, u64, hashes, u32),
         st.builds(engine.Replicate, u64, hashes, st.lists(u64, min_size=1, max_size=3)),
         st.builds(engine.Replicated, slots, slots, st.lists(names, max_size=3)),
