@@ -49,6 +49,7 @@ nav:
       - KV events: kv-events.md
   - Operations:
       - Dashboard: dashboard.md
+      - Hit rate: hit-rate.md
       - Troubleshooting: runbook.md
       - Joining a cell: joining.md
       - Eviction tuning: eviction.md

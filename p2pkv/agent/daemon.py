@@ -36,6 +36,8 @@ from p2pkv.agent.hbm.saves import PagesTransport
 from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kept.adoption import Adoption
 from p2pkv.agent.kv_events.service import KvEvents
+from p2pkv.agent.misses.counter import MissCounter
+from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.ops.bundle import Operations
 from p2pkv.agent.ops.log_buffer import RecentLog
 from p2pkv.agent.ops.trace_recorder import Recordings
@@ -167,6 +169,8 @@ class Agent:
     async def _build_data_plane(self, identity: Identity) -> DataPlane:
         config, exits, node = self.config, self._exits, int(identity.node)
         index = PrefixIndex(budget_bytes=parse_size(config.peer.index_budget, key="peer.index_budget"))
+        misses = MissCounter(index, time.monotonic)
+        unreported = UnreportedLookups(misses, time.monotonic)
         ownership = OwnershipLog(identity.epoch, hold_ms=config.peer.hold_ms)
         tenants = Tenants(config.engine.tenants)
         if (adoption := self._adoption) is not None:
@@ -223,6 +227,7 @@ class Agent:
             lease_ttl_s=config.store.lease_ttl_ms / 1000,
             loans=pool.borrower,
             verifier=tiers.verifier,
+            on_read_failed=unreported.on_read_failed,
         )
         hbm = HbmTier(service, network, transfers, pages)
         exits.callback(hbm.stop)
@@ -239,6 +244,8 @@ class Agent:
             listeners=PromptListeners(self._record_lookup, pool.borrower.on_store),
             hbm=hbm,
             deletes=deletes,
+            misses=misses,
+            unreported=unreported,
             prefetcher=prefetcher,
             warmup=warmup,
             retention=retention,
@@ -271,6 +278,7 @@ class Agent:
             retention=retention,
             service=service,
             hbm=hbm,
+            misses=misses,
             hot=HotKeysServer(tiers.store, network),
             prefetcher=prefetcher,
             warmup=warmup,
@@ -371,6 +379,7 @@ class Agent:
             self._recordings.tick,
             plane.hbm.leases.tick,
             plane.engines.tick,
+            plane.misses.tick,
             self._update_roster,
             self._missed_deletes.tick,
         )

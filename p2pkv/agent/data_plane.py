@@ -10,6 +10,7 @@ from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.engine.server import EngineServer
 from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kv_events.service import KvEvents
+from p2pkv.agent.misses.counter import MissCounter
 from p2pkv.agent.peers.bundle import Transfers
 from p2pkv.agent.pool.member import PoolMember
 from p2pkv.agent.prefetch.hot_keys import HotKeysServer
@@ -47,6 +48,7 @@ class DataPlane:
     pool: PoolMember
     retention: Retention
     service: CacheService
+    misses: MissCounter
     hbm: HbmTier
     hot: HotKeysServer
     prefetcher: Prefetcher

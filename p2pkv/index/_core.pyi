@@ -70,6 +70,23 @@ class PrefixIndex:
         The caller must keep the index alive while the capsule is in use.
         """
 
+    def keep_history(self, records: int, ages_s: Sequence[float]) -> None:
+        """Start to record a sample of the keys that lose their last holder, in ``records`` records of 8 bytes.
+
+        Keys that leave with :meth:`remove_node` count as lost, and others as evicted. ``ages_s`` has the ascending
+        upper bounds of the age buckets. The history's time starts at 0, and must not decrease.
+        """
+
+    def advance_history(self, now_s: float) -> tuple[float, float]:
+        """Set the history's time, and adapt its sample to the cell. Return its reach in seconds, and its stride."""
+
+    def explain_misses(self, keys: Buffer, now_s: float) -> tuple[list[int], float]:
+        """Count the sampled ones of these missed keys by fate, and remember the unknown ones as computed.
+
+        The counts are: unknown; computed before, or visible by now; lost, or held only by hidden nodes; and evicted,
+        for each age bucket. The second result is the sum of the evicted keys' ages.
+        """
+
     def packed_match(self, keys: Buffer, beyond: bool, infer: bool) -> tuple[bytes, int]: ...
     def packed_holders(self, keys: Buffer, limit: int, start: int, infer: bool) -> tuple[bytes, int]: ...
     def packed_presence(self, keys: Buffer, infer: bool) -> list[tuple[int, bytes]]: ...

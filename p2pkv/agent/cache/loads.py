@@ -156,6 +156,8 @@ class RegionLoad(BlockReader):
                 usable=Ranges.span(0, prefix),
                 prefill=self._prefill,
             )
+            if prefix < len(statuses):
+                self._service.on_read_failed(self._chain, statuses)
         return Done(statuses, bytes(self._sources), local * self._block_bytes, peer * self._block_bytes)
 
     # --- copies from the arena

@@ -58,6 +58,7 @@ class PinRequest:
         self._on_done = on_done
         self._reads: set[BlockGet | SharedGet] = set()
         self._settled = 0
+        self._statuses = bytearray()  # empty until a block fails
         self.cancelled = False
 
     def read(self, chain: Chain, positions: Ranges | None = None) -> None:
@@ -112,6 +113,11 @@ class PinRequest:
         self._respond(settled, self._settled < len(chain))
         if self._counted:
             self._count(chain.namespace, settled)
+        if settled.status is not Status.OK and settled.positions:
+            self._statuses = self._statuses or bytearray([Status.OK]) * len(chain)
+            settled.positions.fill(self._statuses, settled.status)
+        if self._statuses and self._settled == len(chain):
+            self._service.on_read_failed(chain, bytes(self._statuses))
 
     def _count(self, namespace: int, settled: SettledBlocks) -> None:
         record, blocks = self._service.stats.record, len(settled.positions)

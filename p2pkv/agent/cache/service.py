@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from typing import Final
 
 from p2pkv.agent.cache.capacity_wait import CapacityWait
@@ -43,6 +44,7 @@ class CacheService:
         cost_model: the model that decides how much of a prefix is faster to fetch than to recompute.
         loans: the component that knows which prompts are borrowed from peers.
         verifier: the component that verifies adopted blocks, if the memory is kept.
+        on_read_failed: callback that receives the blocks and the statuses of a read that did not deliver them all.
     """
 
     def __init__(
@@ -59,6 +61,7 @@ class CacheService:
         lease_ttl_s: float,
         loans: Borrower | None = None,
         verifier: Verifier | None = None,
+        on_read_failed: Callable[[Chain, bytes], None] = lambda chain, statuses: None,
     ) -> None:
         self.node = node
         self.state = state
@@ -70,6 +73,7 @@ class CacheService:
         self.io = io
         self.loans = loans
         self.verifier = verifier
+        self.on_read_failed = on_read_failed
         self.lease_ttl_s = lease_ttl_s
         self.prefill_rates: dict[int, Prefill] = {}  # by namespace, the latest prefill rate that an engine reported
         self.stats = CacheStats(self.store, self.prefill_rates)

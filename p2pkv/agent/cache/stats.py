@@ -143,6 +143,10 @@ class Savings:
         """The number of :attr:`lookup_tokens` that were loaded instead of prefilled."""
         return min(round(self.tokens), self.lookup_tokens)
 
+    def is_counted(self, namespace: int) -> bool:
+        """Return whether a namespace is the KV-cache group that stands for its model in counts of tokens."""
+        return bool(self._tokens(namespace))
+
     def record_hits(self, namespace: int, positions: Sequence[int], prefill: Prefill | None = None) -> None:
         """Record the prefill work saved by the cache hits at ``positions`` of a read request.
 
@@ -200,11 +204,13 @@ class Savings:
 
 
 def _tokens_by_namespace(layouts: Sequence[Layout]) -> dict[int, float]:
-    leads: dict[tuple[object, ...], Layout] = {}  # the counted group of each cache: full attention, if there is one
-    for layout in layouts:
-        cache = layout.replace(group=0).identity
-        lead = leads.get(cache)
-        if lead is None or (bool(layout.window_tokens), layout.group) < (bool(lead.window_tokens), lead.group):
-            leads[cache] = layout
-    counted = {id(layout) for layout in leads.values()}
-    return {each.namespace: each.block_tokens / each.world if id(each) in counted else 0.0 for each in layouts}
+    # The groups of one model may differ in their data type, and in the number of ranks that divide them.
+    caches = [layout.replace(group=0, kv_dtype="", world=1).identity for layout in layouts]
+    groups = [(bool(layout.window_tokens), layout.group) for layout in layouts]
+    leads: dict[tuple[object, ...], tuple[bool, int]] = {}  # the counted group: full attention, if there is one
+    for cache, group in zip(caches, groups, strict=True):
+        leads[cache] = min(group, leads.get(cache, group))
+    return {
+        layout.namespace: layout.block_tokens / layout.world if leads[cache] == group else 0.0
+        for layout, cache, group in zip(layouts, caches, groups, strict=True)
+    }

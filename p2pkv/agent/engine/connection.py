@@ -40,6 +40,7 @@ from p2pkv.errors import Busy, InvalidArgument, LayoutMismatch, P2PKVError, Remo
 from p2pkv.wire.engine import (
     CODEC,
     MATCH_BATCHES,
+    PREFILL_REPORTS,
     Attach,
     Done,
     EngineError,
@@ -255,7 +256,7 @@ class EngineConnection:
             service.blocks.arena.capacity_bytes,
             int(service.lease_ttl_s * 1000),
             self._context.deadline_ms,
-            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS, PACKED_PAGES],
+            [RETENTION, RETENTION_PARTS, MATCH_BATCHES, PACKED_READS, PACKED_PAGES, PREFILL_REPORTS],
         )
         descriptors: list[int] = []
         try:

@@ -40,6 +40,11 @@ class _Lookup:
     missed: bool = False
 
 
+def is_use(message: MatchKeys) -> bool:
+    """Return whether a lookup stands for a request, unlike a repeated lookup or a check for one block's existence."""
+    return not (message.for_peer or (message.unplaced and len(message.before) + len(message.keys) == 1))
+
+
 class EnginePrompts:
     """Builds the chains of one connection's requests. Runs on the event loop thread."""
 
@@ -51,8 +56,7 @@ class EnginePrompts:
 
     def of_lookup(self, message: MatchKeys) -> Chain:
         """Return the blocks that a lookup asks for, and report their prompt unless another batch may follow."""
-        is_existence_check = message.unplaced and len(message.before) + len(message.keys) == 1
-        if message.for_peer or is_existence_check:
+        if not is_use(message):
             return Chain.of(message.namespace, message.keys, message.first)
         lookup = self._continued_by(message)
         if lookup is None:

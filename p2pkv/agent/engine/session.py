@@ -18,9 +18,11 @@ from p2pkv.agent.cache.regions import MappedRegion
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.cache.writer import store_blocks
 from p2pkv.agent.engine.open_errors import OpenErrors
-from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners
+from p2pkv.agent.engine.prompts import EnginePrompts, PromptListeners, is_use
 from p2pkv.agent.engine.tenants import Tenants
 from p2pkv.agent.hbm.tier import HbmTier, PagesRequest, PagesSession
+from p2pkv.agent.misses.counter import MissCounter
+from p2pkv.agent.misses.lookups import UnreportedLookups
 from p2pkv.agent.prefetch.prefetcher import Prefetcher
 from p2pkv.agent.prefetch.warmup import WarmUp
 from p2pkv.agent.retention.service import Retention
@@ -29,6 +31,7 @@ from p2pkv.errors import Busy, InvalidArgument, P2PKVError
 from p2pkv.fetch.cost_model import EngineDeadlines
 from p2pkv.fetch.plan import Prefill
 from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import index_keys
 from p2pkv.index.prompt_order import PromptOrder
 from p2pkv.store.directory import DirectoryFiles
 from p2pkv.store.dram import NAMESPACES_MAX
@@ -44,6 +47,7 @@ from p2pkv.wire.engine import (
     Pin,
     Prefetch,
     Replicate,
+    ReportPrefill,
     Store,
     UnmapRegion,
     Warm,
@@ -55,7 +59,18 @@ from p2pkv.wire.retention import EndRetention, Retain
 DEADLINE_MS_MAX: Final = 600_000
 
 Request = (
-    MatchKeys | Store | Open | UnmapRegion | Prefetch | Replicate | Warm | Delete | Retain | EndRetention | PagesRequest
+    MatchKeys
+    | Store
+    | Open
+    | UnmapRegion
+    | Prefetch
+    | Replicate
+    | Warm
+    | Delete
+    | Retain
+    | EndRetention
+    | ReportPrefill
+    | PagesRequest
 )
 RequestWithFds = MapRegion | AttachPool | AttachWorker
 PendingResponse = Coroutine[Any, Any, msgspec.Struct]
@@ -69,6 +84,8 @@ class EngineContext:
     service: CacheService
     order: PromptOrder
     listeners: PromptListeners
+    misses: MissCounter
+    unreported: UnreportedLookups
     hbm: HbmTier
     deletes: Deletes
     prefetcher: Prefetcher
@@ -119,7 +136,10 @@ class EngineSession:
             case Store():
                 region, left_s = self._check_transfer(message), deadline_s(message)
                 prompt = self._prompts.of_store(message)
+                self._context.unreported.on_store(prompt.blocks)
                 return store_blocks(self._service, prompt, region, message.slots, left_s, self._still_there)
+            case ReportPrefill():
+                return self._count_prefill(message)
             case Open():
                 return self._open(message.layout)
             case UnmapRegion():
@@ -148,13 +168,31 @@ class EngineSession:
                 return self.pages.handle(message)
 
     def _match(self, message: MatchKeys) -> Matched:
-        self.check_namespace(message.namespace)
+        layout = self.check_namespace(message.namespace)
         self.pages.on_prefix_hit(message.namespace, message.before)
         chain, counted = self._prompts.of_lookup(message), not message.for_peer
         found = self._service.match(chain, detail=message.detail, prefill=_prefill(message), counted=counted)
         if counted and found.anywhere < len(chain):
             self._prompts.on_miss()
+        is_unreported = message.keys and not message.reported and is_use(message)
+        if is_unreported and self._stands_for_engine(message.namespace, layout):
+            own_blocks = 0 if message.unplaced else len(message.before)
+            self._context.unreported.on_lookup(self._holder, chain, found, layout.block_tokens, own_blocks)
         return found
+
+    def _count_prefill(self, report: ReportPrefill) -> Ok:
+        misses = self._context.misses
+        misses.add_reported(report.cached_tokens, report.computed)
+        for missed in report.missed:
+            # Only an opened cache may be queried. The engine may have changed its weights, and then reconnected.
+            if (layout := self._layouts.get(missed.namespace)) is not None:
+                misses.add_prompt(len(missed.keys) * layout.block_tokens)
+                misses.add_missing(index_keys(missed.namespace, missed.keys), layout.block_tokens)
+        return Ok()
+
+    def _stands_for_engine(self, namespace: int, layout: Layout) -> bool:
+        """Return whether a cache is the one rank and KV-cache group in which its engine's tokens are counted."""
+        return not layout.rank and self._service.stats.savings.is_counted(namespace)
 
     def pin(self, message: Pin, request: PinRequest) -> None:
         """Start a PIN request. The ranks of a replica share one read, so only the first one's keys are decoded."""

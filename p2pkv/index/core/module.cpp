@@ -193,6 +193,12 @@ nb::list snapshot(const PrefixIndex& index, std::int64_t node) {
   return out;
 }
 
+nb::tuple explain_misses(PrefixIndex& index, nb::handle keys, double now_s) {
+  const KeysBuffer buffer(keys);
+  const auto fates = unlocked([&] { return index.explain_misses(buffer.keys(), now_s); });
+  return nb::make_tuple(fates.counts, fates.evicted_age_s);
+}
+
 nb::dict stats(const PrefixIndex& index) {
   const auto stats = unlocked([&] { return index.stats(); });
   nb::dict out;
@@ -410,6 +416,9 @@ NB_MODULE(_core, m) {
       .def("count_by_tier", &PrefixIndex::count_by_tier, "node"_a, nb::call_guard<nb::gil_scoped_release>())
       .def_prop_ro("sampled_nodes", &PrefixIndex::sampled_nodes)
       .def_prop_ro("top", &PrefixIndex::top, nb::call_guard<nb::gil_scoped_release>())
+      .def("keep_history", &PrefixIndex::keep_history, "records"_a, "ages_s"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def("advance_history", &PrefixIndex::advance_history, "now_s"_a, nb::call_guard<nb::gil_scoped_release>())
+      .def("explain_misses", explain_misses, "keys"_a, "now_s"_a)
       .def("sizes", stats)
       .def_prop_ro("entries", entries);
 

@@ -11,12 +11,14 @@
 #include <array>
 #include <atomic>
 #include <cstdint>
+#include <memory>
 #include <mutex>
 #include <shared_mutex>
 #include <stdexcept>
 #include <utility>
 #include <vector>
 
+#include "history.hpp"
 #include "key_table.hpp"
 #include "keys.hpp"
 #include "pages.hpp"
@@ -85,6 +87,11 @@ class PrefixIndex {
   std::uint32_t top() const;
   Stats stats() const;
 
+  /// Starts to record the keys that lose their last holder. See History, and _core.pyi for the next two methods.
+  void keep_history(std::size_t records, std::vector<double> ages_s);
+  std::pair<double, double> advance_history(double now_s);
+  Fates explain_misses(const Keys& keys, double now_s);
+
  private:
   friend class Pending;
   friend class Holdings;
@@ -97,6 +104,7 @@ class PrefixIndex {
     std::uint8_t fastest_sampled = 0;
     PageId open = kNoPage;  // the page to which the node's new keys are appended
     bool hidden = false;
+    Fate departure = Fate::kEvicted;  // of the keys that leave the index with an entry of this node
   };
 
   std::uint32_t check_node(std::int64_t node) const;
@@ -110,6 +118,7 @@ class PrefixIndex {
   template <typename Stale>
   std::size_t sweep_locked(std::uint32_t node, Stale&& stale);
   void prepare(bool adds);
+  History& history_at(double now_s);
   std::size_t bytes() const { return pages_.bytes() + table_.bytes() + heap_bytes_ + nodes_.size() * sizeof(Node); }
   [[noreturn]] void throw_full() const;
 
@@ -118,6 +127,7 @@ class PrefixIndex {
   std::size_t add_entries(std::uint32_t node, PageId page, Mask mask, std::uint32_t tier);
   std::size_t remove_entries(std::uint32_t node, PageId page, Mask mask);
   KeyRun append(std::uint32_t node, const Keys& keys, std::size_t from, std::size_t end);
+  void record_departures(const Page& page, Mask gone, Fate fate);
   void reclaim(PageId page);
   bool compact(PageId page) noexcept;
   void free(PageId page);
@@ -138,6 +148,7 @@ class PrefixIndex {
   Pages pages_;
   KeyTable table_;
   std::vector<Node> nodes_;
+  std::unique_ptr<History> history_;
   std::size_t postings_ = 0;    // number of (node, key) entries
   std::size_t heap_bytes_ = 0;  // memory of the owner lists that are stored outside their pages
   PageId compaction_page_ = kNoPage;  // the page that receives the keys of compacted pages

@@ -197,6 +197,7 @@ std::size_t PrefixIndex::remove_entries(std::uint32_t node, PageId id, Mask mask
   }
   state.count -= taken;
   postings_ -= taken;
+  if (taken != 0 && history_) record_departures(page, page.live & ~page.held(), state.departure);
   if (taken != 0) reclaim(id);
   return taken;
 }
@@ -324,6 +325,7 @@ std::size_t PrefixIndex::remove_node(std::int64_t node) {
     const std::lock_guard lock(lock_);
     if (slot >= nodes_.size()) return 0;
     nodes_[slot].hidden = true;  // hide the node from readers at once, before its entries are swept
+    nodes_[slot].departure = Fate::kLost;
   }
   const std::size_t removed = sweep_locked(slot, [](Key) { return true; });
   const std::lock_guard lock(lock_);

@@ -1,0 +1,94 @@
+"""Counts a node's computed tokens by cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from p2pkv.errors import InvalidArgument
+from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.index.prefix import PrefixIndex
+from p2pkv.wire.causes import EVICTION_AGES_S, Cause, MissTotals
+
+HISTORY_RECORDS: Final = 1 << 19
+"""Number of blocks that the history remembers, in 4 MiB."""
+REPORT_TOKENS_MAX: Final = 1 << 40
+"""Maximum number of tokens in a report: months of an engine's work, and far from the 64 bits of a total on the wire."""
+
+_FATES: Final = (Cause.NEW, Cause.NOT_STORED, Cause.NODE_LOST)
+"""The causes of the first counts of ``explain_misses``. The others are the age buckets of evicted blocks."""
+_ALL_NEW: Final = ([1], 0.0)
+
+
+class MissCounter:
+    """The prompt tokens of this node's engines, and the causes of those that they computed. Not thread-safe.
+
+    Args:
+        index: the cell's index, which starts to keep a history.
+        clock: callback that returns monotonic time in seconds.
+    """
+
+    def __init__(self, index: PrefixIndex, clock: Callable[[], float], records: int = HISTORY_RECORDS) -> None:
+        index.keep_history(records, EVICTION_AGES_S)
+        self._index = index
+        self._clock = clock
+        self._began_at = clock()
+        self._prompt_tokens = 0
+        self._computed = {cause.value: 0 for cause in Cause}
+        self._by_fate = [0] * (len(_FATES) + len(EVICTION_AGES_S) + 1)
+        self._evicted_token_seconds = 0.0
+        self._last_samples: dict[int, tuple[list[int], float]] = {}  # by the logarithm of the miss's length
+
+    def add_prompt(self, tokens: int) -> None:
+        """Count prompt tokens, whether cached or computed."""
+        self._prompt_tokens += tokens
+
+    def add_computed(self, cause: Cause, tokens: int) -> None:
+        """Count computed tokens whose cause the caller knows."""
+        self._computed[cause] += tokens
+
+    def add_reported(self, cached_tokens: int, computed: Mapping[str, int]) -> None:
+        """Count the prompt tokens that an engine explains itself.
+
+        A cause that this version does not know, or an eviction without an age, counts as uncacheable.
+
+        Raises:
+            InvalidArgument: the report has too many tokens.
+        """
+        if (total := cached_tokens + sum(computed.values())) > REPORT_TOKENS_MAX:
+            raise InvalidArgument("the engine's prefill report has too many tokens", limit=REPORT_TOKENS_MAX)
+        self._prompt_tokens += total
+        for name, tokens in computed.items():
+            self._computed[name if name in self._computed and name != Cause.EVICTED else Cause.UNCACHEABLE] += tokens
+
+    def add_missing(self, keys: bytes, block_tokens: int) -> None:
+        """Count blocks that a lookup did not find, dividing their tokens as the sampled ones among them divide.
+
+        A miss without a sampled block is divided like the last sampled miss of a similar length. Short misses are
+        sampled less often than long ones, and have other causes.
+        """
+        blocks = len(keys) // KEY_BYTES
+        sample = self._index.explain_misses(keys, self._clock() - self._began_at)
+        if any(sample[0]):
+            self._last_samples[blocks.bit_length()] = sample
+        counts, evicted_age_s = self._last_samples.get(blocks.bit_length(), _ALL_NEW)
+        tokens, sampled = blocks * block_tokens, sum(counts)
+        self._evicted_token_seconds += evicted_age_s * tokens / sampled
+        for fate, count in enumerate(counts):
+            if count:
+                share = tokens * count // sampled
+                self._by_fate[fate] += share
+                tokens, sampled = tokens - share, sampled - count
+
+    def tick(self) -> None:
+        """Update the history's clock and sampling. Called about once a second."""
+        self._index.advance_history(self._clock() - self._began_at)
+
+    def totals(self) -> MissTotals:
+        """Return a snapshot of the counters."""
+        history_s, stride = self._index.advance_history(self._clock() - self._began_at)
+        computed, by_age = dict(self._computed), self._by_fate[len(_FATES) :]
+        for cause, tokens in zip(_FATES, self._by_fate, strict=False):
+            computed[cause] += tokens
+        computed[Cause.EVICTED] += sum(by_age)
+        return MissTotals(self._prompt_tokens, computed, by_age, self._evicted_token_seconds, history_s, stride)

@@ -1,0 +1,133 @@
+"""Infers what a client computes from its lookups and its failed reads, if it does not report that itself.
+
+The client is assumed to load the prefix that a lookup finds, up to the first block that fails, and to compute the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from p2pkv.agent.misses.counter import MissCounter
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.ranges import Ranges
+from p2pkv.types import Status
+from p2pkv.wire.causes import Cause
+from p2pkv.wire.engine import Matched
+from p2pkv.wire.engine_types import BlockOrigin
+
+REPEAT_S: Final = 1.0
+"""Time in seconds within which an equal lookup may belong to the same request: a poll, or another rank's lookup."""
+READ_S: Final = 120.0
+"""Time in seconds after a lookup within which a read may belong to it."""
+LOOKUPS_MAX: Final = 256
+BLOCKS_MAX: Final = 1 << 17
+"""Number of blocks in the remembered lookups, at 9 bytes each. A failed read searches them."""
+
+
+class _Lookup(msgspec.Struct):
+    namespace: int
+    keys: bytes
+    present: bytes
+    block_tokens: int
+    client: int
+    at: float
+    found: int  # the length of the prefix that the lookup found
+    usable: int  # the leading blocks that have not been counted as computed
+
+
+class UnreportedLookups:
+    """The recent lookups of all clients that send no reports. An engine may read on another connection than it looks
+    up on. Not thread-safe.
+    """
+
+    def __init__(self, counter: MissCounter, clock: Callable[[], float]) -> None:
+        self._counter = counter
+        self._clock = clock
+        self._recent: OrderedDict[bytes, _Lookup] = OrderedDict()  # by their last key, oldest first
+        self._blocks = 0
+
+    def on_lookup(self, client: int, chain: Chain, found: Matched, block_tokens: int, own_blocks: int = 0) -> None:
+        """Count a lookup, unless it is a repetition.
+
+        ``own_blocks`` is the number of blocks before the chain that the client has named. Unless it has just looked
+        them up, they are hits in its own cache.
+        """
+        keys, blocks, now = chain.keys, len(found.present), self._clock()
+        last = self._recent.get(name := keys[-KEY_BYTES:])
+        is_equal = last is not None and last.found == found.anywhere and len(last.present) == blocks
+        if last and is_equal and now - last.at < REPEAT_S and (last.found < blocks or last.client != client):
+            return
+        previous = self._previous_batch(chain, now)
+        behind_gap = previous is not None and not own_blocks and previous.usable < len(previous.present)
+        usable = 0 if behind_gap else found.anywhere
+        self._forget(name)
+        self._recent[name] = _Lookup(
+            chain.namespace, keys, found.present, block_tokens, client, now, found.anywhere, usable
+        )
+        self._blocks += blocks
+        while len(self._recent) > LOOKUPS_MAX or self._blocks > BLOCKS_MAX:
+            self._forget(next(iter(self._recent)))
+        self._counter.add_prompt((blocks if previous else blocks + own_blocks) * block_tokens)
+        if usable < blocks:
+            self._count_rest(keys, found, usable, block_tokens, behind_gap=behind_gap)
+
+    def on_store(self, chain: Chain) -> None:
+        """End the request whose prompt these blocks complete, so that the next lookup of that prompt counts."""
+        self._forget(chain.keys[-KEY_BYTES:])
+
+    def on_read_failed(self, chain: Chain, statuses: bytes) -> None:
+        """Count the blocks from a read's first failure to the end of the prefix that its lookup found."""
+        loaded = Ranges.where(statuses, Status.OK)
+        failed = (Ranges.span(0, len(chain)) - loaded).start
+        if (place := self._find(chain.namespace, chain.unpacked[failed])) is None:
+            return
+        lookup, start = place
+        if start >= lookup.usable:
+            return
+        computed, lookup.usable = Ranges.span(start, lookup.usable), start
+        keys = memoryview(lookup.keys).cast("Q")
+        # Clients read local blocks straight from the arena, and name only the others in a request.
+        read = set((computed & Ranges.where(lookup.present, BlockOrigin.LOCAL)).pick(keys)).difference(chain.unpacked)
+        unused = len(read.union(loaded.pick(chain.unpacked)).intersection(computed.pick(keys)))
+        cause = Cause.SLOW_FETCH if statuses[failed] == Status.RECOMPUTE else Cause.FETCH_FAILED
+        self._counter.add_computed(cause, (len(computed) - unused) * lookup.block_tokens)
+        self._counter.add_computed(Cause.UNUSED, unused * lookup.block_tokens)
+
+    def _count_rest(self, keys: bytes, found: Matched, usable: int, block_tokens: int, *, behind_gap: bool) -> None:
+        results, absent = (found.statuses, Status.MISS) if found.statuses else (found.present, BlockOrigin.NONE)
+        cached = len(results) - usable - results.count(absent, usable)
+        if not cached:
+            self._counter.add_missing(keys[usable * KEY_BYTES :], block_tokens)
+            return
+        missing = Ranges.where(results, absent)
+        declined = 0 if behind_gap else missing.start - usable if missing else cached
+        self._counter.add_computed(Cause.SLOW_FETCH, declined * block_tokens)
+        self._counter.add_computed(Cause.GAP, (cached - declined) * block_tokens)
+        self._counter.add_missing(missing.pick_bytes(keys, KEY_BYTES), block_tokens)
+
+    def _previous_batch(self, chain: Chain, now: float) -> _Lookup | None:
+        if chain.predecessor is None:
+            return None
+        before = self._recent.get(chain.predecessor.to_bytes(KEY_BYTES, "little"))
+        return before if before is not None and now - before.at < REPEAT_S else None
+
+    def _find(self, namespace: int, key: int) -> tuple[_Lookup, int] | None:
+        """Return the latest lookup of a block, and the block's index in it."""
+        since = self._clock() - READ_S
+        for lookup in reversed(self._recent.values()):
+            if lookup.at < since:
+                break
+            if lookup.namespace == namespace:
+                with contextlib.suppress(ValueError):
+                    return lookup, Chain(namespace, (), lookup.keys).index(key)
+        return None
+
+    def _forget(self, name: bytes) -> None:
+        if (lookup := self._recent.pop(name, None)) is not None:
+            self._blocks -= len(lookup.present)
