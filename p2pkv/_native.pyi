@@ -458,6 +458,19 @@ class ShadowCaches:
     def lead(self) -> float:
         """The recent hits of the learned order minus those of LRU, in blocks."""
 
+def sample_blocks(keys: Buffer, start: int, slot_bytes: int, stride_bytes: int) -> tuple[int, bytes]:
+    """Sample packed index keys. Return the number of sampled blocks before ``start``, and all of them, packed."""
+
+class ScaledCaches:
+    """The simulated caches of the capacity curve, documented in ``native/scaled_caches.hpp``."""
+
+    def __init__(self, stride_bytes: int) -> None: ...
+    def add(self, lookups: Sequence[tuple[float, int, int, int, int, bytes]], offset_s: float) -> bool: ...
+    def advance(
+        self, until: float, capacities_bytes: Sequence[float], budget_s: float
+    ) -> tuple[float, float, float, float, float, list[list[float]], list[bool]]: ...
+    def clear(self) -> None: ...
+
 class TrackedBlocks:
     """The eviction advisor's table of blocks, documented in ``store/core/tracked_blocks.hpp``. Keys are packed."""
 

@@ -24,6 +24,7 @@ import msgspec
 from p2pkv.agent.cache.delete import FEATURE as DELETE
 from p2pkv.agent.cache.delete import Deletes
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.curve.service import CurveService
 from p2pkv.agent.dashboard.prefixes import HotPrefixes
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.bundle import Diagnostics
@@ -65,12 +66,14 @@ from p2pkv.gossip.identity import Identity
 from p2pkv.gossip.roster import Roster
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import StoreBatch
 from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.monitor.examiner import FEATURE as EXAMINE
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
+from p2pkv.wire.curve import FEATURE as CURVE
 from p2pkv.wire.eviction import FEATURE as EVICT
 from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.hand_over import FEATURE as HAND_OVER
@@ -241,7 +244,7 @@ class Agent:
             state=self.state,
             service=service,
             order=tiers.prompts,
-            listeners=PromptListeners(self._record_lookup, pool.borrower.on_store),
+            listeners=PromptListeners(self._record_lookup, self._record_store),
             hbm=hbm,
             deletes=deletes,
             misses=misses,
@@ -275,6 +278,7 @@ class Agent:
             tiers=tiers,
             transfers=transfers,
             pool=pool,
+            curve=CurveService(network, tiers.store, learns=tiers.eviction.can_pool),
             retention=retention,
             service=service,
             hbm=hbm,
@@ -355,6 +359,7 @@ class Agent:
         exits.push_async_callback(network.stop)
 
         exits.push_async_callback(plane.pool.stop)
+        exits.push_async_callback(plane.curve.stop)
         exits.push_async_callback(plane.retention.stop)
         exits.push_async_callback(plane.prefetcher.stop)
         exits.push_async_callback(plane.warmup.stop)
@@ -371,6 +376,7 @@ class Agent:
             plane.tiers.blocks.tick,
             *([self._adoption.tick] if self._adoption else []),
             plane.pool.tick,
+            plane.curve.tick,
             plane.retention.tick,
             transfers.corruption.tick,
             transfers.estimates_file.tick,
@@ -457,6 +463,7 @@ class Agent:
             http=format_address(Address(self.config.http.host, self.http_port)) if self.http_port else "",
             layouts=plane.tiers.blocks.layouts.advertised,
             transports=plane.transfers.transports.names(),
+            arena_bytes=plane.store.stats().capacity_bytes,
         )
         plane.network.set_card(card)
 
@@ -469,6 +476,7 @@ class Agent:
         if self._roster.is_empty:  # a crash before the next tick must not make this node seem alone
             self._update_roster()
         report_peer(self.plane.pool, self.plane.network, peer)
+        self.plane.curve.members.on_peer_change(peer)
         self._missed_deletes.on_peer_change(peer)
 
     def _update_roster(self) -> None:
@@ -478,8 +486,13 @@ class Agent:
         assert self.plane.events is not None
         self.plane.events.on_blocks_changed(keys, named)
 
+    def _record_store(self, batch: StoreBatch) -> None:
+        self.plane.pool.borrower.on_store(batch)
+        self.plane.curve.on_store(batch)
+
     def _record_lookup(self, prompt: Chain, start: int) -> None:
-        """Pass an engine's lookup of a prompt from position ``start`` to the dashboard, the pool and the recordings."""
+        """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
+        self.plane.curve.on_lookup(prompt, start)
         self._prefixes.on_lookup(prompt.namespace, prompt.hashes[start - prompt.first :], start)
         if not prompt.first:  # otherwise the prompt's first blocks are unknown
             self.plane.pool.on_lookup(prompt)
@@ -519,6 +532,7 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
             DELETE,
             EVICT,
             DISTINCT,
+            CURVE,
             RETENTION,
             RETENTION_PARTS,
             PREFETCH,

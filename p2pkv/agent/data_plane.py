@@ -7,6 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.curve.service import CurveService
 from p2pkv.agent.engine.server import EngineServer
 from p2pkv.agent.hbm.tier import HbmTier
 from p2pkv.agent.kv_events.service import KvEvents
@@ -46,6 +47,7 @@ class DataPlane:
     tiers: Tiers
     transfers: Transfers
     pool: PoolMember
+    curve: CurveService
     retention: Retention
     service: CacheService
     misses: MissCounter

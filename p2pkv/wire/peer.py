@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import eviction, hand_over, pages, pool, prefetch, retention
+from p2pkv.wire import curve, eviction, hand_over, pages, pool, prefetch, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX, NIXL_METADATA_BYTES_MAX
@@ -66,6 +66,8 @@ class PeerType(enum.IntEnum):
     ERROR = 31
     LEASE_RUNS = 120
     RUNS_LEASED = 121
+    SIMULATE = 90
+    SIMULATED = 91
     LEASE_PAGES = 32
     PAGES_LEASED = 33
     DESCRIBE_POOL = 34
@@ -137,6 +139,7 @@ class NodeMetadata(msgspec.Struct, frozen=True, array_like=True):
     index_room: U64 = 0  # peers' entries that fit in its index budget; 0 from agents of 1.0.0 and earlier
     index_stride: Annotated[float, Meta(ge=1, le=1 << 32)] = 1.0  # it announces one key in this many
     samples_memory: bool = False  # the stride also applies to HBM and DRAM
+    arena_bytes: U64 = 0  # 0 from agents of 1.1.0 and earlier
 
 
 PAD_BYTES_MAX: Final = 16 << 10
@@ -507,6 +510,8 @@ CODEC: Final = Codec(
         PeerType.ERROR: PeerError,
         PeerType.LEASE_RUNS: pages.LeaseRuns,
         PeerType.RUNS_LEASED: pages.RunsLeased,
+        PeerType.SIMULATE: curve.Simulate,
+        PeerType.SIMULATED: curve.Simulated,
         PeerType.LEASE_PAGES: pages.LeasePages,
         PeerType.PAGES_LEASED: pages.PagesLeased,
         PeerType.DESCRIBE_POOL: pages.DescribePool,

@@ -20,6 +20,7 @@ void bind_directory(nb::module_& m);
 void bind_disk(nb::module_& m);
 void bind_mapping(nb::module_& m);
 void bind_policy(nb::module_& m);
+void bind_curve(nb::module_& m);
 void bind_page_table(nb::module_& m);
 
 namespace {
@@ -145,6 +146,7 @@ NB_MODULE(_native, m) {
     bind_disk(m);
     bind_mapping(m);
     bind_policy(m);
+    bind_curve(m);
     bind_page_table(m);
 
     nb::class_<Workers>(m, "Workers")

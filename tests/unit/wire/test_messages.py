@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import engine, eviction, hand_over, pages, peer, pool, prefetch, retention
+from p2pkv.wire import curve, engine, eviction, hand_over, pages, peer, pool, prefetch, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -156,6 +156,14 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
             st.lists(st.builds(peer.Diagnostic, names, names, names, names), max_size=3),
             st.binary(max_size=64),
         ),
+        st.builds(
+            curve.Simulate,
+            st.floats(0, 1e9),
+            u64,
+            st.floats(0, 1),
+            st.lists(st.tuples(st.floats(0, 1e9), u32, u64, u32, u32, st.binary(max_size=16)), max_size=3),
+        ),
+        st.builds(curve.Simulated, st.booleans(), st.floats(0, 1e9), st.none()),
         st.builds(peer.NodeStatsRequest),
         st.builds(
             peer.NodeStats,

@@ -1,0 +1,62 @@
+"""Derives from the cell's membership who simulates, and how lookups are sampled. This module performs no I/O."""
+
+from __future__ import annotations
+
+import heapq
+from typing import Final, NamedTuple
+
+from p2pkv.gossip.views import PeerView
+from p2pkv.wire.curve import FEATURE
+from p2pkv.wire.peer import OBSERVER
+
+SIMULATORS: Final = 2
+"""Number of nodes that run the same simulation, so that the curve survives the restart of one."""
+SAMPLED_BLOCKS: Final = 1 << 15
+"""Number of sampled blocks that would fill the cell's memory."""
+BATCHES_PER_S: Final = 100
+"""Maximum rate at which a simulator receives regular batches from the whole cell."""
+CELL_BYTES_MAX: Final = 1 << 60
+
+
+class CellSize(NamedTuple):
+    """The memory and number of the live agents that take part, and the number of those that are too old to."""
+
+    capacity_bytes: int
+    nodes: int = 1
+    nodes_missing: int = 0
+
+    @property
+    def stride_bytes(self) -> int:
+        """The number of bytes in which agents sample one block."""
+        return max(1, self.capacity_bytes // SAMPLED_BLOCKS)
+
+    @property
+    def interval_s(self) -> int:
+        """The time between two batches of an agent."""
+        return -(-self.nodes // BATCHES_PER_S)
+
+
+class Members:
+    """The live agents of the cell, this one included.
+
+    Attributes:
+        simulators: the nodes that simulate. They have the lowest IDs, so a join or a departure replaces at most one.
+    """
+
+    def __init__(self, node: int, arena_bytes: int) -> None:
+        self._arenas = {node: arena_bytes}
+        self._too_old: set[int] = set()
+        self.size = CellSize(arena_bytes)
+        self.simulators = [node]
+
+    def on_peer_change(self, peer: PeerView) -> None:
+        """Add, update or remove a peer."""
+        node, features = int(peer.node), peer.card.features
+        self._arenas.pop(node, None)
+        self._too_old.discard(node)
+        if peer.alive and FEATURE in features:
+            self._arenas[node] = peer.card.arena_bytes
+        elif peer.alive and OBSERVER not in features:
+            self._too_old.add(node)
+        self.size = CellSize(min(CELL_BYTES_MAX, sum(self._arenas.values())), len(self._arenas), len(self._too_old))
+        self.simulators = heapq.nsmallest(SIMULATORS, self._arenas)

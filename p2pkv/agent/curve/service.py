@@ -1,0 +1,154 @@
+"""Sends this node's sampled lookups to the nodes that simulate, and keeps the curve with which they respond."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.agent.curve.members import Members
+from p2pkv.agent.curve.sampler import Sampler
+from p2pkv.agent.curve.simulator import Simulator
+from p2pkv.errors import P2PKVError
+from p2pkv.gossip.driver import PeerNetwork
+from p2pkv.gossip.tasks import Tasks
+from p2pkv.index.chain import Chain
+from p2pkv.index.growing_prompt import GrowingPrompt, StoreBatch
+from p2pkv.store.base import slot_bytes_for
+from p2pkv.store.dram import DramStore
+from p2pkv.wire.curve import CapacityCurve, Simulate, Simulated
+
+log = logging.getLogger(__name__)
+
+TIMEOUT_S: Final = 2.0
+REFRESH_WAIT_S: Final = 0.5
+BATCHES_IN_FLIGHT_MAX: Final = 8
+GROWING_MAX: Final = 32
+"""Number of prompts whose stores are combined, so that a store in many batches is sampled once."""
+KEEP_POLLING_S: Final = 150.0
+"""Time after a read for which a node without lookups keeps asking for the curve. It spans a scrape interval."""
+POLL_INTERVALS: Final = 5
+"""Number of batch intervals between two such requests."""
+STALE_S: Final = 120.0
+WARN_AFTER_BATCHES: Final = 10
+"""Number of consecutive lost batches at which the agent warns. A change of membership may lose a few."""
+
+
+class CurveService:
+    """This node's part in the capacity curve. Use only on the event loop's thread.
+
+    Args:
+        learns: whether this node runs the default eviction policy. Any other policy is simulated as LRU.
+
+    Attributes:
+        dropped_lookups: the number of this node's lookups that reached no simulation.
+    """
+
+    def __init__(self, network: PeerNetwork, store: DramStore, *, learns: bool) -> None:
+        self._network = network
+        self._store = store
+        self._node = int(network.card.node)
+        self.members = Members(self._node, store.stats().capacity_bytes)
+        self.dropped_lookups = 0
+        self._sampler = Sampler()
+        self._growing: dict[GrowingPrompt, float] = {}  # the time of each one's latest store
+        self._simulator = Simulator(self._node, self.members, learns=learns)
+        self._tasks = Tasks(BATCHES_IN_FLIGHT_MAX)
+        self._curve: CapacityCurve | None = None
+        self._read_at = self._received_at = -math.inf
+        self._ticks_since_batch = self._lost_batches = 0
+        network.on(Simulate, lambda link, batch: self._simulator.on_batch(batch))
+
+    def latest(self) -> CapacityCurve | None:
+        """Return the cell's curve, or None if it had no recent lookups or no simulating node has responded."""
+        self._read_at = time.monotonic()
+        return self._curve if self._read_at - self._received_at < STALE_S else None
+
+    async def refreshed(self) -> CapacityCurve | None:
+        """Ask for the curve, wait briefly for the response, and return :meth:`latest`."""
+        if not self._tasks:
+            self._send()
+        await self._tasks.wait(REFRESH_WAIT_S)
+        return self.latest()
+
+    def on_lookup(self, prompt: Chain, start: int) -> None:
+        """Sample a prompt of which the engine has the first ``start`` blocks itself."""
+        self._sample(prompt, start, time.monotonic())
+
+    def on_store(self, batch: StoreBatch) -> None:
+        """Note a store that continues a prompt. Some engines stop a lookup at its first miss, and store the rest."""
+        self._growing[batch.prompt] = time.monotonic()
+        if len(self._growing) >= GROWING_MAX:
+            self._sample_stores()
+
+    def tick(self) -> None:
+        """Send a batch if one is due, and advance this node's simulation. Call once a second."""
+        self._sample_stores()
+        self._ticks_since_batch += 1
+        intervals = self._ticks_since_batch // self.members.size.interval_s
+        polls = intervals >= POLL_INTERVALS and time.monotonic() - self._read_at < KEEP_POLLING_S
+        if polls or (intervals and not self._sampler.empty):
+            self._send()
+        self._simulator.tick()
+
+    async def stop(self) -> None:
+        """Cancel the batches in flight, and stop simulating."""
+        await self._tasks.stop()
+        await self._simulator.stop()
+
+    def _sample_stores(self) -> None:
+        while self._growing:
+            prompt, at = self._growing.popitem()
+            self._sample(prompt.joined(), None, at)
+
+    def _sample(self, prompt: Chain, start: int | None, at: float) -> None:
+        layout = self._store.layout(prompt.namespace)
+        # A windowed group's lookup names candidates, few of which are ever stored.
+        if layout is not None and not layout.window_tokens and not prompt.first:
+            self._sampler.add(layout, prompt.keys, start, self.members.size.stride_bytes, at)
+            if self._sampler.full:
+                self._send()
+
+    def _checkpoint_share(self) -> float:
+        windowed = [each for each in self._store.layouts() if each.window_tokens]
+        stored = sum(self._store.count(each.namespace) * slot_bytes_for(each.block_bytes) for each in windowed)
+        return stored / max(stored, self._store.stats().live_bytes) if stored else 0.0
+
+    def _send(self) -> None:
+        self._ticks_since_batch = 0
+        batch, nodes = self._sampler.take(time.monotonic(), self._checkpoint_share()), self.members.simulators
+        responses = [self._simulator.on_batch(batch)] if self._node in nodes else []
+        if (peers := [node for node in nodes if node != self._node]) and not self._tasks.full:
+            self._tasks.start(self._send_to(peers, batch, responses), "p2pkv-curve-batch")
+        else:
+            self._on_responses(batch, responses)
+
+    async def _send_to(self, peers: Sequence[int], batch: Simulate, responses: list[Simulated]) -> None:
+        async def call(node: int) -> None:
+            try:
+                responses.append(await self._network.call(node, batch, Simulated, TIMEOUT_S))
+            except P2PKVError as error:
+                log.debug("cannot send sampled lookups to %s: %s", self._network.label(node), error)
+
+        await (asyncio.gather(*map(call, peers)) if len(peers) > 1 else call(peers[0]))
+        self._on_responses(batch, responses)
+
+    def _on_responses(self, batch: Simulate, responses: Sequence[Simulated]) -> None:
+        if responses:
+            self._curve, self._received_at = max(responses, key=lambda each: each.age_s).curve, time.monotonic()
+        if not batch.lookups:
+            return
+        if any(each.accepted for each in responses):
+            self._lost_batches = 0
+            return
+        self.dropped_lookups += sum(count for _, count, *_ in batch.lookups)
+        self._lost_batches += 1
+        if self._lost_batches == WARN_AFTER_BATCHES:
+            log.warning(
+                "the capacity curve omits this node's lookups: the simulating nodes (%s) %s",
+                ", ".join(map(self._network.label, self.members.simulators)),
+                "are overloaded or see other members" if responses else "do not respond",
+            )

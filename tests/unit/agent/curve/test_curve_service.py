@@ -1,0 +1,125 @@
+"""Real agents compute one capacity curve for their cell."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import msgspec
+import pytest
+
+from p2pkv.agent.curve import sampler, service
+from p2pkv.agent.curve.members import CellSize
+from p2pkv.client import AgentClient
+from p2pkv.index.chain import Chain
+from p2pkv.wire.curve import CapacityCurve, Simulate
+from p2pkv.wire.peer import OBSERVER, PeerError
+from tests.unit.agent.nodes import ARENA_BLOCKS, BLOCK, BLUE, PATIENCE_S, Node, Start, until
+
+ARENA = ARENA_BLOCKS * BLOCK
+
+
+@pytest.fixture(autouse=True)
+def fast(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.daemon.TICK_S", 0.02)
+    monkeypatch.setattr("p2pkv.agent.curve.simulator.LATE_S", -1.0)
+
+
+async def cell(start: Start, count: int) -> list[Node]:
+    """Start agents, and return them with the simulating ones first."""
+    nodes = [await start() for _ in range(count)]
+    await until(lambda: {each.plane.curve.members.size for each in nodes} == {CellSize(count * ARENA, count)})
+    return sorted(nodes, key=lambda each: each.node)
+
+
+def prompt(blocks: int) -> list[bytes]:
+    return [os.urandom(16) for _ in range(blocks)]
+
+
+async def look_up(node: Node, keys: list[bytes], stored: list[bytes] | None = None) -> None:
+    def run() -> None:
+        with AgentClient(str(node.config.socket_path)) as client:
+            (cache := client.open(BLUE)).match(keys, deadline_ms=PATIENCE_S * 1000)
+            if stored:
+                cache.put(stored, [bytes(BLOCK)] * len(stored), before=keys, deadline_ms=PATIENCE_S * 1000)
+
+    await asyncio.to_thread(run)
+
+
+async def curve_with(node: Node, unlimited: float) -> CapacityCurve:
+    """Wait until a node shows this hit rate for unlimited memory."""
+    await until(lambda: (curve := node.plane.curve.latest()) and curve.points[-1].hit_rate == unlimited)
+    curve = node.plane.curve.latest()
+    assert curve is not None
+    return curve
+
+
+async def test_idle_node_shows_reuse_between_other_nodes(start: Start) -> None:
+    first, second, idle = await cell(start, 3)
+    assert await idle.plane.curve.refreshed() is None
+    await look_up(first, keys := prompt(30))
+    await until(lambda: first.plane.curve._simulator._curve and second.plane.curve._simulator._curve)
+    await look_up(second, keys + prompt(10))
+    curve = await curve_with(idle, 0.75)
+    assert (curve.capacity_bytes, curve.nodes, curve.warming_up) == (3 * ARENA, 3, True)
+
+
+async def test_history_survives_the_loss_of_a_simulating_node(start: Start) -> None:
+    first, second, third = await cell(start, 3)
+    await look_up(third, keys := prompt(30))
+    await until(lambda: second.plane.curve._simulator._curve)
+    await first.stop()
+    await until(lambda: third.node in third.plane.curve.members.simulators)
+    await look_up(third, keys)
+    await curve_with(third, 1)
+
+
+async def test_simulation_restarts_when_the_cell_outgrows_its_sample(start: Start) -> None:
+    await look_up(node := await start(), keys := prompt(30))
+    await curve_with(node, 0)
+    node.plane.curve.members.size = CellSize(3 * ARENA)
+    await until(lambda: node.plane.curve.latest() is None)
+    await look_up(node, keys)
+    assert (await curve_with(node, 0)).capacity_bytes == 3 * ARENA
+
+
+async def test_blocks_stored_beyond_a_lookup_hit_later(start: Start) -> None:
+    await look_up(node := await start(), head := prompt(10), tail := prompt(30))
+    await curve_with(node, 0)
+    await look_up(node, head + tail)
+    await curve_with(node, 1)
+
+
+async def test_windowed_groups_take_memory_but_count_no_tokens(start: Start) -> None:
+    node, window = await start(), BLUE.replace(group=1, window_tokens=32)
+    await node.put(32)
+    node.plane.curve.on_lookup(Chain.of(window.namespace, await node.put(96, window)), 0)
+    await look_up(node, keys := prompt(ARENA_BLOCKS))
+    assert (await curve_with(node, 0)).lookups == 1
+    await look_up(node, keys)
+    assert (await curve_with(node, 1)).points[1].hit_rate == pytest.approx(0.25, abs=0.01)
+
+
+@pytest.mark.parametrize(("features", "missing"), [([], 1), ([OBSERVER], 0)])
+async def test_old_agents_and_routers_do_not_take_part(start: Start, features: list[str], missing: int) -> None:
+    old, new = await cell(start, 2)
+    old.network.set_card(msgspec.structs.replace(old.network.card, features=features))
+    await until(lambda: new.plane.curve.members.simulators == [new.node])
+    await look_up(new, prompt(4))
+    curve = await curve_with(new, 0)
+    assert (curve.capacity_bytes, curve.nodes, curve.nodes_missing) == (ARENA, 1, missing)
+
+
+async def test_lost_lookups_are_counted_and_logged_once(
+    start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    *simulating, node = await cell(start, 3)
+    for each in simulating:
+        each.network.on(Simulate, lambda *_: PeerError("busy", "too many concurrent requests"))
+    chain, count = Chain.of(BLUE.namespace, await node.put(1)), 3 * service.WARN_AFTER_BATCHES
+    monkeypatch.setattr(sampler, "BATCH_BYTES", 1)
+    for _ in range(count):
+        node.plane.curve.on_lookup(chain, 0)
+    assert node.plane.curve.dropped_lookups == count - service.BATCHES_IN_FLIGHT_MAX
+    await until(lambda: node.plane.curve.dropped_lookups == count)
+    assert caplog.text.count("the capacity curve omits") == 1
