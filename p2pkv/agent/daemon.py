@@ -73,6 +73,7 @@ from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.monitor.examiner import FEATURE as EXAMINE
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
+from p2pkv.wire.checkpoints import FEATURE as CHECKPOINTS
 from p2pkv.wire.curve import FEATURE as CURVE
 from p2pkv.wire.eviction import FEATURE as EVICT
 from p2pkv.wire.fields import PACKED_READS
@@ -216,7 +217,7 @@ class Agent:
             pages=pages,
             on_transports_changed=self._publish_metadata,
         )
-        pool = join_pool(config, network=network, index=index, tiers=tiers, transfers=transfers)
+        pool = join_pool(config, network=network, tiers=tiers, transfers=transfers)
         retention = Retention(config, state=self.state, network=network, tiers=tiers, transfers=transfers)
         service = CacheService(
             node=node,
@@ -494,8 +495,8 @@ class Agent:
         """Pass an engine's lookup of a prompt from position ``start`` to the components that follow prompts."""
         self.plane.curve.on_lookup(prompt, start)
         self._prefixes.on_lookup(prompt.namespace, prompt.hashes[start - prompt.first :], start)
+        self.plane.pool.on_lookup(prompt)
         if not prompt.first:  # otherwise the prompt's first blocks are unknown
-            self.plane.pool.on_lookup(prompt)
             self._recordings.on_lookup(prompt.namespace, prompt.hashes)
             if self.plane.tiers.blocks.disk is not None:
                 asyncio.get_running_loop().call_soon(self.plane.tiers.peer_disks.on_lookup, prompt)
@@ -542,7 +543,7 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + (adoption.features if adoption else [])
-        + [POOL] * takes_part(config),
+        + [POOL, CHECKPOINTS] * takes_part(config),
         name=own_name(config.peer.name),
         rack=config.peer.rack,
         link_mbps=int(known_link_bytes_per_s(config.peer.host, not why_no_rdma()) * BITS / 1e6),

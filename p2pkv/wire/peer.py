@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pkv.types import BLOCK_HASH_BYTES_MAX, Layout
-from p2pkv.wire import curve, eviction, hand_over, pages, pool, prefetch, retention
+from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, retention
 from p2pkv.wire.codec import Codec, unpack
 from p2pkv.wire.fields import U16, U32, U64, BlockHash, Delete, Deleted, Extent, FieldNames, Hashes, Name, Text
 from p2pkv.wire.limits import KEYS_MAX, NIXL_METADATA_BYTES_MAX
@@ -100,6 +100,8 @@ class PeerType(enum.IntEnum):
     EVICT_PROGRESS = 61
     HAND_OVER = 62
     HANDED_OVER = 63
+    ATTACH = 74
+    ATTACHED = 75
 
 
 class Address(msgspec.Struct, frozen=True, array_like=True):
@@ -520,6 +522,8 @@ CODEC: Final = Codec(
         PeerType.PAGES_RELEASED: pages.PagesReleased,
         PeerType.RECHECK: Recheck,
         PeerType.RECHECKED: Rechecked,
+        PeerType.ATTACH: checkpoints.Attach,
+        PeerType.ATTACHED: checkpoints.Attached,
         PeerType.KEEP: pool.Keep,
         PeerType.KEPT: pool.Kept,
         PeerType.ASK_PRICE: pool.AskPrice,

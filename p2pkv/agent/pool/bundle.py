@@ -16,7 +16,6 @@ from p2pkv.config import Config, parse_size
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.net.link import PeerLink
 from p2pkv.gossip.views import PeerState, PeerView
-from p2pkv.index.prefix import PrefixIndex
 from p2pkv.store.eviction.policy import ALIASES
 
 
@@ -25,16 +24,14 @@ def takes_part(config: Config) -> bool:
     return config.pool.enabled and ALIASES.get(config.store.eviction, config.store.eviction) == "ours"
 
 
-def join_pool(
-    config: Config, *, network: PeerNetwork, index: PrefixIndex, tiers: Tiers, transfers: Transfers
-) -> PoolMember:
+def join_pool(config: Config, *, network: PeerNetwork, tiers: Tiers, transfers: Transfers) -> PoolMember:
     """Build this node's pool member, and register its request handlers if the node takes part."""
     link_bytes_per_s = int(transfers.sources.link_bytes_per_s)
     disk = tiers.blocks.disk.store if tiers.blocks.disk is not None else None
     member: PoolMember = PoolMember(
         store=tiers.store,
         eviction=tiers.eviction,
-        peers=NetworkPeers(network, index, transfers.sources.peers.usable, lambda: member.epochs),
+        peers=NetworkPeers(network, tiers.holders, transfers.sources.peers.usable, lambda: member.epochs),
         intake=transfers.intake,
         enabled=takes_part(config),
         bytes_per_s=max(1, parse_size(config.pool.bandwidth, key="pool.bandwidth", percent_of=link_bytes_per_s)),

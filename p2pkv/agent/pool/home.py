@@ -107,6 +107,12 @@ class Home:
         self._on_promised(namespace, hashes)
         return Collected(self._store.core.owned(namespace, hashes))
 
+    def admit(self, node: int, namespaces: Sequence[int]) -> PooledAdvisor:
+        """Let a peer rely on this node for blocks of one or more namespaces, and return the advisor."""
+        advisors = [self._advisor(node, namespace) for namespace in namespaces]
+        self.borrowers.add(node)
+        return advisors[0]
+
     def _layout(self, node: int, namespace: int) -> Layout:
         layout = self._store.layout(namespace) or self._peers.layout(node, namespace)
         if layout is None:

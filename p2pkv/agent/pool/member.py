@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from p2pkv.agent.pool.borrow import Borrower
+from p2pkv.agent.pool.checkpoints import Checkpoints
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.pool.home import Home
 from p2pkv.agent.pool.moves import Mover, PoolStats
@@ -19,6 +20,7 @@ from p2pkv.agent.tiers.intake import Intake
 from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
+from p2pkv.wire.checkpoints import Attach
 from p2pkv.wire.pool import AskPrice, Collect, Keep, Offer, Withdraw, Withdrawn
 
 TASKS_MAX: Final = 1_024
@@ -64,7 +66,11 @@ class PoolMember:
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
         self._home = home = Home(store, eviction, peers, intake, reuse, self._forwarder.on_use)
+        self._checkpoints = Checkpoints(
+            store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
+        )
         self.handlers: dict[type[msgspec.Struct], Handler] = {
+            Attach: self._checkpoints.on_attach,
             Keep: home.on_keep,
             AskPrice: home.on_ask_price,
             Offer: home.on_offer,
@@ -79,6 +85,10 @@ class PoolMember:
 
     def on_lookup(self, chain: Chain) -> None:
         """Handle an engine's lookup of a prompt, after its response has been sent."""
+        for prompt in self._checkpoints.on_lookup(chain):
+            self._on_prompt(prompt)
+
+    def _on_prompt(self, chain: Chain) -> None:
         if not self._enabled or len(self._tasks) >= TASKS_MAX or not chain:
             self._eviction.on_lookup(chain)
             return
@@ -88,6 +98,7 @@ class PoolMember:
     def on_blocks_stored(self, keys: Sequence[int]) -> None:
         """Handle blocks that were added to the arena, given their index keys."""
         self._eviction.on_blocks_stored(keys)
+        self._checkpoints.on_blocks_stored(len(keys))
         if self._enabled and keys:
             self.borrower.on_blocks_stored(keys)
             self._forwarder.on_blocks_stored(len(keys))
@@ -133,6 +144,7 @@ class PoolMember:
     async def stop(self) -> None:
         """Cancel the requests in flight, and start no more."""
         self._enabled = False
+        self._checkpoints.stop()
         await self._tasks.stop()
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:

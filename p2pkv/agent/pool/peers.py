@@ -9,11 +9,12 @@ from typing import Final, Protocol
 import msgspec
 
 from p2pkv.agent.tiers.disk import FEATURE as DISK
+from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT
 from p2pkv.agent.tiers.shared import FEATURES as SHARED
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
-from p2pkv.index.prefix import PrefixIndex
+from p2pkv.index.chain import Chain
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import Collect
 
@@ -31,6 +32,18 @@ class Peers(Protocol):
 
         With ``infer``, a block that a peer announces as part of a sample also stands for those before it.
         """
+        ...
+
+    def cached(self, chain: Chain) -> bytes:
+        """Return a byte per block: 1 if any node has it, including this one."""
+        ...
+
+    def announce_all(self) -> bool:
+        """Return whether the index has all blocks of all peers, and not only a sample."""
+        ...
+
+    def supports(self, node: int, feature: str) -> bool:
+        """Return whether a peer advertises a feature."""
         ...
 
     def sample(self, count: int) -> list[int]:
@@ -59,13 +72,13 @@ class NetworkPeers:
     def __init__(
         self,
         network: PeerNetwork,
-        index: PrefixIndex,
+        known: KnownHolders,
         usable: Callable[[int], bool],
         members: Callable[[], Iterable[int]],
     ) -> None:
         self._members = members
         self._network = network
-        self._index = index
+        self._known = known
         self._usable = usable
 
     def _can_be_home(self, peer: PeerView | None) -> bool:
@@ -80,11 +93,23 @@ class NetworkPeers:
     def holders(self, keys: bytes, *, infer: bool = False) -> list[tuple[int, int]]:
         """Return (node, depth) for the peers that have a prompt's first blocks in memory, deepest first."""
         found = []
-        for row in self._index.match(keys, infer=infer):
+        for row in self._known.index.match(keys, infer=infer):
             node, depth = self._network.slot_node(row.node), sum(row.by_tier[: Tier.DRAM])
             if depth and row.node != SELF_SLOT and node is not None and self._can_be_home(self._network.peer(node)):
                 found.append((int(node), depth))
         return sorted(found, key=lambda holder: -holder[1])
+
+    def cached(self, chain: Chain) -> bytes:
+        """Return a byte per block: 1 if any node has it, including this one."""
+        return self._known.locate(chain)
+
+    def announce_all(self) -> bool:
+        """Return whether the index has all blocks of all peers, and not only a sample."""
+        return not self._known.index.sampled_nodes
+
+    def supports(self, node: int, feature: str) -> bool:
+        """Return whether a peer advertises a feature."""
+        return self._network.supports(node, feature)
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""

@@ -27,6 +27,7 @@ from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, make_report, rounded
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim.cache import CacheRow, distinct_blocks
+from p2pkv.bench.sim.hybrid import HybridRequest
 from p2pkv.bench.sim.store_replay import LAYOUT
 from p2pkv.fetch.plan import Source
 from p2pkv.index.chain import Chain
@@ -63,7 +64,7 @@ class Node:
         self._cell = cell
         self.number = number
         self.store = DramStore(blocks * block_bytes, extent_bytes=blocks * block_bytes)
-        layouts = Layouts(self.store, lambda: None, lambda: None)
+        self.layouts = layouts = Layouts(self.store, lambda: None, lambda: None)
         self.namespace = layouts.open(msgspec.structs.replace(LAYOUT, block_bytes=block_bytes))
         self.state = NodeState()
         self.eviction = Eviction(self.store, "reuse", clock=cell.clock)
@@ -79,11 +80,11 @@ class Node:
             bytes_per_s=bytes_per_s,
         )
 
-    def put(self, hashes: Sequence[bytes]) -> None:
+    def put(self, hashes: Sequence[bytes], namespace: int | None = None) -> None:
         """Store blocks, and announce the changes."""
-        store, now = self.store, self._cell.clock()
+        store, namespace, now = self.store, namespace or self.namespace, self._cell.clock()
         for first in range(0, len(hashes), STORE_BATCH_BLOCKS):
-            slots, _ = store.reserve_range(self.namespace, hashes[first : first + STORE_BATCH_BLOCKS], now)
+            slots, _ = store.reserve_range(namespace, hashes[first : first + STORE_BATCH_BLOCKS], now)
             store.commit_range(slots, bytes(CHECKSUM_BYTES * len(slots)), now)
         if (changes := store.take_changes()) is not None:
             self._cell.index.apply(self.number, pack_keys(changes.gone), Tier.GONE)
@@ -97,32 +98,44 @@ class Node:
         await self._cell.settle()
         return found
 
-    def read(self, prefix: Sequence[bytes]) -> None:
+    def read(self, prefix: Sequence[bytes], namespace: int | None = None) -> None:
         """Deliver a cached prefix to the engine, through this node's arena."""
         if not prefix:
             return
-        store, namespace, now = self.store, self.namespace, self._cell.clock()
+        store, namespace, now = self.store, namespace or self.namespace, self._cell.clock()
         window = self.pool.borrower.window(namespace, prefix[-1]) or len(prefix)
         for first in range(0, len(prefix), window):
             part = prefix[first : first + window]
             lease = store.pin_range(namespace, part, 1.0, now, 1).lease_id
             self._cell.sent += store.present(namespace, part).count(0)
-            self.put(part)
+            self.put(part, namespace)
             store.release(lease, now)
             self.pool.borrower.on_delivered(Chain.of(namespace, part))
 
-    async def save(self, computed: Sequence[bytes]) -> None:
+    async def save(self, computed: Sequence[bytes], namespace: int | None = None) -> None:
         """Store the blocks that the engine has computed."""
         for first in range(0, len(computed), STORE_BATCH_BLOCKS):
-            self.put(computed[first : first + STORE_BATCH_BLOCKS])
+            self.put(computed[first : first + STORE_BATCH_BLOCKS], namespace)
             await self._cell.settle()
-        self.store.touch(self.namespace, computed, self._cell.clock())
+        self.store.touch(namespace or self.namespace, computed, self._cell.clock())
         await self._cell.settle()
 
     def holders(self, keys: bytes, *, infer: bool = False) -> list[tuple[int, int]]:
         """Return (node, depth) for the peers that have a prompt's first blocks, deepest first."""
         rows = [(row.node, row.depth) for row in self._cell.index.match(keys) if row.node != self.number]
         return sorted(rows, key=lambda row: -row[1])
+
+    def cached(self, chain: Chain) -> bytes:
+        """Return a byte per block: 1 if any node has it, including this one."""
+        return self._cell.index.contains_any(chain.keys)
+
+    def announce_all(self) -> bool:
+        """Return whether the index has all blocks of all peers, and not only a sample."""
+        return True
+
+    def supports(self, node: int, feature: str) -> bool:
+        """Return whether a peer advertises a feature."""
+        return True
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""
@@ -140,7 +153,7 @@ class Node:
         assert source is not None
         there = self._cell.nodes[source.node].store.present(namespace, hashes)
         self._cell.sent += sum(there)
-        self.put([key for key, present in zip(hashes, there, strict=True) if present])
+        self.put([key for key, present in zip(hashes, there, strict=True) if present], namespace)
 
     def layout(self, node: int, namespace: int) -> Layout | None:
         """Return the layout that a peer advertises for a namespace, if any."""
@@ -186,6 +199,30 @@ class Cell:
         await asyncio.sleep(0)
         while any(node.pool.busy or node.eviction.busy for node in self.nodes):
             await asyncio.sleep(0)
+
+
+class HybridCell(Cell):
+    """A cell whose engines serve a model with the KV groups ``layouts``. See :mod:`.hybrid`."""
+
+    def __init__(self, nodes: int, blocks: int, layouts: Sequence[Layout], *, pooled: bool = True) -> None:
+        super().__init__(nodes, blocks, pooled=pooled)
+        self._layouts = layouts
+        self._opened: dict[int, list[int]] = {}  # the namespaces, for each node that has an engine
+
+    async def serve(self, request: Request, at: int) -> int:
+        """Replay a request on one node, and return the length in blocks of the prefix that it loads."""
+        node, hybrid, self.now = self.nodes[at], HybridRequest(self._layouts, block_hashes(request)), request.at_s
+        namespaces = self._opened[at] = self._opened.get(at) or list(map(node.layouts.open, self._layouts))
+        for query in hybrid.queries():
+            lookup = Chain.of(namespaces[query.group], query.hashes, query.runs[0].start)
+            hybrid.record(query, node.cached(lookup))
+            node.pool.on_lookup(lookup)
+        await self.settle()
+        for namespace, hashes in zip(namespaces, hybrid.loads(), strict=True):
+            node.read(hashes, namespace)
+        for namespace, hashes in zip(namespaces, hybrid.saves(hybrid.found), strict=True):
+            await node.save(hashes, namespace)
+        return hybrid.found
 
 
 class TimedCell(Cell):

@@ -29,7 +29,7 @@ from p2pkv.errors import (
 )
 from p2pkv.gossip.auth.sealed import Incarnation
 from p2pkv.types import NodeId
-from p2pkv.wire import curve, eviction, hand_over, pages, pool, prefetch, retention
+from p2pkv.wire import checkpoints, curve, eviction, hand_over, pages, pool, prefetch, retention
 from p2pkv.wire.fields import Delete, Deleted
 from p2pkv.wire.frame import Frame, FrameDecoder
 from p2pkv.wire.peer import (
@@ -76,6 +76,7 @@ ANSWERS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {  # the repl
     Prepare: Prepared,
     Recheck: Rechecked,
     hand_over.HandOver: hand_over.HandedOver,
+    checkpoints.Attach: checkpoints.Attached,
     pool.Keep: pool.Kept,
     pool.AskPrice: pool.Price,
     pool.Offer: pool.Offered,

@@ -17,6 +17,7 @@ from p2pkv.index.hashing import unpack_keys
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor
+from p2pkv.store.eviction.checkpoints import CheckpointTable
 from p2pkv.store.eviction.policy import Key
 from p2pkv.store.eviction.reuse import Change, History, ReuseAware
 from p2pkv.wire.pool import Usage
@@ -41,6 +42,12 @@ class PooledAdvisor(EvictionAdvisor):
         super().__init__(store, namespace, partial(ReuseAware, on_use=on_use))
         self._reuse = cast(ReuseAware, self._policy)
         self._leaves = self._reuse.leaves
+        self.checkpoints = CheckpointTable(store, self._tracked, self._track)
+
+    def use(self, chain: Chain, now: float) -> None:
+        """Report a lookup of a prompt to the policy, and thin out the checkpoints of its earlier turns."""
+        super().use(chain, now)
+        self.checkpoints.thin_out(chain)
 
     def _policy_keys(self, chain: Chain) -> Sequence[Key]:
         return array("Q", chain.keys)

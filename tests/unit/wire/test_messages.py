@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pkv.errors import RemoteProtocolError
 from p2pkv.types import Layout
-from p2pkv.wire import curve, engine, eviction, hand_over, pages, peer, pool, prefetch, retention
+from p2pkv.wire import checkpoints, curve, engine, eviction, hand_over, pages, peer, pool, prefetch, retention
 from p2pkv.wire.codec import Codec
 from p2pkv.wire.fields import Delete, Deleted, Extent
 from p2pkv.wire.frame import BODY_BYTES_MAX, HEADER_BYTES, Frame, FrameDecoder
@@ -110,6 +110,20 @@ MESSAGES: dict[str, list[st.SearchStrategy[Any]]] = {
         st.builds(peer.Prepared, u32),
         st.builds(peer.Recheck, u64, st.lists(st.binary(min_size=8, max_size=64), min_size=1, max_size=4)),
         st.builds(peer.Rechecked, u32),
+        st.builds(
+            checkpoints.Attach,
+            st.lists(
+                st.builds(
+                    checkpoints.OfferedCheckpoint,
+                    u64,
+                    st.binary(min_size=8, max_size=64),
+                    st.lists(st.tuples(u64, hashes), max_size=2),
+                    u32,
+                ),
+                max_size=2,
+            ),
+        ),
+        st.builds(checkpoints.Attached, st.binary(max_size=8)),
         st.builds(pool.Keep, u64, hashes, u32),
         st.builds(pool.Kept, st.binary(max_size=8)),
         st.builds(pool.AskPrice, u64, st.booleans()),

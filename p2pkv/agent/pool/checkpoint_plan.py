@@ -1,0 +1,103 @@
+"""Derives from a request's lookups which checkpoints it loads and saves. This module performs no I/O.
+
+The lookup of a windowed group names every block that could help, and few of those are ever stored. vLLM resumes at the
+last checkpoint within the cached attention blocks, and saves one where those end and one at the prompt's end. Blocks of
+all groups that end at the same position have the same hash.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+
+from p2pkv.index.chain import Chain
+from p2pkv.query.kv_groups import common_fields, namespace_of, needed_range
+from p2pkv.store.eviction.checkpoints import SHARED_BRANCHES, Checkpoint, CheckpointTable
+from p2pkv.types import Layout
+
+Cached = Callable[[Chain], bytes]
+"""Returns a byte per block: 1 if any node has it."""
+
+
+def groups_of(layout: Layout, layouts: Sequence[Layout]) -> list[Layout]:
+    """Return the KV groups of a layout's engine and shard: first those with full attention, each kind in order."""
+    common = common_fields(layout)
+    groups = [each for each in layouts if each.rank == layout.rank and common_fields(each) == common]
+    return sorted(groups, key=lambda each: (bool(each.window_tokens), each.group))
+
+
+def states_of(lookup: Chain, cached: Cached) -> list[Chain]:
+    """Return the states that a model without attention loads and saves. Each is a prompt of one block."""
+    used = {cached(lookup).rfind(1), len(lookup) - 1} - {-1}
+    return [Chain.of(lookup.namespace, [lookup.hashes[at]]) for at in sorted(used)]
+
+
+class CheckpointPlanner:
+    """Follows the lookups of one model, given its :func:`groups_of`. A request's groups may come in any order."""
+
+    def __init__(self, groups: Sequence[Layout], cached: Cached) -> None:
+        self._cached = cached
+        self._namespace, self._block_tokens = namespace_of(groups[0]), groups[0].block_tokens
+        self._step_tokens = math.lcm(*(each.block_tokens for each in groups))
+        self._windowed = {namespace_of(each): each for each in groups if each.window_tokens}
+        self._prompt = Chain.of(self._namespace, [])
+        self._positions: dict[int, int] = {}  # in tokens, with the number of branches that the prompt adds there
+        self._lookups = {
+            namespace: Chain.of(namespace, [])
+            for namespace, layout in self._windowed.items()
+            if layout.block_tokens % self._block_tokens
+        }
+        """The latest lookup of each group with smaller blocks, whose hashes the prompt does not include."""
+
+    def needs(self, lookup: Chain) -> bool:
+        """Return whether :meth:`on_lookup` has a use for a lookup."""
+        return lookup.namespace in self._lookups or (lookup.namespace == self._namespace and not lookup.first)
+
+    def on_lookup(self, lookup: Chain, table: CheckpointTable, now: float) -> None:
+        """Add a request's checkpoints to the table, as far as their blocks are known."""
+        if is_prompt := lookup.namespace == self._namespace:
+            self._prompt, self._positions = lookup, dict(self._plan(lookup))
+        else:
+            self._lookups[lookup.namespace] = lookup
+        groups = self._windowed if is_prompt else [lookup.namespace]
+        for tokens, branches in self._positions.items():
+            windows = {each: Chain.of(each, hashes) for each in groups if (hashes := self._window(each, tokens, table))}
+            if windows or is_prompt:
+                table.add(Checkpoint(self._anchor(tokens), windows, branches * is_prompt, now))
+
+    def _plan(self, prompt: Chain) -> Iterator[tuple[int, int]]:
+        """Yield the positions of the hit, the branch point and the end, each with the branches that it gains."""
+        step, stride = self._step_tokens, self._step_tokens // self._block_tokens
+        end, attention = len(prompt) // stride, (self._cached(prompt) + b"\0").index(0) // stride
+        namespace, widest = max(self._windowed.items(), key=lambda group: group[1].window_tokens)
+        window = b"\1" * -(-widest.window_tokens // step)
+        cached = self._cached(Chain.of(namespace, prompt.hashes[stride - 1 : attention * stride : stride]))
+        hit = (window + cached).rindex(window)
+        if 0 < hit < end:
+            yield hit * step, 1
+        if hit < attention < end:
+            yield attention * step, SHARED_BRANCHES
+        if end:
+            yield end * step, 0
+
+    def _anchor(self, tokens: int) -> Chain:
+        return self._prompt[tokens // self._block_tokens - 1 : tokens // self._block_tokens]
+
+    def _window(self, namespace: int, tokens: int, table: CheckpointTable) -> Sequence[bytes]:
+        """Return the known hashes of the blocks that a group needs at a position of the prompt."""
+        layout = self._windowed[namespace]
+        needed = needed_range(layout, tokens)
+        if (lookup := self._lookups.get(namespace)) is None:
+            stride = layout.block_tokens // self._block_tokens
+            return self._prompt.hashes[(needed.start + 1) * stride - 1 : needed.stop * stride : stride]
+        try:
+            stop = lookup.hashes.index(self._anchor(tokens).hashes[0]) + 1
+        except ValueError:
+            return []
+        hashes = list(lookup.hashes[max(0, stop - len(needed)) : stop])
+        if len(hashes) < len(needed) and (own := self._anchor(lookup.first * layout.block_tokens)):
+            # The engine did not look up the window of the hit in its own cache.
+            earlier = table.get(own.unpacked[0])
+            if earlier is not None and namespace in earlier.windows:
+                hashes[:0] = earlier.windows[namespace].hashes[len(hashes) - len(needed) :]
+        return hashes

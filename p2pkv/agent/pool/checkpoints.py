@@ -1,0 +1,198 @@
+"""Makes each checkpoint follow its anchor: to the node whose policy keeps the anchor, and out of memory with it.
+
+The pool's other rules therefore see only full-attention blocks. :mod:`p2pkv.store.eviction.checkpoints` has the terms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.agent.pool.borrow import Spawn
+from p2pkv.agent.pool.checkpoint_plan import CheckpointPlanner, groups_of, states_of
+from p2pkv.agent.pool.home import Home
+from p2pkv.agent.pool.moves import Mover, PoolStats
+from p2pkv.agent.pool.peers import Peers
+from p2pkv.agent.tiers.eviction import Eviction
+from p2pkv.errors import InvalidArgument, P2PKVError
+from p2pkv.index.chain import Chain
+from p2pkv.query.kv_groups import namespace_of
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.advisor import ARRIVAL_TIMEOUT_S
+from p2pkv.store.eviction.checkpoints import Checkpoint
+from p2pkv.store.eviction.pooled import PooledAdvisor
+from p2pkv.types import Layout
+from p2pkv.wire.checkpoints import CHECKPOINTS_MAX, FEATURE, GROUPS_MAX, Attach, Attached, Attachment, OfferedCheckpoint
+from p2pkv.wire.limits import KEYS_MAX
+
+SWEEP_FRACTION: Final = 1 / 64
+"""Fraction of the arena's blocks that are stored between two sweeps. The checkpoints of that time move in batches."""
+ANNOUNCEMENT_S: Final = 1.0
+"""Time in seconds for which an anchor must be missing from the index. Its new home may not have announced it yet."""
+HOLDERS_TRIED: Final = 8
+"""Number of an anchor's holders that are asked. The index does not show which of them only borrowed it."""
+
+
+class Checkpoints:
+    """Records the checkpoints of this node's requests, and moves or evicts them later. Runs on the event loop thread.
+
+    Args:
+        mover: None if this node hands no blocks to peers.
+    """
+
+    def __init__(
+        self,
+        store: DramStore,
+        eviction: Eviction,
+        peers: Peers,
+        home: Home,
+        mover: Mover | None,
+        stats: PoolStats,
+        spawn: Spawn,
+    ) -> None:
+        self._store = store
+        self._eviction = eviction
+        self._peers = peers
+        self._home = home
+        self._mover = mover
+        self._stats = stats
+        self._spawn = spawn
+        self._layouts: list[Layout] = []
+        self._planners: dict[int, CheckpointPlanner | None] = {}  # by namespace, for these layouts
+        self._namespace: int | None = None  # of the latest anchor
+        self._stored = 0  # blocks since the last sweep
+        self._sweeping = self._stopped = False
+        self._orphaned_at: dict[Checkpoint, float] = {}
+
+    def on_lookup(self, lookup: Chain) -> list[Chain]:
+        """Record the checkpoints of an engine's lookup, and return the prompts that the eviction policy should see."""
+        layout = self._store.layout(lookup.namespace)
+        if layout is not None and lookup and self._eviction.can_pool:
+            planner = self._planner(lookup.namespace, layout)
+            if planner is not None and planner.needs(lookup):
+                asyncio.get_running_loop().call_soon(self._record, planner, lookup)
+            if planner is not None and layout.window_tokens:
+                return []
+            if layout.window_tokens == 1:
+                return states_of(lookup, self._peers.cached)
+        return [] if lookup.first else [lookup]  # the policy needs a prompt's first blocks
+
+    def on_attach(self, node: int, attach: Attach) -> Attached:
+        """Keep those of a peer's checkpoints whose anchors this node keeps. Raise if the intake refuses the peer."""
+        if sum(len(hashes) for each in attach.checkpoints for _, hashes in each.windows) > KEYS_MAX:
+            raise InvalidArgument(f"the checkpoints have more than {KEYS_MAX} blocks")
+        return Attached(bytes(self._attach(node, offer) for offer in attach.checkpoints))
+
+    def _attach(self, node: int, offer: OfferedCheckpoint) -> Attachment:
+        advisor = self._home.admit(node, [offer.namespace, *(namespace for namespace, _ in offer.windows)])
+        anchor = Chain.of(offer.namespace, [offer.anchor])
+        if 0 in advisor.tracks(anchor):
+            return Attachment.DECLINED
+        windows = {namespace: Chain.of(namespace, hashes) for namespace, hashes in offer.windows}
+        advisor.checkpoints.add(Checkpoint(anchor, windows, offer.branches, self._eviction.clock()))
+        self._namespace = offer.namespace
+        self._eviction.schedule_step()
+        owned = all(0 not in self._store.core.owned(*window) for window in offer.windows)
+        return Attachment.OWNED if owned else Attachment.WANTED
+
+    def on_blocks_stored(self, count: int) -> None:
+        """Start a sweep if enough blocks have been stored since the last one."""
+        self._stored += count
+        if self._sweeping or self._namespace is None or (advisor := self._eviction.pooled(self._namespace)) is None:
+            return
+        if not self._stopped and self._stored >= SWEEP_FRACTION * advisor.room(self._namespace).capacity:
+            self._stored, self._sweeping = 0, True
+            self._spawn(self._sweep(advisor))
+
+    def stop(self) -> None:
+        """Start no more sweeps."""
+        self._stopped = True
+
+    def _planner(self, namespace: int, layout: Layout) -> CheckpointPlanner | None:
+        """Return the planner of a layout's model, if that has both full-attention and windowed groups."""
+        if (layouts := self._store.layouts()) != self._layouts:
+            self._layouts, self._planners = layouts, {}
+        if namespace not in self._planners:
+            groups = groups_of(layout, layouts)
+            is_hybrid = groups[-1].window_tokens and not groups[0].window_tokens
+            planner = CheckpointPlanner(groups, self._peers.cached) if is_hybrid else None
+            self._planners |= dict.fromkeys([namespace, *map(namespace_of, groups)], planner)
+        return self._planners[namespace]
+
+    def _record(self, planner: CheckpointPlanner, lookup: Chain) -> None:
+        if (advisor := self._eviction.pooled(lookup.namespace)) is not None:
+            planner.on_lookup(lookup, advisor.checkpoints, self._eviction.clock())
+            self._namespace = lookup.namespace
+
+    async def _sweep(self, advisor: PooledAdvisor) -> None:
+        """Move or evict the checkpoints whose anchors this node does not keep."""
+        try:
+            strays, offers = advisor.checkpoints.without_anchor(), defaultdict[int, list[Checkpoint]](list)
+            self._orphaned_at = {each: self._orphaned_at[each] for each in strays if each in self._orphaned_at}
+            for number, checkpoint in enumerate(strays, start=1):
+                for node in self._review(advisor, checkpoint):
+                    offers[node].append(checkpoint)
+                if not number % CHECKPOINTS_MAX:
+                    await asyncio.sleep(0)
+            for node, checkpoints in offers.items():
+                if self._mover is not None and self._peers.supports(node, FEATURE):
+                    await self._offer(advisor, self._mover, node, checkpoints)
+        finally:
+            self._sweeping = False
+
+    def _review(self, advisor: PooledAdvisor, checkpoint: Checkpoint) -> list[int]:
+        """Return the peers that may keep a checkpoint's anchor. Evict the checkpoint if the anchor has left memory."""
+        anchor, now = checkpoint.anchor, self._eviction.clock()
+        stored = b"".join(self._store.present(each.namespace, each.hashes) for each in checkpoint.windows.values())
+        if 0 in stored and now < checkpoint.used_at + ARRIVAL_TIMEOUT_S:
+            return []
+        if 1 not in stored:
+            advisor.checkpoints.remove(checkpoint)
+            return []
+        holders = self._peers.holders(anchor.keys)
+        if holders or 1 in self._store.present(anchor.namespace, anchor.hashes):
+            self._orphaned_at.pop(checkpoint, None)
+        elif not self._peers.announce_all():
+            advisor.checkpoints.remove(checkpoint)
+        elif now >= self._orphaned_at.setdefault(checkpoint, now) + ANNOUNCEMENT_S:
+            advisor.checkpoints.evict(checkpoint)
+        fits_message = len(stored) <= KEYS_MAX and len(checkpoint.windows) <= GROUPS_MAX
+        return [node for node, _ in holders[:HOLDERS_TRIED]] if fits_message else []
+
+    async def _offer(self, advisor: PooledAdvisor, mover: Mover, node: int, checkpoints: Sequence[Checkpoint]) -> None:
+        """Offer checkpoints to a peer in batches, except those that another peer has taken meanwhile."""
+        blocks = max(sum(map(len, each.windows.values())) for each in checkpoints)
+        step = min(CHECKPOINTS_MAX, KEYS_MAX // blocks)
+        try:
+            for first in range(0, len(checkpoints), step):
+                batch = [each for each in checkpoints[first : first + step] if each in advisor.checkpoints]
+                if batch and not mover.congested:
+                    await self._hand_over(advisor, mover, node, batch)
+        except P2PKVError:
+            self._stats.failed_requests += 1
+
+    async def _hand_over(self, advisor: PooledAdvisor, mover: Mover, node: int, batch: Sequence[Checkpoint]) -> None:
+        """Move the checkpoints that a peer accepts, and mark those as borrowed whose blocks it has confirmed."""
+        offered = list(map(self._stored_part, batch))
+        response = await self._peers.request(node, Attach(offered))
+        assert isinstance(response, Attached)  # the link pairs requests with the type of their answers
+        wanted, moved = defaultdict[int, list[bytes]](list), dict[int, set[bytes]]()
+        for offer, outcome in zip(offered, response.outcomes, strict=False):
+            for namespace, hashes in offer.windows if outcome == Attachment.WANTED else ():
+                wanted[namespace] += hashes
+        for namespace, hashes in wanted.items():
+            moved[namespace] = set(await mover.move(node, namespace, list(dict.fromkeys(hashes))))
+            self._stats.returned_bytes += len(moved[namespace]) * self._store.block_bytes(namespace)
+        for checkpoint, offer, outcome in zip(batch, offered, response.outcomes, strict=False):
+            arrived = outcome == Attachment.WANTED and all(moved[n].issuperset(hashes) for n, hashes in offer.windows)
+            if arrived or outcome == Attachment.OWNED:
+                advisor.checkpoints.remove(checkpoint)
+                for namespace, hashes in offer.windows:
+                    advisor.borrow(Chain.of(namespace, hashes))
+
+    def _stored_part(self, checkpoint: Checkpoint) -> OfferedCheckpoint:
+        stored = (each.select(self._store.present(each.namespace, each.hashes)) for each in checkpoint.windows.values())
+        windows = [(each.namespace, list(each.hashes)) for each in stored if each]
+        return OfferedCheckpoint(checkpoint.anchor.namespace, checkpoint.anchor.hashes[0], windows, checkpoint.branches)

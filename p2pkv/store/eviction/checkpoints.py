@@ -1,0 +1,139 @@
+"""Keeps the sliding windows and recurrent states without which a prompt's attention blocks cannot be used.
+
+A *checkpoint* is the blocks that the windowed KV groups need to resume a prompt at one position. Its *anchor* is the
+full-attention block that ends there. The eviction policy values only the anchors. This module performs no I/O.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Final
+
+from p2pkv._native import TrackedBlocks
+from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import pack_keys
+from p2pkv.index.key_map import KeyMap
+from p2pkv.ranges import Ranges
+from p2pkv.store.dram import DramStore
+from p2pkv.store.eviction.policy import Key
+
+SHARED_BRANCHES: Final = 2
+"""Number of prompts that must continue from a checkpoint before later checkpoints no longer replace it."""
+LATEST_KEPT: Final = 2
+"""Number of checkpoints at a prompt's end that are never thinned out. The next turn may rewrite the last one."""
+SPACING_FACTOR: Final = 16
+"""Bytes of attention blocks that may lie between two checkpoints, as a multiple of a checkpoint's bytes."""
+CHECKPOINTS_MAX: Final = 1 << 16
+BLOCKS_MAX: Final = 1 << 19
+"""Beyond either limit, the least recently used checkpoint is left to LRU. A block takes about 200 bytes here."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Checkpoint:
+    """The blocks of each windowed group, by namespace, that belong to the single block of ``anchor``."""
+
+    anchor: Chain
+    windows: Mapping[int, Chain]
+    branches: int  # the number of prompts that have continued from it
+    used_at: float
+
+    @property
+    def key(self) -> Key:
+        """The index key of the anchor."""
+        return self.anchor.unpacked[0]
+
+
+class CheckpointTable:
+    """The checkpoints that this node keeps. Each change of a checkpoint replaces its object. Not thread-safe.
+
+    Args:
+        track: takes blocks out of the eviction queues at a given time, and expects those that are missing.
+    """
+
+    def __init__(self, store: DramStore, tracked: TrackedBlocks, track: Callable[[Chain, float], None]) -> None:
+        self._store = store
+        self._tracked = tracked
+        self._track = track
+        self._checkpoints: dict[Key, Checkpoint] = {}  # by anchor, least recently used first
+        self._anchors: KeyMap[Checkpoint] = KeyMap()
+        self._references: Counter[Key] = Counter()  # the windows of nearby checkpoints overlap
+        self._blocks = 0
+
+    def __len__(self) -> int:
+        return len(self._checkpoints)
+
+    def __contains__(self, checkpoint: Checkpoint) -> bool:
+        return self.get(checkpoint.key) is checkpoint
+
+    def get(self, anchor: Key) -> Checkpoint | None:
+        """Return the checkpoint of an anchor, if this node keeps it."""
+        return self._checkpoints.get(anchor)
+
+    def add(self, checkpoint: Checkpoint) -> None:
+        """Keep a checkpoint, whose blocks need not be stored yet. Merge it with the one at the same anchor."""
+        if (known := self.get(checkpoint.key)) is not None:
+            longer = {n: old for n, old in known.windows.items() if len(old) > len(checkpoint.windows.get(n, ()))}
+            branches = min(SHARED_BRANCHES, known.branches + checkpoint.branches)
+            checkpoint = replace(checkpoint, windows={**checkpoint.windows, **longer}, branches=branches)
+            self.remove(known)
+        self._checkpoints[checkpoint.key] = checkpoint
+        self._anchors.assign(checkpoint.anchor.keys, checkpoint)
+        for window in checkpoint.windows.values():
+            self._blocks += len(window)
+            self._references.update(window.unpacked)
+            self._track(window, checkpoint.used_at)
+        while len(self) > CHECKPOINTS_MAX or self._blocks > BLOCKS_MAX:
+            self.remove(next(iter(self._checkpoints.values())))
+
+    def remove(self, checkpoint: Checkpoint) -> list[Chain]:
+        """Leave a checkpoint to LRU, unless it has changed since. Return the blocks that no other checkpoint needs."""
+        if checkpoint not in self:
+            return []
+        del self._checkpoints[checkpoint.key]
+        self._anchors.discard(checkpoint.anchor.keys)
+        unneeded = []
+        for window in checkpoint.windows.values():
+            self._blocks -= len(window)
+            unneeded.append(window.select(bytes(map(self._dereference, window.unpacked))))
+            self._tracked.forget(unneeded[-1].keys)
+        return unneeded
+
+    def evict(self, checkpoint: Checkpoint) -> None:
+        """Remove a checkpoint, and queue its blocks for eviction."""
+        for blocks in self.remove(checkpoint):
+            self._store.core.choose(blocks.namespace, blocks.hashes)
+
+    def without_anchor(self) -> list[Checkpoint]:
+        """Return the checkpoints whose anchors this node's policy does not keep."""
+        anchors = array("Q", self._checkpoints)
+        return [self._checkpoints[anchors[at]] for at in Ranges.where(self._tracked.keeps(pack_keys(anchors)), 0)]
+
+    def thin_out(self, prompt: Chain) -> None:
+        """Evict the checkpoints of a prompt's earlier turns that lie close to others.
+
+        They serve only if the prompt is edited or loses its end, so the gaps may grow with the distance from the end.
+        """
+        if not self._checkpoints:
+            return
+        found = [(run.stop, each) for run, each in self._anchors.runs(prompt.keys) if each is not None]
+        if len(found) <= LATEST_KEPT:
+            return
+        block_bytes = self._store.block_bytes
+        size = sum(len(window) * block_bytes(namespace) for namespace, window in found[-1][1].windows.items())
+        spacing, previous = SPACING_FACTOR * size / max(1, block_bytes(prompt.namespace)), 0
+        for (position, checkpoint), (following, _) in pairwise(found[: len(found) - LATEST_KEPT + 1]):
+            gap_max = max(spacing, (len(prompt) - following) / 2)
+            if checkpoint.branches < SHARED_BRANCHES and following - previous <= gap_max:
+                self.evict(checkpoint)
+            else:
+                previous = position
+
+    def _dereference(self, key: Key) -> bool:
+        """Drop a reference to a block, and return whether it was the last."""
+        if left := self._references.pop(key) - 1:
+            self._references[key] = left
+        return not left
