@@ -71,6 +71,7 @@ from p2pkv.index.ownership import OwnershipLog
 from p2pkv.index.prefix import PrefixIndex
 from p2pkv.monitor.cluster_stats import FEATURE as VITALS
 from p2pkv.monitor.examiner import FEATURE as EXAMINE
+from p2pkv.monitor.miss_summary import FEATURE as MISSES
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.tokenizers import Tokenizers
 from p2pkv.wire.checkpoints import FEATURE as CHECKPOINTS
@@ -381,7 +382,7 @@ class Agent:
             plane.retention.tick,
             transfers.corruption.tick,
             transfers.estimates_file.tick,
-            self.diagnostics.history.tick,
+            self.diagnostics.tick,
             self._prefixes.tick,
             self._recordings.tick,
             plane.hbm.leases.tick,
@@ -534,6 +535,7 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
             EVICT,
             DISTINCT,
             CURVE,
+            MISSES,
             RETENTION,
             RETENTION_PARTS,
             PREFETCH,

@@ -396,6 +396,16 @@ class PoolUsage(msgspec.Struct, frozen=True, array_like=True):
     moved_bytes_per_s: U64
 
 
+class RecentMisses(msgspec.Struct, frozen=True, array_like=True):
+    """The increase of a node's :class:`p2pkv.wire.causes.MissTotals` during the last ``window_s``."""
+
+    window_s: U32
+    prompt_tokens: U64
+    computed: Annotated[dict[Name, U64], Meta(max_length=64)]  # by cause; a newer agent may have more causes
+    evicted_by_age: Annotated[list[U64], Meta(max_length=64)]
+    history_s: U32
+
+
 class NodeStats(msgspec.Struct, frozen=True, array_like=True):
     """A node's statistics, sent in response to a statistics request (HOW). Counters are cumulative since the agent
     started.
@@ -425,6 +435,7 @@ class NodeStats(msgspec.Struct, frozen=True, array_like=True):
     lookup_tokens: U64 = 0  # prompt tokens that vLLM engines looked up
     hit_tokens: U64 = 0  # those that they loaded
     pool: PoolUsage | None = None  # from nodes with the feature ``distinct``
+    misses: RecentMisses | None = None  # from nodes with the feature ``misses``
 
 
 class Examine(msgspec.Struct, frozen=True, array_like=True):

@@ -11,7 +11,7 @@ import pytest
 from p2pkv.connectors.notice import SharingNotice
 from p2pkv.connectors.pages.attached import request_deadline
 from tests.cluster import test_pool
-from tests.cluster.agents import Cluster, eventually, visible
+from tests.cluster.agents import Cluster, eventually, make_layout, visible
 from tests.cluster.blocks import new_keys
 from tests.cluster.transports import NIXL, TCP
 from tests.pages.engine import LAYOUT, Engine
@@ -123,6 +123,12 @@ def test_agents_of_both_versions_exchange_statistics(source, released):
             "distinct_bytes": 6 * size,
         }
         eventually(lambda: expected.items() <= cell(new[0])["pool"].items(), 30)
+        for agent in (old, *new):
+            agent.open().match(new_keys(1), deadline_ms=30_000)
+        eventually(lambda: cell(new[0])["misses"]["prompt_tokens"] == 2 * make_layout().block_tokens, 30)
+        note = "Excludes 1 agent of 1.1.0 or earlier."
+        assert note in cell(new[0])["misses"]["notes"]
+        eventually(lambda: note in cell(new[0])["curve_advice"], 30)
 
 
 @since_1_1

@@ -17,6 +17,7 @@ import msgspec
 import uvicorn
 from fastapi import FastAPI
 from fastapi.responses import Response
+from p2pkv.wire.curve import SCALES, CapacityCurve, CurvePoint
 
 import p2pkv
 from p2pkv.agent.dashboard.pages import add_pages
@@ -25,14 +26,35 @@ from p2pkv.agent.dashboard.view import CellSnapshot, answer
 from p2pkv.agent.diagnostics.history import CounterSample
 from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.monitor.cluster_stats import StatsSample
+from p2pkv.monitor.miss_summary import FEATURE as MISSES
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import Layout, NodeId
-from p2pkv.wire.peer import Address, NodeMetadata, NodeStats, PoolUsage
+from p2pkv.wire.peer import Address, NodeMetadata, NodeStats, PoolUsage, RecentMisses
 
 GIB = 1 << 30
 MODELS = ["meta-llama/Llama-3.1-70B-Instruct", "Qwen/Qwen3-235B-A22B"]
 LAYOUTS = [Layout(model=name, revision="", kv_dtype="", block_tokens=16, block_bytes=1) for name in MODELS]
+RECENT = RecentMisses(
+    window_s=900,
+    prompt_tokens=10_000_000,
+    computed={"new": 700_000, "evicted": 1_400_000, "slow_fetch": 180_000, "uncacheable": 60_000, "gap": 30_000},
+    evicted_by_age=[0, 0, 100_000, 300_000, 800_000, 200_000, 0, 0, 0],
+    history_s=14_400,
+)
+
+
+def simulated_curve(nodes: int, rates: tuple[float, ...] = (0.55, 0.78, 0.88, 0.91, 0.93)) -> CapacityCurve:
+    """Return the curve of a cell whose two largest simulated caches have not filled."""
+    size = nodes * 512 * GIB
+    points = [
+        CurvePoint(scale, scale and int(scale * size), rate, warm=scale in SCALES[:3])
+        for scale, rate in zip((*SCALES, None), rates, strict=True)
+    ]
+    return CapacityCurve(
+        points=points, capacity_bytes=size, nodes=nodes, nodes_missing=0, window_s=900.0, lookups=50_000,
+        sample_one_in=16, warming_up=False,
+    )  # fmt: skip
 
 
 def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
@@ -50,7 +72,7 @@ def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
             "",
             LAYOUTS,
             ["tcp"],
-            features=[DISTINCT],
+            features=[DISTINCT, MISSES],
             rack=f"r{i * racks // count + 1:02}",
             name=f"gpu-node-{i + 1:02}",
         )
@@ -65,7 +87,16 @@ def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
         got = rng.randrange(40_000, 60_000), rng.randrange(20_000, 40_000), rng.randrange(20_000), 900
         pool = PoolUsage(live, int(live / 1.12), 9 * live, 3 * live, 40_000_000)
         vitals = NodeStats(
-            p2pkv.__version__, 86_400_000 * (1 + i % 5), 512 * GIB, live, live // (32 << 20), 8, *got, [], pool=pool
+            p2pkv.__version__,
+            86_400_000 * (1 + i % 5),
+            512 * GIB,
+            live,
+            live // (32 << 20),
+            8,
+            *got,
+            [],
+            pool=pool,
+            misses=RECENT,
         )
         sources = rng.sample(names[:i] + names[i + 1 :], min(count - 1, rng.randrange(4)))
         return StatsSample(
@@ -94,7 +125,7 @@ def gathered(count: int, racks: int = 10, seed: int = 1) -> CellSnapshot:
     ]  # fmt: skip
     me, *peers = map(node, range(count))
     heard = {names[i]: known(i) for i in range(count) if i % 100 != 57}
-    return CellSnapshot("production", True, me, peers, heard, pace_of, history, prefixes, now)
+    return CellSnapshot("production", True, me, peers, heard, pace_of, history, prefixes, now, simulated_curve(count))
 
 
 def simulated_cell(count: int, racks: int = 10) -> CellResponse:

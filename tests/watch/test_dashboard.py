@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -17,7 +19,7 @@ TENANT = "blue"
 HOSTILE = "<img src=x onerror=console.log(1)><b>model"
 NODES = "document.querySelectorAll('#ring .node').length"
 OVERLAPS = """(() => {
-  const texts = [...document.querySelectorAll("#ring text, #history text, .legend li:not([hidden])")];
+  const texts = [...document.querySelectorAll("#ring text, #history text, #curve text, .legend li:not([hidden])")];
   const boxes = texts.map((each) => [each.textContent, each.getBoundingClientRect()]);
   return boxes.flatMap(([name, a], i) => boxes.slice(i + 1)
     .filter(([, b]) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom)
@@ -65,6 +67,30 @@ def test_dashboard_shows_nodes_and_looks_up_a_prompt(browser: Browser, cluster: 
     browser.until("document.getElementById('status').textContent.startsWith('Agent unreachable for')")
     browser.open("about:blank")
     browser.complaints.clear()
+
+
+@pytest.mark.cluster
+def test_dashboard_and_status_explain_the_misses_of_another_node(browser: Browser, cluster: Cluster) -> None:
+    idle, busy = cluster.start(2)
+    cluster.connected()
+    browser.open(f"http://127.0.0.1:{idle.http_port}/")
+    browser.until("document.getElementById('causes').textContent.startsWith('No prompts')")
+    assert browser.ask("document.getElementById('curve').clientHeight") == 0
+    cache, keys = busy.open(), new_keys(4)
+    assert all(cache.put(keys[:3], blocks_of(keys[:3], SIZE), deadline_ms=30_000))
+    cache.match(keys, deadline_ms=30_000)
+    browser.until("document.querySelector('#causes .bars')?.textContent === 'cached75.0 %never seen25.0 %'")
+    browser.until("document.querySelectorAll('#curve circle').length === 5")
+    assert browser.ask("document.getElementById('curve-advice').textContent").startswith("Warming up")
+    browser.open("about:blank")
+    assert browser.complaints == []
+    command = [sys.executable, "-m", "p2pkv.cli", "status", "--agent", f"127.0.0.1:{idle.http_port}"]
+    screen = subprocess.run(command, capture_output=True, text=True, timeout=120).stdout
+    assert "[#####...............]  25.0 %  never seen" in screen
+    assert "Warming up" in screen
+    tokens = make_layout().block_tokens
+    assert json.loads(busy.http("/v1/misses")[1])["computed"]["new"] == tokens
+    assert [each.metric('p2pkv_computed_tokens_total{cause="new"}') for each in (idle, busy)] == [0, tokens]
 
 
 @pytest.mark.cluster

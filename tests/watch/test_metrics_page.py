@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 
@@ -37,6 +38,7 @@ def reader() -> Iterator[AgentProcess]:
         assert client.poll(10_000)
         assert all(cache.get_into(keys, [bytearray(SIZE) for _ in keys], deadline_ms=10_000))
         eventually(lambda: first.metric("p2pkv_pulled_blocks_total") == BLOCKS)
+        eventually(lambda: json.loads(first.http("/v1/status")[1])["curve"], 30)
         yield first
 
 

@@ -18,8 +18,8 @@ from tests.watch.pages import PAGE, documented
 from tests.watch.prometheus import FILES, RULES, Prometheus, alerts, program
 
 DASHBOARDS = sorted((FILES / "dashboards").glob("*.json"))
-RARE = ("p2pkv_evictions_total", "p2pkv_saved_gpu_seconds_estimated_total")
-"""Metrics whose queries are empty without evictions, or until an engine reports its prefill rate."""
+RARE = ("p2pkv_evictions_total", "p2pkv_saved_gpu_seconds_estimated_total", "p2pkv_capacity_curve_warming_up")
+"""Metrics whose queries are empty without evictions, until an engine reports its prefill rate, or during warm-up."""
 
 
 def queries(dashboard: Path) -> Iterator[str]:
@@ -85,8 +85,11 @@ def test_prometheus_scrapes_a_cell_and_an_alert_fires_when_an_agent_is_killed(cl
         cache = first.open()
         wait_for_holder(cache, keys, second)
         assert all(cache.get_into(keys, [bytearray(65_536) for _ in keys], deadline_ms=10_000))
+        assert cache.match(new_keys(3), deadline_ms=10_000).anywhere == 0
+        eventually(lambda: json.loads(first.http("/v1/status")[1])["curve"], 30)
         for expression in (each for path in DASHBOARDS for each in queries(path)):
-            now = re.sub(r"\$\w+(?=\])", "5s", re.sub(r'"\$\w+"', '".*"', expression))
+            now = re.sub(r'"\$\w+"', '".*"', expression).replace("$__range", "1h")
+            now = re.sub(r"\$\w+(?=\])", "5s", now)
             if any(name in now for name in RARE):
                 prometheus.query(now)
             else:

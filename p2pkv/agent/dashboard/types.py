@@ -7,8 +7,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, field
 
+from p2pkv.monitor.miss_summary import MissSummary
 from p2pkv.monitor.pool_summary import PoolSummary
 from p2pkv.query.types import BlockOutcomes, MemberRow, Node
+from p2pkv.wire.curve import CapacityCurve
 
 
 class FlowRow(msgspec.Struct):
@@ -106,3 +108,6 @@ class CellResponse(msgspec.Struct):
     prefixes: list[PrefixRow]
     models: list[str]
     pool: PoolSummary
+    misses: MissSummary
+    curve: Annotated[CapacityCurve | None, Meta(description="Null without recent lookups.")]
+    curve_advice: list[str]

@@ -34,9 +34,12 @@ from p2pkv.gossip.views import PeerState, PeerView
 from p2pkv.index.hashing import index_keys
 from p2pkv.index.key_recipe import is_recipe
 from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
+from p2pkv.monitor.miss_advice import curve_advice
+from p2pkv.monitor.miss_summary import summarize_misses
 from p2pkv.monitor.pool_summary import summarize_pool
 from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import NodeId, Tier
+from p2pkv.wire.curve import CapacityCurve
 from p2pkv.wire.peer import OBSERVER, NodeMetadata
 
 PREFIXES: Final = 10
@@ -93,6 +96,7 @@ class CellSnapshot(NamedTuple):
     history: Sequence[CounterSample]
     prefixes: list[PrefixRow]
     now: float
+    curve: CapacityCurve | None
 
 
 async def cell(plane: DataPlane, diagnostics: Diagnostics, prefixes: HotPrefixes) -> CellResponse:
@@ -108,6 +112,7 @@ async def cell(plane: DataPlane, diagnostics: Diagnostics, prefixes: HotPrefixes
             history=diagnostics.history.now(),
             prefixes=_prefixes(plane, prefixes),
             now=time.monotonic(),
+            curve=plane.curve.latest(),
         )
     )
 
@@ -151,7 +156,7 @@ async def answer(snapshot: CellSnapshot) -> CellResponse:
                 vitals=_stats_row(snapshot.known.get(node), snapshot.now),
             )
         )
-    live = (peer.card for peer in [snapshot.me, *snapshot.peers] if peer.alive)
+    live = [peer.card for peer in [snapshot.me, *snapshot.peers] if peer.alive]
     return CellResponse(
         cell=snapshot.cell,
         version=p2pkv.__version__,
@@ -166,6 +171,9 @@ async def answer(snapshot: CellSnapshot) -> CellResponse:
         prefixes=snapshot.prefixes,
         models=sorted(models)[:MODELS_MAX],
         pool=summarize_pool(live, snapshot.known, snapshot.now),
+        misses=summarize_misses(live, snapshot.known, snapshot.now),
+        curve=snapshot.curve,
+        curve_advice=curve_advice(snapshot.curve),
     )
 
 

@@ -7,6 +7,7 @@ from functools import partial
 
 from p2pkv.agent.data_plane import DataPlane
 from p2pkv.agent.diagnostics.history import History
+from p2pkv.agent.diagnostics.miss_window import MissWindow
 from p2pkv.agent.diagnostics.node import LayoutFindings, faults, own_findings
 from p2pkv.agent.diagnostics.node_stats import LocalNodeStats
 from p2pkv.agent.diagnostics.pool_usage import PoolMeter
@@ -14,6 +15,7 @@ from p2pkv.agent.diagnostics.routers import RouterFindings
 from p2pkv.monitor.cluster_stats import ClusterStats
 from p2pkv.monitor.examiner import Examiner
 from p2pkv.monitor.findings import Finding
+from p2pkv.monitor.miss_summary import MissSummary, summarize_misses
 from p2pkv.monitor.pool_summary import PoolSummary, summarize_pool
 
 
@@ -21,7 +23,7 @@ class Diagnostics:
     """The monitoring components of an agent: counter history, layout checks, and the status exchange with peers and
     routers.
 
-    The caller must call ``history.tick`` periodically, run ``layouts.watch`` and ``pool.watch`` as tasks, and stop
+    The caller must call :meth:`tick` periodically, run ``layouts.watch`` and ``pool.watch`` as tasks, and stop
     ``cluster_stats`` and ``examiner`` on shutdown.
     """
 
@@ -32,17 +34,29 @@ class Diagnostics:
         self.layouts = LayoutFindings(network, plane.tiers.blocks.layouts)
         self.routers = RouterFindings(network)
         self.pool = PoolMeter(plane)
+        self._misses = MissWindow(plane.misses.totals, time.monotonic)
         own = LocalNodeStats(
-            plane.service, transfers.pull_stats, transfers.sources, self.pool, lambda: len(plane.engines.connections)
+            plane.service,
+            transfers.pull_stats,
+            transfers.sources,
+            self.pool,
+            self._misses,
+            lambda: len(plane.engines.connections),
         )
         self.cluster_stats = ClusterStats(network, own.now)
         self.examiner = Examiner(network, lambda: (plane.state.label, self.node_findings()))
 
-    async def pool_summary(self) -> PoolSummary:
-        """Return the cell's distinct bytes and forwarding traffic. This may wait briefly for peers' statistics."""
+    def tick(self) -> None:
+        """Sample the counters. Call this about once a second."""
+        self.history.tick()
+        self._misses.tick()
+
+    async def cell_summaries(self) -> tuple[PoolSummary, MissSummary]:
+        """Return the cell's pool usage and computed tokens. This may wait briefly for peers' statistics."""
         samples, network = await self.cluster_stats.refreshed(), self._plane.network
         live = [network.card, *(peer.card for peer in network.peers() if peer.alive)]
-        return summarize_pool(live, samples, time.monotonic())
+        now = time.monotonic()
+        return summarize_pool(live, samples, now), summarize_misses(live, samples, now)
 
     def node_findings(self) -> list[Finding]:
         """Return the diagnostic findings derived from this node's counters, most severe first."""

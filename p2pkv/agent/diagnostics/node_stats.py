@@ -8,6 +8,7 @@ from collections.abc import Callable
 import p2pkv
 from p2pkv.agent.cache.service import CacheService
 from p2pkv.agent.diagnostics.history import block_outcomes
+from p2pkv.agent.diagnostics.miss_window import MissWindow
 from p2pkv.agent.diagnostics.pool_usage import PoolMeter
 from p2pkv.agent.diagnostics.tiers import failing_tiers
 from p2pkv.agent.peers.probes import SourceMonitor
@@ -31,12 +32,14 @@ class LocalNodeStats:
         record: PullStats,
         sources: SourceMonitor,
         pool: PoolMeter,
+        misses: MissWindow,
         engines: Callable[[], int],
     ) -> None:
         self._service = service
         self._record = record
         self._sources = sources
         self._pool = pool
+        self._misses = misses
         self._engines = engines
         self._started_at = time.monotonic()
 
@@ -67,6 +70,7 @@ class LocalNodeStats:
             lookup_tokens=self._service.stats.savings.lookup_tokens,
             hit_tokens=self._service.stats.savings.hit_tokens,
             pool=self._pool.now(),
+            misses=self._misses.recent(),
         )
 
     def _rates(self, nodes: list[int]) -> list[ReadRate]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import time
 from collections import Counter
@@ -24,7 +25,11 @@ from p2pkv.gossip.addresses import format_address
 from p2pkv.gossip.views import PeerState
 from p2pkv.monitor.examiner import PeerExamination
 from p2pkv.monitor.findings import Finding
+from p2pkv.monitor.miss_advice import curve_advice
+from p2pkv.monitor.miss_summary import MissSummary
 from p2pkv.monitor.pool_summary import PoolSummary
+from p2pkv.wire.causes import MissTotals
+from p2pkv.wire.curve import CapacityCurve
 
 NOTE: Final = "p2pkv-note"
 NOTE_CHARS_MAX: Final = 2_000
@@ -32,14 +37,19 @@ _NOT_IN_HEADERS: Final = re.compile(r"[^ -~]")
 
 
 def add_status(app: FastAPI, plane: DataPlane, diagnostics: Diagnostics) -> None:
-    """Register ``/v1/status`` and ``/v1/doctor``."""
+    """Register ``/v1/status``, ``/v1/misses`` and ``/v1/doctor``."""
 
     @app.get("/v1/status", summary="Get this node's usage, peers and problems.", **route_schema(StatusResponse))
     async def status() -> Response:
         found = by_level(
             [*await diagnostics.layouts.now(), *diagnostics.node_findings(), *await diagnostics.routers.now()]
         )
-        return as_json(status_of(plane, found, await diagnostics.pool_summary()))
+        summaries, curve = await asyncio.gather(diagnostics.cell_summaries(), plane.curve.refreshed())
+        return as_json(status_of(plane, found, *summaries, curve))
+
+    @app.get("/v1/misses", summary="Get this node's computed tokens by cause.", **route_schema(MissTotals))
+    async def misses() -> Response:
+        return as_json(plane.misses.totals())
 
     @app.get("/v1/doctor", summary="Query every node, and report the cell's problems.", **route_schema(DoctorResponse))
     async def doctor() -> Response:
@@ -49,7 +59,9 @@ def add_status(app: FastAPI, plane: DataPlane, diagnostics: Diagnostics) -> None
         return as_json(DoctorResponse(str(plane.identity.node), rows, found, plane.network.card.name))
 
 
-def status_of(plane: DataPlane, findings: list[Finding], pool: PoolSummary) -> StatusResponse:
+def status_of(
+    plane: DataPlane, findings: list[Finding], pool: PoolSummary, misses: MissSummary, curve: CapacityCurve | None
+) -> StatusResponse:
     """Build the response of ``/v1/status`` from this node's current state."""
     states = Counter(peer.state for peer in plane.network.peers())
     return StatusResponse(
@@ -73,6 +85,9 @@ def status_of(plane: DataPlane, findings: list[Finding], pool: PoolSummary) -> S
         shared_storage=plane.tiers.blocks.shared is not None,
         pool=pool,
         memory=_kept(plane),
+        misses=misses,
+        curve=curve,
+        curve_advice=curve_advice(curve),
     )
 
 

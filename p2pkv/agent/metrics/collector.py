@@ -17,7 +17,7 @@ from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.diagnostics.node import LayoutFindings
 from p2pkv.agent.kept.runs import Cause
 from p2pkv.agent.kv_events.service import KvEvents
-from p2pkv.agent.metrics import blocks
+from p2pkv.agent.metrics import blocks, hit_rate
 from p2pkv.agent.peers.transports import Transports
 from p2pkv.agent.retention.guard import Place
 from p2pkv.agent.retention.service import Retention
@@ -42,6 +42,8 @@ class AgentCollector(Collector):
         plane = self._plane
         yield from _node(plane, self._diagnostics.layouts)
         yield from blocks.cache(plane.service)
+        yield from hit_rate.causes(plane.misses.totals())
+        yield from hit_rate.capacity_curve(plane.curve.latest(), plane.curve.dropped_lookups)
         yield from blocks.arena(plane.store)
         yield from blocks.numa(plane.tiers.prefaulter)
         yield from _kept(plane)

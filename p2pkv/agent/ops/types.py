@@ -8,8 +8,10 @@ import msgspec
 from msgspec import Meta, field
 
 from p2pkv.monitor.findings import Finding
+from p2pkv.monitor.miss_summary import MissSummary
 from p2pkv.monitor.pool_summary import PoolSummary
 from p2pkv.query.types import BlockOutcomes, Hashes, Node, NodeName, PromptQuery, Tokens
+from p2pkv.wire.curve import CapacityCurve
 from p2pkv.wire.limits import NAME_CHARS_MAX
 from p2pkv.wire.retention import DEFAULT_TTL_S, LeaseId
 
@@ -239,6 +241,9 @@ class StatusResponse(msgspec.Struct, kw_only=True):
     hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
     pool: PoolSummary | None = None
     memory: Annotated[KeptStatus | None, Meta(description="Null without store.keeper.")] = None
+    misses: MissSummary | None = None
+    curve: Annotated[CapacityCurve | None, Meta(description="Null without recent lookups.")] = None
+    curve_advice: list[str] = []
 
 
 class ExaminedRow(msgspec.Struct, kw_only=True):

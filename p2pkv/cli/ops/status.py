@@ -13,11 +13,11 @@ import typer
 
 from p2pkv.cli.checks.base import size
 from p2pkv.cli.endpoint import AgentOption, ConfigOption, Endpoint, JsonOption, node_text, plain
+from p2pkv.cli.ops.status_hit_rate import bar, curve_lines, miss_lines
 from p2pkv.cli.ops.top import pool_lines
 
 COLOURS: Final = {"error": "red", "warning": "yellow", "note": "blue"}
 MARGIN: Final = 11
-BAR: Final = 20
 LEFT_BEHIND: Final = {
     "hbm": "exist only in this node's engines (HBM), and are lost with them.",
     "dram": "exist only in this node's memory, and are lost unless the stopping agent writes them to a lower tier.",
@@ -26,7 +26,9 @@ LEFT_BEHIND: Final = {
 
 
 def status(agent: AgentOption = "", config: ConfigOption = None, json_: JsonOption = False) -> None:
-    """Show a node's tier usage, hit rate, engines, peers and problems. Exits with 1 if any problem is an error."""
+    """Show a node's tier usage, hit rate, engines, peers and problems, and the cell's misses by cause and capacity
+    curve. Exits with 1 if any problem is an error.
+    """
     endpoint = Endpoint(agent, config)
     report, drain = endpoint.get("/v1/status"), endpoint.get("/v1/drain")
     if json_:
@@ -59,19 +61,29 @@ def _screen(report: dict[str, Any], drain: dict[str, Any]) -> list[str]:
         if not tier["bytes"]:
             rows.append((tier["tier"], f"{size(tier['used_bytes'])} in {tier['blocks']} blocks, without a limit"))
             continue
-        full = "#" * round(BAR * min(1.0, tier["used_bytes"] / tier["bytes"]))
+        full = bar(tier["used_bytes"] / tier["bytes"])
         detail = f"{size(tier['used_bytes'])} of {size(tier['bytes'])} in {tier['blocks']} blocks"
-        rows.append((tier["tier"], f"[{full:.<{BAR}}] {detail}, {size(tier['pinned_bytes'])} pinned"))
+        rows.append((tier["tier"], f"{full} {detail}, {size(tier['pinned_bytes'])} pinned"))
     if report.get("shared_storage") and all(tier["tier"] != "shared" for tier in report["tiers"]):
         rows.append(("shared", "configured; the node with the lowest ID reports its size"))
     if memory := report.get("memory"):
         rows.append(("memory", _kept_text(memory)))
     rows += _hit_rows(report)
-    rows += [("" if i else "pool", line) for i, line in enumerate(pool_lines(report.get("pool")))]
+    rows += _titled("pool", pool_lines(report.get("pool")))
     engines = report["engines"]
     rows.append(("engines", f"{len(engines)}" + (f": {', '.join(engines[:8])}" if engines else "")))
     rows.append(("peers", ", ".join(f"{count} {state}" for state, count in report["peers"].items())))
+    rows += _titled("prompts", miss_lines(report, _width() - MARGIN))
+    rows += _titled("capacity", curve_lines(report, _width() - MARGIN))
     return [f"{name:<{MARGIN}}{plain(text)}" for name, text in rows]
+
+
+def _titled(title: str, lines: Iterable[str]) -> list[tuple[str, str]]:
+    return [("" if i else title, line) for i, line in enumerate(lines)]
+
+
+def _width() -> int:
+    return max(60, min(shutil.get_terminal_size((100, 24)).columns, 140))
 
 
 def _kept_text(memory: dict[str, Any]) -> str:
@@ -116,7 +128,7 @@ def findings(found: list[dict[str, Any]]) -> list[str]:
     """Format diagnostic findings as lines, each followed by its suggested fix."""
     if not found:
         return ["", "No problems found."]
-    width = max(60, min(shutil.get_terminal_size((100, 24)).columns, 140))
+    width = _width()
     lines = [""]
     for each in found:
         mark = typer.style(f"{each['level']:<{MARGIN}}", fg=COLOURS.get(each["level"]))

@@ -3,6 +3,7 @@
 import { initLookupForm, setModelOptions } from "./lookup.js";
 import { byId, bytes, count, html, nodeLabel, percent, rate, setNodeLabels, table, time } from "./dom.js";
 import { drawHistory } from "./history.js";
+import { showCurve, showMisses } from "./hit_rate.js";
 import { drawRing } from "./ring.js";
 
 const EVERY_MS = 2000;
@@ -135,6 +136,8 @@ function show() {
   byId("status").className = "";
   showSummary();
   showPool();
+  showMisses(cell.misses);
+  showCurve(cell.curve, cell.curve_advice);
   showRing();
   drawHistory(byId("history"), cell.history);
   showTables();

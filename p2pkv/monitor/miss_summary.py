@@ -1,0 +1,89 @@
+"""Adds up the nodes' reports into the cell's recently computed tokens by cause. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from p2pkv.monitor.cluster_stats import STATS_MAX_AGE_S, StatsSample
+from p2pkv.monitor.miss_advice import describe, duration, older_agents, worth_advice
+from p2pkv.wire.causes import EVICTION_AGES_S, Cause
+from p2pkv.wire.peer import OBSERVER, NodeMetadata, RecentMisses
+
+FEATURE: Final = "misses"
+"""The feature flag of a node whose statistics include its engines' computed tokens by cause."""
+
+
+class CauseRow(msgspec.Struct):
+    """The prompt tokens that engines computed for one cause."""
+
+    cause: str
+    title: str
+    tokens: int
+    share: Annotated[float, Meta(description="Of all prompt tokens. The shares and hit_rate add up to 1.")]
+    todo: Annotated[str, Meta(description="The remedy. Empty for minor causes.")]
+
+
+class AgeRow(msgspec.Struct):
+    """The evicted tokens that were needed again within one range of times after their eviction."""
+
+    within_s: Annotated[float | None, Meta(description="The range's upper bound; null in the last row.")]
+    tokens: int
+
+
+class MissSummary(msgspec.Struct, kw_only=True):
+    """Why the engines of ``reporting_nodes`` computed prompt tokens during the last ``window_s``."""
+
+    nodes: Annotated[int, Meta(description="Live agents that count tokens by cause.")]
+    reporting_nodes: Annotated[int, Meta(description="Those of nodes whose recent statistics have arrived.")]
+    excluded_nodes: Annotated[int, Meta(description="Live agents of 1.1.0 and earlier, which no total includes.")]
+    window_s: int
+    prompt_tokens: int
+    hit_rate: Annotated[float | None, Meta(description="Includes the engines' own caches. Null without prompts.")]
+    causes: Annotated[list[CauseRow], Meta(description="Those that occurred, largest first.")]
+    evicted_by_age: list[AgeRow]
+    notes: Annotated[list[str], Meta(description="What limits the accuracy of these figures.")]
+
+
+def summarize_misses(live: Iterable[NodeMetadata], samples: Mapping[int, StatsSample], now: float) -> MissSummary:
+    """Return the totals of the live nodes, which include this one, given the latest statistics by node ID."""
+    agents = [card for card in live if OBSERVER not in card.features]
+    nodes = [card.node for card in agents if FEATURE in card.features]
+    recent = (sample for node in nodes if (sample := samples.get(node)) and now - sample.at < STATS_MAX_AGE_S)
+    reports = [sample.vitals.misses for sample in recent if sample.vitals.misses is not None]
+    computed, ages = Counter[str](), [AgeRow(bound, 0) for bound in (*EVICTION_AGES_S, None)]
+    for report in reports:
+        computed.update(report.computed)
+        for row, tokens in zip(ages, report.evicted_by_age, strict=False):
+            row.tokens += tokens
+    # A fetch can fail inside the window for a prompt that was counted before it.
+    total = max(sum(each.prompt_tokens for each in reports), computed.total())
+    shares = {cause: tokens / total for cause, tokens in computed.most_common() if tokens}
+    advised = worth_advice(shares)
+    return MissSummary(
+        nodes=len(nodes),
+        reporting_nodes=len(reports),
+        excluded_nodes=len(agents) - len(nodes),
+        window_s=max((each.window_s for each in reports), default=0),
+        prompt_tokens=total,
+        hit_rate=1 - computed.total() / total if total else None,
+        causes=[
+            CauseRow(cause, advice.title, computed[cause], share, advice.todo if cause in advised else "")
+            for (cause, share), advice in zip(shares.items(), map(describe, shares), strict=True)
+        ],
+        evicted_by_age=ages,
+        notes=list(_notes(reports, len(nodes), len(agents))),
+    )
+
+
+def _notes(reports: Sequence[RecentMisses], nodes: int, agents: int) -> Iterator[str]:
+    if len(reports) < nodes:
+        yield f"Covers the {len(reports)} of {nodes} nodes that have reported."
+    if nodes < agents:
+        yield older_agents(agents - nodes)
+    if reaches := [each.history_s for each in reports if each.computed.get(Cause.NEW)]:
+        yield f"Blocks that left the cell more than {duration(min(reaches))} ago may count as never seen."

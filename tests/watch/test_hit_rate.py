@@ -1,0 +1,89 @@
+"""Tests of how computed tokens and the capacity curve are summed and shown."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from p2pkv.agent.dashboard.view import answer
+from p2pkv.agent.diagnostics.miss_window import WINDOW_S, MissWindow
+from p2pkv.cli.ops.status_hit_rate import curve_lines, miss_lines
+from p2pkv.monitor.miss_advice import ADVICE, curve_advice
+from p2pkv.monitor.miss_summary import FEATURE, summarize_misses
+from p2pkv.wire.causes import Cause, MissTotals
+from p2pkv.wire.peer import OBSERVER
+from tests.watch.simulated import RECENT, gathered, simulated_curve
+
+
+def summary(*reports, others=(), age_s=0.0):
+    """Sum one node per report, and silent nodes with the features in ``others``. The last report is ``age_s`` old."""
+    cell = gathered(1)
+    [sample] = cell.known.values()
+    features = [[FEATURE]] * len(reports) + list(others)
+    cards = [replace(cell.me.card, node=node, features=each) for node, each in enumerate(features)]
+    samples = {
+        node: sample._replace(vitals=replace(sample.vitals, misses=each), at=-age_s * (node == len(reports) - 1))
+        for node, each in enumerate(reports)
+    }
+    return summarize_misses(cards, samples, 0.0)
+
+
+def test_the_window_forgets_old_misses():
+    now, evicted = 0.0, 0
+    window = MissWindow(lambda: MissTotals(2 * evicted, {"evicted": evicted}, [evicted], 0.0, now, 1), lambda: now)
+    evicted = 100
+    while (now := now + 1) <= WINDOW_S:
+        window.tick()
+        assert window.recent().computed == {"evicted": 100}
+    now, evicted = WINDOW_S + 10, 107
+    window.tick()
+    assert msgspec.structs.astuple(window.recent())[:4] == (WINDOW_S, 14, {"evicted": 7}, [7])
+
+
+def test_the_sum_says_which_nodes_it_leaves_out():
+    cell = summary(RECENT, RECENT, RECENT, others=[[FEATURE], [], [OBSERVER]], age_s=61)
+    assert (cell.prompt_tokens, cell.causes[0].tokens) == (20_000_000, 2_800_000)
+    assert sum(each.tokens for each in cell.evicted_by_age) == 2_800_000
+    assert cell.hit_rate + sum(each.share for each in cell.causes) == pytest.approx(1)
+    assert cell.notes[:2] == ["Covers the 2 of 4 nodes that have reported.", "Excludes 1 agent of 1.1.0 or earlier."]
+
+
+def test_a_cause_of_a_newer_agent_is_shown_by_its_name():
+    [row] = summary(replace(RECENT, computed={"expired": 5}, evicted_by_age=[0] * 20)).causes
+    assert (row.title, row.tokens, row.todo) == ("expired", 5, "")
+
+
+def test_a_failed_fetch_of_an_earlier_prompt_gives_no_negative_hit_rate():
+    assert summary(replace(RECENT, prompt_tokens=1, computed={"fetch_failed": 5})).hit_rate == 0
+
+
+def test_every_cause_has_advice():
+    assert set(ADVICE) == set(Cause)
+
+
+def test_a_flat_curve_advises_against_memory_only_after_warming_up():
+    flat = simulated_curve(1, (0.9,) * 5)
+    assert "less than 1 point" in curve_advice(flat)[0]
+    conclusion, note = curve_advice(replace(flat, warming_up=True, nodes_missing=2))
+    assert conclusion.startswith("Warming up")
+    assert note == "Excludes 2 agents of 1.1.0 or earlier."
+
+
+def test_status_draws_causes_and_curve_within_the_width():
+    report = msgspec.to_builtins(asyncio.run(answer(gathered(2))))
+    lines = [*miss_lines(report, 69), *curve_lines(report, 69)]
+    assert "[###.................]  14.0 %  evicted, mostly under 5 min earlier" in lines
+    assert "[################....]  78.0 %  1x, 1.0 TiB (now)" in lines
+    assert "Twice the memory would add 10.0 points, and unlimited memory 15.0." in lines
+    remedies = [line.partition(":")[0] for line in lines if line.startswith("->")]
+    assert remedies == ["-> evicted", "-> never seen", "-> slower to fetch"]
+    assert max(map(len, lines)) <= 69
+
+
+def test_status_of_an_idle_cell_or_an_older_agent_has_no_bars():
+    idle = msgspec.to_builtins(summary(replace(RECENT, prompt_tokens=0, computed={})))
+    assert list(miss_lines({"misses": idle}, 80)) == ["No prompts in the cell in the last 15 min"]
+    assert [*miss_lines({}, 80), *curve_lines({}, 80)] == []
