@@ -90,6 +90,9 @@ def fleet(
         list[Path] | None,
         typer.Option(help="A trace to scale down and replay instead of the generated ones; repeatable."),
     ] = None,
+    working_set: Annotated[
+        float, typer.Option(help="Each trace's distinct tokens, as a multiple of --cache-tokens.")
+    ] = 1.5,
     runs: Annotated[
         int | None, typer.Option(min=1, help="Runs of each workload; default: 3, or 1 with --quick.")
     ] = None,
@@ -115,7 +118,8 @@ def fleet(
     if cache_tokens is None:
         cache_tokens = Shape.cache_tokens // 2 if quick else Shape.cache_tokens
     traces = tuple(str(path.absolute()) for path in trace or ())
-    shape = Shape(cache_tokens, prompt_tokens, output_tokens, concurrency, runs or (1 if quick else 3), seed, traces)
+    runs = runs or (1 if quick else 3)
+    shape = Shape(cache_tokens, prompt_tokens, output_tokens, concurrency, runs, seed, traces, working_set)
     overrides = {} if engines else {"engines": IN_PROCESS_WORKER}
     find_aiperf()
     workloads, directory = phases(shape), ResultDirectory(out, shape, add=add)

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -29,7 +30,7 @@ from p2pkv.launch.cluster import REPLICA_S, SHM
 from p2pkv.launch.engine import API_SERVER, IN_PROCESS_WORKER, Connector, engine_environment
 from p2pkv.launch.model import token_bytes
 from p2pkv.launch.procfs import cpu_seconds
-from p2pkv.launch.queries import responds_ok
+from p2pkv.launch.queries import query_agent, responds_ok
 
 ENGINE_PORT: Final = 8000
 ROUTER_PORT: Final = 8080
@@ -161,6 +162,22 @@ class Deployment:
             if not child.alive:
                 raise ProcessFailed(f"{child.name} of {self._system} has exited:\n{child.tail()}")
         return sum(cpu_seconds(child.pid) for child in self._children.values())
+
+    def computed_tokens(self) -> Counter[str]:
+        """Return the prompt tokens that the first replicas have computed, by cause. Only p2pkv counts them.
+
+        Raises:
+            ProcessFailed: an agent does not respond.
+        """
+        total = Counter[str]()
+        for host in range(self._hardware.replicas):
+            if url := self._setups[host].misses:
+                try:
+                    with netns.inside(self._network.names[host]):
+                        total.update(query_agent(url, "")["computed"])
+                except OSError as error:
+                    raise ProcessFailed(f"cannot read the misses of agent {host}", reason=error) from error
+        return total
 
     def engines(self) -> Frontend:
         """Return the first replicas, which take turns."""

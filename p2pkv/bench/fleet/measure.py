@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import bisect
+import math
 import random
 import time
 import urllib.error
 import urllib.request
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from http.client import HTTPException
 from pathlib import Path
@@ -46,11 +47,14 @@ _T = TypeVar("_T")
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """One run of one workload. ``cpu_s`` is the CPU time of the engines and caches, or None if it is unknown."""
+    """One run of one workload. ``cpu_s`` is the CPU time of the engines and caches, or None if it is unknown.
+    ``causes`` has the computed tokens by cause, if the system counts them.
+    """
 
     workload: str
     records: list[Record]
     cpu_s: float | None
+    causes: dict[str, int] = {}
 
 
 class Timeline(msgspec.Struct, frozen=True):
@@ -166,14 +170,17 @@ def replay_workloads(
     directory: Path,
     progress: Progress,
     cpu_seconds: Callable[[], float] | None = None,
+    computed_tokens: Callable[[], Counter[str]] = Counter,
 ) -> list[Sample]:
-    """Send every run of every workload. ``cpu_seconds`` returns the CPU time that the system has used so far.
+    """Send every run of every workload. ``cpu_seconds`` returns the CPU time that the system has used so far, and
+    ``computed_tokens`` its computed tokens by cause.
 
     Raises:
         ProcessFailed: AIPerf failed or stalled.
         ConfigError: the caches had prompts of an earlier run.
     """
     times, used = list[float](), list[float]()
+    counts = [(-math.inf, computed_tokens())]
     total = sum(len(phase.chains) for phase in phases)
     with Replay(frontend, phases, shape, directory) as replay:
 
@@ -181,6 +188,8 @@ def replay_workloads(
             progress.step(f"{system}: requests", len(replay.records), total)
             times.append(time.time())
             used.append(cpu_seconds() if cpu_seconds else 0.0)
+            computed = computed_tokens()
+            counts.append((time.time(), computed))
             return False
 
         _follow(replay, observe)
@@ -196,8 +205,18 @@ def replay_workloads(
         start, end = min(each.sent_at for each in own), max(each.ended_at for each in own)
         cpu_s = _interpolate(times, used, end) - _interpolate(times, used, start) if cpu_seconds else None
         if phase.workload:
-            samples.append(Sample(phase.workload, own, cpu_s))
+            next_start = min((each.sent_at for each in records), default=math.inf)
+            samples.append(Sample(phase.workload, own, cpu_s, increase(counts, start, next_start)))
     return samples
+
+
+def increase(counts: Sequence[tuple[float, Counter[str]]], start: float, end: float) -> dict[str, int]:
+    """Return the difference between the last readings before two times, largest first. Readings are (time, counters).
+
+    Engines count tokens before computing them, so the last reading before a phase has nearly all of the previous one.
+    """
+    first, last = (counts[bisect.bisect(counts, at, key=lambda each: each[0]) - 1][1] for at in (start, end))
+    return dict((last - first).most_common())
 
 
 def require_cold_start(phases: Sequence[Phase], records: Sequence[Record], shape: Shape) -> None:

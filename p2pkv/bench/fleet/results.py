@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, median
@@ -47,6 +48,22 @@ class FleetRow(Row, frozen=True, kw_only=True):
     computed_share: float | None
     cpu_s: float | None
     equal_share: float | None
+
+
+class RunRow(Row, frozen=True, kw_only=True):
+    """One run of one system on one workload. All systems get the same prompts in a run.
+
+    Attributes:
+        computed_tokens: the prompt tokens that the engines did not report as cached.
+        by_cause: the same tokens as p2pkv's agents count them, and those that were computed again after a preemption.
+    """
+
+    run_of: str
+    run: int
+    system: str
+    prompt_tokens: int
+    computed_tokens: int
+    by_cause: dict[str, int]
 
 
 class ChangeRow(Row, frozen=True, kw_only=True):
@@ -109,6 +126,35 @@ def _fleet_row(system: str, runs: Sequence[Sample], expected: dict[int, str]) ->
 
 def _ttfts_ms(records: Sequence[Record]) -> list[float]:
     return [each.ttft_s * 1e3 for each in records if each.ttft_s is not None]
+
+
+def run_rows(measurements: Sequence[Measurement]) -> Iterator[RunRow]:
+    """Yield a row for each run and system."""
+    runs = Counter[str]()
+    for samples in zip(*(each.samples for each in measurements), strict=True):
+        runs[samples[0].workload] += 1
+        for measurement, sample in zip(measurements, samples, strict=True):
+            yield RunRow(
+                run_of=sample.workload,
+                run=runs[sample.workload],
+                system=measurement.system,
+                prompt_tokens=sum(each.prompt_tokens for each in sample.records),
+                computed_tokens=sum(each.prompt_tokens - each.cached_tokens for each in sample.records),
+                by_cause=sample.causes,
+            )
+
+
+def run_targets(rows: Sequence[RunRow]) -> Iterator[Target]:
+    """Yield a target for p2pkv's worst run of each repeated workload, which a median hides."""
+    ratios: dict[str, list[float]] = {}
+    others = [row for row in rows if row.system not in (P2PKV, ROUTED) and row.computed_tokens]
+    for own in (row for row in rows if row.system == P2PKV):
+        if same := [row.computed_tokens for row in others if (row.run_of, row.run) == (own.run_of, own.run)]:
+            ratios.setdefault(own.run_of, []).append(own.computed_tokens / min(same))
+    for workload, each in ratios.items():
+        if len(each) > 1:
+            what = "prompt tokens that p2pkv computes in its worst run vs. the best other system"
+            yield at_most(f"fleet.{workload}.worst_run_over_best", max(each), 1.0, "x", what)
 
 
 def change_rows(system: str, timeline: Timeline) -> Iterator[ChangeRow]:

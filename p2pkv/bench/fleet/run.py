@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -29,12 +30,14 @@ class RunningSystem(NamedTuple):
         engines: every engine, or else ``frontend``.
         cpu_seconds: a function that returns the system's CPU time so far, if that can be measured.
         changes: the means to change the fleet, if it is to be measured under change.
+        computed_tokens: a function that returns the tokens computed so far by cause, if the system counts them.
     """
 
     frontend: Frontend
     engines: Frontend
     cpu_seconds: Callable[[], float] | None = None
     changes: Changes | None = None
+    computed_tokens: Callable[[], Counter[str]] = Counter
 
 
 Starter = Callable[[], AbstractContextManager[RunningSystem]]
@@ -58,8 +61,9 @@ def run(
             if others := {each.model for each in out.measurements} - {"", (model := system.frontend.model)}:
                 progress.say(f"warning: {name} serves {model!a}, but is compared with {min(others)!a}")
             measure.warm_up(system.engines, shape)
+            directory = out.path / name / "workloads"
             samples = measure.replay_workloads(
-                name, system.frontend, shape, phases, out.path / name / "workloads", progress, system.cpu_seconds
+                name, system.frontend, shape, phases, directory, progress, system.cpu_seconds, system.computed_tokens
             )
             out.save(Measurement(name, shape, samples, None, model))
             if system.changes is not None:
@@ -76,7 +80,9 @@ def run(
     if note:
         progress.say(note)
     changes = [row for name, timeline in timelines.items() for row in results.change_rows(name, timeline)]
-    return make_report("fleet", [*rows, *changes], list(results.targets(rows)), quick=quick, overrides=overrides)
+    runs = list(results.run_rows(out.measurements))
+    targets = [*results.targets(rows), *results.run_targets(runs)]
+    return make_report("fleet", [*rows, *runs, *changes], targets, quick=quick, overrides=overrides)
 
 
 def _write_plots(directory: Path, plots: Mapping[str, str], progress: Progress) -> None:

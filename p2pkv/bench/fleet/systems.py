@@ -56,6 +56,7 @@ class Setup(NamedTuple):
         daemon_ready: a URL that returns 200 once that server is ready.
         coordinator: the command of the fleet's central service.
         variables: the environment of all those processes.
+        misses: a URL that returns the node's computed tokens by cause.
     """
 
     transfer_config: Mapping[str, object] | None = None
@@ -63,6 +64,7 @@ class Setup(NamedTuple):
     daemon_ready: str = ""
     coordinator: Sequence[str] = ()
     variables: Mapping[str, str] = {}
+    misses: str = ""
 
 
 class System(NamedTuple):
@@ -139,7 +141,8 @@ def _p2pkv(node: Node) -> Setup:
         capacity=capacity, host=node.address, peer_port=PEER_PORT, http_port=CACHE_HTTP_PORT, seeds=seeds
     )
     config = kv_transfer_config(socket, _engine_id(node), gpu=False, connector=node.connector)
-    return Setup(config, agent_command(socket, arguments), f"http://127.0.0.1:{CACHE_HTTP_PORT}/readyz")
+    url = f"http://127.0.0.1:{CACHE_HTTP_PORT}"
+    return Setup(config, agent_command(socket, arguments), f"{url}/readyz", misses=f"{url}/v1/misses")
 
 
 def seeds_of(address: str, hosts: Sequence[str]) -> list[str]:

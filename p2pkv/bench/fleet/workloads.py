@@ -7,6 +7,7 @@ follow from the fleet's cache size and the longest prompt, so the workloads keep
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -27,7 +28,7 @@ LONG_SEGMENTS: Final = 128
 TOKEN_IDS: Final = range(300, 1_000)
 """Token IDs that every model's vocabulary has."""
 TRACE_OVER_CACHE: Final = 1.5
-"""The distinct tokens of a trace, as a multiple of the fleet's cache size."""
+"""The default for the distinct tokens of a trace, as a multiple of the fleet's cache size."""
 LONG_OVER_CACHE: Final = 0.625
 """The same for the repeated long prompts. They fit the fleet's caches together, but not those of one node."""
 LONG_CONCURRENCY: Final = (16, 32)
@@ -48,6 +49,7 @@ class Shape:
         prompt_tokens: the length of the longest prompt.
         concurrency: the number of requests in flight during a trace.
         traces: files that replace the generated traces.
+        working_set: the distinct tokens of each trace, as a multiple of ``cache_tokens``.
     """
 
     cache_tokens: int = 65_536
@@ -57,13 +59,17 @@ class Shape:
     runs: int = 3
     seed: int = 1
     traces: tuple[str, ...] = ()
+    working_set: float = TRACE_OVER_CACHE
 
     def __post_init__(self) -> None:
         if self.prompt_tokens < SEGMENTS_MAX or self.cache_tokens < 2 * self.prompt_tokens:
             hint = f"--prompt-tokens must be at least {SEGMENTS_MAX}, and --cache-tokens at least twice as large."
             raise InvalidArgument("the workload is too small", hint=hint)
-        if self.cache_tokens * self.runs > TOKENS_MAX / 20:  # each token is sent about 15 times
-            hint = f"Keep --cache-tokens times --runs below {TOKENS_MAX // 20:,}, and shrink the caches to match."
+        if not 0 < self.working_set < math.inf:
+            raise InvalidArgument("--working-set must be a positive number")
+        limit = int(TOKENS_MAX / 20 / max(1.0, self.working_set / TRACE_OVER_CACHE))
+        if self.cache_tokens * self.runs > limit:  # by default, each token is sent about 15 times
+            hint = f"Keep --cache-tokens times --runs below {limit:,}, and shrink the caches to match."
             raise InvalidArgument("the workload is too large", hint=hint)
 
     @property
@@ -106,7 +112,7 @@ def phases(shape: Shape) -> list[Phase]:
         sources = {name: iter(rng.sample(each, len(each))) for name, each in zip(names, recorded.values(), strict=True)}
         generated = {"agentic": _generate(_agent_session, rng), "conversation": _generate(_chat_session, rng)}
         for name, sessions in (sources or generated).items():
-            chosen = _take(sessions, TRACE_OVER_CACHE * shape.cache_segments)
+            chosen = _take(sessions, shape.working_set * shape.cache_segments)
             chains = _interleave(chosen, shape.concurrency, rng)
             if sources and not run:
                 Progress().say(_coverage(name, requests_of[name], chains, shape))
@@ -179,9 +185,9 @@ def _coverage(name: str, requests: Sequence[Request], chains: Sequence[Sequence[
     text = f"trace {name}: the first run replays {len(chains):,} of {len(requests):,} requests"
     cuts = f"Sessions are cut to {TURNS_MAX} turns, and prompts to {SEGMENTS_MAX} blocks."
     fill = len(set[int]().union(*chains)) / shape.cache_segments
-    if fill >= TRACE_OVER_CACHE:
-        return f"{text}, which is enough for {TRACE_OVER_CACHE:.0%} of --cache-tokens. {cuts}"
-    return f"warning: {text}, which fill {fill:.0%} of --cache-tokens instead of {TRACE_OVER_CACHE:.0%}. {cuts}"
+    if fill >= shape.working_set:
+        return f"{text}, which is enough for {shape.working_set:.0%} of --cache-tokens. {cuts}"
+    return f"warning: {text}, which fill {fill:.0%} of --cache-tokens instead of {shape.working_set:.0%}. {cuts}"
 
 
 def _take(sessions: Iterator[Session], segments: float) -> list[Session]:

@@ -274,4 +274,4 @@ def _format(value: object) -> str:
 
 def _pairs(values: dict[str, float | None]) -> Iterator[str]:
     for name, value in values.items():
-        yield f"{name} {'-' if value is None else f'{value:.3g}'}"
+        yield f"{name} {value:.3g}" if isinstance(value, float) else f"{name} {_format(value)}"

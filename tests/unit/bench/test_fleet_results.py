@@ -1,12 +1,13 @@
 """Tests for the fleet benchmark's tables, plots and saved measurements."""
 
+from collections import Counter
 from xml.etree import ElementTree
 
 import pytest
 
 from p2pkv.bench.fleet import plot, results
 from p2pkv.bench.fleet.aiperf import Record, parse_record
-from p2pkv.bench.fleet.measure import DEATH, JOIN, Measurement, Sample, Timeline, require_cold_start
+from p2pkv.bench.fleet.measure import DEATH, JOIN, Measurement, Sample, Timeline, increase, require_cold_start
 from p2pkv.bench.fleet.results import ResultDirectory
 from p2pkv.bench.fleet.run import parse_engines
 from p2pkv.bench.fleet.workloads import Phase, Shape
@@ -50,6 +51,18 @@ def test_targets_compare_with_the_best_other_system():
         "fleet.long-16.throughput_over_vllm": (8.0, True),
         "fleet.long-16.ttft_over_vllm": (0.125, False),
     }
+
+
+def test_the_worst_run_is_compared_with_the_same_run_of_the_others():
+    systems = {"mooncake": (50, 80, 90), "p2pkv": (60, 80, 70)}
+    both = [measured(name, *(run_of("long-16", 1.0, each) for each in runs)) for name, runs in systems.items()]
+    [target] = results.run_targets(list(results.run_rows(both)))
+    assert (target.id, target.value, target.ok) == ("fleet.long-16.worst_run_over_best", 3.0, False)
+
+
+def test_a_phase_has_the_causes_counted_until_the_next_one_starts():
+    counts = [(0.0, Counter(new=5)), (1.0, Counter(new=9)), (2.0, Counter(new=9, gap=1)), (3.0, Counter(new=99, gap=1))]
+    assert increase(counts, 0.9, 2.9) == {"new": 4, "gap": 1}
 
 
 def test_each_period_counts_the_requests_that_ended_in_it():

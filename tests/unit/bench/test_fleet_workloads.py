@@ -76,3 +76,15 @@ def test_the_workload_under_change_is_longer():
 def test_impossible_sizes_are_rejected(options):
     with pytest.raises(InvalidArgument, match="the workload is too"):
         Shape(**options)
+
+
+def test_the_working_set_sizes_the_traces():
+    shape = Shape(runs=1, working_set=4)
+    for phase in workloads.phases(shape)[:2]:
+        assert len(set().union(*phase.chains)) / shape.cache_segments == pytest.approx(4, abs=0.05)
+
+
+@pytest.mark.parametrize("working_set", [0, -1, float("nan"), float("inf"), 1e6])
+def test_an_impossible_working_set_is_rejected(working_set):
+    with pytest.raises(InvalidArgument):
+        Shape(working_set=working_set)
