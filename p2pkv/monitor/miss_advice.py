@@ -83,7 +83,12 @@ def curve_advice(curve: CapacityCurve | None) -> list[str]:
     """Return sentences that say what more memory would gain, and what limits that estimate."""
     if curve is None:
         return ["No estimate: there were no recent lookups, or the simulating nodes have not answered."]
-    return [_conclusion(curve), *([older_agents(curve.nodes_missing)] if curve.nodes_missing else [])]
+    sentences = [_conclusion(curve)]
+    if not curve.warming_up and not all(point.warm for point in curve.points):
+        sentences.append("The larger simulated caches are still filling, so the gain may grow.")
+    if curve.nodes_missing:
+        sentences.append(older_agents(curve.nodes_missing))
+    return sentences
 
 
 def _conclusion(curve: CapacityCurve) -> str:

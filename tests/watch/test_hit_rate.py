@@ -67,6 +67,7 @@ def test_every_cause_has_advice():
 def test_a_flat_curve_advises_against_memory_only_after_warming_up():
     flat = simulated_curve(1, (0.9,) * 5)
     assert "less than 1 point" in curve_advice(flat)[0]
+    assert "the gain may grow" in curve_advice(flat)[1]
     conclusion, note = curve_advice(replace(flat, warming_up=True, nodes_missing=2))
     assert conclusion.startswith("Warming up")
     assert note == "Excludes 2 agents of 1.1.0 or earlier."

@@ -43,7 +43,7 @@ export function showCurve(curve, [conclusion, ...notes]) {
   const chart = byId("curve");
   const about = curve ? [`Simulated from the lookups of the last ${time(curve.window_s * 1000)}, without HBM and disks.`] : [];
   if (curve?.points.some((each) => !each.warm)) about.push("Hollow points may still rise.");
-  byId("curve-advice").replaceChildren(curve ? html("p", {}, html("b", {}, conclusion)) : hint(conclusion), hint([...about, ...notes].join(" ")));
+  byId("curve-advice").replaceChildren(curve ? html("p", {}, html("b", {}, conclusion)) : hint(conclusion), hint([...notes, ...about].join(" ")));
   chart.toggleAttribute("hidden", !curve);
   if (curve) drawCurve(chart, curve.points);
   else chart.replaceChildren();
