@@ -17,7 +17,6 @@ import msgspec
 import uvicorn
 from fastapi import FastAPI
 from fastapi.responses import Response
-from p2pkv.wire.curve import SCALES, CapacityCurve, CurvePoint
 
 import p2pkv
 from p2pkv.agent.dashboard.pages import add_pages
@@ -30,6 +29,7 @@ from p2pkv.monitor.miss_summary import FEATURE as MISSES
 from p2pkv.monitor.pool_summary import FEATURE as DISTINCT
 from p2pkv.query.types import BlockOutcomes
 from p2pkv.types import Layout, NodeId
+from p2pkv.wire.curve import SCALES, CapacityCurve, CurvePoint
 from p2pkv.wire.peer import Address, NodeMetadata, NodeStats, PoolUsage, RecentMisses
 
 GIB = 1 << 30
