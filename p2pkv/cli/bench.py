@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from p2pkv.bench.harness.report import Report, write_tables
+from p2pkv.bench.hit_rate import Routing
 from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
@@ -217,6 +218,32 @@ def pool(
 
     with interruptible():
         measured = bench.run(quick=quick, soak_s=soak_s)
+    finish(measured, json=json, check=check)
+
+
+@app.command("hit-rate")
+def hit_rate(
+    trace: Annotated[Path, typer.Option(help="A request trace in the format of `p2pkv record`.")],
+    requests: Annotated[int, typer.Option(min=2, help="Number of the trace's first requests to replay.")] = 6000,
+    nodes: Annotated[int, typer.Option(min=1, max=64, help="Number of agents in the cell.")] = 8,
+    share: Annotated[
+        float, typer.Option(min=0, max=4, help="The cell's memory, as a share of the distinct blocks.")
+    ] = 0.15,
+    routing: Annotated[
+        list[Routing] | None, typer.Option(help="Where requests go; repeatable. Default: random.")
+    ] = None,
+    seconds: Annotated[int, duration_option("--seconds", 1, 1800, "Duration of each replay.", whole=True)] = 60,
+    quick: Quick = False,
+    json: Json = False,
+    check: Check = False,
+) -> None:
+    """Replay a trace on real agents, and compare the cell's hit rate with one large agent and with its prediction."""
+    from p2pkv.bench.harness.trace import read
+    from p2pkv.bench.hit_rate import run as bench
+
+    played, routings = read(trace)[:requests], routing or [Routing.RANDOM]
+    with interruptible():
+        measured = bench.run(played, nodes=nodes, share=share, routings=routings, seconds=seconds, quick=quick)
     finish(measured, json=json, check=check)
 
 

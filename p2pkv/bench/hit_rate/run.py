@@ -1,0 +1,89 @@
+"""Compares a cell with one agent that has all its memory, and its capacity curve with a cell of twice the memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from p2pkv.bench.harness.agents import OVER_TCP
+from p2pkv.bench.harness.progress import Progress
+from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, ratio, rounded
+from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.hit_rate import Routing
+from p2pkv.bench.hit_rate.replay import EXTENT_BLOCKS, SETTINGS, Outcome, replay
+from p2pkv.errors import InvalidArgument
+from p2pkv.wire.curve import SCALES
+
+OVERRIDES: Final = {"agents": OVER_TCP | SETTINGS}
+POOL_RATIO_MIN: Final = 0.95
+CURVE_ERROR_POINTS_MAX: Final = 3.0
+BLOCKS_MIN: Final = 256
+QUICK_FACTOR: Final = 5
+
+
+class HitRateRow(Row, frozen=True, kw_only=True):
+    """One replay. ``curve_percent`` is keyed by the multiple of this cell's memory, and ``miss_percent`` by cause."""
+
+    nodes: int
+    blocks_per_node: int
+    routing: str
+    replay_s: float | None
+    hit_percent: float | None
+    curve_percent: dict[str, float | None]
+    miss_percent: dict[str, float | None]
+
+
+def run(
+    trace: Sequence[Request],
+    *,
+    nodes: int,
+    share: float,
+    routings: Sequence[Routing],
+    seconds: float,
+    quick: bool = False,
+) -> Report:
+    """Replay a trace on one agent, on a cell with each routing, and on a cell of twice the memory with the first.
+
+    Raises:
+        InvalidArgument: ``share`` of the trace's distinct blocks is too little memory for the nodes.
+    """
+    if quick:
+        trace, seconds = trace[: len(trace) // QUICK_FACTOR], seconds / QUICK_FACTOR
+    wanted = len({block for request in trace for block in request.chain}) * share / nodes
+    if not wanted >= BLOCKS_MIN:
+        hint = "Use a larger --share, more --requests or fewer --nodes."
+        raise InvalidArgument(f"each agent would hold {wanted:.0f} blocks, but needs {BLOCKS_MIN}", hint=hint)
+    blocks = int(wanted) // EXTENT_BLOCKS * EXTENT_BLOCKS
+    progress, rows, targets = Progress(), list[Row](), list[Target]()
+
+    def play(count: int, size: int, routing: Routing) -> Outcome:
+        name = f"{count} x {size} blocks, {routing}"
+        outcome = replay(trace, count, size, routing, seconds, lambda done: progress.step(name, done + 1, len(trace)))
+        rows.append(_row(count, size, routing, outcome))
+        return outcome
+
+    single = play(1, nodes * blocks, routings[0])
+    cells = {routing: play(nodes, blocks, routing) for routing in dict.fromkeys(routings) if nodes > 1}
+    for routing, cell in cells.items():
+        value, what = ratio(cell.hit_rate, single.hit_rate), "the cell's hits over those of one agent with its memory"
+        targets.append(at_least(f"hit_rate.pool.{routing}", value, POOL_RATIO_MIN, "x", what))
+    predicted = cells.get(routings[0], single).curve.points[SCALES.index(2)].hit_rate
+    error = 100 * abs(predicted - play(nodes, 2 * blocks, routings[0]).hit_rate)
+    what = "the error of the curve's prediction for twice the memory"
+    targets.append(at_most("hit_rate.curve", error, CURVE_ERROR_POINTS_MAX, "points", what))
+    return make_report("hit-rate", rows, targets, quick=quick, overrides=OVERRIDES)
+
+
+def _row(nodes: int, blocks: int, routing: Routing, outcome: Outcome) -> HitRateRow:
+    return HitRateRow(
+        nodes=nodes,
+        blocks_per_node=blocks,
+        routing=routing if nodes > 1 else "",
+        replay_s=rounded(outcome.seconds),
+        hit_percent=rounded(100 * outcome.hit_rate),
+        curve_percent={
+            f"{point.scale:g}x" if point.scale else "unlimited": rounded(100 * point.hit_rate)
+            for point in outcome.curve.points
+        },
+        miss_percent={cause: rounded(100 * share) for cause, share in outcome.misses.items()},
+    )

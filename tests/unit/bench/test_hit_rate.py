@@ -1,0 +1,28 @@
+"""``p2pkv bench hit-rate`` on real agents."""
+
+import pytest
+
+from p2pkv.bench.harness.trace import Request
+from p2pkv.bench.hit_rate import Routing, replay, run
+from p2pkv.errors import InvalidArgument
+
+# Each prompt has 90 shared blocks and 30 new ones.
+TRACE = [Request(n, [*range(90), *range(90 + 30 * n, 120 + 30 * n)]) for n in range(60)]
+
+
+def test_report_has_the_hits_their_prediction_and_the_misses(monkeypatch):
+    monkeypatch.setattr(replay, "CURVE_DELAY_S", 0)
+    report = run.run(TRACE, nodes=1, share=1, routings=[Routing.RANDOM], seconds=0)
+    small, large = report.rows
+    assert (large.blocks_per_node, large.hit_percent, large.miss_percent) == (
+        2 * small.blocks_per_node,
+        75,
+        {"new": 25},
+    )
+    assert report.claims[0].value == pytest.approx(75 - small.curve_percent["2x"], abs=0.02)
+
+
+@pytest.mark.parametrize("share", [0.1, float("nan")])
+def test_too_little_memory_is_refused(share):
+    with pytest.raises(InvalidArgument, match="each agent would hold"):
+        run.run(TRACE, nodes=8, share=share, routings=[Routing.RANDOM], seconds=0)
