@@ -22,13 +22,12 @@ constexpr double kEvictedShare = 1.0 / 128;
 constexpr double kLongAgoS = 1e9;
 
 uint64_t size_of(Sample block) { return (block & kSizeMask) * kPageBytes; }
+// The rank is hashed again, so that the bits of sampled blocks, which all have low ranks, stay uniform.
+uint64_t rank_of(Sample block) { return index::mix64(block) >> 32; }
 uint64_t rank_limit(uint64_t slot_bytes, uint64_t stride_bytes) { return (slot_bytes << 32) / stride_bytes; }
 size_t footprint(const Lookup& lookup) { return kEntryBytes + lookup.blocks.size() * sizeof(Sample); }
 
 }  // namespace
-
-// The rank is not part of the sample's hash bits: sampled blocks all have low ranks, which would waste those bits.
-static uint64_t rank_of(Sample block) { return index::mix64(block) >> 32; }
 
 void sample(std::span<const uint64_t> keys, uint64_t slot_bytes, uint64_t stride_bytes, std::vector<Sample>& out) {
     const uint64_t limit = rank_limit(slot_bytes, stride_bytes);
@@ -91,8 +90,10 @@ void ScaledCaches::replay(Lookup& lookup, const std::vector<double>& capacities_
         if (size_of(block) != slot_bytes || rank_of(block) >= limit) continue;
         chain.push_back(block);
         in_engine += i < lookup.in_engine;
-        if (remember(block)) seen = chain.size();  // a key implies its prefix
+        __builtin_prefetch(&seen_[block >> (64 - kBucketBits)]);
     }
+    for (size_t i = 0; i < chain.size(); ++i)
+        if (remember(chain[i])) seen = i + 1;  // a key implies its prefix
     const bool is_store = lookup.lookups == 0;
     if (chain.empty() || (is_store && seen == chain.size())) return;
 
