@@ -432,7 +432,7 @@ class NodeStats(msgspec.Struct, frozen=True, array_like=True):
     disk_bytes: U64 = 0
     disk_live_bytes: U64 = 0
     failing_tiers: Annotated[list[Name], Meta(max_length=8)] = []
-    lookup_tokens: U64 = 0  # prompt tokens that vLLM engines looked up
+    lookup_tokens: U64 = 0  # prompt tokens that engines looked up
     hit_tokens: U64 = 0  # those that they loaded
     pool: PoolUsage | None = None  # from nodes with the feature ``distinct``
     misses: RecentMisses | None = None  # from nodes with the feature ``misses``

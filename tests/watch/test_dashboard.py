@@ -80,6 +80,7 @@ def test_dashboard_and_status_explain_the_misses_of_another_node(browser: Browse
     assert all(cache.put(keys[:3], blocks_of(keys[:3], SIZE), deadline_ms=30_000))
     cache.match(keys, deadline_ms=30_000)
     browser.until("document.querySelector('#causes .bars')?.textContent === 'cached75.0 %never seen25.0 %'")
+    assert browser.ask("document.getElementById('found').textContent") == "75 %"
     browser.until("document.querySelectorAll('#curve circle').length === 5")
     assert browser.ask("document.getElementById('curve-advice').textContent").startswith("Warming up")
     browser.open("about:blank")
@@ -157,6 +158,7 @@ def test_hover_shows_node_stats_and_dims_other_transfers(browser: Browser) -> No
     with served(cell) as url:
         browser.open(url)
         browser.until(f"{NODES} === 24")
+        browser.ask("document.getElementById('ring').scrollIntoView()")
         where = "document.querySelectorAll('#ring .node .track')[5].getBoundingClientRect()"
         x, y = browser.ask(f"[{where}.x + {where}.width / 2, {where}.y + {where}.height / 2]")
 

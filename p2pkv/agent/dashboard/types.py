@@ -39,7 +39,7 @@ class NodeStatsRow(msgspec.Struct):
     disk_live_bytes: int
     draining: bool
     failing_tiers: Annotated[list[str], Meta(description="ssd, shared")]
-    lookup_tokens: Annotated[int, Meta(description="Prompt tokens that vLLM engines looked up.")] = 0
+    lookup_tokens: Annotated[int, Meta(description="Prompt tokens that engines looked up.")] = 0
     hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
 
 

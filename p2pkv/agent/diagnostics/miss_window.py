@@ -18,20 +18,20 @@ class MissWindow:
     """Samples of the counters that ``totals`` returns, over the last ``WINDOW_S``. Runs on the event loop thread."""
 
     def __init__(self, totals: Callable[[], MissTotals], clock: Callable[[], float]) -> None:
-        self._totals = totals
+        self.totals = totals
         self._clock = clock
         self._samples = deque([(clock(), totals())])
 
     def tick(self) -> None:
         """Sample the counters if ``STEP_S`` has elapsed, and drop old samples. Call this about once a second."""
         if (now := self._clock()) - self._samples[-1][0] >= STEP_S:
-            self._samples.append((now, self._totals()))
+            self._samples.append((now, self.totals()))
             while now - self._samples[1][0] >= WINDOW_S:
                 self._samples.popleft()
 
     def recent(self) -> RecentMisses:
         """Return the counters' increase during the window, or since the agent started if that is more recent."""
-        (since, first), last = self._samples[0], self._totals()
+        (since, first), last = self._samples[0], self.totals()
         return RecentMisses(
             window_s=int(self._clock() - since),
             prompt_tokens=last.prompt_tokens - first.prompt_tokens,

@@ -352,7 +352,7 @@ def _blocks(plane: DataPlane, history: History) -> Iterator[Finding]:
         and (residence_s := stats.blocks_live * seconds / evicted) < RESIDENCE_S_MIN
     ):
         text = f"the arena is full: blocks are evicted after about {residence_s:.0f} s"
-        yield Finding("arena-full", WARNING, text, "Give the agent more memory: store.capacity.")
+        yield Finding("arena-full", WARNING, text, "Raise store.capacity, if the capacity curve shows a gain.")
     if counts["no space"]:
         text = (
             f"{counts['no space']} blocks found no free slot in the last hour: readers had pinned the evictable blocks"

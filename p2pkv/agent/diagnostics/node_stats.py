@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import p2pkv
 from p2pkv.agent.cache.service import CacheService
+from p2pkv.agent.cache.stats import Savings
 from p2pkv.agent.diagnostics.history import block_outcomes
 from p2pkv.agent.diagnostics.miss_window import MissWindow
 from p2pkv.agent.diagnostics.pool_usage import PoolMeter
@@ -16,7 +17,16 @@ from p2pkv.agent.peers.pull_stats import PullStats
 from p2pkv.fetch.estimates import STALE_S
 from p2pkv.fetch.plan import IN_SHARED, ON_DISK, Source
 from p2pkv.types import Tier
+from p2pkv.wire.causes import Cause, MissTotals
 from p2pkv.wire.peer import PULLS_MAX, NodeStats, PulledFrom, ReadRate
+
+
+def token_hits(savings: Savings, totals: MissTotals) -> tuple[int, int]:
+    """Return the tokens that hit and those that were looked up: vLLM's if it has made lookups, else all clients'."""
+    if savings.lookup_tokens:
+        return savings.hit_tokens, savings.lookup_tokens
+    looked_up = totals.prompt_tokens - totals.computed[Cause.UNCACHEABLE]
+    return max(0, totals.prompt_tokens - sum(totals.computed.values())), looked_up
 
 
 class LocalNodeStats:
@@ -48,6 +58,7 @@ class LocalNodeStats:
         store, got = self._service.store.stats(), block_outcomes(self._service.stats.totals())
         last = list(self._record.peers.items())[-PULLS_MAX:]
         disk = self._service.blocks.disk
+        hit_tokens, lookup_tokens = token_hits(self._service.stats.savings, self._misses.totals())
         return NodeStats(
             version=p2pkv.__version__,
             uptime_ms=int((time.monotonic() - self._started_at) * 1e3),
@@ -67,8 +78,8 @@ class LocalNodeStats:
             disk_bytes=0 if disk is None else disk.store.capacity_bytes,
             disk_live_bytes=0 if disk is None else disk.store.stats().live_bytes,
             failing_tiers=failing_tiers(self._service.blocks),
-            lookup_tokens=self._service.stats.savings.lookup_tokens,
-            hit_tokens=self._service.stats.savings.hit_tokens,
+            lookup_tokens=lookup_tokens,
+            hit_tokens=hit_tokens,
             pool=self._pool.now(),
             misses=self._misses.recent(),
         )

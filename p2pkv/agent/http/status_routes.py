@@ -19,6 +19,7 @@ from p2pkv.agent.diagnostics.bundle import Diagnostics
 from p2pkv.agent.diagnostics.cell import cell_findings
 from p2pkv.agent.diagnostics.history import block_outcomes
 from p2pkv.agent.diagnostics.node import by_level
+from p2pkv.agent.diagnostics.node_stats import token_hits
 from p2pkv.agent.http.openapi import route_schema
 from p2pkv.agent.ops.types import DoctorResponse, ExaminedRow, KeptStatus, StatusResponse, TierUse
 from p2pkv.gossip.addresses import format_address
@@ -64,6 +65,7 @@ def status_of(
 ) -> StatusResponse:
     """Build the response of ``/v1/status`` from this node's current state."""
     states = Counter(peer.state for peer in plane.network.peers())
+    hit_tokens, lookup_tokens = token_hits(plane.service.stats.savings, plane.misses.totals())
     return StatusResponse(
         node=str(plane.identity.node),
         name=plane.network.card.name,
@@ -78,8 +80,8 @@ def status_of(
         engines=[connection.name for connection in plane.engines.connections],
         tiers=_tiers(plane),
         got=block_outcomes(plane.service.stats.totals()),
-        lookup_tokens=plane.service.stats.savings.lookup_tokens,
-        hit_tokens=plane.service.stats.savings.hit_tokens,
+        lookup_tokens=lookup_tokens,
+        hit_tokens=hit_tokens,
         peers={state.value: states[state] for state in PeerState},
         findings=findings,
         shared_storage=plane.tiers.blocks.shared is not None,

@@ -237,7 +237,7 @@ class StatusResponse(msgspec.Struct, kw_only=True):
     peers: dict[str, int]
     findings: list[Finding]
     shared_storage: Annotated[bool, Meta(description="True if configured. Only its leader lists it in tiers.")] = False
-    lookup_tokens: Annotated[int, Meta(description="Prompt tokens that vLLM engines looked up.")] = 0
+    lookup_tokens: Annotated[int, Meta(description="Prompt tokens that engines looked up.")] = 0
     hit_tokens: Annotated[int, Meta(description="Those of lookup_tokens that were loaded.")] = 0
     pool: PoolSummary | None = None
     memory: Annotated[KeptStatus | None, Meta(description="Null without store.keeper.")] = None

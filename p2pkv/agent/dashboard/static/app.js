@@ -20,7 +20,7 @@ const setText = (id, text) => (byId(id).textContent = text);
 const sum = (rows, value) => rows.reduce((total, row) => total + value(row), 0);
 const warnings = ({ vitals }) => (vitals ? [...vitals.failing_tiers.map((tier) => `${tier} failing`), ...(vitals.draining ? ["draining"] : [])].join(", ") : "");
 
-// vLLM reads only what its lookups found, so its hit rate is counted in tokens looked up. Other clients' is in reads.
+// Engines read only what their lookups found, so the hit rate is counted in tokens looked up. Without lookups, it is in reads.
 function hitRate(stats) {
   const lookedUp = sum(stats, (each) => each.lookup_tokens);
   if (lookedUp) return percent(sum(stats, (each) => each.hit_tokens), lookedUp);
