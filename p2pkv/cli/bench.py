@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from p2pkv.bench.harness.report import Report, write_tables
-from p2pkv.bench.hit_rate import Routing
+from p2pkv.bench.hit_rate import Model, Routing
 from p2pkv.bench.route import RouteComparison
 from p2pkv.cli.app import application
 from p2pkv.cli.durations import duration_option
@@ -232,6 +232,7 @@ def hit_rate(
     routing: Annotated[
         list[Routing] | None, typer.Option(help="Where requests go; repeatable. Default: random.")
     ] = None,
+    model: Annotated[Model, typer.Option(help="The model's KV groups beside full attention.")] = Model.DENSE,
     seconds: Annotated[int, duration_option("--seconds", 1, 1800, "Duration of each replay.", whole=True)] = 60,
     quick: Quick = False,
     json: Json = False,
@@ -243,7 +244,9 @@ def hit_rate(
 
     played, routings = read(trace)[:requests], routing or [Routing.RANDOM]
     with interruptible():
-        measured = bench.run(played, nodes=nodes, share=share, routings=routings, seconds=seconds, quick=quick)
+        measured = bench.run(
+            played, nodes=nodes, share=share, routings=routings, seconds=seconds, model=model, quick=quick
+        )
     finish(measured, json=json, check=check)
 
 

@@ -199,3 +199,22 @@ def test_block_that_a_peer_serves_from_its_disk_is_not_written_again(cluster: Cl
     eventually(lambda: in_memory(holder), why="its copy in memory hides that on its disk")
     eventually(lambda: cache.put(new := new_keys(8), blocks_of(new, SIZE)) and not in_memory(reader), 60)
     assert reader.metric("p2pkv_disk_written_blocks_total") == 0
+
+
+def test_recurrent_state_follows_its_prompt_to_a_node_without_an_engine(cluster: Cluster) -> None:
+    busy, idle = cluster.start(2)
+    cluster.connected()
+    state = LAYOUT.replace(group=1, window_tokens=1)
+    attention, states, prompts = busy.open(LAYOUT), busy.open(state), []
+
+    def moved() -> bool:
+        prompts.append(keys := new_keys(10))
+        states.match(keys)
+        serve(attention, keys)
+        states.put(keys[-1:], blocks_of(keys[-1:], SIZE), deadline_ms=30_000)
+        return busy.metric('p2pkv_pool_moved_bytes_total{reason="returned"}') > 0
+
+    eventually(moved, 60.0, why="a checkpoint is handed over")
+    there = idle.open(state)
+    keys = next(keys for keys in prompts if there.match(keys[-1:]).local)
+    assert (idle.open(LAYOUT).match(keys).local, serve(there, keys[-1:])) == (10, 1)

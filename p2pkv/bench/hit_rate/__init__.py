@@ -12,3 +12,11 @@ class Routing(StrEnum):
     RANDOM = "random"
     STICKY = "sticky"
     HALF = "half"
+
+
+class Model(StrEnum):
+    """The KV groups beside full attention: none, three with recurrent state, or one with a sliding window."""
+
+    DENSE = "dense"
+    RECURRENT = "recurrent"
+    WINDOW = "window"

@@ -9,7 +9,7 @@ from p2pkv.bench.harness.agents import OVER_TCP
 from p2pkv.bench.harness.progress import Progress
 from p2pkv.bench.harness.report import Report, Row, Target, at_least, at_most, make_report, ratio, rounded
 from p2pkv.bench.harness.trace import Request
-from p2pkv.bench.hit_rate import Routing
+from p2pkv.bench.hit_rate import Model, Routing
 from p2pkv.bench.hit_rate.replay import EXTENT_BLOCKS, SETTINGS, Outcome, replay
 from p2pkv.errors import InvalidArgument
 from p2pkv.wire.curve import SCALES
@@ -24,6 +24,7 @@ QUICK_FACTOR: Final = 5
 class HitRateRow(Row, frozen=True, kw_only=True):
     """One replay. ``curve_percent`` is keyed by the multiple of this cell's memory, and ``miss_percent`` by cause."""
 
+    model: str
     nodes: int
     blocks_per_node: int
     routing: str
@@ -40,6 +41,7 @@ def run(
     share: float,
     routings: Sequence[Routing],
     seconds: float,
+    model: Model = Model.DENSE,
     quick: bool = False,
 ) -> Report:
     """Replay a trace on one agent, on a cell with each routing, and on a cell of twice the memory with the first.
@@ -58,8 +60,10 @@ def run(
 
     def play(count: int, size: int, routing: Routing) -> Outcome:
         name = f"{count} x {size} blocks, {routing}"
-        outcome = replay(trace, count, size, routing, seconds, lambda done: progress.step(name, done + 1, len(trace)))
-        rows.append(_row(count, size, routing, outcome))
+        outcome = replay(
+            trace, count, size, routing, seconds, lambda done: progress.step(name, done + 1, len(trace)), model
+        )
+        rows.append(_row(model, count, size, routing, outcome))
         return outcome
 
     single = play(1, nodes * blocks, routings[0])
@@ -74,8 +78,9 @@ def run(
     return make_report("hit-rate", rows, targets, quick=quick, overrides=OVERRIDES)
 
 
-def _row(nodes: int, blocks: int, routing: Routing, outcome: Outcome) -> HitRateRow:
+def _row(model: Model, nodes: int, blocks: int, routing: Routing, outcome: Outcome) -> HitRateRow:
     return HitRateRow(
+        model=model,
         nodes=nodes,
         blocks_per_node=blocks,
         routing=routing if nodes > 1 else "",

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pkv.bench.harness.trace import Request
-from p2pkv.bench.hit_rate import Routing, replay, run
+from p2pkv.bench.hit_rate import Model, Routing, replay, run
 from p2pkv.errors import InvalidArgument
 
 # Each prompt has 90 shared blocks and 30 new ones.
@@ -26,3 +26,9 @@ def test_report_has_the_hits_their_prediction_and_the_misses(monkeypatch):
 def test_too_little_memory_is_refused(share):
     with pytest.raises(InvalidArgument, match="each agent would hold"):
         run.run(TRACE, nodes=8, share=share, routings=[Routing.RANDOM], seconds=0)
+
+
+def test_hybrid_model_hits_a_shared_prefix_from_the_third_prompt_on(monkeypatch):
+    monkeypatch.setattr(replay, "CURVE_DELAY_S", 0)
+    outcome = replay.replay(TRACE[:3], 1, 512, Routing.RANDOM, 0, lambda _: None, Model.RECURRENT)
+    assert outcome.hit_rate == 90 / 240
