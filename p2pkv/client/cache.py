@@ -321,6 +321,7 @@ class Cache:
         deadline_ms: int = DEADLINE_MS,
         before: Sequence[bytes] | None = (),
         more: bool = False,
+        attributed: bool = True,
     ) -> Match:
         """Look up which nodes hold the KV blocks of a prompt's prefix. ``keys`` are the prompt's block hashes in order.
 
@@ -331,6 +332,8 @@ class Cache:
             before: the keys of all blocks that precede ``keys`` in the prompt. They are not part of the result. None
                 means that they are unknown; the agent then searches recent prompts for the first key.
             more: whether the next call may continue this prompt if all keys hit. Such batches count as one use.
+            attributed: whether the agent counts the misses as computed tokens. Pass False if another lookup covers the
+                same tokens, such as that of another rank, or if the keys are not a prompt.
 
         Raises:
             AgentUnavailable, DeadlineExceeded: the agent is unreachable, or did not respond in time.
@@ -341,7 +344,16 @@ class Cache:
         else:
             known = [] if before is None else preceding_keys(before)
             first, unplaced = len(known), before is None or len(known) == KEYS_MAX
-        request = MatchKeys(self.namespace, keys, True, first=first, before=known, more=bool(more), unplaced=unplaced)
+        request = MatchKeys(
+            self.namespace,
+            keys,
+            True,
+            first=first,
+            before=known,
+            more=bool(more),
+            unplaced=unplaced,
+            reported=not attributed,
+        )
         deadline = time.monotonic() + milliseconds(deadline_ms) / 1000
         connection = self._client.connection(deadline)
         answer = connection.request(request, Matched, deadline=deadline)
@@ -457,6 +469,7 @@ class Cache:
         first: int = 0,
         before: Sequence[bytes] = (),
         counted: bool = True,
+        attributed: bool = True,
     ) -> int:
         """Start an asynchronous job that looks up which KV blocks are cached, and return the job ID.
         :meth:`AgentClient.poll` returns the result.
@@ -469,6 +482,7 @@ class Cache:
             before: the keys of the blocks that precede ``keys`` in the prompt. The eviction policy tracks whole
                 prompts, so it ignores a lookup if the prompt's first blocks are unknown.
             counted: whether the agent's hit rate and eviction policy see the lookup. Pass False to repeat a lookup.
+            attributed: as in :meth:`match`.
 
         Raises:
             InvalidArgument: the keys or a numeric argument are invalid.
@@ -478,8 +492,10 @@ class Cache:
         The other methods that start a job raise the same errors.
         """
         keys = block_keys(keys)
-        known = block_keys(before)
-        request = MatchKeys(self.namespace, keys, False, *pace_of(pace), whole(first, "first"), known, not counted)
+        known, first = block_keys(before), whole(first, "first")
+        request = MatchKeys(
+            self.namespace, keys, False, *pace_of(pace), first, known, not counted, reported=not attributed
+        )
         return self._client.submit(request, "match", len(keys), milliseconds(deadline_ms))
 
     def submit_prefetch(self, keys: Sequence[bytes], *, deadline_ms: int = PREFETCH_MS) -> int:

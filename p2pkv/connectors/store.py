@@ -117,16 +117,24 @@ class Store:
         self._recipes.setdefault(encoded, False)
 
     def present(
-        self, layout: Layout, keys: Sequence[bytes], *, before: Sequence[bytes] | None = (), more: bool = False
+        self,
+        layout: Layout,
+        keys: Sequence[bytes],
+        *,
+        before: Sequence[bytes] | None = (),
+        more: bool = False,
+        attributed: bool = True,
     ) -> list[bool]:
         """Return, for each key, whether any node has cached the block, according to the agent's block index.
 
-        ``before`` and ``more`` place the keys in their prompt, as in :meth:`Cache.match`.
+        The keyword arguments are those of :meth:`Cache.match`.
         """
 
         def match(cache: Cache, batch: Sequence[bytes], first: int) -> list[bool]:
             known, unfinished = keys[:first] or before, more or first + len(batch) < len(keys)
-            found = cache.match(batch, deadline_ms=self._deadline_ms, before=known, more=unfinished)
+            found = cache.match(
+                batch, deadline_ms=self._deadline_ms, before=known, more=unfinished, attributed=attributed
+            )
             return [where is not None for where in found.present]
 
         return self._in_batches(layout, keys, KEYS_MAX, match, lambda status: False)

@@ -21,6 +21,7 @@ with warnings.catch_warnings():
     from tests.vllm.engine import BLOCK_TOKENS, make_model
     from tests.vllm.offloading_engine import HAS_LAYER_CONFIGS, PAGE_BYTES, OffloadingEngine
 
+from p2pkv.launch.metrics import parse, total
 from tests.cluster.agents import COMMAND, Cluster, eventually, visible
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -108,6 +109,18 @@ def test_only_the_usable_prefix_is_loaded_and_counted(cell, plain, kinds, held, 
     assert engine.cached_tokens(PROMPT) == tokens
     assert (loaded(engine), cell.saved_tokens) == (loads, tokens)
     assert engine.counters[LOOKUP_BLOCKS, "unused"]
+
+
+@pytest.mark.parametrize("kinds", [("full", "full"), ("state", "full"), ("full", "window")], ids="+".join)
+def test_misses_count_once_for_all_groups(cell, kinds):
+    def counted():
+        metrics = parse(cell.reader.http("/metrics")[1].decode())
+        return [total(metrics, f"p2pkv_{each}_tokens_total") for each in ("prompt", "computed")]
+
+    cell.hold(engine := cell.start(kinds), chunks(64), chunks(64))
+    prompt, computed = counted()
+    assert engine.cached_tokens(PROMPT) == 64
+    eventually(lambda: counted() == [prompt + 160, computed + 96])
 
 
 def test_a_windowed_drafter_limits_the_hit(cell):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
@@ -120,7 +120,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
             return [
                 at
                 for layout, subset in self._by_layout(keys, [(fmt.shapes, fmt.dtypes) for fmt in formats]).items()
-                for at in itertools.compress(subset, self._store.present(layout, _keys(keys, subset), before=None))
+                for at in self._present(layout, keys, subset)
             ]
 
         return self._lookups.submit(next(self._task_ids), lookup, lambda found: _bitmap(len(keys), found))
@@ -178,6 +178,18 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
             )
             done += [at for at, status in zip(subset, statuses, strict=True) if status is Status.OK]
         return done
+
+    def _present(self, layout: Layout, keys: Sequence[Any], subset: Sequence[int]) -> Iterator[int]:
+        """Yield the positions in ``subset`` whose keys are cached.
+
+        Each rank and object group has its own chain of keys for the same tokens, so only the first chain is attributed.
+        """
+        chains = defaultdict(list)
+        for at in subset:
+            chains[keys[at].kv_rank, keys[at].object_group_id].append(at)
+        for chain in chains.values():
+            found = self._store.present(layout, _keys(keys, chain), before=None, attributed=chain[0] == 0)
+            yield from itertools.compress(chain, found)
 
     def _by_layout(self, keys: Sequence[Any], formats: Sequence[tuple[Any, Any]]) -> dict[Layout, list[int]]:
         options, found = self._options, defaultdict(list)

@@ -77,7 +77,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
             block_bytes=self.full_chunk_size_bytes,
             **model_fields_from_engine(options, "LMCache", metadata.model_name),
         )
-        first_rank = metadata.worker_id == 0
+        self._first_rank = first_rank = metadata.worker_id == 0
         metric = AgentMetric("lmcache", layout.model, layout.tenant) if first_rank else None
         self._store = Store(options, "lmcache", metric)
         if first_rank:
@@ -97,7 +97,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         """Return the number of consecutive keys, starting from the first, that are cached on any node."""
         prompt = _prompt.get()
         before = _keys(prompt[: -len(keys)]) if keys and prompt[-1:] == keys[-1:] else None
-        return count_leading(self._store.present(self._layout, _keys(keys), before=before))
+        return count_leading(self._store.present(self._layout, _keys(keys), before=before, attributed=self._first_rank))
 
     async def batched_async_contains(self, lookup_id: str, keys: Sequence[Any], pin: bool = False) -> int:
         """Asynchronously return the number of consecutive keys, starting from the first, that are cached on any

@@ -181,9 +181,8 @@ class KeyValueClient:
         """
         codes, heads = self._find(keys)
         for layout, positions in self._by_size(codes, heads).items():
-            for at, present in zip(
-                positions, self._store.present(layout, [heads[at].body for at in positions]), strict=True
-            ):
+            found = self._store.present(layout, [heads[at].body for at in positions], attributed=False)
+            for at, present in zip(positions, found, strict=True):
                 codes[at] = _OK if present else _NO_KEY
         return _results(codes)
 

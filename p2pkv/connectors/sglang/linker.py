@@ -44,6 +44,8 @@ OFFERS_MAX: Final = 64
 A limit is needed because SGLang never releases a lookup result that it does not use. At the limit, the oldest result is
 dropped. This is safe, because SGLang repeats the lookup before loading.
 """
+REQUESTS_MAX: Final = 1_024
+"""The number of request IDs that are remembered, because SGLang repeats the lookup of a request while it waits."""
 PREFIXES_MAX: Final = 256
 """Number of prefixes that are kept for SGLang's next lookups and offloads."""
 
@@ -124,6 +126,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self._loader = _CopyThread("p2pkv-load", device)
         self._offloader = _CopyThread("p2pkv-offload", device)
         self._prefixes: OrderedDict[str, list[str]] = OrderedDict()
+        self._looked_up: deque[str] = deque(maxlen=REQUESTS_MAX)
         pass_prefixes_to_linker(P2PKVLinker)
 
     def set_prefix(self, page: str, prefix: list[str]) -> None:
@@ -150,13 +153,15 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         keys = next(list(each.keys) for each in transfers if each.name == PoolName.KV)
         offer = self._offers.pop(rid, None) or _Offer()
         self._release_offers(OFFERS_MAX - 1)
-        if lengths := self._fetch_prefix(offer, pools, keys):
+        if not (repeated := rid in self._looked_up):
+            self._looked_up.append(rid)
+        if lengths := self._fetch_prefix(offer, pools, keys, repeated=repeated):
             self._offers[rid], offer.expires_at = offer, time.monotonic() + OFFER_TTL_S
         else:
             offer.close()
         return lengths
 
-    def _fetch_prefix(self, offer: _Offer, pools: list[PoolTransfer], keys: list[str]) -> list[int]:
+    def _fetch_prefix(self, offer: _Offer, pools: list[PoolTransfer], keys: list[str], *, repeated: bool) -> list[int]:
         """Pin the longest prefix that every pool of every rank can restore, and return its restorable lengths.
 
         Every branch depends only on values that the ranks have agreed on. A rank without an agent therefore takes part
@@ -164,7 +169,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         """
         trailing = [each for each in pools if each.hit_policy == PoolHitPolicy.TRAILING_PAGES]
         full = [each for each in pools if each.hit_policy != PoolHitPolicy.TRAILING_PAGES]
-        available = {each.name: self._cell.present(each.name, keys, self._prefix_of(keys)) for each in pools}
+        prefix = self._prefix_of(keys)
+        available = {each.name: self._cell.present(each.name, keys, prefix, repeated=repeated) for each in pools}
 
         def agreed(present: Mapping[str, list[bool]]) -> list[int]:
             lengths = set.intersection(*(restorable(each, present[each.name]) for each in pools))

@@ -66,7 +66,7 @@ class RankPools:
         self._socket, self._adapters = options.socket, identify_adapters()
         self._publisher: AdapterPublisher | None = None
         self.layouts: dict[str, Layout] = {}
-        first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
+        self._first_rank = first_rank = not (place.pp_rank or place.cp_rank or place.tp_rank)
         metric = AgentMetric("sglang", self._fields["model"], options.tenant) if first_rank else None
         name = f"sglang pp {place.pp_rank} cp {place.cp_rank} tp {place.tp_rank}"
         self.store, self.notice = Store(options, name, metric), SharingNotice(options.socket, name)
@@ -111,15 +111,21 @@ class RankPools:
         self.notice.close()
         self.store.close()
 
-    def present(self, name: str, keys: Sequence[str], prefix: Sequence[str] = (), *, more: bool = False) -> list[bool]:
+    def present(
+        self, name: str, keys: Sequence[str], prefix: Sequence[str] = (), *, more: bool = False, repeated: bool = False
+    ) -> list[bool]:
         """Return, for each key, whether any node has cached the corresponding page of the named KV pool.
 
         For some models, SGLang's main KV pool holds no data. Every key of that pool is then reported as cached, because
         there is nothing to load. ``prefix`` has the prompt's earlier pages, and ``more`` says that a batch may follow.
+        ``repeated`` says that the same request has been looked up before.
         """
         if not self.shares or name not in self.layouts:
             return [self.shares and name == PoolName.KV] * len(keys)
-        return self.store.present(self.layouts[name], keys_of(keys), before=LazyKeys(prefix), more=more)
+        attributed = self._first_rank and not repeated  # the ranks of a replicated pool use the same layout
+        return self.store.present(
+            self.layouts[name], keys_of(keys), before=LazyKeys(prefix), more=more, attributed=attributed
+        )
 
 
 def _group(name: str) -> int:

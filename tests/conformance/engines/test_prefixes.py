@@ -89,3 +89,22 @@ def test_lmcache_names_the_hit_of_its_faster_backends(start, sent):
     assert StorageManager.batched_contains(manager, replica.keys(prompt))[0] == 6
     whole, rest = sent.match[0], sent.match[-1]
     assert (rest.before, rest.keys) == (whole.keys[:2], whole.keys[2:])
+
+
+def test_lmcache_attributes_the_lookups_of_one_rank(start, sent):
+    from tests.conformance.replicas.lmcache import Remote, WholeServer
+
+    prompt = new_prompt(6)
+    for rank in range(2):
+        start(Remote, "a", world=2, rank=rank).prefill(prompt)
+    server = start(WholeServer, "a", world=2, rank=None)  # its lookups name all ranks
+    server.store(keys := server.keys(prompt), server.chunks(len(keys)))
+    assert len(server.load(keys)) == 12
+    assert [(len(call.keys), call.attributed) for call in sent.match] == [(6, True), (6, False)] * 2
+
+
+def test_sglang_linker_attributes_only_the_first_lookup_of_a_waiting_request(start, sent):
+    replica, request = start(Linker, "a"), Req("waiting", "", array("q", new_prompt(20).tokens), SamplingParams())
+    for _ in range(2):
+        request.init_next_round_input(replica.tree)
+    assert [call.attributed for call in sent.match] == [True, False]

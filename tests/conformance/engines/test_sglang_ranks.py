@@ -6,7 +6,7 @@ import uuid
 import pytest
 import requests
 
-from p2pkv.testing.cell import metric
+from p2pkv.testing.cell import metric, wait_until
 from tests.conformance.replicas.sglang import BEFORE_1_0
 from tests.conformance.replicas.sglang_ranks import PAGE, RANKS, WINDOW, Rank, Replica
 from tests.conformance.replicas.tensors import model_folder
@@ -59,6 +59,10 @@ def serve(cell, replica):
     return replica.cached_tokens(PROMPT), hits() - before
 
 
+def computed_tokens(cell):
+    return sum(metric(agent, "p2pkv_computed_tokens_total") for agent in (cell.a, cell.b))
+
+
 def hit_of(tokens, model, dcp=1):
     """Return what ``serve`` returns if the ranks read exactly the blocks of a prefix."""
     pages = tokens // (PAGE * dcp)
@@ -70,7 +74,9 @@ def hit_of(tokens, model, dcp=1):
 @pytest.mark.parametrize("model", ["mla", "mha+mamba", "mla+mamba", "mha+swa"])
 def test_every_rank_restores_every_pool_through_its_own_agent(cell, launch, computed, connector, model):
     computed(connector, model, "ab")
+    before = computed_tokens(cell)
     assert serve(cell, launch(connector, model, "ba")) == hit_of(END, model)
+    wait_until(lambda: computed_tokens(cell) - before == 2 * PAGE, "the missed pages are not counted exactly once")
 
 
 @both

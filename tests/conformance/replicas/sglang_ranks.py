@@ -256,7 +256,7 @@ class Rank:
         """Answer later lookups of a prompt with what the index says now, as an agent does before gossip arrives."""
         keys = get_storage_hash_str(RadixKey(array("q", tokens[:-1])), None, page_size=self.page)
         found = {pool: dict(zip(keys, self.p2pkv.present(pool, keys), strict=True)) for pool in self.p2pkv.layouts}
-        self.p2pkv.present = lambda pool, some, prefix, more=False: [found[pool][key] for key in some]
+        self.p2pkv.present = lambda pool, some, prefix, **options: [found[pool][key] for key in some]
 
 
 def _serve(pipe, rendezvous, rank, *arguments):

@@ -334,7 +334,7 @@ class P2PKVTier(PlannedTier, SecondaryTierManager):  # type: ignore[misc]
         try:
             for at in range(0, len(not_queried), KEYS_MAX):  # the hit rate's denominator counts only lookups
                 hashes = not_queried[at : at + KEYS_MAX]
-                session.caches[group].submit_match(hashes, first=start // size + at)
+                session.caches[group].submit_match(hashes, first=start // size + at, attributed=False)
             self._client.connection_now().submit(hit, lambda response: None)
         except P2PKVError as error:
             logger.debug("p2pkv: cannot report %d saved tokens to the agent: %s", tokens, error)
