@@ -35,6 +35,7 @@ def _group(kind, names):
         mode = {name: value for name, value in mode.items() if name in kv.MambaSpec.__dataclass_fields__}
         specs = {
             "full": lambda: kv.FullAttentionSpec(**shape),
+            "window": lambda: kv.SlidingWindowSpec(**shape, sliding_window=WINDOW_TOKENS),
             "state": lambda: kv.MambaSpec(**state, **mode),
             "ring": lambda: kv.CircularBufferSpec(**shape),
         }
@@ -42,6 +43,7 @@ def _group(kind, names):
     attention = kv.AttentionSpec(**shape)
     layer = {
         "full": managers.FullAttentionManager.layer_config(attention),
+        "window": managers.SlidingWindowManager.layer_config(attention, sliding_window=WINDOW_TOKENS),
         "mla": managers.FullAttentionManager.layer_config(kv.AttentionSpec(**shape, max_tp_shards=1)),
         "sink": managers.SinkFullAttentionManager.layer_config(attention, sink_len=BLOCK_TOKENS),
         "state": managers.MambaManager.layer_config(kv.MambaSpec(**state), enable_prefix_caching=True),
@@ -131,9 +133,12 @@ class ShardedEngine(PagedEngine):
         dcp=1,
         pcp=1,
         sleep=False,
+        **arguments,
     ):
         stages = [{f"layer {n}.{g}": g for g in each} for n, each in enumerate(stages or [range(len(kinds))])]
-        config = make_config(model, kv_transfer_config=transfer, enable_prefix_caching=True, async_scheduling=False)
+        config = make_config(
+            model, kv_transfer_config=transfer, enable_prefix_caching=True, async_scheduling=False, **arguments
+        )
         parallel = config.parallel_config  # set afterwards, because the CPU platform rejects some combinations
         parallel.world_size, parallel.pipeline_parallel_size = len(sockets), len(stages)
         parallel.tensor_parallel_size = len(sockets) // len(stages) // pcp

@@ -18,9 +18,10 @@ import msgspec
 from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.attached import keep_attached, log, request_deadline
 from p2pkv.connectors.pages.generations import Generations
+from p2pkv.connectors.pages.prefill_report import PrefillReport
 from p2pkv.connectors.reconnect import POLL_INTERVAL_S
 from p2pkv.types import Layout
-from p2pkv.wire.engine import Ok, Open, Opened
+from p2pkv.wire.engine import PREFILL_REPORTS, Ok, Open, Opened
 from p2pkv.wire.pages import (
     PACKED_PAGES,
     PAGES_MAX,
@@ -68,6 +69,7 @@ class PoolPublisher:
         self._filled: dict[int, FilledPage] = {}
         self._unpublished: dict[int, FilledPage | None] = {}  # by page, oldest change first
         self._hit_tokens = self._hit_prefill_us = 0
+        self._report = PrefillReport()
         self._flush: threading.Event | None = None  # requested, and not yet sent
         self.connection: Connection | None = None
         """The connection to the agent. None until the client has connected and registered the current KV cache layouts
@@ -114,6 +116,12 @@ class PoolPublisher:
             self._hit_prefill_us += round(prefill_s * 1e6)
             self._changed.notify()
 
+    def report_prefill(self, report: PrefillReport) -> None:
+        """Queue a report. The agent receives it before any page that is published later."""
+        with self._changed:
+            self._report.merge(report)
+            self._changed.notify()
+
     def flush(self) -> bool:
         """Wait for at most :data:`FLUSH_S` until the agent has saved the published pages. Return whether it has."""
         if not (self._save and self._filled and self.connection is not None):
@@ -147,13 +155,13 @@ class PoolPublisher:
         try:
             while not self._reconnect.closed.is_set() and not connection.hangup.poll(0):
                 with self._changed:
-                    self._changed.wait_for(
-                        lambda: self._unpublished or self._hit_tokens or self._flush or layouts is not self.layouts,
-                        POLL_INTERVAL_S,
-                    )
+                    self._changed.wait_for(lambda: self._has_unsent() or layouts is not self.layouts, POLL_INTERVAL_S)
                     if layouts is not self.layouts:
                         return
                     changes, flushed = self._take_changes(UPDATE_PAGES_MAX if packed else PAGES_MAX)
+                    report, self._report = self._report, PrefillReport()
+                if report and PREFILL_REPORTS in connection.ready.features:
+                    connection.request(report.message(), Ok, deadline=request_deadline())
                 if changes.emptied or changes.filled or changes.hit_tokens or flushed:
                     message = UpdatePages.of(*msgspec.structs.astuple(changes)) if packed else changes
                     connection.request(message, Ok, deadline=request_deadline())
@@ -161,6 +169,9 @@ class PoolPublisher:
                     flushed.set()
         finally:
             self.connection = None
+
+    def _has_unsent(self) -> bool:
+        return bool(self._unpublished or self._hit_tokens or self._flush or self._report)
 
     def _take_changes(self, pages_max: int) -> tuple[PagesChanged, threading.Event | None]:
         """Return the next message to the agent, and the flush that its response completes, if any."""

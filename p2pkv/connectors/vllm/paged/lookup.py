@@ -25,11 +25,13 @@ from p2pkv.client.connection import Connection
 from p2pkv.connectors.pages.pool import SharedPool
 from p2pkv.connectors.vllm.common.options import ConnectorOptions
 from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.paged.findings import Findings, Span
 from p2pkv.connectors.vllm.paged.limits import Limits
 from p2pkv.connectors.vllm.paged.relay import ShardAgents
 from p2pkv.connectors.vllm.paged.search import GroupBlocks, PrefixSearch
 from p2pkv.errors import Busy, P2PKVError
 from p2pkv.types import Layout, Status
+from p2pkv.wire.causes import Cause
 from p2pkv.wire.engine import Matched, MatchKeys
 from p2pkv.wire.engine_types import BlockOrigin, PrefillRate
 from p2pkv.wire.limits import KEYS_MAX
@@ -48,6 +50,7 @@ class Lookup:
 
     layouts: Sequence[Layout]
     search: PrefixSearch
+    findings: Findings
     timeout_s: float  # per response
     arena_only: bool
     repeated: bool  # statistics and the eviction policy see only a request's first lookup
@@ -164,6 +167,21 @@ class Lookups:
         """Return the lookup from which :meth:`find` last answered for a request."""
         return self._waiting[name].lookup
 
+    def explain(self, name: str) -> list[Span]:
+        """Return why a request would compute each part of its prompt, or an empty list if it has no lookup."""
+        if name not in self._waiting:
+            return []
+        lookup = self.result(name)
+        search = lookup.search
+        if not lookup.complete:
+            return [Span(search.limit, Cause.LOOKUP_FAILED)]
+        can_load = self._agents is None or all(self._agents.nodes)
+        return [
+            Span(lookup.have, Cause.UNCACHEABLE),  # some models recompute the end of their own hit
+            Span(search.end, Cause.UNUSED if can_load else Cause.LOOKUP_FAILED),
+            *lookup.findings.explain(search.end, search.limit),
+        ]
+
     def branch_point(self, name: str) -> int:
         """Return the position up to which a request's attention blocks are cached but cannot be used, because a window
         or a recurrent state is missing there. Return 0 if there is none.
@@ -201,7 +219,8 @@ class Lookups:
         ]
         search = PrefixSearch(groups, self._alignment_tokens, limits.load_tokens)
         timeout_s = min(self._options.lookup_deadline_ms / 1000, self.prefill_s(have, request.num_tokens))
-        return Lookup(layouts, search, timeout_s, limits.arena_only, repeated, time.monotonic() + REFRESH_S)
+        findings = Findings(layouts, [group.blocks for group in groups])
+        return Lookup(layouts, search, findings, timeout_s, limits.arena_only, repeated, time.monotonic() + REFRESH_S)
 
     def _refresh(self, request: Any, waiting: _Waiting, have: int, limits: Limits, *, polled: bool) -> bool:
         """Repeat a lookup that has become old. Return False if the request must wait for the new result.
@@ -278,6 +297,7 @@ class Lookups:
             sources = response.present if isinstance(response, Matched) else b""
             if not lookup.repeated:
                 self._count_response(lookup, response, sum(map(len, runs)))
+            lookup.findings.record(group, runs, response, arena_only=lookup.arena_only)
             lookup.search.record(group, runs, sources.translate(_LOCAL_ONLY if lookup.arena_only else None))
 
     def _count_response(self, lookup: Lookup, response: object, blocks: int) -> None:
@@ -333,4 +353,4 @@ class Lookups:
             if not lookup.repeated and first <= KEYS_MAX and first == lookup.have // layout.block_tokens:
                 before = keys_of(request, layout, range(first))
         keys = list(chain.from_iterable(keys_of(request, layout, run) for run in runs))
-        return MatchKeys(layout.namespace, keys, False, *pace, first, before, for_peer=lookup.repeated)
+        return MatchKeys(layout.namespace, keys, False, *pace, first, before, for_peer=lookup.repeated, reported=True)

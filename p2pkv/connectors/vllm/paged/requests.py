@@ -21,6 +21,7 @@ from p2pkv.connectors.vllm.paged.internals import allow_second_load
 from p2pkv.connectors.vllm.paged.limits import Limits
 from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
 from p2pkv.connectors.vllm.paged.metadata import Blocks, Load
+from p2pkv.connectors.vllm.paged.outcomes import Outcomes
 
 LOAD_S_MIN: Final = PROBE_S + 1.0
 """Minimum timeout for a KV load, in seconds. It leaves time to detect an unresponsive NIXL peer and fall back to
@@ -51,6 +52,7 @@ class _Loading(NamedTuple):
     blocks: int
     peer_blocks: int
     tokens: int
+    end: int
     prefill_s: float
 
 
@@ -61,10 +63,11 @@ class Requests:
     reading them.
     """
 
-    def __init__(self, pool: SharedPool, options: ConnectorOptions, lookups: Lookups) -> None:
+    def __init__(self, pool: SharedPool, options: ConnectorOptions, lookups: Lookups, outcomes: Outcomes) -> None:
         self._pool = pool
         self._options = options
         self._lookups = lookups
+        self._outcomes = outcomes
         self._attempts: defaultdict[str, _Attempts] = defaultdict(_Attempts)
         self._loading: dict[str, _Loading] = {}
         self._loaded: dict[str, _Loading] = {}  # the load has ended, and the request is waiting to run
@@ -106,13 +109,15 @@ class Requests:
         allocated pages of each KV cache group.
         """
         name = request.request_id
+        is_retry = self._attempts[name].failures > 0  # whose lookup ignores peers, so the first one explains more
+        self._outcomes.on_admitted(name, [] if is_retry else self._lookups.explain(name))
         if (loaded := self._loaded.pop(name, None)) and loaded.blocks:  # the request now runs on its hit
             self._pool.record_hit(loaded.tokens, loaded.prefill_s if math.isfinite(loaded.prefill_s) else 0.0)
             self.loaded_blocks.update(local=loaded.blocks - loaded.peer_blocks, peer=loaded.peer_blocks)
         if tokens:
             self._queue_load(request, blocks, tokens)
             return
-        if self._attempts.pop(name, _Attempts()).offers == OFFERS_MAX:
+        if self._attempts.pop(name).offers == OFFERS_MAX:
             log.warning("p2pkv: vLLM allocated no pages for a load while it was idle, so the prompt is recomputed")
             unused = self._lookups.result(name)
             self.lost_blocks["missing"] += (unused.search.end - unused.have) // unused.layouts[0].block_tokens
@@ -136,6 +141,7 @@ class Requests:
             if (load := self._loading.pop(name, None)) is None:
                 continue
             self._lookups.discard(name)
+            self._outcomes.on_load_ended(name, load.end, failed=name in failed)
             if name in failed:
                 self.lost_blocks["missing"] += load.blocks
             self._loaded[name] = load._replace(blocks=0) if name in failed else load
@@ -190,9 +196,8 @@ class Requests:
             groups.append(Blocks(layout, [keys[at] for at in needed], [group_blocks[at].block_id for at in needed]))
         count = sum(len(group.keys) for group in groups)
         peer_blocks = count * self._lookups.tokens_at_peers(name, tokens) // tokens
-        self._loading[name] = _Loading(
-            request, self._first_hash(request, have), count, peer_blocks, tokens, self._lookups.prefill_s(have, end)
-        )
+        first_hash, prefill_s = self._first_hash(request, have), self._lookups.prefill_s(have, end)
+        self._loading[name] = _Loading(request, first_hash, count, peer_blocks, tokens, end, prefill_s)
         # vLLM would count the tokens of a partial block as loaded, but only whole blocks are.
         if unaligned := any(end % layout.block_tokens for layout in lookup.layouts):
             log.warning("p2pkv: vLLM shortened a hit to the middle of a block, so the prompt is recomputed")

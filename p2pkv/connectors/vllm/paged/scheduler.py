@@ -32,6 +32,7 @@ from p2pkv.connectors.vllm.paged.limits import Limits, limits_of
 from p2pkv.connectors.vllm.paged.lookup import Lookups, keys_of
 from p2pkv.connectors.vllm.paged.metadata import PoolUpdate, Step, WorkerReport
 from p2pkv.connectors.vllm.paged.metrics import ConnectorStats
+from p2pkv.connectors.vllm.paged.outcomes import Outcomes
 from p2pkv.connectors.vllm.paged.relay import RelayedPool, ShardAgents
 from p2pkv.connectors.vllm.paged.requests import Requests
 from p2pkv.connectors.vllm.paged.shards import Shard, shards_of
@@ -183,7 +184,8 @@ class SchedulerSide:
         hook_block_pool(pool, self.watch)
         self._pace = PrefillPace()
         self.lookups = Lookups(self.pool, options, self._pace, unneeded, self._agents, coordinator.scheduler_block_size)
-        self.requests = Requests(self.pool, options, self.lookups)
+        self._outcomes = Outcomes(self.pool.report_prefill)
+        self.requests = Requests(self.pool, options, self.lookups, self._outcomes)
 
     @property
     def has_pending_work(self) -> bool:
@@ -214,6 +216,7 @@ class SchedulerSide:
         """Start tracking a request, and apply its retention hints."""
         self._identity.on_new_request(request)
         self._unfinished[request.request_id] = request
+        self._outcomes.on_new_request(request)
         self.retention.on_new_request(request.request_id, request.kv_hints, lambda: self._chains(request))
 
     def may_load(self, request: Any) -> bool:
@@ -249,6 +252,7 @@ class SchedulerSide:
         self._unfinished.pop(name, None)
         self.retention.on_finished(name)
         self.requests.finished(name)
+        self._outcomes.on_finished(name)
         self.checkpoints.finished(name)
         return self._verify_reports.finished(request, self.pool.layouts)
 
@@ -279,6 +283,7 @@ class SchedulerSide:
         self._step += 1
         for new in planned.scheduled_new_reqs:
             self.retention.on_scheduled(new.req_id)
+        self._outcomes.on_scheduled(planned.num_scheduled_tokens)
         self.checkpoints.scheduled(planned.num_scheduled_tokens)
         if prompts := {name: n for name, n in planned.num_scheduled_tokens.items() if n >= PREFILL_TOKENS_MIN}:
             running, tokens = planned.scheduled_cached_reqs, sum(prompts.values())

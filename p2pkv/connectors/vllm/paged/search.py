@@ -57,6 +57,8 @@ class PrefixSearch:
         self._step = math.lcm(alignment_tokens, *(group.block_tokens for group in groups))
         self._window_keys = WINDOW_KEYS_FIRST
         self._have = -1
+        self.limit = 0
+        """Length in tokens of the prefix that would be loadable if every block were cached."""
         self.end = 0
         """Length in tokens of the longest prefix that may still be loadable. The prefix is confirmed as loadable once
         :meth:`advance` returns no more blocks to look up.
@@ -68,7 +70,8 @@ class PrefixSearch:
         """
         if have != self._have:
             self._have = have
-            self.end = min(have + self._load_tokens, *(group.blocks * group.block_tokens for group in self._groups))
+            end = min(have + self._load_tokens, *(group.blocks * group.block_tokens for group in self._groups))
+            self.end = self.limit = end - end % self._step
         numbers = range(len(self._groups))
         while True:
             self.end = max(have, self.end - self.end % self._step)

@@ -1,0 +1,240 @@
+"""``P2PKVConnector`` gives a cause to every computed prompt token. Runs vLLM's scheduler with real agents."""
+
+import json
+import random
+from collections import Counter
+
+import pytest
+
+pytest.importorskip("vllm", reason="vLLM is not installed here: run `make test-connectors`")
+
+from tests.vllm.test_large_models import HYBRID, Fleet  # first: it silences vLLM
+
+# isort: split
+from p2pkv.connectors.pages import pool
+from p2pkv.connectors.pages.worker import PageWorker
+from p2pkv.connectors.vllm.common.prefill_rate import PrefillPace
+from p2pkv.connectors.vllm.paged import requests
+from p2pkv.wire.engine_types import PrefillRate
+from tests.cluster.agents import Cluster, eventually
+from tests.vllm.engine import PATIENCE_MS
+from tests.vllm.paged_engine import PagedEngine, connector
+from tests.vllm.test_connector import prompt_of
+from tests.vllm.test_connector_busy import abort, with_params
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+DENSE, WINDOWED = ("full",), ("window", "full")
+CHUNKED = {"max_num_batched_tokens": 56, "max_num_seqs": 4}  # chunks end inside blocks
+
+
+@pytest.fixture(scope="module")
+def agents():
+    with Cluster() as cluster:
+        yield cluster.start(2, transport="tcp")
+
+
+class CountingFleet(Fleet):
+    def __init__(self, agents, folder):
+        super().__init__(agents, folder)
+        self._before = self._counts()
+
+    def _counts(self):
+        counts = Counter()
+        for agent in self.agents:
+            totals = json.loads(agent.http("/v1/misses")[1])
+            counts.update(totals["computed"], cached=totals["prompt_tokens"] - sum(totals["computed"].values()))
+        return counts
+
+    def take(self, tokens):
+        """Wait until the agents have counted ``tokens`` more prompt tokens, and return them by cause."""
+        eventually(lambda: (self._counts() - self._before).total() >= tokens, 60)
+        before, self._before = self._before, self._counts()
+        return self._before - before
+
+    def expect(self, **tokens):
+        assert self.take(sum(tokens.values())) == Counter(tokens)
+
+    def computed_by(self, engine):
+        prompt = super().computed_by(engine)
+        self.expect(new=160, uncacheable=5)
+        return prompt
+
+    def saved_without(self, blocks, hosts=(0,)):
+        """Return a prompt that is only in the arenas, where its last shard lacks some blocks."""
+        engine = self.start(hosts, {"save": True})
+        request = engine.add(prompt := self.computed_by(engine))
+        engine.computes()
+        self.expect(cached=160, uncacheable=5)
+        layouts, keys = pool_of(engine).layouts, request.block_hashes
+        caches = [self.agents[host].open(layout) for host, layout in zip(hosts, layouts, strict=True)]
+        eventually(lambda: all(cache.match(keys, attributed=False).local == 10 for cache in caches))
+        self.engines.pop().close()
+        caches[-1].delete([keys[at] for at in blocks], deadline_ms=PATIENCE_MS)
+        views = [agent.open(layouts[-1]) for agent in self.agents]
+        eventually(lambda: all(it.match(keys, attributed=False).present.count(None) == len(blocks) for it in views))
+        self.wait_seen(prompt, 16 * blocks[0])
+        return prompt
+
+
+def pool_of(engine):
+    return engine.scheduler.connector._scheduler.pool
+
+
+@pytest.fixture
+def fleet(agents, tmp_path):
+    yield (made := CountingFleet(agents, tmp_path))
+    for engine in made.engines:
+        engine.close()
+
+
+@pytest.mark.parametrize(("hosts", "kinds"), [([0], DENSE), ([0, 0], WINDOWED), ([0, 1], HYBRID), ([0], ("state",))])
+def test_tokens_count_once_for_all_groups_ranks_and_shards(fleet, hosts, kinds):
+    a, b = fleet.start(hosts, kinds=kinds, **CHUNKED), fleet.start([1 - each for each in hosts], kinds=kinds)
+    assert b.computes(fleet.computed_by(a) + prompt_of(32)) == 37
+    fleet.expect(cached=160, new=32, uncacheable=5)
+
+
+@pytest.mark.parametrize("hosts", [(0,), (0, 1)])
+def test_blocks_behind_an_evicted_one_are_a_gap(fleet, hosts):
+    prompt = fleet.saved_without([2, 7], hosts)
+    assert fleet.start([1 - each for each in hosts], **CHUNKED).computes(prompt) == 133
+    fleet.expect(cached=32, evicted=32, gap=96, uncacheable=5)
+
+
+@pytest.mark.parametrize("kinds", [HYBRID, WINDOWED])
+def test_attention_without_its_state_or_window_has_no_checkpoint(fleet, kinds):
+    a, b = fleet.start([0], kinds=kinds), fleet.start([1], kinds=kinds)
+    assert b.computes(fleet.computed_by(a)[:100] + prompt_of(50)) == 150
+    fleet.expect(no_checkpoint=96, new=48, uncacheable=6)
+
+
+def test_declined_blocks_are_a_slow_fetch_up_to_the_first_miss(fleet, monkeypatch):
+    prompt = fleet.saved_without([7])
+    monkeypatch.setattr(PrefillPace, "seconds", lambda *_: PATIENCE_MS / 1000)  # the lookup's timeout
+    monkeypatch.setattr(PrefillPace, "of", lambda *_: PrefillRate(block_us=1, overhead_us=1_000_000))
+    assert fleet.start([1], {"cost_aware": True}).computes(prompt) == 165
+    fleet.expect(slow_fetch=112, evicted=16, gap=32, uncacheable=5)
+
+
+@pytest.mark.parametrize(("arrived", "retry_works"), [(0, False), (6, True), (6, False)])
+def test_failed_load_counts_the_tokens_that_its_retry_does_not_load(fleet, monkeypatch, arrived, retry_works):
+    a, b, load = fleet.start([0]), fleet.start([1]), PageWorker.load
+
+    def fails(worker, layout, keys, pages, deadline):
+        loaded = arrived and load(worker, layout, keys[:arrived], pages[:arrived], deadline)
+        return bool(loaded) and retry_works and len(keys) == arrived
+
+    monkeypatch.setattr(PageWorker, "load", fails)
+    cached = 16 * arrived * retry_works
+    assert b.computes(fleet.computed_by(a) + prompt_of(32)) == 197 - cached
+    fleet.expect(cached=cached, fetch_failed=160 - cached, new=32, uncacheable=5)
+
+
+def test_hit_that_vllm_never_admits_is_unused(fleet, monkeypatch):
+    a, b = fleet.start([0]), fleet.start([1])
+    monkeypatch.setattr(requests, "OFFERS_MAX", 3)
+    monkeypatch.setattr(b.scheduler, "_inflight_prefill_reserved_blocks", lambda: 1000)
+    assert b.computes(fleet.computed_by(a)) == 165
+    fleet.expect(unused=160, uncacheable=5)
+
+
+def test_load_that_a_reset_discards_is_unused(fleet):
+    a, b = fleet.start([0]), fleet.start([1])
+    b.add(fleet.computed_by(a))
+    eventually(lambda: b.step() or b.scheduler.finished_recving_kv_req_ids)
+    assert b.scheduler.reset_prefix_cache(reset_connector=True)
+    b.model_executor.collective_rpc("reload_weights")
+    b.model_executor.weights += 1
+    assert b.computes() == 165
+    fleet.expect(unused=160, uncacheable=5)
+
+
+def test_short_prompts_and_opt_outs_are_uncacheable(fleet):
+    a, b = fleet.start([0]), fleet.start([1])
+    assert b.computes(prompt_of(16)) == 16
+    fleet.expect(uncacheable=16)
+    for params in {"max_load_tokens": 0}, {"max_load_tokens": 70}, {"kv_load_tiers": [{"locality": "local"}]}:
+        computed = with_params(b, fleet.computed_by(a), **params)
+        fleet.expect(cached=165 - computed, uncacheable=computed)
+
+
+def test_decode_engine_does_not_count_the_prompt_again(fleet):
+    a = fleet.start([0])
+    assert with_params(a, fleet.computed_by(a), do_remote_prefill=True) == 5
+    fleet.expect(uncacheable=5)
+
+
+def test_aborted_request_counts_only_its_scheduled_chunks(fleet):
+    a = fleet.start([0], **CHUNKED)
+    running, waiting = a.add(prompt_of()), a.add(prompt_of())
+    a.step()
+    abort(a, running), abort(a, waiting)
+    assert a.computes() == 0
+    fleet.expect(new=48, uncacheable=8)
+
+
+@pytest.mark.parametrize(("steps", "preempted"), [(2, 112), (5, 165)])
+def test_prompt_tokens_that_are_computed_again_are_preempted(fleet, steps, preempted):
+    a = fleet.start([0], **CHUNKED)
+    a.add(prompt_of(), max_tokens=8, extra_args={"kv_transfer_params": {"max_offload_tokens": 0}})
+    for _ in range(steps):
+        a.step()
+    assert a.scheduler.reset_prefix_cache(reset_running_requests=True)
+    a.computes()
+    fleet.expect(new=160, uncacheable=5, preempted=preempted)
+
+
+def test_tokens_are_reported_once_a_hung_agent_responds(fleet):
+    b = fleet.start([1], {"lookup_deadline_ms": 50})
+    fleet.agents[1].stop_tree()
+    try:
+        assert b.computes(prompt_of(), prompt_of()) == 330
+    finally:
+        fleet.agents[1].continue_tree()
+    fleet.expect(lookup_failed=320, uncacheable=10)
+
+
+def test_tokens_are_reported_once_an_absent_agent_appears(fleet, tmp_path):
+    socket = tmp_path / "s"
+    fleet.engines.append(b := PagedEngine(fleet.model, connector(str(socket), model=fleet.name)))
+    assert b.computes(prompt_of()) == 165
+    socket.symlink_to(fleet.agents[1].socket)
+    fleet.expect(lookup_failed=160, uncacheable=5)
+
+
+def test_agent_without_the_feature_gets_no_report(fleet, monkeypatch):
+    a = fleet.start([0])
+    with monkeypatch.context() as patch:
+        patch.setattr(pool, "PREFILL_REPORTS", "a feature that the agent lacks")
+        Fleet.computed_by(fleet, a)
+    fleet.computed_by(a)
+
+
+@pytest.mark.parametrize("kinds", [DENSE, WINDOWED, HYBRID])
+def test_causes_add_up_under_memory_pressure(fleet, kinds):
+    engines = [fleet.start([node], {"save": not node}, kinds=kinds, blocks=24, **CHUNKED) for node in (0, 1)]
+    rng, prompts, computed = random.Random(1), [prompt_of() for _ in range(6)], 0
+
+    def step(engine):
+        nonlocal computed
+        planned = engine.scheduler.schedule()
+        for name, tokens in planned.num_scheduled_tokens.items():
+            request = engine.scheduler.requests[name]
+            end = request.num_computed_tokens
+            computed += len(range(end - tokens, min(end, request.num_prompt_tokens)))
+        engine.step(planned)
+
+    for _ in range(200):
+        engine = rng.choice(engines)
+        if rng.random() < 0.3:
+            engine.add(rng.choice(prompts)[: rng.choice((0, 50, 110))] + prompt_of(rng.randrange(1, 60)), 20)
+        elif rng.random() < 0.1 and engine.scheduler.requests:
+            abort(engine, rng.choice(list(engine.scheduler.requests.values())))
+        step(engine)
+    for engine in engines:
+        for request in list(engine.scheduler.requests.values()):
+            abort(engine, request)
+        engine.computes()
+        Fleet.computed_by(fleet, engine)  # its pages are published after all reports
+    counts = fleet.take(0)
+    assert counts.total() - counts["cached"] == computed + 2 * 165
