@@ -7,6 +7,7 @@
 #include <cstdlib>
 #include <cstring>
 #include <map>
+#include <numeric>
 #include <random>
 #include <utility>
 #include <vector>
@@ -22,6 +23,7 @@ using Chain = std::vector<Key>;
 constexpr std::uint32_t kNodes = 9;
 constexpr std::size_t kChains = 10;
 constexpr std::size_t kLimit = 3'000;  // an entry limit that a run reaches
+constexpr std::size_t kHistoryRecords = 1'000;  // fewer than the keys, so that records are replaced
 constexpr std::size_t kNoLimit = std::size_t{1} << 28U;
 
 inline void check(bool holds, const char* what) {
@@ -38,6 +40,7 @@ class SideBySide {
  public:
   SideBySide(Source source, unsigned seed, std::size_t limit)
       : limit_(limit), source_(std::move(source)), index_(64, static_cast<std::int64_t>(limit)) {
+    index_.keep_history(kHistoryRecords, {1, 10});
     std::mt19937_64 random(seed);
     for (std::size_t i = 0; i < kChains; ++i) {
       Chain chain(random() % 700 + 1);
@@ -100,6 +103,8 @@ class SideBySide {
       }
       std::sort(expected.begin(), expected.end(),
                 [](const Row& a, const Row& b) { return a.depth != b.depth ? a.depth > b.depth : a.node < b.node; });
+      const Fates fates = index_.explain_misses(view(chain), ++now_s_);
+      check(std::reduce(fates.counts.begin(), fates.counts.end()) == chain.size(), "the number of explained keys");
       const std::vector<Row> got = index_.match(view(chain), true);
       check(got.size() == expected.size(), "how many nodes hold something of a chain");
       for (std::size_t i = 0; i < got.size(); ++i)
@@ -173,6 +178,7 @@ class SideBySide {
   PrefixIndex index_;
   std::vector<Chain> chains_;
   Held held_[kNodes];
+  double now_s_ = 0;
 };
 
 }  // namespace side_by_side

@@ -48,44 +48,32 @@ void History::fit(double blocks, double stride) {
 
 double History::reach_s() const { return now_s_ - std::max(forgotten_at_s_, complete_since_s_); }
 
-std::uint32_t History::age_ticks(const Record& record) const { return (ticks_ - record.ticks) & kTicksMask; }
+double History::age_s(const Record& record) const { return ((ticks_ - record.ticks) & kTicksMask) / kTicksPerS; }
 
-/// Returns the key's record. If it has none, returns a free one with its tag, which the caller must stamp.
-History::Record& History::find_or_free(Key key) {
+void History::record(Key key, Fate fate) {
   const std::uint64_t hashed = hash(key);
   const auto tag = static_cast<std::uint32_t>(hashed);
-  auto& records = buckets_[bucket_of(hashed)].records;
-  Record* victim = records.data();
-  for (Record& record : records) {
-    if (record.fate == 0) {  // buckets fill from the front
-      victim = &record;
-      break;
-    }
-    if (record.tag == tag) return record;
-    if (age_ticks(record) > age_ticks(*victim)) victim = &record;
+  Record moved{tag, ticks_ & kTicksMask, static_cast<std::uint32_t>(fate) & 3U};
+  for (Record& place : buckets_[bucket_of(hashed)].records) {
+    std::swap(place, moved);
+    if (moved.tag == tag) return;
   }
-  const double recorded_at_s = victim->fate == 0 ? 0 : now_s_ - age_ticks(*victim) / kTicksPerS;
+  const double recorded_at_s = Fate{moved.fate} == Fate::kUnknown ? 0 : now_s_ - age_s(moved);
   forgotten_at_s_ += (recorded_at_s - forgotten_at_s_) * kReachWeight;
-  return *victim = {tag, 0, 0};
 }
-
-void History::stamp(Record& record, Fate fate) const {
-  record.ticks = ticks_ & kTicksMask;
-  record.fate = static_cast<std::uint32_t>(fate) & 3U;
-}
-
-void History::record(Key key, Fate fate) { stamp(find_or_free(key), fate); }
 
 Fates History::no_fates() const { return {std::vector<std::uint32_t>(static_cast<std::size_t>(Fate::kEvicted) + ages_s_.size() + 1)}; }
 
 void History::count_miss(Key key, Fates& fates) {
-  Record& record = find_or_free(key);
-  std::size_t at = record.fate;
-  if (Fate{record.fate} == Fate::kUnknown) stamp(record, Fate::kComputed);
-  if (Fate{record.fate} == Fate::kEvicted) {
-    const double age_s = age_ticks(record) / kTicksPerS;
-    at += static_cast<std::size_t>(std::ranges::lower_bound(ages_s_, age_s) - ages_s_.begin());
-    fates.evicted_age_s += age_s;
+  const std::uint64_t hashed = hash(key);
+  const auto& records = buckets_[bucket_of(hashed)].records;
+  const auto found = std::ranges::find(records, static_cast<std::uint32_t>(hashed), &Record::tag);
+  const Fate fate = found == records.end() ? Fate::kUnknown : Fate{found->fate};
+  auto at = static_cast<std::size_t>(fate);
+  if (fate == Fate::kUnknown) record(key, Fate::kComputed);
+  if (fate == Fate::kEvicted) {
+    at += static_cast<std::size_t>(std::ranges::lower_bound(ages_s_, age_s(*found)) - ages_s_.begin());
+    fates.evicted_age_s += age_s(*found);
   }
   ++fates.counts[at];
 }

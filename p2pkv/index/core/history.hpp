@@ -50,14 +50,12 @@ class History {
     std::uint32_t fate : 2;    // kUnknown if the record is free
   };
   struct alignas(64) Bucket {
-    std::array<Record, 8> records;
+    std::array<Record, 8> records;  // newest first
   };
 
   std::uint64_t hash(Key key) const { return mix64(key ^ seed_); }
   std::size_t bucket_of(std::uint64_t hash) const { return (hash >> 32U) * buckets_.size() >> 32U; }
-  std::uint32_t age_ticks(const Record& record) const;
-  Record& find_or_free(Key key);
-  void stamp(Record& record, Fate fate) const;
+  double age_s(const Record& record) const;
 
   std::vector<Bucket> buckets_;
   const std::vector<double> ages_s_;

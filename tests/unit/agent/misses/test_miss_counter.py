@@ -89,6 +89,12 @@ def test_full_history_forgets_the_oldest_blocks_and_reports_its_reach():
     assert cell.computed() == pytest.approx({"evicted": 100, "new": 100}, abs=5)
 
 
+def test_full_history_keeps_the_last_blocks_of_a_burst():
+    cell = Cell(records=4_000)
+    cell.counter.add_missing(cell.evicted(20_000)[-8 * 500 :], 1)
+    assert cell.computed()["evicted"] > 490
+
+
 def test_sampling_keeps_the_sum_and_the_share_of_short_misses():
     cell = Cell(records=1 << 13)
     cell.stored(1 << 15, 2)
