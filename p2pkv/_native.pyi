@@ -408,16 +408,17 @@ class LeafPolicy:
     def cached_prefix(self, chain: Buffer) -> int:
         """Return the number of leading blocks of a chain that the policy considers cached."""
 
-    def price(self, count: int, now: float) -> float:
-        """Return the highest value among the next ``count`` victims, in expected reuses per second."""
+    def shared_prefix(self, chain: Buffer) -> int:
+        """Return the number of leading blocks of a chain that also serve clearly different cached prompts."""
 
-    def next_victims(
-        self, count: int, value_min: float, most: int, now: float
-    ) -> list[tuple[bytes, list[_Usage], int, float]]:
-        """Return up to ``most`` prompts with blocks worth more than ``value_min`` among the next ``count`` victims.
+    def watch_queue(self, tracked: TrackedBlocks) -> None:
+        """Count evicted blocks among the next victims for as long as the store has them."""
 
-        Each is its chain, its usage history, the number of leading blocks that other prompts share, and its value.
-        """
+    def price(self, count: int, now: float, skipped: int = 0) -> float:
+        """Return the mean value of ``count`` victims after the next ``skipped``, in expected reuses per second."""
+
+    def next_victims(self, count: int, most: int, now: float) -> list[tuple[bytes, list[_Usage], int, float, bool]]:
+        """Return up to ``most`` prompts with blocks among the next ``count`` victims, as the fields of a ``Victim``."""
 
     def value(self, usage: _Usage) -> float:
         """Return the value of blocks with this history."""

@@ -80,6 +80,7 @@ from p2pkv.wire.eviction import FEATURE as EVICT
 from p2pkv.wire.fields import PACKED_READS
 from p2pkv.wire.hand_over import FEATURE as HAND_OVER
 from p2pkv.wire.peer import Address, NodeMetadata
+from p2pkv.wire.pool import CLAIM_FEATURE as CLAIM
 from p2pkv.wire.pool import FEATURE as POOL
 from p2pkv.wire.prefetch import FEATURE as PREFETCH
 from p2pkv.wire.retention import FEATURE as RETENTION
@@ -231,6 +232,7 @@ class Agent:
             io=tiers.io,
             lease_ttl_s=config.store.lease_ttl_ms / 1000,
             loans=pool.borrower,
+            forwarder=pool.forwarder,
             verifier=tiers.verifier,
             on_read_failed=unreported.on_read_failed,
         )
@@ -545,7 +547,7 @@ def _initial_metadata(config: Config, identity: Identity, adoption: Adoption | N
         + SHARED * bool(config.shared.url)
         + [DISK] * bool(config.disk.path)
         + (adoption.features if adoption else [])
-        + [POOL, CHECKPOINTS] * takes_part(config),
+        + [POOL, CLAIM, CHECKPOINTS] * takes_part(config),
         name=own_name(config.peer.name),
         rack=config.peer.rack,
         link_mbps=int(known_link_bytes_per_s(config.peer.host, not why_no_rdma()) * BITS / 1e6),

@@ -58,6 +58,9 @@ Lower IDs are reserved for slots that C++ threads quarantine.
 BYTES_MAX: Final = 1 << 62
 """Upper bound for byte limits passed to the C++ store, which uses 64-bit counters. Effectively means unlimited."""
 
+BORROWED_KEPT_ONE_IN: Final = 256
+"""The newest borrowed blocks, up to one in this many live blocks, outlast the queued ones (``core/lru.hpp``)."""
+
 _TIERS: Final = tuple(Tier)
 
 _ALREADY_ENDED: Final = 2

@@ -14,6 +14,7 @@ from p2pkv.wire.fields import U32, U64, Hashes
 from p2pkv.wire.limits import KEYS_MAX
 
 FEATURE: Final = "pool"
+CLAIM_FEATURE: Final = "claim"
 OBSERVATION_BYTES: Final = 12
 
 Flags = Annotated[bytes, Meta(max_length=KEYS_MAX)]
@@ -40,10 +41,11 @@ class Kept(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AskPrice(msgspec.Struct, frozen=True, array_like=True):
-    """Request for the value of the blocks that the receiver would evict next. The response is PRICE."""
+    """Request for the value of the blocks that the receiver would evict for ``blocks`` more. See PRICE."""
 
     namespace: U64
     with_observations: bool
+    blocks: Annotated[int, Meta(ge=0, le=KEYS_MAX)] = 0
 
 
 class Price(msgspec.Struct, frozen=True, array_like=True):
@@ -88,6 +90,21 @@ class Collected(msgspec.Struct, frozen=True, array_like=True):
     """Response to COLLECT, sent when the pull has ended: a byte per block that is 1 if the responder now owns it."""
 
     owned: Flags
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True):
+    """Notice that the sender owns a prefix, so the receiver's copy is spare after the first ``hot`` blocks.
+
+    It is sent only to nodes that advertise :data:`CLAIM_FEATURE`.
+    """
+
+    namespace: U64
+    hashes: Hashes
+    hot: U32
+
+
+class Claimed(msgspec.Struct, frozen=True, array_like=True):
+    """Response to CLAIM."""
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True):

@@ -10,9 +10,11 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from p2pkv.agent.cache.borrowed_reads import BorrowedReads
 from p2pkv.agent.cache.capacity_wait import CapacityWait
 from p2pkv.agent.cache.stats import CacheStats
 from p2pkv.agent.pool.borrow import Borrower
+from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.state import NodeState
 from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, LocalBlocks
@@ -43,6 +45,7 @@ class CacheService:
         fetcher: the component that fetches KV blocks from peers, disks and shared storage.
         cost_model: the model that decides how much of a prefix is faster to fetch than to recompute.
         loans: the component that knows which prompts are borrowed from peers.
+        forwarder: the component that makes room by moving prompts to peers.
         verifier: the component that verifies adopted blocks, if the memory is kept.
         on_read_failed: callback that receives the blocks and the statuses of a read that did not deliver them all.
     """
@@ -60,6 +63,7 @@ class CacheService:
         io: IoWorkers,
         lease_ttl_s: float,
         loans: Borrower | None = None,
+        forwarder: Forwarder | None = None,
         verifier: Verifier | None = None,
         on_read_failed: Callable[[Chain, bytes], None] = lambda chain, statuses: None,
     ) -> None:
@@ -72,11 +76,13 @@ class CacheService:
         self.cost_model = cost_model
         self.io = io
         self.loans = loans
+        self.forwarder = forwarder
         self.verifier = verifier
         self.on_read_failed = on_read_failed
         self.lease_ttl_s = lease_ttl_s
         self.prefill_rates: dict[int, Prefill] = {}  # by namespace, the latest prefill rate that an engine reported
         self.stats = CacheStats(self.store, self.prefill_rates)
+        self.borrowed_reads = BorrowedReads(self.store)
         self.capacity_wait = CapacityWait()
         self._index = index
 

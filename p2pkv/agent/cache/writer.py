@@ -44,6 +44,8 @@ async def store_blocks(
         for start in range(0, storable, SLICE_BLOCKS):
             stop = min(start + SLICE_BLOCKS, storable)
             part, sources = batch.part(start, stop), addresses[start:stop]
+            if service.forwarder is not None:
+                await service.forwarder.wait_for_room(part.blocks, (deadline - time.monotonic()) / 4)
             statuses[start:stop] = await _store_slice(service, part, region, sources, deadline, is_connected)
     finally:
         region.release()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
@@ -28,13 +29,17 @@ from p2pkv.wire.pool import Keep, Kept
 
 HOMES_TRIED: Final = 3
 """Number of holders that are asked to keep a prompt. The index does not show which of them only borrowed it."""
-CACHED_FRACTION_MIN: Final = 1 / 16
+CACHED_FRACTION_MIN: Final = 2 / 3
 """Fraction of a prompt, after its local prefix, that a peer must own for the prompt to be borrowed from that peer."""
 LOANS_MAX: Final = 1_024
 LOAN_BLOCKS_MAX: Final = 1 << 19
 """Maximum number of blocks in all open loans. Beyond either limit, the oldest loan is closed."""
-WINDOW_FRACTION: Final = 1 / 32
-"""Fraction of the arena that a read of a borrowed prompt fills at a time. Later blocks evict earlier ones."""
+WHOLE_FRACTION: Final = 5 / 64
+"""Fraction of the arena up to which a prompt takes two windows. About as much is queued for eviction in any case."""
+WINDOW_FRACTION: Final = 1 / 64
+"""Fraction of the arena that a read of a longer prompt fills at a time. Later blocks evict earlier ones."""
+WINDOW_BYTES_MAX: Final = 1 << 30
+"""A larger window would only displace more: a fetch has no more than this in flight by default."""
 WINDOW_BLOCKS_MIN: Final = 16
 
 Spawn = Callable[[Coroutine[None, None, None]], None]
@@ -45,6 +50,8 @@ class _Loan:
     """A prompt that an engine has looked up and that another node is asked to keep."""
 
     prompt: Chain
+    hot: int
+    held: int  # the longest prefix that a peer holds
     expires_at: float
     home: int | None = None
     lacking: KeyMap[bool] = field(default_factory=KeyMap)  # blocks that the home did not own when it responded
@@ -61,7 +68,15 @@ class Borrower:
     """Decides for each lookup whether this node keeps the prompt or borrows it. Runs on the event loop thread."""
 
     def __init__(
-        self, store: DramStore, eviction: Eviction, peers: Peers, mover: Mover, stats: PoolStats, spawn: Spawn
+        self,
+        store: DramStore,
+        eviction: Eviction,
+        peers: Peers,
+        mover: Mover,
+        hot: HotPrefixes,
+        claims: Claims,
+        stats: PoolStats,
+        spawn: Spawn,
     ) -> None:
         self._store = store
         self._eviction = eviction
@@ -69,7 +84,8 @@ class Borrower:
         self._mover = mover
         self._stats = stats
         self._spawn = spawn
-        self._hot = HotPrefixes()
+        self._hot = hot
+        self._claims = claims
         self._open: dict[_Loan, None] = {}  # oldest first
         self._open_blocks = 0
         self._loan_of: KeyMap[_Loan] = KeyMap()
@@ -82,25 +98,27 @@ class Borrower:
     def on_lookup(self, chain: Chain) -> None:
         """Pass a lookup to the local eviction policy, or to the home of its prompt."""
         advisor = self._eviction.pooled(namespace := chain.namespace)
-        if advisor is None or len(chain) > KEYS_MAX or advisor.has_free_memory(namespace, len(chain)):
+        if advisor is None or len(chain) > KEYS_MAX:
             self._eviction.on_lookup(chain)
             return
         own, holders = advisor.tracked_depth(chain), self._peers.holders(chain.keys, infer=True)
         cached = max(own, holders[0][1] if holders else 0)
         hot = self._hot.on_lookup(chain, cached, advisor.room(namespace).capacity)
         local = max(own, hot)
-        depth_min = local + int(CACHED_FRACTION_MIN * (len(chain) - local)) + 1
+        depth_min = local + max(int(CACHED_FRACTION_MIN * (len(chain) - local)), local - hot + 1)
         homes = [node for node, depth in holders if depth >= depth_min][:HOMES_TRIED]
-        if not homes:
-            self._eviction.on_lookup(chain)
+        held = holders[0][1] if holders else 0
+        if not homes or advisor.has_free_memory(namespace, len(chain)):
+            self._keep(chain, hot, held)
             return
         self._eviction.on_lookup(chain[:hot])
-        loan = _Loan(chain, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
-        self._open[loan] = None
-        self._open_blocks += len(loan.prompt)
-        self._loan_of.assign(chain.keys, loan)
-        self.expire()
+        loan = _Loan(chain, hot, held, self._eviction.clock() + ARRIVAL_TIMEOUT_S)
+        self._open_loan(loan)
         self._spawn(self._find_home(loan, depth_min, homes))
+
+    def on_given_up(self, home: int, blocks: Chain) -> None:
+        """Treat blocks that a peer has taken over as borrowed, also for requests that have looked them up already."""
+        self._open_loan(_Loan(blocks, 0, 0, self._eviction.clock() + ARRIVAL_TIMEOUT_S, home))
 
     def on_store(self, batch: StoreBatch) -> None:
         """Pass a store that continues a prompt to the local policy, unless the prompt is borrowed."""
@@ -109,10 +127,12 @@ class Borrower:
 
     def window(self, namespace: int, last: bytes) -> int | None:
         """Return how many blocks a read that ends with the block ``last`` should fetch at a time, or None for all."""
-        if not self._loan_of or 0 in self._loan_of.has(index_keys(namespace, [last])):
+        if not self._loan_of or (loan := self._loan_of.get(unpack_keys(index_keys(namespace, [last]))[0])) is None:
             return None
         live, free, _ = self._store.core.room(namespace)
-        return max(WINDOW_BLOCKS_MIN, int(WINDOW_FRACTION * (live + free)))
+        most = WINDOW_BYTES_MAX // max(1, self._store.block_bytes(namespace))
+        fraction = WHOLE_FRACTION / 2 if len(loan.prompt) <= WHOLE_FRACTION * (live + free) else WINDOW_FRACTION
+        return max(WINDOW_BLOCKS_MIN, min(most, int(fraction * (live + free))))
 
     def not_at_home(self, namespace: int, hashes: Sequence[bytes]) -> Sequence[bytes]:
         """Return the blocks without those that a peer has promised to keep, and that this node need not store."""
@@ -165,6 +185,19 @@ class Borrower:
             loan.to_return = Ranges()
             self._close(loan)
 
+    def _keep(self, chain: Chain, hot: int, held: int) -> None:
+        """Make this node the home of a prompt, of which peers hold up to ``held`` blocks."""
+        self._loan_of.discard(chain.keys)
+        self._eviction.on_lookup(chain)
+        if held > hot:
+            self._claims.add(chain[:held], hot)
+
+    def _open_loan(self, loan: _Loan) -> None:
+        self._open[loan] = None
+        self._open_blocks += len(loan.prompt)
+        self._loan_of.assign(loan.prompt.keys, loan)
+        self.expire()
+
     def _close(self, loan: _Loan) -> None:
         if loan in self._open:
             del self._open[loan]
@@ -191,7 +224,7 @@ class Borrower:
                 self._start_returning(loan)
                 return
         self._close(loan)
-        self._eviction.on_lookup(chain)
+        self._keep(chain, loan.hot, loan.held)
 
     def _start_returning(self, loan: _Loan) -> None:
         if not loan.returning and self._returnable(loan):

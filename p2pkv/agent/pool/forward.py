@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -17,12 +18,11 @@ from p2pkv.errors import P2PKVError
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.policy import Key
 from p2pkv.store.eviction.pooled import PooledAdvisor, Victim
 from p2pkv.wire.limits import KEYS_MAX
 from p2pkv.wire.pool import OBSERVATION_BYTES, AskPrice, Offer, Offered, Price
 
-GAIN_MIN: Final = 1.5
+GAIN_MIN: Final = 1.2
 """Factor by which a prompt must be worth more than the blocks that it displaces. It keeps equally busy nodes from
 passing prompts around.
 """
@@ -39,6 +39,9 @@ LEARN_ROUNDS: Final = 32
 """Number of rounds between two requests for peers' reuse counts."""
 PROMPTS_PER_ROUND: Final = 64
 SKIPS_MAX: Final = 16
+POLL_WAIT_S: Final = 0.1
+MOVE_WAIT_S: Final = 0.5
+"""Times in seconds for which stores wait for a round's prices and for each of its moves, instead of evicting."""
 
 
 @dataclass
@@ -67,10 +70,17 @@ class Forwarder:
         self._stats = stats
         self._spawn = spawn
         self._namespace: int | None = None  # the one used last, whose size sets the pace
-        self._stored = 0  # blocks since the last round
+        self._demand = 0  # at the start of the last round
         self._rounds = 0
-        self._running = False
+        self._running: asyncio.Future[None] | None = None
+        self._wait_until = -math.inf
         self._outgoing: _Outgoing | None = None
+
+    @property
+    def cell_is_full(self) -> bool:
+        """Whether no peer has had spare memory lately, so that last copies are evicted in any case."""
+        advisor = None if self._namespace is None else self._eviction.pooled(self._namespace)
+        return advisor is not None and advisor.cell_is_full
 
     def on_use(self, namespace: int, hashes: Sequence[bytes]) -> None:
         """Record that blocks were used or promised to a peer. If they are being forwarded, this node keeps them."""
@@ -79,45 +89,74 @@ class Forwarder:
         if outgoing is not None and outgoing.namespace == namespace and not outgoing.hash_set.isdisjoint(hashes):
             self._outgoing = None
 
-    def on_blocks_stored(self, count: int) -> None:
-        """Start a round if the arena is full and enough blocks have been stored since the last one."""
-        self._stored += count
+    def make_room(self) -> None:
+        """Start a round if the next blocks will evict owned ones, and enough have been added since the last round."""
         namespace = self._namespace
         if self._running or namespace is None or (advisor := self._eviction.pooled(namespace)) is None:
             return
-        headroom = advisor.room(namespace).headroom
-        if self._stored * ROUNDS_PER_HEADROOM >= headroom and self._needs_room(advisor, namespace):
-            self._stored, self._running = 0, True
-            self._spawn(self._round(advisor, namespace, headroom))
+        demand = advisor.demand(room := advisor.room(namespace))
+        if (demand - self._demand) * ROUNDS_PER_HEADROOM >= room.headroom and advisor.shortage(room) > 0:
+            self._demand = demand
+            if nodes := self._peers.sample(PEERS_ASKED):
+                self._running = asyncio.get_running_loop().create_future()
+                self._wait_until = self._eviction.clock() + POLL_WAIT_S
+                self._spawn(self._round(advisor, namespace, nodes, self._running))
 
-    def _needs_room(self, advisor: PooledAdvisor, namespace: int) -> bool:
-        """Return whether the next blocks will evict owned ones. Forwarding any earlier would leave memory unused."""
-        return advisor.spare_blocks(namespace) < advisor.room(namespace).headroom
+    async def wait_for_room(self, blocks: Chain, timeout_s: float) -> None:
+        """Wait briefly for the running round, if storing the blocks now would evict owned ones."""
+        if self._eviction.busy:  # the policy has yet to see their lookup
+            await asyncio.sleep(0)
+            self.make_room()
+        namespace, deadline = blocks.namespace, self._eviction.clock() + min(timeout_s, MOVE_WAIT_S)
+        while self._running and not self._mover.throttled and (advisor := self._eviction.pooled(namespace)):
+            left_s = min(deadline, self._wait_until) - self._eviction.clock()
+            missing = self._store.present(namespace, blocks.hashes).count(0)
+            if left_s <= 0 or missing <= advisor.spare_blocks(advisor.room(namespace)):
+                return
+            await asyncio.wait([self._running], timeout=min(left_s, POLL_WAIT_S))
+            self.make_room()  # other waiting stores may have taken the room
 
-    async def _round(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> None:
+    async def _round(
+        self, advisor: PooledAdvisor, namespace: int, nodes: Sequence[int], done: asyncio.Future[None]
+    ) -> None:
         try:
-            prices = await self._poll(advisor, namespace)
-            skipped: set[Key] = set()
+            prices: dict[int, float] | None = None
+            skipped: set[bytes] = set()
             for _ in range(PROMPTS_PER_ROUND):
-                if not prices or self._mover.congested or not self._needs_room(advisor, namespace):
+                shortage = advisor.shortage(advisor.room(namespace))
+                if shortage <= 0 or self._mover.congested or len(skipped) == SKIPS_MAX:
+                    return
+                victims = advisor.next_victims(shortage, PROMPTS_PER_ROUND, self._eviction.clock())
+                victims = [
+                    each for each in victims if each.blocks <= KEYS_MAX and each.keys[-KEY_BYTES:] not in skipped
+                ]
+                if prices is None and victims:
+                    best = max(victims, key=lambda each: each.value)
+                    prices = await self._poll(advisor, namespace, nodes, best.blocks - best.shared)
+                    continue  # the victims may have changed meanwhile
+                if not prices:
                     return
                 node = min(prices, key=prices.__getitem__)
-                victim = advisor.next_victim(blocks, GAIN_MIN * prices[node], skipped, self._eviction.clock())
-                if victim is None or len(skipped) == SKIPS_MAX:
+                victim = _choose(victims, prices[node])
+                if victim is None:
                     return
-                chain = self._last_copy(advisor, victim)
-                if not (chain and await self._forward(advisor, victim, chain, node, prices)):
-                    skipped.add(victim.key)
+                self._wait_until = self._eviction.clock() + MOVE_WAIT_S
+                if not await self._forward(advisor, victim, node, prices):
+                    skipped.add(victim.keys[-KEY_BYTES:])
                     await asyncio.sleep(0)  # listing a long prompt takes milliseconds
         finally:
-            self._running = False
+            self._running = None
+            done.set_result(None)
 
-    async def _poll(self, advisor: PooledAdvisor, namespace: int) -> dict[int, float]:
+    async def _poll(
+        self, advisor: PooledAdvisor, namespace: int, nodes: Sequence[int], blocks: int
+    ) -> dict[int, float]:
         """Return the prices of some peers, and learn from their traffic, so that all nodes value a prompt alike."""
-        ask, nodes = AskPrice(namespace, self._rounds % LEARN_ROUNDS == 0), self._peers.sample(PEERS_ASKED)
+        ask = AskPrice(namespace, self._rounds % LEARN_ROUNDS == 0, blocks)
         self._rounds += 1
         asked = await asyncio.gather(*(self._ask_price(node, ask) for node in nodes))
         responses = {node: price for node, price in zip(nodes, asked, strict=True) if price is not None}
+        advisor.record_poll(found_room=any(not price.value for price in responses.values()))
         allowance = LEAD_ALLOWANCE * advisor.room(namespace).capacity
         advisor.set_peers_lead(sum(price.lead + allowance for price in responses.values()))
         if ask.with_observations and responses:
@@ -135,27 +174,24 @@ class Forwarder:
         assert isinstance(response, Price)  # the link pairs requests with the type of their answers
         return response
 
-    def _last_copy(self, advisor: PooledAdvisor, victim: Victim) -> Chain | None:
-        """Return the blocks of a victim that this node still stores, unless a peer has all of them."""
-        blocks, holders = len(victim.keys) // KEY_BYTES, self._peers.holders(victim.keys)
-        if blocks > KEYS_MAX or (holders and holders[0][1] >= blocks) or (chain := advisor.chain_of(victim)) is None:
-            return None
-        exclusive = chain.hashes[victim.shared :]
-        return (
-            chain
-            if any(1 in self._store.present(chain.namespace, part) for part in (exclusive[:1], exclusive))
-            else None
-        )
-
-    async def _forward(
-        self, advisor: PooledAdvisor, victim: Victim, prompt: Chain, node: int, prices: dict[int, float]
-    ) -> bool:
+    async def _forward(self, advisor: PooledAdvisor, victim: Victim, node: int, prices: dict[int, float]) -> bool:
         """Offer a prompt to a peer, and return whether this node gave it up.
 
         The peer's entry in ``prices`` is updated, or removed if the peer fails.
         """
+        prompt = advisor.chain_of(victim.keys)
+        if prompt is None or 1 not in self._store.core.owned(prompt.namespace, prompt.hashes[victim.shared :]):
+            return False
+        holders = self._peers.holders(victim.keys)
+        if holders and holders[0][1] == len(prompt) and prices.get(holders[0][0]) == prices[node]:
+            node = holders[0][0]  # its copy may be borrowed, but need not be sent again
         namespace, chain = prompt.namespace, list(prompt.hashes)
         self._outgoing = outgoing = _Outgoing(namespace, chain[victim.shared :])
+
+        def on_batch(batch: list[bytes]) -> None:
+            if self._outgoing is outgoing:  # new blocks then take these slots, and spare the rest of the prompt
+                self._store.core.borrow(namespace, list(outgoing.hash_set.intersection(batch)))
+
         try:
             response = await self._peers.request(node, Offer(namespace, chain, victim.usage))
             assert isinstance(response, Offered)
@@ -163,7 +199,7 @@ class Forwarder:
             if not response.accepted:
                 return False
             stored = list(compress(chain, self._store.present(namespace, chain)))
-            moved = await self._mover.move(node, namespace, stored)
+            moved = await self._mover.move(node, namespace, stored, on_batch)
             self._stats.forwarded_bytes += len(moved) * self._store.block_bytes(namespace)
             if len(moved) < len(stored):
                 del prices[node]
@@ -176,3 +212,8 @@ class Forwarder:
         finally:
             self._outgoing = None
         return False
+
+
+def _choose(victims: Sequence[Victim], price: float) -> Victim | None:
+    """Return the first victim that is worth a price. Between two uses, a prompt displaces others at most once."""
+    return next((each for each in victims if not price or (not each.adopted and each.value > GAIN_MIN * price)), None)

@@ -71,11 +71,17 @@ class Home:
         self._eviction.schedule_step()
         return Kept(owned[:depth] + self._store.core.owned(namespace, keep.hashes[depth:]))
 
+    def promise(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Let a peer rely on this node for blocks that it owns."""
+        self._advisor(node, namespace)
+        self.borrowers.add(node)
+        self._on_promised(namespace, hashes)
+
     def on_ask_price(self, node: int, ask: AskPrice) -> Price:
-        """Return the value of the blocks that this node would evict next."""
+        """Return the value of the blocks that this node would evict for the sender's."""
         advisor = self._advisor(node, ask.namespace)
         observations = advisor.observations() if ask.with_observations else b""
-        return Price(self._price(advisor, ask.namespace, 0), advisor.lead, observations)
+        return Price(self._price(advisor, ask.namespace, ask.blocks), advisor.lead, observations)
 
     def on_offer(self, node: int, offer: Offer) -> Offered:
         """Take over a prompt if, by this node's own model, it is worth clearly more than what it displaces."""
@@ -83,9 +89,10 @@ class Home:
         if not offer.hashes or sum(part[0] for part in offer.usage) != len(offer.hashes):
             raise InvalidArgument("the usage history does not cover the offered blocks")
         missing = self._store.present(namespace, offer.hashes).count(0)
-        price = self._price(advisor, namespace, missing)
+        added = self._store.core.owned(namespace, offer.hashes).count(0)
+        price = self._price(advisor, namespace, added) if added else 0.0
         accepted = (
-            (not price or advisor.value(offer.usage[-1]) > GAIN_MIN * price)
+            (not price or advisor.value(offer.usage, added) > GAIN_MIN * price)
             and missing < advisor.room(namespace).capacity
             and self._intake.within_quota(self._layout(node, namespace), missing)
         )
@@ -93,7 +100,7 @@ class Home:
             self._on_promised(namespace, offer.hashes)
             advisor.adopt(Chain.of(namespace, offer.hashes), offer.usage, self._eviction.clock())
             self._eviction.schedule_step()
-        return Offered(accepted, self._price(advisor, namespace, 0))
+        return Offered(accepted, self._price(advisor, namespace, len(offer.hashes)) if accepted else price)
 
     async def on_collect(self, node: int, collect: Collect) -> Collected:
         """Pull the blocks that the policy wants, and report which of the requested blocks this node owns."""
@@ -120,7 +127,7 @@ class Home:
         return layout
 
     def _price(self, advisor: PooledAdvisor, namespace: int, blocks: int) -> float:
-        return advisor.price(namespace, blocks + advisor.room(namespace).headroom, self._eviction.clock())
+        return advisor.price(namespace, max(1, blocks), self._eviction.clock())
 
     def _advisor(self, node: int, namespace: int) -> PooledAdvisor:
         if (registered := self._store.layout(namespace)) is not None:

@@ -15,6 +15,8 @@ HOT_COUNT: Final = 4
 """Number of prompts that must branch off at a block before the prefix up to that block is hot."""
 WINDOW_LOOKUPS_MIN: Final = 16
 """Minimum number of lookups for which a branch point is remembered, however small the arena is."""
+HOT_FRACTION: Final = 1 / 8
+"""Fraction of the arena that a prefix may take if all lookups use it. With fewer, it may take proportionally less."""
 BRANCHES_MAX: Final = 4_096
 NAMESPACES_MAX: Final = 256
 
@@ -23,11 +25,12 @@ class HotPrefixes:
     """Counts the blocks at which prompts branch off from earlier prompts.
 
     A conversation branches off at a new block in every turn, so its history never becomes hot. A branch point is
-    forgotten when a whole arena of blocks has been looked up without it.
+    forgotten when a whole arena of blocks has been looked up without it. Its count also falls with each lookup, the
+    faster the longer the prefix is, so that copies of popular documents do not displace the last copies of others.
     """
 
     def __init__(self) -> None:
-        self._branches: dict[Key, tuple[int, int, int]] = {}  # count, and both clocks at the last use; oldest first
+        self._branches: dict[Key, tuple[float, int, int]] = {}  # count, and both clocks at last use; oldest first
         self._hot: KeyMap[int] = KeyMap()  # the depth of each hot branch point
         self._previous: dict[int, Sequence[Key]] = {}  # the last prompt of each namespace
         self._blocks = self._lookups = 0
@@ -45,13 +48,22 @@ class HotPrefixes:
         hot = {depth for _, depth in self._hot.runs(prompt.keys) if depth}
         for depth in {common, cached, *hot} - {0}:
             if depth <= len(keys):
-                count = self._branches.pop(keys[depth - 1], (0,))[0] + 1
+                count, _, lookups = self._branches.pop(keys[depth - 1], (0.0, 0, 0))
+                rent = (self._lookups - lookups) * depth / (HOT_FRACTION * max(1, capacity))
+                count = min(max(0.0, count - rent) + 1, 2 * HOT_COUNT)
                 self._branches[keys[depth - 1]] = count, self._blocks, self._lookups
-                if count >= HOT_COUNT:
+                if count > HOT_COUNT - 1:
                     self._hot.assign(keys[depth - 1 : depth], depth)
                     hot.add(depth)
+                elif depth in hot:
+                    self._hot.discard(keys[depth - 1 : depth])
+                    hot.remove(depth)
         self._forget(capacity)
         return min(len(keys), max(hot, default=0))
+
+    def depth(self, prompt: Chain) -> int:
+        """Return the length of a prompt's hot prefix, without counting a lookup."""
+        return max((depth or 0 for _, depth in self._hot.runs(prompt.keys)), default=0)
 
     def _forget(self, capacity: int) -> None:
         while self._branches:

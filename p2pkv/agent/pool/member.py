@@ -10,8 +10,10 @@ import msgspec
 
 from p2pkv.agent.pool.borrow import Borrower
 from p2pkv.agent.pool.checkpoints import Checkpoints
+from p2pkv.agent.pool.claims import Claims
 from p2pkv.agent.pool.forward import Forwarder
 from p2pkv.agent.pool.home import Home
+from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import Mover, PoolStats
 from p2pkv.agent.pool.peers import Peers
 from p2pkv.agent.pool.reuse import ReuseMarks
@@ -21,7 +23,7 @@ from p2pkv.gossip.tasks import Tasks
 from p2pkv.index.chain import Chain
 from p2pkv.store.dram import DramStore
 from p2pkv.wire.checkpoints import Attach
-from p2pkv.wire.pool import AskPrice, Collect, Keep, Offer, Withdraw, Withdrawn
+from p2pkv.wire.pool import AskPrice, Claim, Claimed, Collect, Keep, Kept, Offer, Price, Withdraw, Withdrawn
 
 TASKS_MAX: Final = 1_024
 """Number of requests in flight at which new prompts stay on this node. Open loans and forwarding have own limits."""
@@ -59,20 +61,24 @@ class PoolMember:
         self._eviction = eviction
         self._enabled = enabled
         self._tasks = Tasks()
+        self._check: asyncio.Handle | None = None
         mover = Mover(store, peers, reuse, self.stats, bytes_per_s, eviction.clock)
-        self.borrower = Borrower(store, eviction, peers, mover, self.stats, self._spawn)
-        self._forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
+        self.forwarder = Forwarder(store, eviction, peers, mover, self.stats, self._spawn)
         self._peers = peers
         self.epochs: dict[int, int] = {}
         self._restarting: dict[int, float] = {}  # by node, the time at which it counts as gone
-        self._home = home = Home(store, eviction, peers, intake, reuse, self._forwarder.on_use)
+        self._home = home = Home(store, eviction, peers, intake, reuse, self.forwarder.on_use)
         self._checkpoints = Checkpoints(
             store, eviction, peers, home, mover if enabled else None, self.stats, self._spawn
         )
+        hot = HotPrefixes()
+        self._claims = Claims(eviction, peers, hot, self.stats, self._spawn, home.promise)
+        self.borrower = Borrower(store, eviction, peers, mover, hot, self._claims, self.stats, self._spawn)
         self.handlers: dict[type[msgspec.Struct], Handler] = {
             Attach: self._checkpoints.on_attach,
-            Keep: home.on_keep,
-            AskPrice: home.on_ask_price,
+            Keep: self._on_keep,
+            Claim: self._on_claim,
+            AskPrice: self._on_ask_price,
             Offer: home.on_offer,
             Collect: home.on_collect,
             Withdraw: self._on_withdraw,
@@ -80,8 +86,8 @@ class PoolMember:
 
     @property
     def busy(self) -> bool:
-        """Whether a request to a peer is in flight."""
-        return bool(self._tasks)
+        """Whether a request to a peer is in flight, or may be about to start."""
+        return bool(self._tasks or self._check)
 
     def on_lookup(self, chain: Chain) -> None:
         """Handle an engine's lookup of a prompt, after its response has been sent."""
@@ -92,8 +98,37 @@ class PoolMember:
         if not self._enabled or len(self._tasks) >= TASKS_MAX or not chain:
             self._eviction.on_lookup(chain)
             return
-        self._forwarder.on_use(chain.namespace, chain.hashes)
-        asyncio.get_running_loop().call_soon(self.borrower.on_lookup, chain)
+        self.forwarder.on_use(chain.namespace, chain.hashes)
+        asyncio.get_running_loop().call_soon(self._place, chain)
+
+    def _place(self, chain: Chain) -> None:
+        self.borrower.on_lookup(chain)
+        self._make_room_soon()
+
+    def _make_room_soon(self) -> None:
+        """Look for room after the policy's next step, which accounts for the latest lookups and stores."""
+        self._check = self._check or asyncio.get_running_loop().call_soon(self._make_room)
+
+    def _make_room(self) -> None:
+        self._check = None
+        if self._enabled:
+            self._claims.send()
+            self.forwarder.make_room()
+
+    def _on_keep(self, node: int, keep: Keep) -> Kept:
+        kept = self._home.on_keep(node, keep)
+        self._make_room_soon()
+        return kept
+
+    def _on_claim(self, node: int, claim: Claim) -> Claimed:
+        if blocks := self._claims.give_up(node, claim):
+            self.borrower.on_given_up(node, blocks)
+        return Claimed()
+
+    def _on_ask_price(self, node: int, ask: AskPrice) -> Price:
+        price = self._home.on_ask_price(node, ask)
+        self._claims.send(peer_is_full=True)
+        return price
 
     def on_blocks_stored(self, keys: Sequence[int]) -> None:
         """Handle blocks that were added to the arena, given their index keys."""
@@ -101,7 +136,7 @@ class PoolMember:
         self._checkpoints.on_blocks_stored(len(keys))
         if self._enabled and keys:
             self.borrower.on_blocks_stored(keys)
-            self._forwarder.on_blocks_stored(len(keys))
+            self._make_room_soon()
 
     def on_peer_gone(self, node: int) -> None:
         """Handle a peer that has left or become unreachable."""

@@ -59,8 +59,18 @@ class Mover:
         """Whether so many batches wait for bandwidth that no optional move should start."""
         return self._idle_at - self._clock() > BACKLOG_S / 2
 
-    async def move(self, node: int, namespace: int, hashes: Sequence[bytes]) -> list[bytes]:
-        """Ask a peer to pull blocks, and return those that it owns afterwards. Stop at the first failed batch."""
+    @property
+    def throttled(self) -> bool:
+        """Whether the next batch would wait for bandwidth."""
+        return self._idle_at > self._clock()
+
+    async def move(
+        self, node: int, namespace: int, hashes: Sequence[bytes], on_batch: Callable[[list[bytes]], None] | None = None
+    ) -> list[bytes]:
+        """Ask a peer to pull blocks, and return those that it owns afterwards. Stop at the first failed batch.
+
+        ``on_batch`` is invoked with each confirmed batch but the last.
+        """
         block_bytes = max(1, self._store.block_bytes(namespace))
         step = max(1, min(BATCH_BLOCKS, BATCH_BYTES // block_bytes))
         moved: list[bytes] = []
@@ -77,8 +87,11 @@ class Mover:
                 break
             assert isinstance(response, Collected)  # the link pairs requests with the type of their answers
             moved += compress(batch, response.owned)
+            self._peers.on_moved(node, namespace, moved[first:])
             if len(moved) < first + len(batch):
                 break
+            if on_batch is not None and len(moved) < len(hashes):
+                on_batch(batch)
         return moved
 
     async def _pace(self, size: int) -> bool:

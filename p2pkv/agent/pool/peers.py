@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -15,6 +15,7 @@ from p2pkv.agent.tiers.shared import FEATURES as SHARED
 from p2pkv.gossip.driver import PeerNetwork
 from p2pkv.gossip.views import PeerView
 from p2pkv.index.chain import Chain
+from p2pkv.index.hashing import index_keys
 from p2pkv.types import Layout, Tier
 from p2pkv.wire.pool import Collect
 
@@ -44,6 +45,10 @@ class Peers(Protocol):
 
     def supports(self, node: int, feature: str) -> bool:
         """Return whether a peer advertises a feature."""
+        ...
+
+    def on_moved(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Record that a peer has confirmed blocks, which it may not have announced yet."""
         ...
 
     def sample(self, count: int) -> list[int]:
@@ -97,6 +102,10 @@ class NetworkPeers:
             node, depth = self._network.slot_node(row.node), sum(row.by_tier[: Tier.DRAM])
             if depth and row.node != SELF_SLOT and node is not None and self._can_be_home(self._network.peer(node)):
                 found.append((int(node), depth))
+        if (runs := self._known.handed_over.sources(keys)) and runs[0][1]:
+            node, depth = runs[0][1][0].node, len(runs[0][0])
+            if depth > dict(found).get(node, 0) and self._can_be_home(self._network.peer(node)):
+                found = list((dict(found) | {node: depth}).items())
         return sorted(found, key=lambda holder: -holder[1])
 
     def cached(self, chain: Chain) -> bytes:
@@ -110,6 +119,10 @@ class NetworkPeers:
     def supports(self, node: int, feature: str) -> bool:
         """Return whether a peer advertises a feature."""
         return self._network.supports(node, feature)
+
+    def on_moved(self, node: int, namespace: int, hashes: Sequence[bytes]) -> None:
+        """Record that a peer has confirmed blocks, which it may not have announced yet."""
+        self._known.handed_over.add(node, index_keys(namespace, hashes))
 
     def sample(self, count: int) -> list[int]:
         """Return up to ``count`` random peers."""

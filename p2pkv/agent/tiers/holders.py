@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from p2pkv.agent.tiers.handed_over import HandedOver
 from p2pkv.agent.tiers.local_blocks import SELF_SLOT, TierBelow
 from p2pkv.fetch.plan import IN_ARENA, IN_PAGES, IN_SHARED, ON_DISK, Source
 from p2pkv.index.chain import Chain
@@ -61,12 +62,22 @@ class KnownHolders:
         self._below = below
         self._shared = any(each.tier is Tier.SHARED for each in below)
         self._hints: RecentKeys[Sources] = RecentKeys(HINTS_MAX)
+        self.handed_over = HandedOver(self._is_announced)
 
     def locate(self, chain: Chain) -> bytes:
         """Return one byte per block of a prompt: 1 if any node holds it, by announcement or by inference.
 
         Later fetches of any of these blocks can use the inferred sources.
         """
+        located = self._locate_in_index(chain)
+        if 0 in located and (moved := self.handed_over.sources(chain.keys)):
+            return flags_of(combined(equal_runs(located), moved, lambda known, sources: bool(known or sources)))
+        return located
+
+    def _is_announced(self, node: int, key: bytes) -> bool:
+        return any(source.node == node for source in self.of(key)[0])
+
+    def _locate_in_index(self, chain: Chain) -> bytes:
         if not self.index.sampled_nodes:
             return self.index.contains_any(chain.keys)
         holders = self._holders(chain.namespace, chain.keys)
@@ -94,6 +105,7 @@ class KnownHolders:
     def forget_hints(self) -> None:
         """Forget the sources from earlier lookups, so that no fetch waits for a peer that has become unreachable."""
         self._hints = RecentKeys(HINTS_MAX)
+        self.handed_over = HandedOver(self._is_announced)
 
     def of(self, keys: bytes) -> list[Sources]:
         """Return the announced sources of each index key: this node's GPU pages or disk, peers, and shared storage."""
@@ -131,6 +143,8 @@ class KnownHolders:
     def _candidates(self, chain: Chain) -> Runs:
         """Return the result of :meth:`inferred`, with the hints for blocks that have no source."""
         runs = self.inferred(chain.namespace, chain.keys)
+        if moved := self.handed_over.sources(chain.keys):
+            runs = combined(runs, moved, lambda known, new: tuple(dict.fromkeys(known + new)))
         if not self._uses_hints:
             return runs
         return combined(runs, self._hints.runs(chain.keys), lambda known, hinted: known or hinted or ())

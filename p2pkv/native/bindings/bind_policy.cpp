@@ -51,13 +51,13 @@ nb::bytes observations(LeafPolicy& policy) {
     return nb::bytes(all.data(), all.size() * sizeof(Observation));
 }
 
-nb::list next_victims(LeafPolicy& policy, size_t count, double value_min, size_t most, double now) {
+nb::list next_victims(LeafPolicy& policy, size_t count, size_t most, double now) {
     nb::list out;
-    for (const LeafPolicy::Branch& branch : policy.next_victims(count, value_min, most, now)) {
+    for (const LeafPolicy::Branch& branch : policy.next_victims(count, most, now)) {
         std::vector<UsageFields> usage;
         for (const auto& [blocks, uses, put, generation, gap_s, idle_s, ends_prompt] : branch.usage)
             usage.emplace_back(blocks, uses, put, generation, gap_s, idle_s, ends_prompt);
-        out.append(nb::make_tuple(pack(branch.chain), usage, branch.shared, branch.value));
+        out.append(nb::make_tuple(pack(branch.chain), usage, branch.shared, branch.value, branch.adopted));
     }
     return out;
 }
@@ -88,8 +88,12 @@ void bind_policy(nb::module_& m) {
         .def("evict", [](LeafPolicy& policy, size_t count, double now) { return pack(policy.evict(count, now)); }, "count"_a, "now"_a)
         .def("follow_lru", &LeafPolicy::follow_lru, "follow"_a)
         .def("cached_prefix", [](const LeafPolicy& policy, nb::handle chain) { return policy.cached_prefix(to_chain(chain)); }, "chain"_a)
-        .def("price", &LeafPolicy::price, "count"_a, "now"_a)
-        .def("next_victims", &next_victims, "count"_a, "value_min"_a, "most"_a, "now"_a)
+        .def("price", &LeafPolicy::price, "count"_a, "now"_a, "skipped"_a = 0)
+        .def("watch_queue", [](LeafPolicy& policy, const TrackedBlocks& tracked) {
+                 policy.watch_queue([&tracked](uint64_t key) { return tracked.is_queued(key); });
+             }, "tracked"_a, nb::keep_alive<1, 2>())
+        .def("shared_prefix", [](LeafPolicy& policy, nb::handle chain) { return policy.shared_prefix(to_chain(chain)); }, "chain"_a)
+        .def("next_victims", &next_victims, "count"_a, "most"_a, "now"_a)
         .def("value", [](const LeafPolicy& policy, const UsageFields& usage) { return policy.value(to_usage(usage)); }, "usage"_a)
         .def("observations", &observations)
         .def("learn_from", [](LeafPolicy& policy, const nb::bytes& others) { policy.model().learn_from(to_observations(others)); }, "others"_a)

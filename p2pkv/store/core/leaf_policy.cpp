@@ -55,6 +55,7 @@ void LeafPolicy::use(const std::vector<Key>& chain, double now) {
         usage.idle_s = 0;
         usage.ends_prompt = each == runs.rbegin();
         run.adopted = false;
+        run.reach = std::max(run.reach, chain.size());
         record_use(run, usage, now);
     }
     end_request(now);
@@ -64,6 +65,7 @@ void LeafPolicy::use(const std::vector<Key>& chain, double now) {
 void LeafPolicy::record_use(Run& run, const Usage& usage, double now, uint64_t use_seq) {
     if (run.step != kNoLeaf) remove_leaf(run);
     if (run.cached == 0) not_cached_.erase(run.use_seq);
+    dequeue(run);
     run.uses = usage.uses;
     run.put = usage.put;
     run.generation = usage.generation;
@@ -97,12 +99,26 @@ void LeafPolicy::learn(double now) {
 
 std::vector<LeafPolicy::Key> LeafPolicy::evict(size_t count, double now) {
     std::vector<Key> victims;
-    for (const auto& [run, cached, value] : evict_runs(count, now))
+    while (!queue_.empty() && queued(*queue_.begin()->second) == 0) dequeue(*queue_.begin()->second);
+    for (const auto& [run, cached] : evict_runs(count, now)) {
         for (size_t i = cached; i-- != run->cached;) victims.push_back(run->keys[i]);
+        if (is_queued_ && run->queue_seq == 0) queue_[run->queue_seq = ++queue_seq_] = run;
+    }
     return victims;
 }
 
-// Evict `count` blocks. A run can go only after its successors, so each value is the highest so far.
+// Return how many blocks the store has of a run after the cached ones. It evicts them from the end.
+size_t LeafPolicy::queued(const Run& run) const {
+    if (run.queue_seq == 0) return 0;
+    const auto first = run.keys.begin() + static_cast<ptrdiff_t>(run.cached);
+    return static_cast<size_t>(std::partition_point(first, run.keys.end(), std::cref(is_queued_)) - first);
+}
+
+void LeafPolicy::dequeue(Run& run) {
+    if (run.queue_seq != 0) queue_.erase(std::exchange(run.queue_seq, 0));
+}
+
+// Evict `count` blocks. A run can go only after its successors.
 std::vector<LeafPolicy::Eviction> LeafPolicy::evict_runs(size_t count, double now) {
     advance_ages(now);
     using GroupValue = std::tuple<double, double, Group>;  // of equal values, the least recently used goes first
@@ -114,7 +130,6 @@ std::vector<LeafPolicy::Eviction> LeafPolicy::evict_runs(size_t count, double no
     };
     for (const auto& [group, leaves] : leaves_) enqueue(group);
     std::vector<Eviction> evictions;
-    double highest = 0;
     while (count != 0 && !groups.empty()) {
         const auto [value, oldest_s, group] = groups.top();
         groups.pop();
@@ -128,8 +143,7 @@ std::vector<LeafPolicy::Eviction> LeafPolicy::evict_runs(size_t count, double no
         const auto step = static_cast<size_t>(group.second);
         const bool grows = step + 1 < kSteps && values_of(group.first)[step + 1] > value;
         Run& run = *std::get<Run*>(grows ? *leaves->second.rbegin() : *leaves->second.begin());
-        highest = std::max(highest, value);
-        evictions.push_back({&run, run.cached, highest});
+        evictions.push_back({&run, run.cached});
         const size_t taken = std::min(count, run.cached);
         count -= taken;
         set_cached(run, run.cached - taken, now);
@@ -160,38 +174,87 @@ void LeafPolicy::set_cached(Run& run, size_t cached, double now) {
 
 // ---- moving prompts between caches
 
-double LeafPolicy::price(size_t count, double now) {
+// Call `visit` with the losses that make up the next `count` victims, while the policy counts them as evicted.
+template <class Visit>
+void LeafPolicy::preview(size_t count, double now, Visit&& visit) {
+    std::vector<Loss> losses;
+    for (auto next = queue_.begin(); next != queue_.end() && count != 0;) {
+        Run& run = *next++->second;
+        if (const size_t blocks = queued(run); blocks == 0) {
+            dequeue(run);
+        } else {
+            losses.push_back({&run, run.cached + blocks, std::min(count, blocks)});
+            count -= losses.back().blocks;
+        }
+    }
     const std::vector<Eviction> evictions = evict_runs(count, now);
+    for (const auto& [run, cached] : evictions) losses.push_back({run, cached, cached - run->cached});
+    visit(losses);
     undo(evictions, now);
-    return evictions.empty() ? 0 : evictions.back().value;
 }
 
-std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, double value_min, size_t most, double now) {
-    const std::vector<Eviction> evictions = evict_runs(count, now);
-    undo(evictions, now);
-    std::vector<Branch> branches;
-    std::unordered_set<const Run*> included;
-    for (const auto& [victim, cached, value] : evictions) {
-        if (branches.size() == most) break;
-        if (value <= value_min || victim->adopted || included.contains(victim)) continue;
-        Branch branch{{}, {}, 0, value};
-        bool exclusive = true;
-        for (const Run* run = victim; run != &root_; run = run->before) {
-            // One other successor is common: the last block of the conversation's previous turn.
-            exclusive = exclusive && run->cached != 0 && run->used_s == victim->used_s && run->cached_children <= 2;
-            Usage usage = usage_of(*run, now);
-            if (run == victim) usage.blocks = static_cast<uint32_t>(cached);
-            if (exclusive) included.insert(run);
-            if (!exclusive) branch.shared += usage.blocks;
-            branch.usage.push_back(usage);
-            branch.chain.insert(branch.chain.end(), run->keys.rend() - usage.blocks, run->keys.rend());
+double LeafPolicy::price(size_t count, double now, size_t skipped) {
+    double sum = 0, last = 0;
+    size_t priced = 0;
+    preview(skipped + count, now, [&](const std::vector<Loss>& losses) {
+        for (const auto& [run, stored, blocks] : losses) {
+            const size_t passed = std::min(skipped, blocks);
+            skipped -= passed;
+            priced += blocks - passed;
+            last = value_of(*run, now);
+            sum += last * static_cast<double>(blocks - passed);
         }
-        if (2 * branch.shared > branch.chain.size()) continue;  // moving it would copy more blocks than it frees
-        std::reverse(branch.chain.begin(), branch.chain.end());
-        std::reverse(branch.usage.begin(), branch.usage.end());
-        branches.push_back(std::move(branch));
-    }
+    });
+    return priced == 0 ? last : sum / static_cast<double>(priced);
+}
+
+std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, size_t most, double now) {
+    std::vector<Branch> branches;
+    preview(count, now, [&](const std::vector<Loss>& losses) {
+        std::unordered_set<const Run*> included;
+        for (const auto& [victim, stored, blocks] : losses) {
+            if (branches.size() == most) break;
+            if (included.contains(victim)) continue;
+            Branch branch{{}, {}, 0, 0, true};
+            std::vector<const Run*> path;
+            size_t freed = 0;
+            for (const Run* run = victim; run != &root_; run = run->before) {
+                const size_t size = run == victim ? stored : run->keys.size();
+                // One other successor is common: the last block of the conversation's previous turn.
+                const bool branches_off = run != victim && run->cached_children > 1u + (path.back()->cached != 0);
+                path.push_back(run);
+                if (branch.shared != 0 || branches_off || !run->observed || run->used_s > victim->used_s) {
+                    branch.shared += size;
+                    continue;
+                }
+                included.insert(run);
+                freed += size;
+                branch.value += value_of(*run, now) * static_cast<double>(size);
+                branch.adopted = branch.adopted && run->adopted;
+            }
+            if (branch.shared > freed) continue;  // moving it would copy more blocks than it frees
+            branch.value /= static_cast<double>(freed);
+            for (auto run = path.rbegin(); run != path.rend(); ++run) {
+                Usage& usage = branch.usage.emplace_back(usage_of(**run, now));
+                if (*run == victim) usage.blocks = static_cast<uint32_t>(stored);
+                branch.chain.insert(branch.chain.end(), (*run)->keys.begin(), (*run)->keys.begin() + usage.blocks);
+            }
+            branches.push_back(std::move(branch));
+        }
+    });
     return branches;
+}
+
+size_t LeafPolicy::shared_prefix(const std::vector<Key>& chain) {
+    const std::vector<Run*> runs = find(chain);
+    size_t known = 0, position = 0, shared = 0;
+    for (const Run* run : runs) known += run->keys.size();
+    for (size_t i = 0; i < runs.size(); ++i) {
+        position += runs[i]->keys.size();
+        const bool has_others = runs[i]->cached_children > (i + 1 < runs.size() && runs[i + 1]->cached != 0 ? 1u : 0u);
+        if (has_others && (runs[i]->reach == 0 || runs[i]->reach > known + known / 4 || 2 * position < known)) shared = position;
+    }
+    return shared;
 }
 
 double LeafPolicy::value(const Usage& usage) const { return values_of(kind_of(usage))[step_of(usage.idle_s)]; }
@@ -217,6 +280,7 @@ void LeafPolicy::adopt(const std::vector<Key>& chain, const std::vector<Usage>& 
             history = *each->second;
             adopted.adopted = true;
         }
+        adopted.reach = std::max(adopted.reach, chain.size());
         record_use(adopted, history, now);
     }
     if (run != &root_) growing_[run->keys.back()] = run;
@@ -246,6 +310,7 @@ void LeafPolicy::release(const std::vector<Key>& chain, size_t first, double now
         if (position >= first) {
             if (run->observed) reuse_.forgotten(run->kind, now - run->used_s, static_cast<double>(run->keys.size()));
             run->observed = false;
+            dequeue(*run);
             set_cached(*run, 0, now);
         }
         position += run->keys.size();
@@ -311,6 +376,7 @@ LeafPolicy::Run* LeafPolicy::split(Run* rest, size_t size) {
     first->gap_s = rest->gap_s;
     first->ends_prompt = rest->ends_prompt;
     first->observed = rest->observed;
+    first->reach = rest->reach;
     first->adopted = rest->adopted;
     first->use_seq = ++use_seq_ * kUseSeqStep;
     first->kind = rest->kind;
@@ -351,6 +417,7 @@ void LeafPolicy::trim_history(double now) {
         if (run->observed) reuse_.forgotten(run->kind, now - run->used_s, static_cast<double>(run->keys.size()));
         known_ -= run->keys.size();
         --run->before->children;
+        dequeue(*run);
         growing_.erase(run->keys.back());
         runs_.erase({run->before->id, run->keys.front()});
     }

@@ -5,6 +5,7 @@
 #pragma once
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
 #include <optional>
@@ -60,13 +61,17 @@ class LeafPolicy {
         std::vector<Key> chain;
         std::vector<Usage> usage;
         size_t shared;
-        double value;
+        double value;  // the mean of the other blocks
+        bool adopted;  // it has moved since its last use
     };
-    // Return the highest value among the next `count` victims.
-    double price(size_t count, double now);
-    // Return up to `most` prompts that have blocks worth more than `value_min` among the next `count` victims. Adopted
-    // prompts are left out until they are used again, so a prompt moves at most once per use.
-    std::vector<Branch> next_victims(size_t count, double value_min, size_t most, double now);
+    // Count an evicted block among the next victims for as long as `is_queued` says that the store still has it.
+    void watch_queue(std::function<bool(Key)> is_queued) { is_queued_ = std::move(is_queued); }
+    // Return the mean value of the `count` victims that follow the next `skipped` ones.
+    double price(size_t count, double now, size_t skipped = 0);
+    // Return up to `most` prompts that have blocks among the next `count` victims, in eviction order.
+    std::vector<Branch> next_victims(size_t count, size_t most, double now);
+    // Return how many leading blocks of a chain also serve clearly different cached prompts.
+    size_t shared_prefix(const std::vector<Key>& chain);
     // Return the value of blocks with this history.
     double value(const Usage& usage) const;
     ReuseModel& model() { return reuse_; }
@@ -107,6 +112,8 @@ class LeafPolicy {
         bool ends_prompt = false;  // at its last use
         bool observed = false;  // its next use would be seen here, so its idle time counts towards the model
         bool adopted = false;  // another cache gave it up, and it has not been used since
+        size_t reach = 0;  // the length of the longest prompt that has used the run; 0 if unknown
+        uint64_t queue_seq = 0;  // its key in `queue_`, or 0
         Kind kind = kEverything;
         int step = kNoLeaf;  // the age step of the run's leaf group
         uint32_t snapshot = 0;  // the latest snapshot that has the run
@@ -128,8 +135,16 @@ class LeafPolicy {
     struct Eviction {  // a run's state before it lost blocks
         Run* run;
         size_t cached;
-        double value;
     };
+    struct Loss {  // the store will evict the last `blocks` of the `stored` blocks that it has of a run
+        const Run* run;
+        size_t stored, blocks;
+    };
+    template <class Visit>
+    void preview(size_t count, double now, Visit&& visit);
+    size_t queued(const Run& run) const;
+    void dequeue(Run& run);
+    double value_of(const Run& run, double now) const { return values_of(run.kind)[step_of(now - run.used_s)]; }
 
     // A snapshot visits the leaves in order. It is copy-on-write: `save` must precede any change of a run.
     struct Snapshot {
@@ -174,6 +189,9 @@ class LeafPolicy {
     std::map<Group, std::set<Leaf>> leaves_;
     std::map<uint64_t, Run*> not_cached_;  // ordered by last use
     std::unordered_map<Key, Run*> growing_;  // the runs that `grow` may continue, by their last key
+    std::function<bool(Key)> is_queued_;
+    std::map<uint64_t, Run*> queue_;  // the runs whose evicted blocks may still be stored, in eviction order
+    uint64_t queue_seq_ = 0;
     ReuseModel reuse_;
     uint64_t use_seq_ = 0;
     size_t requests_ = 0;

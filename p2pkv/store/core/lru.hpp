@@ -100,8 +100,13 @@ class Lru {
     // Return the first block in eviction order that is not held, or null.
     template <class Held>
     Block* victim(Held&& held) {
-        if (evict_ && (borrowed_surplus() != 0 || chosen_ == 0))
-            if (Block* block = borrowed_victim(held, kBorrowedTried)) return block;
+        if (evict_ && (borrowed_surplus() != 0 || chosen_ == 0)) {
+            // A full scan that finds nothing is paid for by the short ones after it.
+            const bool full = short_scans_ == 0;
+            short_scans_ -= !full;
+            if (Block* block = borrowed_victim(held, full ? borrowed_.size() : kBorrowedTried)) return block;
+            if (full) short_scans_ = borrowed_.size() / kBorrowedTried;
+        }
         for (size_t n = evict_ ? order_.size() : 0; n != 0; --n) {
             Block* block = order_.front();
             if (!held(*block)) return block;
@@ -140,7 +145,7 @@ class Lru {
     }
 
   private:
-    static constexpr size_t kBorrowedKeptOneIn = 64;
+    static constexpr size_t kBorrowedKeptOneIn = 256;
     static constexpr size_t kBorrowedTried = 64;  // keeps eviction O(1) while a long prompt is leased
 
     template <class Held>
@@ -180,6 +185,7 @@ class Lru {
     size_t cold_ = 0;
     Block* last_chosen_ = nullptr;  // the last block of the chosen prefix
     size_t chosen_ = 0;
+    size_t short_scans_ = 0;
     uint64_t moves_ = 0;
 };
 

@@ -50,7 +50,7 @@ void TrackedBlocks::release(Arrival& arrival) {
 }
 
 void TrackedBlocks::erase_if_unused(uint64_t key, Entry& entry) {
-    if (entry.kept || entry.arrival != nullptr) return;
+    if (entry.kept || entry.listed || entry.arrival != nullptr) return;
     shards_[shard_of(key)].erase(key);
     unused_.push_back(&entry);
 }
@@ -80,6 +80,7 @@ void TrackedBlocks::forget(IndexKeys keys) {
     each(keys, [&](size_t i, Entry* entry) {
         if (entry == nullptr) return;
         kept_ -= std::exchange(entry->kept, false);
+        stop_awaiting(*entry);
         erase_if_unused(keys[i], *entry);
     });
 }
@@ -136,22 +137,50 @@ size_t TrackedBlocks::queue_victims(IndexKeys victims, double now) {
         if (entry != nullptr && std::exchange(entry->kept, false)) taken.emplace_back(victims[i], entry);
     });
     kept_ -= taken.size();
-    size_t slots = 0;
+    size_t slots = 0, added = 0;
     for (auto at = taken.begin(); at != taken.end();) {
         const uint64_t space = at->second->space;
         std::vector<std::string_view> run;
         for (auto next = at; next != taken.end() && next->second->space == space; ++next) run.push_back(next->second->hash.view());
         // Apply earlier direct reads now. Otherwise they spare a prompt's tail, and its head is evicted instead.
         store_.reused(space, run, now);
+        Victims& listed = victims_.emplace_back(Victims{space, {}});
+        ++added;
         for (const bool queued : store_.choose(space, run)) {
             const auto [key, entry] = *at++;
             const bool rejected = !queued && entry->arrival != nullptr && !std::exchange(entry->rejected, true);
             rejected_ += rejected;
             slots += queued || rejected;
-            erase_if_unused(key, *entry);
+            if (!std::exchange(entry->listed, true)) listed.blocks.emplace_back(key, entry);
         }
     }
+    // Checking two lists for each new one keeps the entries of evicted blocks in proportion to the queue.
+    for (size_t left = std::min(2 * added, victims_.size() - added); left != 0; --left) sweep_victims();
     return slots;
+}
+
+// Drop the blocks that are no longer queued from the oldest list of victims.
+void TrackedBlocks::sweep_victims() {
+    const Victims oldest = std::move(victims_.front());
+    victims_.pop_front();
+    std::vector<std::string_view> hashes;
+    for (const auto& [key, entry] : oldest.blocks) hashes.push_back(entry->hash.view());
+    const std::vector<uint8_t> owned = store_.owned(oldest.space, hashes);
+    Victims left{oldest.space, {}};
+    for (size_t i = 0; i < owned.size(); ++i) {
+        const auto [key, entry] = oldest.blocks[i];
+        entry->listed = !entry->kept && (owned[i] || entry->rejected);
+        if (entry->listed) left.blocks.emplace_back(key, entry);
+        erase_if_unused(key, *entry);
+    }
+    if (!left.blocks.empty()) victims_.push_back(std::move(left));
+}
+
+bool TrackedBlocks::is_queued(uint64_t key) const {
+    const Entry* entry = find(key);
+    if (entry == nullptr || entry->kept) return false;
+    // The missing blocks of earlier prompts may never come, and would hide the real victims.
+    return entry->rejected ? entry->arrival == latest_ : store_.owned(entry->space, {entry->hash.view()})[0] != 0;
 }
 
 std::vector<uint8_t> TrackedBlocks::keeps(IndexKeys keys) const {
@@ -168,7 +197,7 @@ bool TrackedBlocks::is_rejected(uint64_t key) const {
 std::vector<std::string_view> TrackedBlocks::hashes(IndexKeys keys, uint64_t* space) const {
     std::vector<std::string_view> out;
     each(keys, [&](size_t, const Entry* entry) {
-        if (entry == nullptr || !entry->kept) return;
+        if (entry == nullptr) return;
         if (out.empty()) *space = entry->space;
         if (entry->space == *space) out.push_back(entry->hash.view());
     });

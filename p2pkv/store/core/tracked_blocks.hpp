@@ -24,7 +24,7 @@ class TrackedBlocks {
     // Keep a prompt's blocks, and take them out of the eviction queues. Expect the missing ones `until` a time that never
     // decreases, and return their number. Throws std::invalid_argument unless each key has a hash.
     size_t track(uint64_t space, KeySpan hashes, IndexKeys keys, double until);
-    // Stop keeping blocks, without queueing them.
+    // Stop keeping and expecting blocks, without queueing them.
     void forget(IndexKeys keys);
     // Stop waiting for blocks, and queue the rejected ones for eviction.
     void on_stored(IndexKeys keys);
@@ -37,7 +37,9 @@ class TrackedBlocks {
     // Return one byte per key: 1 if the block is kept.
     std::vector<uint8_t> keeps(IndexKeys keys) const;
     bool is_rejected(uint64_t key) const;
-    // Return the hashes of blocks and set their namespace, or return nothing unless all are kept in one namespace.
+    // Return whether a victim of the policy is still owned by the store, or has yet to arrive.
+    bool is_queued(uint64_t key) const;
+    // Return the hashes of kept or queued blocks and set their namespace, or return nothing unless all are known in one.
     std::vector<std::string_view> hashes(IndexKeys keys, uint64_t* space) const;
 
     // Reconcile a restored policy with the unqueued blocks of these namespaces' slot sizes.
@@ -72,7 +74,13 @@ class TrackedBlocks {
         Arrival* arrival = nullptr;  // set while the block is expected or rejected
         bool kept = false;
         bool rejected = false;
+        bool listed = false;  // in `victims_`
         Hash hash{};
+    };
+    // Blocks that were queued together. Their entries stay until the store has evicted them, so that they can be forwarded.
+    struct Victims {
+        uint64_t space;
+        std::vector<std::pair<uint64_t, Entry*>> blocks;
     };
     using Shard = index::FlatMap<Entry*>;
 
@@ -85,12 +93,14 @@ class TrackedBlocks {
     void release(Arrival& arrival);
     void erase_if_unused(uint64_t key, Entry& entry);
     void queue_again(const Arrival& arrival);
+    void sweep_victims();
 
     Store& store_;
     std::array<Shard, 64> shards_;  // each grows on its own, so that no resize stalls the event loop
     std::deque<Entry> entries_;
     std::vector<Entry*> unused_;
     std::list<Arrival> arrivals_;  // oldest first
+    std::deque<Victims> victims_;
     const Arrival* latest_ = nullptr;
     Blocks restored_;
     size_t kept_ = 0, awaited_ = 0, rejected_ = 0;

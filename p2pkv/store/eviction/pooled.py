@@ -7,20 +7,28 @@ per second, and a node's *price* is the value of the blocks that it would evict 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import compress
 from typing import Final, NamedTuple, cast
 
 from p2pkv.index.chain import Chain
-from p2pkv.index.hashing import unpack_keys
+from p2pkv.index.hashing import KEY_BYTES
 from p2pkv.store.base import slot_bytes_for
-from p2pkv.store.dram import DramStore
-from p2pkv.store.eviction.advisor import EvictionAdvisor
+from p2pkv.store.dram import BORROWED_KEPT_ONE_IN, DramStore
+from p2pkv.store.eviction.advisor import EvictionAdvisor, Room
 from p2pkv.store.eviction.checkpoints import CheckpointTable
 from p2pkv.store.eviction.policy import Key
 from p2pkv.store.eviction.reuse import Change, History, ReuseAware
 from p2pkv.wire.pool import Usage
+
+FREE_FRACTION: Final = 1 / 4
+"""Fraction of the arena that duplicates leave free. It absorbs a burst of stores while they are being given up."""
+RESERVE_FRACTION: Final = 3 / 32
+"""Fraction of the arena that forwarding keeps spare for borrowed reads and for stores without a lookup."""
+FULL_RESERVE_FRACTION: Final = 1 / 32
+"""The same fraction in a full cell, where each spare slot costs a cached block."""
+POLL_WEIGHT: Final = 1 / 16
 
 _NOT: Final = bytes([1]) + bytes(255)
 
@@ -28,11 +36,18 @@ _NOT: Final = bytes([1]) + bytes(255)
 class Victim(NamedTuple):
     """A prompt that is close to eviction. Its first ``shared`` blocks also serve other prompts."""
 
-    key: Key
-    """The index key of its last block."""
     keys: bytes
     usage: list[Usage]
     shared: int
+    value: float
+    """The mean value of the other blocks."""
+    adopted: bool
+    """Whether it has moved since its last use."""
+
+    @property
+    def blocks(self) -> int:
+        """The length of the prompt."""
+        return len(self.keys) // KEY_BYTES
 
 
 class PooledAdvisor(EvictionAdvisor):
@@ -42,6 +57,9 @@ class PooledAdvisor(EvictionAdvisor):
         super().__init__(store, namespace, partial(ReuseAware, on_use=on_use))
         self._reuse = cast(ReuseAware, self._policy)
         self._leaves = self._reuse.leaves
+        self._leaves.watch_queue(self._tracked)
+        self._missed = 0
+        self._peers_with_room = 1.0  # a moving average over polls of 1 if any peer had room, or else 0
         self.checkpoints = CheckpointTable(store, self._tracked, self._track)
 
     def use(self, chain: Chain, now: float) -> None:
@@ -51,6 +69,10 @@ class PooledAdvisor(EvictionAdvisor):
 
     def _policy_keys(self, chain: Chain) -> Sequence[Key]:
         return array("Q", chain.keys)
+
+    def _track(self, chain: Chain, now: float) -> None:
+        super()._track(chain, now)
+        self._missed += self._latest_missing
 
     def _grow(self, blocks: Chain, now: float) -> bool:
         last = blocks.predecessor
@@ -81,6 +103,15 @@ class PooledAdvisor(EvictionAdvisor):
         """Choose between the learned order and LRU together with peers, given the sum of their :attr:`lead`."""
         self._reuse.choose_order(lead)
 
+    @property
+    def cell_is_full(self) -> bool:
+        """Whether most recent polls found no peer with room, so that last copies are evicted in any case."""
+        return self._peers_with_room < 1 / 2
+
+    def record_poll(self, *, found_room: bool) -> None:
+        """Record whether any peer could take a prompt without evicting."""
+        self._peers_with_room += POLL_WEIGHT * (found_room - self._peers_with_room)
+
     def observations(self) -> bytes:
         """Return the reuse counts that this node has observed."""
         return self._leaves.observations()
@@ -91,14 +122,34 @@ class PooledAdvisor(EvictionAdvisor):
         self._reuse.shadows.learn_from(others)
 
     def has_free_memory(self, namespace: int, blocks: int) -> bool:
-        """Return whether ``blocks`` more blocks fit without using the eviction headroom."""
+        """Return whether ``blocks`` more blocks leave so much free that duplicates do no harm."""
         room = self.room(namespace)
-        return room.free - self._arriving(room) - blocks >= room.headroom
+        return room.free - self._tracked.expected - blocks >= FREE_FRACTION * room.capacity
 
-    def spare_blocks(self, namespace: int) -> int:
-        """Return how many more blocks fit, after the expected ones, if only borrowed blocks are evicted."""
-        room = self.room(namespace)
-        return room.free + min(room.queued, self._store.borrowed_bytes() // room.slot_bytes) - self._arriving(room)
+    def spare_blocks(self, room: Room) -> int:
+        """Return how many more blocks fit if only borrowed blocks are evicted."""
+        borrowed = self._store.borrowed_bytes() // room.slot_bytes - room.live // BORROWED_KEPT_ONE_IN
+        return room.free + max(0, min(room.queued, borrowed))
+
+    def shortage(self, room: Room) -> int:
+        """Return how many owned blocks must go for the expected ones and the reserve. A surplus is negative."""
+        reserve = FULL_RESERVE_FRACTION if self.cell_is_full else RESERVE_FRACTION
+        return self._incoming(room) + int(reserve * room.capacity) - self.spare_blocks(room)
+
+    def demand(self, room: Room) -> int:
+        """Return a running count of the blocks that have needed room. Borrowed blocks need none."""
+        return self._missed - self._tracked.expected - self._tracked.rejected + self._incoming(room)
+
+    def _incoming(self, room: Room) -> int:
+        return max(self._arriving(room), min(self._tracked.latest_awaited, room.capacity // 2))
+
+    def owned_depth(self, namespace: int, hashes: Sequence[bytes]) -> int:
+        """Return the number of leading blocks that this node owns."""
+        return (self._store.owned(namespace, hashes) + b"\0").index(0)
+
+    def shared_depth(self, chain: Chain) -> int:
+        """Return the number of leading blocks of a prompt that clearly different prompts on this node need."""
+        return self._leaves.shared_prefix(chain.keys)
 
     def tracked_depth(self, chain: Chain) -> int:
         """Return the number of leading blocks of a prompt that the policy keeps."""
@@ -109,34 +160,33 @@ class PooledAdvisor(EvictionAdvisor):
         return self._tracked.keeps(chain.keys)
 
     def price(self, namespace: int, blocks: int, now: float) -> float:
-        """Return the highest value among the blocks that would be evicted to store ``blocks`` more."""
-        short = blocks - max(0, self.spare_blocks(namespace))
-        return self._leaves.price(short, self._advance(now)) if short > 0 else 0.0
+        """Return the mean value of what ``blocks`` more blocks would displace. A spare slot has no value."""
+        shortage = self.shortage(self.room(namespace))
+        if (displaced := min(blocks, blocks + shortage)) <= 0:
+            return 0.0
+        return self._leaves.price(displaced, self._advance(now), max(0, shortage)) * displaced / blocks
 
-    def value(self, usage: Usage) -> float:
-        """Return the value of blocks with this history."""
-        return self._leaves.value(usage)
+    def value(self, usage: Sequence[Usage], blocks: int) -> float:
+        """Return the mean value of the last ``blocks`` blocks of a prompt with this history."""
+        total, left = 0.0, blocks
+        for part in reversed(usage):
+            total += min(left, part[0]) * self._leaves.value(part)
+            if (left := left - part[0]) <= 0:
+                break
+        return total / blocks
 
-    def next_victim(self, blocks: int, value_min: float, skipped: Collection[Key], now: float) -> Victim | None:
-        """Return the first prompt with blocks worth more than ``value_min`` among the next ``blocks`` victims.
+    def next_victims(self, blocks: int, most: int, now: float) -> list[Victim]:
+        """Return up to ``most`` prompts that have blocks among the next ``blocks`` that the store will evict."""
+        return [Victim(*each) for each in self._leaves.next_victims(blocks, most, self._advance(now))]
 
-        ``skipped`` has the :attr:`Victim.key` of the prompts to leave out.
-        """
-        for keys, usage, shared, _ in self._leaves.next_victims(
-            blocks, value_min, len(skipped) + 1, self._advance(now)
-        ):
-            if (last := unpack_keys(keys)[-1]) not in skipped and 0 not in self._tracked.keeps(keys):
-                return Victim(last, keys, usage, shared)
-        return None
-
-    def chain_of(self, victim: Victim) -> Chain | None:
-        """List the blocks of a victim, unless some are no longer tracked. This creates an object per block."""
-        namespace, hashes = self._tracked.hashes(victim.keys)
-        return Chain(namespace, hashes, victim.keys) if hashes else None
+    def chain_of(self, keys: bytes) -> Chain | None:
+        """List the blocks with these keys, unless some are no longer tracked. This creates an object per block."""
+        namespace, hashes = self._tracked.hashes(keys)
+        return Chain(namespace, hashes, keys) if hashes else None
 
     def adopt(self, chain: Chain, usage: Sequence[Usage], now: float) -> None:
         """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""
-        self._track(chain, now)
+        super()._track(chain, now)  # adds no demand, or nodes could pass spare room around forever
         self._reuse.adopt(self._policy_keys(chain), usage, self._now)
 
     def release(self, chain: Chain, first: int, now: float) -> None:
