@@ -474,7 +474,7 @@ class Router(Section, frozen=True):
     """Maximum number of in-flight requests. Further requests get HTTP 429."""
     queue_size: Annotated[int, number(0, 100_000)] = 0
     """Maximum number of requests that [wait in the router](router-queue.md) while the engines are full. 0: requests
-    are forwarded at once, and wait in the engines.
+    wait there [only under overload](router-queue.md#the-default), and the queue rejects none.
     """
     priorities: Annotated[tuple[str, ...], named_integer("objective", "priority")] = ()
     """The priority of each value of the header `x-llm-d-inference-objective`, as `objective=priority`. Higher goes

@@ -139,3 +139,36 @@ def test_prefix_is_loaded_into_memory_while_the_request_waits(exits, cluster, tm
 
     eventually(prefetched, 30.0)
     assert cache.match(keys).local == 10
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("mode", BODY_MODES)
+def test_default_router_holds_requests_under_overload_and_rejects_none(exits, cluster, mode):
+    [agent] = cluster.start(1)
+    serve(agent.open(LAYOUT), [bytes(32)])
+    engines = [exits.enter_context(Engine("b"))]
+    engines[0].models = ["n"]
+    fleet = Overloaded(exits, f"peer.seeds={agent.address}", "router.body_max=1MiB", mode=mode, others=engines)
+    engines.append(fleet.engine)
+    for each in engines:
+        each.models, each.waiting, each.holds = ["m"], 50, True
+        each.metrics = f'vllm:p2pkv_agent_node{{node="{agent.node}"}} 1'
+    sent = [fleet.running]
+
+    def held_after(body, url=None):
+        """Send a request, and return the length of the queue once the router has dealt with it."""
+        sent.append(fleet.send(body, url=url))
+        eventually(lambda: sum(len(each.asked) for each in engines) + fleet.metric("queue_requests") == len(sent), 30.0)
+        return fleet.metric("queue_requests")
+
+    eventually(lambda: not held_after(SHORT) and engines[0].asked, 30.0)
+    eventually(lambda: held_after(SHORT | {"prompt": [len(sent)] * 60_000}, fleet.router.url), 60.0)
+    assert held_after(SHORT | {"priority": -1}) == 1
+    assert held_after(SHORT) == (1 if mode == "BUFFERED" else 2)
+    for _ in range(5):  # more than the queue has memory for
+        held_after(SHORT | {"user": "x" * 900_000}, fleet.router.url)
+    eventually(lambda: fleet.metric("queue_delayed_total"))
+    for each in engines:
+        each.holds, each.waiting = False, 0
+    eventually(lambda: sum(len(each.asked) for each in engines) == len(sent), 60.0)
+    assert not fleet.metric("queue_dropped_total")

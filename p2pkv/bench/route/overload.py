@@ -48,7 +48,7 @@ def compare(experiment: Experiment) -> tuple[list[Row], list[Target]]:
     without, queue, priorities, alone = rows = [
         _row(experiment, name, requests, experiment._replace(requests=requests).run(name, options=options))
         for name, requests, options in (
-            ("no queue", everything, RouterOptions()),
+            ("no queue", everything, RouterOptions(holds=False)),
             ("queue", everything, RouterOptions(QUEUE_SIZE)),
             ("queue, priorities", everything, RouterOptions(QUEUE_SIZE, _priority)),
             ("urgent requests alone", urgent, RouterOptions(QUEUE_SIZE)),

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from p2pkv.bench.harness.trace import Request, session_of
 from p2pkv.bench.route.engine_model import EngineModel, Job, SimulatedEngines
-from p2pkv.bench.route.policies import CHOOSERS, OURS_NO_PULLS
+from p2pkv.bench.route.policies import CHOOSERS, OURS, OURS_NO_PULLS
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import TimedCell, block_hashes
 from p2pkv.config import Config, parse_size
@@ -43,11 +43,13 @@ class RouterOptions(NamedTuple):
         queue_size: the value of ``router.queue_size``.
         priority: a function that returns a request's priority.
         threshold: a fixed rule for using a prefiller, or None to compare costs.
+        holds: whether the default policy holds requests under overload, as it does unless a policy file names it.
     """
 
     queue_size: int = 0
     priority: Callable[[Request], int] = lambda request: 0
     threshold: Threshold | None = None
+    holds: bool = True
 
 
 DEFAULT_OPTIONS: Final = RouterOptions()
@@ -79,7 +81,11 @@ class _Fleet:
         self.options = options
         self.policy = CHOOSERS[name]()
         self.policy.threshold = options.threshold
-        self.queue = RequestQueue(options.queue_size, TIMEOUT_S) if options.queue_size else None
+        self.queue: RequestQueue | None = None
+        if options.queue_size:
+            self.queue = RequestQueue(options.queue_size, TIMEOUT_S)
+        elif options.holds and name in (OURS, OURS_NO_PULLS):
+            self.queue = RequestQueue(Config().router.requests_max, TIMEOUT_S, rejects=False)
         self.in_flight = InFlightPrompts()
         self._pulls = name != OURS_NO_PULLS
         self.cell = TimedCell(
@@ -164,6 +170,7 @@ class _SimulatedRequest:
     def __init__(self, fleet: _Fleet, request: Request) -> None:
         self._fleet = fleet
         self._request = request
+        self._session = str(session_of(request))
         self._chain = block_hashes(request)
         self._keys = index_keys(fleet.cell.nodes[0].namespace, self._chain)
         self._placement = Placement([])
@@ -172,8 +179,7 @@ class _SimulatedRequest:
 
     def _query(self) -> PluginRequest:
         fleet, blocks = self._fleet, len(self._chain)
-        session = str(session_of(self._request))
-        return PluginRequest("m", blocks * fleet.parameters.block_tokens, blocks, session, fleet.scrape())
+        return PluginRequest("m", blocks * fleet.parameters.block_tokens, blocks, self._session, fleet.scrape())
 
     def try_place(self, deferred_s: float) -> Attempt | Endpoint:
         fleet, query = self._fleet, self._query()
@@ -207,18 +213,30 @@ class _SimulatedRequest:
         self._queue_number = at.endpoint.pace.begin(now, at.prefill_s, read_s=at.read_s)
         at.endpoint.begin(now)
 
+    def _place_now(self, *, unless_overloaded: bool = False) -> bool:
+        fleet, query = self._fleet, self._query()
+        match = fleet.match(self._keys)
+        placement = place(fleet.policy, fleet.engines, query, match)
+        if unless_overloaded and placement.overloaded(query.now):
+            return False
+        self._assign(placement, match)
+        return True
+
+    async def _route(self) -> None:
+        queue, ticket = self._fleet.queue, Ticket(self._fleet.options.priority(self._request))
+        if queue is not None and queue.optional_for(ticket.pool) and self._place_now(unless_overloaded=True):
+            return
+        if queue is None or not await queue.wait(self, ticket):
+            self._place_now()
+
     async def serve(self) -> _Outcome:
         """Route the request, and wait for its last token."""
-        fleet, clock = self._fleet, self._fleet.cell.clock
+        clock = self._fleet.cell.clock
         arrived_at, computed = clock(), 0
-        if fleet.queue is None:
-            query, match = self._query(), fleet.match(self._keys)
-            self._assign(place(fleet.policy, fleet.engines, query, match), match)
-        else:
-            try:
-                await fleet.queue.wait(self, Ticket(fleet.options.priority(self._request)))
-            except Dropped:
-                return _Outcome(clock() - arrived_at, clock() - arrived_at)
+        try:
+            await self._route()
+        except Dropped:
+            return _Outcome(clock() - arrived_at, clock() - arrived_at)
         decoder, handoff = self._placement.order[0].endpoint, self._placement.handoff
         if handoff is not None:
             computed += (await self._run_on(handoff.prefiller.endpoint, 1))[1]

@@ -36,6 +36,10 @@ when it answers.
 """
 BACKLOG_S: Final = 0.5
 """Seconds of queued prefill work below which an engine has capacity. It keeps the engine busy between two requests."""
+OVERLOAD_S: Final = 10.0
+"""Seconds of queued prefill work from which an engine is overloaded. Cached prefixes outlast shorter waits, so holding
+their requests in the router gains little.
+"""
 WAITING_MAX: Final = 4
 """Number of requests that may wait inside an engine that cannot start them, for example for lack of GPU memory."""
 RAMP_REQUESTS: Final = 16
@@ -197,6 +201,12 @@ class Endpoint:
         if self.load.waiting:  # each request that the scrape did not see waits too, and each completed one frees a slot
             return assigned - self._active_at_scrape < WAITING_MAX - self.load.waiting
         return assigned - self._assigned_at_scrape < RAMP_REQUESTS + self._assigned_at_scrape / 2
+
+    def overloaded(self, now: float) -> bool:
+        """Return whether another request would wait long inside the engine. Unstreamed and overdue requests count only
+        if the engine's metrics confirm that it has a queue.
+        """
+        return (self.pace.queue_s(now) if self.load.waiting else self.pace.streamed_backlog_s(now)) >= OVERLOAD_S
 
     def on_scrape(self) -> None:
         """Record that a metrics scrape has ended, successfully or not."""

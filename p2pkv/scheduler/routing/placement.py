@@ -106,6 +106,10 @@ class Placement(NamedTuple):
             return self.handoff.delay_s
         return self.order[0].ttft_s if self.reason is None else local_delay_s(self.order[0])
 
+    def overloaded(self, now: float) -> bool:
+        """Return whether the engine that would compute the prompt is overloaded."""
+        return (self.order[0] if self.handoff is None else self.handoff.prefiller).endpoint.overloaded(now)
+
 
 def by_role(engines: Sequence[Endpoint], spare: Sequence[Endpoint]) -> Engines:
     """Sort a model's engines by role. Prefillers that can serve whole requests are also the last resort for that."""
@@ -169,7 +173,8 @@ def place_with_capacity(
     Args:
         free: those of ``engines`` that have capacity. It must have a decoder.
         deferred_s: the time since the request first declined a free engine. The longer it is, the more extra work the
-            request accepts, so that engines do not stay idle.
+            request accepts, so that engines do not stay idle. That excludes repeating a prefill that is in flight:
+            it ends no later for the time already waited, and all queued turns of a session would repeat it.
     """
     placement = place(policy, free._replace(prefillers=engines.prefillers), request, match)
     if placement.handoff is not None and (prefiller := placement.handoff.prefiller.endpoint) not in free.prefillers:
@@ -184,6 +189,10 @@ def place_with_capacity(
     candidates = predict(_shortlist(busy, match) if len(busy) > SHORTLIST_SIZE else busy, request, match)
     candidates.sort(key=_patient_cost_s)
     computing = placement.order[0] if placement.handoff is None else placement.handoff.prefiller
+    if match.in_flight is not None:
+        for each in candidates:
+            if each.endpoint is match.in_flight[0] and computing.prefill_s - each.prefill_s > each.queue_s / PATIENCE:
+                return each.endpoint
     if candidates and _patient_cost_s(computing) - _patient_cost_s(candidates[0]) > deferred_s / PATIENCE:
         return candidates[0].endpoint
     fallbacks = [each for each in candidates if each.endpoint in engines.decoders]

@@ -102,7 +102,7 @@ class _Entry:
     waiter: Waiter
     ticket: Ticket
     arrived_at: float
-    placed: asyncio.Future[None]
+    placed: asyncio.Future[bool]
     age_s: float
     prefill_s: float = 0.0
     due_at: float = 0.0
@@ -136,12 +136,16 @@ class RequestQueue:
     """A bounded queue of requests that wait for engine capacity. Must be used from the event loop thread.
 
     Attributes:
+        rejects: whether the queue rejects requests at its limits. Otherwise it releases them without a placement.
         dropped: the number of rejected requests, by priority and reason.
-        delayed: the number of requests that were placed after waiting, by priority.
+        delayed: the number of requests that were placed or released after waiting, by priority.
         waited_s: the total time that these requests waited, by priority.
     """
 
-    def __init__(self, requests_max: int, timeout_s: float, bytes_max: float = math.inf) -> None:
+    def __init__(
+        self, requests_max: int, timeout_s: float, bytes_max: float = math.inf, *, rejects: bool = True
+    ) -> None:
+        self.rejects = rejects
         self.timeout_s = timeout_s
         self._requests_max = requests_max
         self._bytes_max = bytes_max
@@ -160,15 +164,19 @@ class RequestQueue:
         """Return the number of waiting requests, by priority."""
         return Counter(entry.ticket.priority for entry in self._entries)
 
-    async def wait(self, waiter: Waiter, ticket: Ticket, age_s: float = 0.0) -> None:
-        """Return once the request has been placed. A request that returns after a failed attempt keeps the place that
-        its ``age_s`` has earned it.
+    def optional_for(self, pool: str) -> bool:
+        """Return whether a new request may skip the queue: it enforces no limits, and holds no request of that pool."""
+        return not self.rejects and all(each != pool for each, _ in self._bands)
+
+    async def wait(self, waiter: Waiter, ticket: Ticket, age_s: float = 0.0) -> bool:
+        """Return True once the request has been placed, or False if it is released. A request that returns after a
+        failed attempt keeps the place that its ``age_s`` has earned it.
 
         Raises:
             Dropped: the queue is full, or the request has waited for the timeout.
         """
         if not self._entries and waiter.try_place(0.0) is Attempt.PLACED:
-            return
+            return True
         loop = asyncio.get_running_loop()
         entry = _Entry(waiter, ticket, loop.time(), loop.create_future(), age_s)
         self._add(entry)
@@ -176,7 +184,7 @@ class RequestQueue:
             self.wake()
             if self._ticker is None:
                 self._ticker = loop.call_later(TICK_S, self._tick)
-            await entry.placed
+            return await entry.placed
         finally:
             if entry in self._entries:  # the client has disconnected
                 self._remove(entry)
@@ -190,7 +198,8 @@ class RequestQueue:
         self._wakeup, now = None, asyncio.get_running_loop().time()
         self._dispatch(now)
         while len(self._entries) > self._requests_max or self._bytes > self._bytes_max:
-            self._drop(self._least_deserving(), DropReason.FULL, now)
+            # Released newcomers would keep the engines full, and starve the requests that wait.
+            self._drop(self._least_deserving() if self.rejects else next(self._in_order()), DropReason.FULL, now)
 
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
@@ -244,7 +253,7 @@ class RequestQueue:
                 continue
             attempt, lane = entry.waiter.try_place(max(0.0, now - entry.deferred_at)), entry.ticket.lane
             if attempt is Attempt.PLACED:
-                self._on_placed(entry, now)
+                self._end_wait(entry, now, placed=True)
             elif isinstance(attempt, Endpoint):
                 entry.awaited, entry.deferred_at = attempt, min(now, entry.deferred_at)
                 entry.reconsider_at = now + min((now - entry.deferred_at) / 2, RECONSIDER_MAX_S)
@@ -253,7 +262,7 @@ class RequestQueue:
             if attempt is Attempt.NO_CAPACITY or deferrals[lane] >= DEFERRALS_MAX:
                 closed_lanes.add(lane)
 
-    def _on_placed(self, entry: _Entry, now: float) -> None:
+    def _end_wait(self, entry: _Entry, now: float, *, placed: bool) -> None:
         priority, tenant, pool = entry.ticket[:3]
         band = self._bands[pool, priority]
         band.now = band.start_of(tenant)
@@ -264,7 +273,7 @@ class RequestQueue:
         self.delayed[priority] += 1
         self.waited_s[priority] = self.waited_s.get(priority, 0.0) + now - entry.arrived_at
         self._remove(entry)
-        entry.placed.set_result(None)
+        entry.placed.set_result(placed)
 
     def _least_deserving(self) -> _Entry:
         """Return the request to reject: the newest one of the tenant that has the most at the lowest priority."""
@@ -278,6 +287,9 @@ class RequestQueue:
         )
 
     def _drop(self, entry: _Entry, reason: DropReason, now: float) -> None:
+        if not self.rejects and not entry.placed.cancelled():
+            self._end_wait(entry, now, placed=False)
+            return
         longest_s = now - next(iter(self._entries)).arrived_at
         self._remove(entry)
         if not entry.placed.cancelled():

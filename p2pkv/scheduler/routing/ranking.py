@@ -109,6 +109,11 @@ class RoutingDecision(NamedTuple):
         reading = self.prepared.prompt.reading
         return bool(self.match.keys) and reading.tokens.complete and reading.fallback is None
 
+    @property
+    def worth_holding(self) -> bool:
+        """Whether the request would wait inside an overloaded engine, and the index can show a better place later."""
+        return bool(self.match.keys) and Placement(self.order, self.handoff).overloaded(self.request.now)
+
     def measurable_tokens(self, at: Candidate) -> int:
         """Return the number of tokens that an engine computes, or 0 if the TTFT does not show its prefill rate because
         the request waits, reads blocks, or has a hit of unknown length.
@@ -158,7 +163,10 @@ class EngineRanker:
 
     async def choose(self, body: RequestBody, headers: Mapping[str, str], engines: Engines) -> RoutingDecision:
         """Rank the engines for a request at once. ``engines`` must have a decoder."""
-        prepared = await self.prepare(body, headers, engines)
+        return self.rank(await self.prepare(body, headers, engines), engines)
+
+    def rank(self, prepared: PreparedRequest, engines: Engines) -> RoutingDecision:
+        """Rank the engines for a prepared request, whether or not they have capacity."""
         engines = prepared.fitting(engines)
         request, match = self.look_up(prepared, engines, time.monotonic())
         return self.decide(prepared, engines, request, match, place(self.policy, engines, request, match))

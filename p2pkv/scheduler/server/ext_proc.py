@@ -270,7 +270,14 @@ class _Stream:
         """
         routed, path = self._routed, unquote(self._headers.get(":path", "").partition("?")[0])
         sees_response = self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
-        await routed.choose(path, self._headers, only=self._subset, sees_response=sees_response, has_sidecar=True)
+        await routed.choose(
+            path,
+            self._headers,
+            only=self._subset,
+            sees_response=sees_response,
+            has_sidecar=True,
+            has_deadline=self._request_mode != DUPLEX,  # Envoy's message_timeout
+        )
         self._is_stored = path == RESPONSES and routed.fields.value("store") is not False
         added, hidden = [], [*SIDECAR_HEADERS]
         if (prefill := routed.prefill) is not None and prefill.delegated:

@@ -80,7 +80,7 @@ class HeldRequest:
         model = request.model if request.model in first.models else first.base_model  # clients choose the other names
         lane = model, min(each.context_tokens for each in decoders), self._selection.restriction, self._only
         try:
-            await queue.wait(
+            placed = await queue.wait(
                 self,
                 Ticket(self._priority, tenant, first.base_model, lane, size_bytes),
                 time.monotonic() - self._arrived_at,
@@ -96,6 +96,13 @@ class HeldRequest:
             retry_after_s = min(max(1, math.ceil(dropped.retry_after_s)), RETRY_AFTER_MAX_S)
             refused.headers |= {REASON_HEADER: dropped.reason.value, "retry-after": str(retry_after_s)}
             raise refused from None
+        if not placed:
+            traffic.report("overload", "requests are sent to overloaded engines: the router's queue is at its limit")
+            engines = self._selection.current()
+            self._start(self._chooser.rank(self._prepared, engines if engines.decoders else self._selection.found))
+
+    def _start(self, decision: RoutingDecision) -> None:
+        self._on_placed(decision._replace(held=(decision.request.now - self._arrived_at, self._priority)))
 
     def try_place(self, deferred_s: float) -> Attempt | Endpoint:
         """Place the request on an engine with capacity, or return a busy engine that it waits for."""
@@ -110,7 +117,7 @@ class HeldRequest:
         decision = chooser.decide(
             self._prepared, engines._replace(spare=eligible.spare), request, match, placement, keep_first=True
         )
-        self._on_placed(decision._replace(held=(now - self._arrived_at, self._priority)))
+        self._start(decision)
         return Attempt.PLACED
 
     def prefill_s(self) -> float:

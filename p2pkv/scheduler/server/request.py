@@ -149,6 +149,7 @@ class RoutedRequest:
         only: Collection[str] | None = None,
         sees_response: bool = True,
         has_sidecar: bool = False,
+        has_deadline: bool = False,
     ) -> None:
         """Wait for engine capacity if the router has a queue, and store the ranked engines in :attr:`order`. Call this
         once the request body is complete.
@@ -160,6 +161,8 @@ class RoutedRequest:
             only: the addresses of the engines that the gateway allows, or None to allow all engines.
             sees_response: True if the caller will pass the response body to :meth:`on_chunk`.
             has_sidecar: True if llm-d's sidecar runs the engines' handshake.
+            has_deadline: True if the gateway fails a request that is routed late. It then waits only in a queue that
+                the operator has configured.
 
         Raises:
             Refused: no engine can take the request.
@@ -179,18 +182,26 @@ class RoutedRequest:
         self._streams = (
             sees_response and body.prompt is not None and body.json.value("stream") is True and path != RESPONSES
         )
-        if traffic.queue is None or not self._is_inference:
+        queue = traffic.queue if self._is_inference else None
+        if queue is not None and queue.rejects:
+            prepared = await chooser.prepare(body, headers, engines, may_wait=True)
+            self._held = HeldRequest(traffic, prepared, selection, self._start)
+            await self._held.wait(len(self.body))
+        elif queue is None or has_deadline or body.json.value("priority"):  # the engine orders by that field
             chosen = await chooser.choose(body, headers, engines)
             limited = traffic.queue is None and (body.prompt is not None or not self.stateful)
             self._start(self._within_queue_limit(chosen) if limited else chosen)
         else:
-            prepared = await chooser.prepare(body, headers, engines, may_wait=True)
-            self._held = HeldRequest(traffic, prepared, selection, self._start)
-            await self._held.wait(len(self.body))
+            prepared = await chooser.prepare(body, headers, engines)
+            optional = queue.optional_for(engines.decoders[0].base_model)
+            if optional and not (chosen := chooser.rank(prepared, engines)).worth_holding:
+                self._start(chosen)
+            else:
+                await HeldRequest(traffic, prepared, selection, self._start).wait(len(self.body))
 
     async def retry(self, options: Sequence[Candidate]) -> Candidate:
-        """Move the request to the first of ``options``, after :meth:`abandon`, and return that candidate. If the router
-        has a queue, wait there for any of them instead, so that a failing engine does not flood the others.
+        """Move the request to the first of ``options``, after :meth:`abandon`, and return that candidate. With
+        ``router.queue_size``, wait for any of them instead, so that a failing engine does not flood the others.
 
         Raises:
             Refused: the queue has rejected the request.

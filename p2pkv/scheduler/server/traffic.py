@@ -75,10 +75,11 @@ class Traffic:
         self.settings = settings
         self.body_max = parse_size(settings.body_max, key="router.body_max")
         self.queue: RequestQueue | None = None
+        held_bytes_max = BODIES * self.body_max / 2
         if settings.queue_size:
-            self.queue = RequestQueue(
-                settings.queue_size, settings.queue_max_s or TIMEOUT_S, BODIES * self.body_max / 2
-            )
+            self.queue = RequestQueue(settings.queue_size, settings.queue_max_s or TIMEOUT_S, held_bytes_max)
+        elif not settings.policy and not settings.queue_max_s:  # each of these says what to do about a busy engine
+            self.queue = RequestQueue(settings.requests_max, TIMEOUT_S, held_bytes_max, rejects=False)
         objectives = (each.rpartition("=") for each in settings.priorities)
         self.priorities = {name.lower(): int(priority) for name, _, priority in objectives}
         self.log = LimitedLog(log)

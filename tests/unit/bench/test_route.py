@@ -16,7 +16,7 @@ from p2pkv.bench.route import run as route
 from p2pkv.bench.route.engine_model import SimulatedEngines
 from p2pkv.bench.route.policies import CHOOSERS, OURS, OURS_NO_PULLS
 from p2pkv.bench.route.run import RouteRow
-from p2pkv.bench.route.simulation import simulate
+from p2pkv.bench.route.simulation import RouterOptions, simulate
 from p2pkv.cli.bench import app
 from p2pkv.errors import InvalidArgument
 
@@ -109,6 +109,14 @@ def test_queue_helps_an_overloaded_fleet_and_its_urgent_requests(trace: Path) ->
     without, queue, priorities, _ = made.rows
     assert queue.mean_s < without.mean_s * 2 / 3 and queue.computed_percent < without.computed_percent
     assert priorities.urgent_p99_s < queue.urgent_p99_s / 2 and not queue.rejected
+
+
+def test_default_router_holds_requests_only_under_overload(trace: Path) -> None:
+    requests, engines = read(trace), SimulatedEngines(2, cache_blocks=150)
+    held, forwarded = (simulate(requests, 4.0, OURS, engines, RouterOptions(holds=each)) for each in (True, False))
+    assert sum(held.ttfts) < 0.8 * sum(forwarded.ttfts) and held.computed < forwarded.computed and not held.rejected
+    held, forwarded = (simulate(requests[:50], 4.0, OURS, engines, RouterOptions(holds=each)) for each in (True, False))
+    assert held == forwarded
 
 
 def test_prefill_rules_are_compared(trace: Path) -> None:

@@ -90,8 +90,25 @@ def test_request_waits_for_the_engine_that_computes_its_prefix_but_not_forever(r
     engines = Engines([busy, free]) if role == "decoder" else Engines([free], [busy, engine(3)], [Transfer.CELL])
     match = COLD._replace(in_flight=(busy, BLOCKS - 1))
     assert with_capacity(engines, match, 0.0) is busy
-    assert with_capacity(engines, match, 60.0).order[0].endpoint is free
+    assert with_capacity(engines, match, 300.0) is busy, "a long wait is no reason to compute the prefix twice"
     assert with_capacity(engines, COLD, 0.0).order[0].endpoint is free
+    busy.pace.begin(0.0, 60.0)
+    assert with_capacity(engines, match, 0.0).order[0].endpoint is free
+
+
+def test_request_stops_waiting_for_the_engine_that_has_its_prefix():
+    engines = Engines([engine(1, backlog_s=1), engine(2)])
+    assert with_capacity(engines, cached_at(1), 0.0) is engines.decoders[0]
+    assert with_capacity(engines, cached_at(1), 60.0).order[0].pulled
+
+
+def test_unobserved_backlog_is_an_overload_only_if_the_engine_confirms_it():
+    assert [engine(1, backlog_s=seconds).overloaded(0.0) for seconds in (5, 50)] == [False, True]
+    fast = engine(1)
+    fast.pace.begin(0.0, 50.0, streams=False)
+    assert not fast.overloaded(0.0)
+    fast.take(EngineLoad(waiting=1), 0.0)
+    assert fast.overloaded(0.0)
 
 
 def test_request_waits_for_a_prefiller_rather_than_stall_a_decoder():

@@ -169,6 +169,17 @@ async def test_wait_is_bounded():
     assert fleet.dropped == {"a": DropReason.TIMEOUT} and not fleet.queue.held()
 
 
+@in_virtual_time
+async def test_default_queue_releases_its_next_request_at_a_limit():
+    fleet = Fleet(size=2, timeout_s=10.0, rejects=False)
+    for name in "abc":
+        await fleet.send(name)
+    assert [task.done() for task in fleet.tasks.values()] == [True, False, False]
+    assert not fleet.queue.optional_for("") and fleet.queue.optional_for("another model")
+    await asyncio.gather(*fleet.tasks.values())
+    assert not fleet.dropped and not fleet.queue.dropped and fleet.queue.optional_for("")
+
+
 @pytest.mark.parametrize("wakes_first", [False, True])
 @in_virtual_time
 async def test_cancelled_request_takes_no_capacity(wakes_first):
