@@ -402,6 +402,9 @@ class LeafPolicy:
     def reconcile(self, stored: bytes, now: float) -> bytes:
         """Cut each prompt after its last block among the packed keys. Return a byte per key: 1 if it is cached."""
 
+    def set_anchor(self, key: int, is_anchor: bool) -> None:
+        """Set whether evicting a block also evicts the blocks since the previous anchor, even beyond the count."""
+
     def follow_lru(self, follow: bool) -> None:
         """Evict in LRU order instead of the learned order, or stop doing so."""
 

@@ -85,6 +85,7 @@ void bind_policy(nb::module_& m) {
     nb::class_<LeafPolicy>(m, "LeafPolicy")
         .def(nb::init<size_t>(), "known_max"_a)
         .def("use", [](LeafPolicy& policy, nb::handle chain, double now) { policy.use(to_chain(chain), now); }, "chain"_a, "now"_a)
+        .def("set_anchor", &LeafPolicy::set_anchor, "key"_a, "is_anchor"_a)
         .def("evict", [](LeafPolicy& policy, size_t count, double now) { return pack(policy.evict(count, now)); }, "count"_a, "now"_a)
         .def("follow_lru", &LeafPolicy::follow_lru, "follow"_a)
         .def("cached_prefix", [](const LeafPolicy& policy, nb::handle chain) { return policy.cached_prefix(to_chain(chain)); }, "chain"_a)

@@ -100,7 +100,8 @@ void LeafPolicy::learn(double now) {
 std::vector<LeafPolicy::Key> LeafPolicy::evict(size_t count, double now) {
     std::vector<Key> victims;
     while (!queue_.empty() && queued(*queue_.begin()->second) == 0) dequeue(*queue_.begin()->second);
-    for (const auto& [run, cached] : evict_runs(count, now)) {
+    for (const auto& [run, cached, anchor] : evict_runs(count, now)) {
+        run->anchor = anchor;
         for (size_t i = cached; i-- != run->cached;) victims.push_back(run->keys[i]);
         if (is_queued_ && run->queue_seq == 0) queue_[run->queue_seq = ++queue_seq_] = run;
     }
@@ -147,10 +148,40 @@ std::vector<LeafPolicy::Eviction> LeafPolicy::evict_runs(size_t count, double no
         const size_t taken = std::min(count, run.cached);
         count -= taken;
         set_cached(run, run.cached - taken, now);
+        const Run* end = evict_stranded(evictions, count, now);
         enqueue(group);
-        if (run.before->step != kNoLeaf) enqueue({run.before->kind, run.before->step});
+        if (end != &run && end->step != kNoLeaf) enqueue({end->kind, end->step});
     }
     return evictions;
+}
+
+void LeafPolicy::set_anchor(Key key, bool is_anchor) {
+    if (is_anchor) {
+        anchors_.insert(key);
+    } else {
+        anchors_.erase(key);
+    }
+}
+
+// If the last eviction took an anchor, go on to the previous anchor or branch. Returns the run that now ends the prompt.
+LeafPolicy::Run* LeafPolicy::evict_stranded(std::vector<Eviction>& evictions, size_t& count, double now) {
+    const auto usable = [&](const Run& run, size_t first, size_t end) {
+        while (end != first && !anchors_.contains(run.keys[end - 1])) --end;
+        return end;
+    };
+    Run* const victim = evictions.back().run;
+    Run* run = victim->cached != 0 ? victim : victim->before;
+    const size_t end = anchors_.empty() ? victim->cached : usable(*victim, victim->cached, evictions.back().cached);
+    if (end == victim->cached) return run;
+    const Key anchor = evictions.back().anchor = victim->keys[end - 1];
+    for (; run->step != kNoLeaf; run = run->before) {
+        const size_t left = usable(*run, 0, run->cached);
+        if (run != victim && left != run->cached) evictions.push_back({run, run->cached, anchor});
+        count -= std::min(count, run->cached - left);
+        set_cached(*run, left, now);
+        if (left != 0) break;
+    }
+    return run;
 }
 
 void LeafPolicy::undo(const std::vector<Eviction>& evictions, double now) {
@@ -188,7 +219,7 @@ void LeafPolicy::preview(size_t count, double now, Visit&& visit) {
         }
     }
     const std::vector<Eviction> evictions = evict_runs(count, now);
-    for (const auto& [run, cached] : evictions) losses.push_back({run, cached, cached - run->cached});
+    for (const auto& [run, cached, anchor] : evictions) losses.push_back({run, cached, cached - run->cached});
     visit(losses);
     undo(evictions, now);
 }
@@ -201,7 +232,7 @@ double LeafPolicy::price(size_t count, double now, size_t skipped) {
             const size_t passed = std::min(skipped, blocks);
             skipped -= passed;
             priced += blocks - passed;
-            last = value_of(*run, now);
+            last = is_stranded(*run) ? 0 : value_of(*run, now);
             sum += last * static_cast<double>(blocks - passed);
         }
     });
@@ -214,7 +245,7 @@ std::vector<LeafPolicy::Branch> LeafPolicy::next_victims(size_t count, size_t mo
         std::unordered_set<const Run*> included;
         for (const auto& [victim, stored, blocks] : losses) {
             if (branches.size() == most) break;
-            if (included.contains(victim)) continue;
+            if (included.contains(victim) || is_stranded(*victim)) continue;
             Branch branch{{}, {}, 0, 0, true};
             std::vector<const Run*> path;
             size_t freed = 0;

@@ -14,6 +14,7 @@
 #include <string_view>
 #include <tuple>
 #include <unordered_map>
+#include <unordered_set>
 #include <utility>
 #include <vector>
 
@@ -41,6 +42,9 @@ class LeafPolicy {
     void use(const std::vector<Key>& chain, double now);
     // Remove and return `count` victims, or all cached blocks if there are fewer.
     std::vector<Key> evict(size_t count, double now);
+    // Set whether a hybrid model can resume after this block. The blocks since the previous anchor are useless without it,
+    // so they are evicted with it, even beyond `count`.
+    void set_anchor(Key key, bool is_anchor);
     // If set, a leaf's value depends on its age alone, so the policy evicts in LRU order. It keeps learning.
     void follow_lru(bool follow) { follow_lru_ = follow; }
     size_t known() const { return known_; }
@@ -114,6 +118,7 @@ class LeafPolicy {
         bool adopted = false;  // another cache gave it up, and it has not been used since
         size_t reach = 0;  // the length of the longest prompt that has used the run; 0 if unknown
         uint64_t queue_seq = 0;  // its key in `queue_`, or 0
+        Key anchor = 0;  // while the run is queued, the block without which it is useless, or 0
         Kind kind = kEverything;
         int step = kNoLeaf;  // the age step of the run's leaf group
         uint32_t snapshot = 0;  // the latest snapshot that has the run
@@ -135,6 +140,7 @@ class LeafPolicy {
     struct Eviction {  // a run's state before it lost blocks
         Run* run;
         size_t cached;
+        Key anchor = 0;  // the victim without which those blocks are useless
     };
     struct Loss {  // the store will evict the last `blocks` of the `stored` blocks that it has of a run
         const Run* run;
@@ -143,6 +149,7 @@ class LeafPolicy {
     template <class Visit>
     void preview(size_t count, double now, Visit&& visit);
     size_t queued(const Run& run) const;
+    bool is_stranded(const Run& run) const { return run.queue_seq != 0 && run.anchor != 0 && !is_queued_(run.anchor); }
     void dequeue(Run& run);
     double value_of(const Run& run, double now) const { return values_of(run.kind)[step_of(now - run.used_s)]; }
 
@@ -161,6 +168,7 @@ class LeafPolicy {
     static Usage usage_of(const Run& run, double now);
     const BySteps& values_of(Kind kind) const { return follow_lru_ ? reuse_.prior_worth() : reuse_.worth(kind); }
     std::vector<Eviction> evict_runs(size_t count, double now);
+    Run* evict_stranded(std::vector<Eviction>& evictions, size_t& count, double now);
     void undo(const std::vector<Eviction>& evictions, double now);
     void set_cached(Run& run, size_t cached, double now);
     void record_use(Run& run, const Usage& usage, double now, uint64_t use_seq = 0);
@@ -183,6 +191,7 @@ class LeafPolicy {
     size_t known_ = 0;
     size_t cached_ = 0;
     bool follow_lru_ = false;
+    std::unordered_set<Key> anchors_;
     Run root_{0, {}, nullptr, 0, 0};
     uint64_t last_id_ = 0;
     std::unordered_map<Place, std::unique_ptr<Run>, HashOfPlace> runs_;

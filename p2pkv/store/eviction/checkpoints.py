@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
 
-from p2pkv._native import TrackedBlocks
+from p2pkv._native import LeafPolicy, TrackedBlocks
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import pack_keys
 from p2pkv.index.key_map import KeyMap
@@ -54,13 +54,17 @@ class CheckpointTable:
         track: takes blocks out of the eviction queues at a given time, and expects those that are missing.
     """
 
-    def __init__(self, store: DramStore, tracked: TrackedBlocks, track: Callable[[Chain, float], None]) -> None:
+    def __init__(
+        self, store: DramStore, leaves: LeafPolicy, tracked: TrackedBlocks, track: Callable[[Chain, float], None]
+    ) -> None:
         self._store = store
+        self._leaves = leaves
         self._tracked = tracked
         self._track = track
         self._checkpoints: dict[Key, Checkpoint] = {}  # by anchor, least recently used first
         self._anchors: KeyMap[Checkpoint] = KeyMap()
         self._references: Counter[Key] = Counter()  # the windows of nearby checkpoints overlap
+        self._namespaces: Counter[int] = Counter()  # of the anchors
         self._blocks = 0
 
     def __len__(self) -> int:
@@ -82,6 +86,8 @@ class CheckpointTable:
             self.remove(known)
         self._checkpoints[checkpoint.key] = checkpoint
         self._anchors.assign(checkpoint.anchor.keys, checkpoint)
+        self._leaves.set_anchor(checkpoint.key, True)
+        self._namespaces[checkpoint.anchor.namespace] += 1
         for window in checkpoint.windows.values():
             self._blocks += len(window)
             self._references.update(window.unpacked)
@@ -89,16 +95,23 @@ class CheckpointTable:
         while len(self) > CHECKPOINTS_MAX or self._blocks > BLOCKS_MAX:
             self.remove(next(iter(self._checkpoints.values())))
 
+    def expect(self, prompt: Chain, now: float) -> None:
+        """Treat the end of a hybrid model's prompt as an anchor, although its checkpoint may still be at a peer."""
+        if prompt and prompt.namespace in self._namespaces and prompt.unpacked[-1] not in self._checkpoints:
+            self.add(Checkpoint(prompt[-1:], {}, 0, now))
+
     def remove(self, checkpoint: Checkpoint) -> list[Chain]:
         """Leave a checkpoint to LRU, unless it has changed since. Return the blocks that no other checkpoint needs."""
         if checkpoint not in self:
             return []
         del self._checkpoints[checkpoint.key]
         self._anchors.discard(checkpoint.anchor.keys)
+        self._leaves.set_anchor(checkpoint.key, False)
+        _dereference(self._namespaces, checkpoint.anchor.namespace)
         unneeded = []
         for window in checkpoint.windows.values():
             self._blocks -= len(window)
-            unneeded.append(window.select(bytes(map(self._dereference, window.unpacked))))
+            unneeded.append(window.select(bytes(_dereference(self._references, key) for key in window.unpacked)))
             self._tracked.forget(unneeded[-1].keys)
         return unneeded
 
@@ -117,13 +130,14 @@ class CheckpointTable:
 
         They serve only if the prompt is edited or loses its end, so the gaps may grow with the distance from the end.
         """
-        if not self._checkpoints:
+        if prompt.namespace not in self._namespaces:
             return
         found = [(run.stop, each) for run, each in self._anchors.runs(prompt.keys) if each is not None]
         if len(found) <= LATEST_KEPT:
             return
         block_bytes = self._store.block_bytes
-        size = sum(len(window) * block_bytes(namespace) for namespace, window in found[-1][1].windows.items())
+        windows = next((each.windows for _, each in reversed(found) if each.windows), dict[int, Chain]())
+        size = sum(len(window) * block_bytes(namespace) for namespace, window in windows.items())
         spacing, previous = SPACING_FACTOR * size / max(1, block_bytes(prompt.namespace)), 0
         for (position, checkpoint), (following, _) in pairwise(found[: len(found) - LATEST_KEPT + 1]):
             gap_max = max(spacing, (len(prompt) - following) / 2)
@@ -132,8 +146,9 @@ class CheckpointTable:
             else:
                 previous = position
 
-    def _dereference(self, key: Key) -> bool:
-        """Drop a reference to a block, and return whether it was the last."""
-        if left := self._references.pop(key) - 1:
-            self._references[key] = left
-        return not left
+
+def _dereference(references: Counter[int], key: int) -> bool:
+    """Drop a reference, and return whether it was the last."""
+    if left := references.pop(key) - 1:
+        references[key] = left
+    return not left

@@ -60,11 +60,12 @@ class PooledAdvisor(EvictionAdvisor):
         self._leaves.watch_queue(self._tracked)
         self._missed = 0
         self._peers_with_room = 1.0  # a moving average over polls of 1 if any peer had room, or else 0
-        self.checkpoints = CheckpointTable(store, self._tracked, self._track)
+        self.checkpoints = CheckpointTable(store, self._leaves, self._tracked, self._track)
 
     def use(self, chain: Chain, now: float) -> None:
         """Report a lookup of a prompt to the policy, and thin out the checkpoints of its earlier turns."""
         super().use(chain, now)
+        self.checkpoints.expect(chain, now)
         self.checkpoints.thin_out(chain)
 
     def _policy_keys(self, chain: Chain) -> Sequence[Key]:
@@ -188,6 +189,7 @@ class PooledAdvisor(EvictionAdvisor):
         """Keep a prompt with the history that it had on another node. ``usage`` must cover the chain exactly."""
         super()._track(chain, now)  # adds no demand, or nodes could pass spare room around forever
         self._reuse.adopt(self._policy_keys(chain), usage, self._now)
+        self.checkpoints.expect(chain, now)
 
     def release(self, chain: Chain, first: int, now: float) -> None:
         """Give up the blocks of a prompt from position ``first``, because another node now owns them."""

@@ -69,7 +69,7 @@ async def chat_on_full_node() -> Cell:
 def test_four_nodes_hit_almost_as_often_as_one_with_their_memory(layouts: list[Layout], busy_nodes: int) -> None:
     trace = conversations(900, 64)
     single = hit_rate(HybridCell(1, 4 * BLOCKS, layouts), trace, 1)
-    assert hit_rate(HybridCell(4, BLOCKS, layouts), trace, busy_nodes) >= 0.85 * single > 0.65
+    assert hit_rate(HybridCell(4, BLOCKS, layouts), trace, busy_nodes) >= 0.9 * single > 0.65
 
 
 async def test_only_the_hit_the_branch_point_and_the_end_are_kept() -> None:
@@ -208,3 +208,30 @@ async def test_node_takes_only_checkpoints_of_its_own_anchors() -> None:
         await sender.request(0, Attach([large, *offers]))
     with pytest.raises(Busy, match="layout"):
         await sender.request(0, Attach([msgspec.structs.replace(offers[0], windows=[(1, hashes([1]))])]))
+
+
+async def test_prompt_shrinks_from_checkpoint_to_checkpoint() -> None:
+    cell = HybridCell(1, BLOCKS, STATES)
+    for end in 60, 100:
+        await serve(cell, CHAT[:end])
+    policy = advisor(cell.nodes[0])._policy
+    assert [len(policy.evict(1, cell.now)) for _ in range(3)] == [40, 60, 0]
+
+
+async def test_home_evicts_a_turn_whole_before_its_checkpoint_has_arrived() -> None:
+    cell = HybridCell(1, BLOCKS, STATES)
+    await serve(cell, CHAT[:60])
+    home = advisor(cell.nodes[0])
+    home.use(Chain.of(LAYOUT.namespace, hashes(CHAT[:100])), cell.now)
+    assert len(home._policy.evict(1, cell.now)) == 40
+
+
+async def test_blocks_whose_anchor_is_gone_have_no_value_and_do_not_move() -> None:
+    cell = HybridCell(1, BLOCKS, STATES)
+    await serve(cell, CHAT[:60])
+    node, home = cell.nodes[0], advisor(cell.nodes[0])
+    home._tracked.queue_victims(home._leaves.evict(1, cell.now), cell.now)
+    assert home._leaves.price(10, cell.now) > 0
+    assert home.next_victims(10, 1, cell.now)
+    node.store.delete_range(node.namespace, hashes(CHAT[59:60]))
+    assert (home._leaves.price(10, cell.now), home.next_victims(10, 1, cell.now)) == (0, [])
