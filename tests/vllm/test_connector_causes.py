@@ -130,6 +130,16 @@ def test_failed_load_counts_the_tokens_that_its_retry_does_not_load(fleet, monke
     fleet.expect(cached=cached, fetch_failed=160 - cached, new=32, uncacheable=5)
 
 
+def test_failed_load_does_not_change_the_causes_behind_it(fleet, monkeypatch):
+    a, b, prompt = fleet.start([0], kinds=HYBRID), fleet.start([1], kinds=HYBRID), prompt_of()
+    assert [a.computes(prompt[:70]), a.computes(prompt)] == [70, 101]  # checkpoints at 64 and 160
+    fleet.wait_seen(prompt, 160)
+    fleet.take(70 + 165)
+    monkeypatch.setattr(PageWorker, "load", lambda *_: False)
+    assert b.computes(prompt[:130]) == 130
+    fleet.expect(fetch_failed=64, no_checkpoint=64, uncacheable=2)
+
+
 def test_hit_that_vllm_never_admits_is_unused(fleet, monkeypatch):
     a, b = fleet.start([0]), fleet.start([1])
     monkeypatch.setattr(requests, "OFFERS_MAX", 3)
