@@ -119,7 +119,8 @@ async def open_tiers(
         prompts = KeptPromptOrder([adoption.journal(name, list[Range]) for name in FILES])
         history = adoption.journal("eviction", list[History])
         verifier = Verifier(store, arena, on_dropped=publish, threads=copy_threads)
-    eviction = Eviction(store, config.store.eviction, on_chosen=publish, journal=history)
+    has_lower_tier = bool(config.disk.path or config.shared.url)
+    eviction = Eviction(store, config.store.eviction, on_chosen=publish, journal=history, has_lower_tier=has_lower_tier)
     populator = Prefaulter(arena, config.store.prefault)
     if config.store.lock_memory:
         populator.lock()

@@ -48,6 +48,7 @@ class Eviction:
         on_chosen: callback invoked when the policy's choice of the next KV blocks to evict may have changed.
         clock: function that returns monotonic time in seconds.
         journal: where the ``reuse`` policy keeps its history for the next run.
+        has_lower_tier: whether the node has a disk tier or shared storage.
 
     Raises:
         ConfigError: no eviction policy has the given name.
@@ -61,7 +62,9 @@ class Eviction:
         on_chosen: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
         journal: Journal[History] | None = None,
+        has_lower_tier: bool = False,
     ) -> None:
+        self._has_lower_tier = has_lower_tier
         self._journal = journal
         self._restoring: PooledAdvisor | None = None
         self.clock = clock
@@ -182,9 +185,10 @@ class Eviction:
         if self._policy is None or not self._store.block_bytes(namespace):
             return None
         if self._advisor is None:
+            on_use = self._journal.append if self._journal else None
             self._advisor = (
-                PooledAdvisor(self._store, namespace, self._journal.append if self._journal else None)
+                PooledAdvisor(self._store, namespace, on_use, has_lower_tier=self._has_lower_tier)
                 if self.can_pool
-                else EvictionAdvisor(self._store, namespace, self._policy)
+                else EvictionAdvisor(self._store, namespace, self._policy, has_lower_tier=self._has_lower_tier)
             )
         return self._advisor

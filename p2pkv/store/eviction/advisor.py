@@ -82,9 +82,13 @@ class EvictionAdvisor:
     Args:
         namespace: the namespace whose block size determines the capacity that the policy is told.
         policy: factory that creates the policy, given the capacity in blocks.
+        has_lower_tier: whether blocks are written to a disk or to shared storage before their eviction.
     """
 
-    def __init__(self, store: DramStore, namespace: int, policy: Callable[[int], Policy]) -> None:
+    def __init__(
+        self, store: DramStore, namespace: int, policy: Callable[[int], Policy], *, has_lower_tier: bool = False
+    ) -> None:
+        self._has_lower_tier = has_lower_tier
         self._dram = store
         self._store = store.core
         self._policy = policy(store.stats().capacity_bytes // slot_bytes_for(store.block_bytes(namespace)))
@@ -193,7 +197,8 @@ class EvictionAdvisor:
             headroom = max(room.headroom, room.batch)
             share, available = room.live / live, room.free + room.queued
             # Rejected blocks need slots too, or they evict their own predecessors before a lower tier has those.
-            needed = int(min(share * self._tracked.latest_awaited, ONE_PROMPT_FRACTION * room.capacity))
+            awaited = self._tracked.latest_awaited if self._has_lower_tier else 0
+            needed = int(min(share * awaited, ONE_PROMPT_FRACTION * room.capacity))
             wanted = max(needed, headroom + self._arriving(room, share))
             wanted_bytes += wanted * room.slot_bytes
             in_use = self._sizes[room.slot_bytes][1] > latest - ARRIVAL_TIMEOUT_S

@@ -53,8 +53,15 @@ class Victim(NamedTuple):
 class PooledAdvisor(EvictionAdvisor):
     """An advisor for the ``reuse`` policy that can also value prompts, take them over and give them up."""
 
-    def __init__(self, store: DramStore, namespace: int, on_use: Callable[[Change], None] | None = None) -> None:
-        super().__init__(store, namespace, partial(ReuseAware, on_use=on_use))
+    def __init__(
+        self,
+        store: DramStore,
+        namespace: int,
+        on_use: Callable[[Change], None] | None = None,
+        *,
+        has_lower_tier: bool = False,
+    ) -> None:
+        super().__init__(store, namespace, partial(ReuseAware, on_use=on_use), has_lower_tier=has_lower_tier)
         self._reuse = cast(ReuseAware, self._policy)
         self._leaves = self._reuse.leaves
         self._leaves.watch_queue(self._tracked)

@@ -161,13 +161,14 @@ def test_untracked_blocks_are_evicted_in_lru_order(layout: Callable[..., Layout]
     assert small.here(keys[:100]) == keys[:100] and len(small.here(known)) == 500
 
 
+class Newest(Lru):
+    """Evicts the newest blocks."""
+
+    def evict(self, count: int, now: float) -> list[Key]:
+        return [self._order.popitem(last=True)[0] for _ in range(count)]
+
+
 def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> None:
-    class Newest(Lru):
-        """Evicts the newest blocks."""
-
-        def evict(self, count: int, now: float) -> list[Key]:
-            return [self._order.popitem(last=True)[0] for _ in range(count)]
-
     small = SmallStore(layout, 100)
     advisor = EvictionAdvisor(small.store, small.namespace, Newest)
     advisor.use(Chain.of(small.namespace, old := keys_of("old", 100)), 0.0)
@@ -185,6 +186,20 @@ def test_rejected_block_is_queued_on_arrival(layout: Callable[..., Layout]) -> N
     assert before >= 10
     small.put(keys_of("more", before), 1.0)
     assert not small.here(new)
+
+
+@pytest.mark.parametrize(("has_lower_tier", "queued"), [(False, 256), (True, 1_000)])
+def test_rejected_prompt_displaces_others_only_for_a_lower_tier(
+    layout: Callable[..., Layout], has_lower_tier: bool, queued: int
+) -> None:
+    small = SmallStore(layout, 2_000)
+    advisor = EvictionAdvisor(small.store, small.namespace, Newest, has_lower_tier=has_lower_tier)
+    small.put(old := keys_of("old", 2_000))
+    for keys in (old, keys_of("new", 1_000)):
+        advisor.use(Chain.of(small.namespace, keys), 0.0)
+        while advisor.select_victims(0.0):
+            pass
+    assert advisor.room(small.namespace).queued == queued
 
 
 def test_kv_groups_of_different_sizes_keep_a_prompt_equally_long(layout: Callable[..., Layout]) -> None:
