@@ -103,9 +103,9 @@ class NetworkPeers:
             if depth and row.node != SELF_SLOT and node is not None and self._can_be_home(self._network.peer(node)):
                 found.append((int(node), depth))
         if (runs := self._known.handed_over.sources(keys)) and runs[0][1]:
-            node, depth = runs[0][1][0].node, len(runs[0][0])
-            if depth > dict(found).get(node, 0) and self._can_be_home(self._network.peer(node)):
-                found = list((dict(found) | {node: depth}).items())
+            home, depth = runs[0][1][0].node, len(runs[0][0])
+            if depth > dict(found).get(home, 0) and self._can_be_home(self._network.peer(home)):
+                found = list((dict(found) | {home: depth}).items())
         return sorted(found, key=lambda holder: -holder[1])
 
     def cached(self, chain: Chain) -> bytes:

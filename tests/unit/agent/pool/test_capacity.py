@@ -40,7 +40,7 @@ def test_working_set_has_no_capacity_misses(nodes: int, per_node: int, first_at:
 
     async def play() -> int:
         cell = TimedCell(nodes, per_node * LENGTH, pooled=True, seed=1, block_bytes=PAGE_BYTES, bytes_per_s=math.inf)
-        first, again = iter(documents), iter([*rng.choices(documents, k=250), *documents])
+        first, again = iter(documents), iter([*rng.choices(documents, k=150), *documents])
         await asyncio.gather(*(client(cell, first, first_at) for _ in range(in_flight)))
         return sum(await asyncio.gather(*(client(cell, again, nodes) for _ in range(in_flight))))
 

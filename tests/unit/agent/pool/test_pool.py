@@ -9,14 +9,19 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
+from p2pkv.agent.cache.borrowed_reads import TURN_WAIT_S, BorrowedReads
+from p2pkv.agent.pool.forward import POLL_WAIT_S
+from p2pkv.agent.pool.hot import HotPrefixes
 from p2pkv.agent.pool.moves import BACKLOG_S, Mover, PoolStats
+from p2pkv.agent.tiers.holders import KnownHolders
 from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.bench.harness.trace import Request
-from p2pkv.bench.sim.pool import Cell, Node, replay
+from p2pkv.bench.sim import virtual_time
+from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
 from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
 from p2pkv.index.chain import Chain
 from p2pkv.store.base import PAGE_BYTES
-from p2pkv.wire.pool import AskPrice, Collect, Collected, Keep, Offer
+from p2pkv.wire.pool import AskPrice, Claim, Collect, Collected, Keep, Offer
 
 BLOCKS = 512
 
@@ -91,6 +96,111 @@ async def test_node_with_free_memory_keeps_what_it_reads() -> None:
     for at in (0, 1):
         await cell.serve(Request(1.0, prompt(1, 30)), at)
     assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [30, 30]
+
+
+@pytest.mark.parametrize(("first_length", "supported", "left"), [(30, True, 0), (30, False, 30), (90, True, 30)])
+async def test_duplicate_is_given_up_once_memory_is_short(
+    first_length: int, supported: bool, left: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It stays on an agent of 1.1.0, and on a node that needs it for a longer prompt."""
+    cell = Cell(2, BLOCKS)
+    monkeypatch.setattr(cell.nodes[1], "supports", lambda *_: supported)
+    await cell.serve(Request(1.0, prompt(1, first_length)), 0)
+    await cell.serve(Request(1.1, prompt(1, 30)), 1)
+    await cell.nodes[0].request(1, AskPrice(cell.nodes[0].namespace, False))
+    await cell.settle()
+    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [left, 30]
+
+
+async def test_claims_that_cross_leave_an_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell = Cell(2, BLOCKS)
+    other, claimant = cell.nodes
+    deliver = claimant.request
+
+    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
+        assert isinstance(message, Claim)
+        await other.request(1, message)
+        return await deliver(node, message)
+
+    monkeypatch.setattr(claimant, "request", request)
+    for at in (0, 1):
+        await cell.serve(Request(1.0, prompt(1, 30)), at)
+    await other.request(1, AskPrice(other.namespace, False))
+    await cell.settle()
+    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [0, 30]
+
+
+@pytest.mark.parametrize(("documents", "depth"), [(1, 32), (4, 0)])
+def test_long_prefix_is_hot_only_if_most_lookups_use_it(documents: int, depth: int) -> None:
+    hot = HotPrefixes()
+    for turn in range(40):
+        found = hot.on_lookup(Chain.of(1, hashes(prompt(turn % documents, 32) + prompt(100 + turn, 1))), 32, BLOCKS)
+    assert found == depth
+
+
+@pytest.mark.parametrize(("delay_s", "all_cached"), [(0.01, True), (1e6, False)])
+def test_store_waits_for_forwarding_unless_the_peer_stalls(
+    delay_s: float, all_cached: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fill() -> None:
+        cell = TimedCell(2, BLOCKS, pooled=True, seed=1, block_bytes=PAGE_BYTES, bytes_per_s=1e12)
+        node = cell.nodes[0]
+        deliver, chains = node.request, [Chain.of(node.namespace, hashes(prompt(name, 32))) for name in range(25)]
+
+        async def request(peer: int, message: msgspec.Struct) -> msgspec.Struct:
+            await asyncio.sleep(delay_s)
+            return await deliver(peer, message)
+
+        monkeypatch.setattr(node, "request", request)
+        for chain in chains:
+            await node.look_up(chain.hashes)
+            await node.pool.forwarder.wait_for_room(chain, 10.0)
+            await node.save(chain.hashes)
+        assert all(all(node.cached(chain)) for chain in chains) is all_cached
+        assert all_cached or cell.clock() < 2 * POLL_WAIT_S
+
+    virtual_time.run(fill())
+
+
+def node_with_borrowed(*parts: list[bytes]) -> Node:
+    """Return a full node that has borrowed these blocks, and owns others."""
+    node = Cell(1, BLOCKS).nodes[0]
+    node.put(hashes(prompt(1, BLOCKS - sum(map(len, parts)))))
+    for part in parts:
+        node.put(part)
+        node.store.core.borrow(node.namespace, part)
+    return node
+
+
+async def test_borrowed_read_waits_while_others_occupy_the_spare_slots() -> None:
+    node = node_with_borrowed(blocks := hashes(prompt(2, 50)))
+    reads, namespace = BorrowedReads(node.store), node.namespace
+    reads.on_fetch_started(32 * PAGE_BYTES, 1.0)
+    assert reads.should_wait(namespace, 32, 1.0) and not reads.should_wait(namespace, 8, 1.0)
+    assert not reads.should_wait(namespace, 32, 1.0 + TURN_WAIT_S)
+    reads.on_fetch_ended(32 * PAGE_BYTES)
+    lease = node.store.pin_range(namespace, blocks[:32], 1.0, 1.0, 1).lease_id
+    assert reads.should_wait(namespace, 32, 1.0)
+    node.store.release(lease, 1.0)
+    assert not reads.should_wait(namespace, 100, 1.0)
+
+
+async def test_leased_borrowed_prompt_does_not_hide_other_borrowed_blocks() -> None:
+    node = node_with_borrowed(leased := hashes(prompt(2, 150)), hashes(prompt(3, 50)))
+    node.store.pin_range(node.namespace, leased, 1.0, 0.0, 1)
+    node.put(hashes(prompt(4, 40)))
+    assert owned(node, prompt(1, BLOCKS)) == BLOCKS - 200
+
+
+async def test_moved_blocks_are_found_before_their_announcement(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pkv.agent.tiers.handed_over.ANNOUNCED_WITHIN_S", 1e6)
+    cell = Cell(2, BLOCKS)
+    sender, receiver = cell.nodes
+    known, chain = KnownHolders(cell.index, sender.store, int), Chain.of(sender.namespace, hashes(prompt(1, 3)))
+    known.handed_over.add(1, chain[:2].keys)
+    assert known.locate(chain) == b"\1\1\0" and known.sources(chain)[0][1][0].node == 1
+    receiver.put(chain.hashes)
+    assert not known.handed_over.sources(chain.keys)
 
 
 async def test_blocks_that_never_arrive_do_not_start_forwarding() -> None:
