@@ -181,7 +181,7 @@ def place_with_capacity(
         if not free.prefillers and placement.reason is not Reason.COST:
             return prefiller
         other = place(policy, free, request, match) if free.prefillers else placement._replace(handoff=None)
-        if other.delay_s - placement.delay_s > deferred_s:
+        if other.delay_s - placement.delay_s > deferred_s / PATIENCE:
             return prefiller
         placement = other
     available = {*free.decoders, *free.prefillers}
@@ -193,9 +193,13 @@ def place_with_capacity(
         for each in candidates:
             if each.endpoint is match.in_flight[0] and computing.prefill_s - each.prefill_s > each.queue_s / PATIENCE:
                 return each.endpoint
-    if candidates and _patient_cost_s(computing) - _patient_cost_s(candidates[0]) > deferred_s / PATIENCE:
-        return candidates[0].endpoint
     fallbacks = [each for each in candidates if each.endpoint in engines.decoders]
+    choices = [(placement.order[0], fallbacks)]
+    if placement.handoff is not None:
+        choices.append((computing, [each for each in candidates if each.endpoint in engines.prefillers]))
+    for chosen, others in choices:  # a busy engine can replace only one of its own role
+        if others and _patient_cost_s(chosen) - _patient_cost_s(others[0]) > deferred_s / PATIENCE:
+            return others[0].endpoint
     return placement._replace(order=placement.order + fallbacks)
 
 

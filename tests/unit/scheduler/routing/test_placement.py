@@ -113,8 +113,8 @@ def test_unobserved_backlog_is_an_overload_only_if_the_engine_confirms_it():
 
 def test_request_waits_for_a_prefiller_rather_than_stall_a_decoder():
     engines = Engines([engine(1, running=3)], [engine(2, backlog_s=2)], [Transfer.CELL])
-    assert with_capacity(engines, COLD, 0.0) is engines.prefillers[0]
-    assert with_capacity(engines, COLD, 60.0).handoff is None
+    assert with_capacity(engines, COLD, 0.0) is with_capacity(engines, COLD, 60.0) is engines.prefillers[0]
+    assert with_capacity(engines, COLD, 300.0).handoff is None
 
 
 def test_full_engine_gets_one_request_for_each_that_ends():
@@ -183,3 +183,15 @@ def test_request_waits_for_a_prefiller_that_stands_in_for_the_decoders():
     dead.failed(0.0)
     prefiller.listed_as_prefiller = True
     assert not by_role([dead, prefiller], []).eligible(RoutingPolicy(), REQUEST).with_capacity(0.0).decoders
+
+
+def test_request_does_not_wait_for_a_prefiller_that_it_will_not_use():
+    engines = Engines([engine(1)], [engine(2, backlog_s=1)], [Transfer.CELL])
+    assert with_capacity(engines, cached_at(2), 0.0).handoff is None
+
+
+def test_handoff_waits_for_the_decoder_that_has_its_prefix():
+    engines = Engines([engine(1, backlog_s=1), engine(2, running=9)], [engine(3)], [Transfer.CELL])
+    match = cached_at(1, 80)._replace(nodes=cached_at(1, 80).nodes | cached_at(3, 80).nodes)
+    assert with_capacity(engines, match, 0.0) is engines.decoders[0]
+    assert with_capacity(engines, match, 60.0).handoff.decoder.endpoint is engines.decoders[1]
