@@ -69,7 +69,8 @@ async def chat_on_full_node() -> Cell:
 def test_four_nodes_hit_almost_as_often_as_one_with_their_memory(layouts: list[Layout], busy_nodes: int) -> None:
     trace = conversations(900, 64)
     single = hit_rate(HybridCell(1, 4 * BLOCKS, layouts), trace, 1)
-    assert hit_rate(HybridCell(4, BLOCKS, layouts), trace, busy_nodes) >= 0.9 * single > 0.65
+    assert single > 0.8  # keeping every turn's checkpoint gives at most 0.79
+    assert hit_rate(HybridCell(4, BLOCKS, layouts), trace, busy_nodes) >= 0.94 * single
 
 
 async def test_only_the_hit_the_branch_point_and_the_end_are_kept() -> None:
