@@ -40,7 +40,10 @@ class BorrowedReads:
         if needed <= 0:
             return False
         needed += live // BORROWED_KEPT_ONE_IN
-        unpinned = core.owned(namespace, store.evictable(namespace, needed)).count(0)
+        borrowed = core.borrowed_bytes() // slot_bytes_for(store.block_bytes(namespace) or 1)
+        if self._fetching_bytes and needed > borrowed:  # each waiting read polls, so avoid listing the blocks
+            return True
+        unpinned = core.owned(namespace, store.evictable(namespace, min(needed, borrowed))).count(0)
         if unpinned >= needed or self._fetching_bytes:
             return unpinned < needed
-        return core.borrowed_bytes() > unpinned * slot_bytes_for(store.block_bytes(namespace) or 1)
+        return borrowed > unpinned

@@ -36,6 +36,7 @@ async def store_blocks(
     discarded, because the slots may have changed during the copy.
     """
     deadline = time.monotonic() + deadline_s
+    wait_until = time.monotonic() + deadline_s / 4
     namespace, hashes, addresses = batch.blocks.namespace, batch.blocks.hashes, array("Q", region.addresses(slots))
     storable = service.blocks.heads.storable(batch)
     statuses = bytearray([Status.NO_SPACE]) * len(hashes)
@@ -45,7 +46,7 @@ async def store_blocks(
             stop = min(start + SLICE_BLOCKS, storable)
             part, sources = batch.part(start, stop), addresses[start:stop]
             if service.forwarder is not None:
-                await service.forwarder.wait_for_room(part.blocks, (deadline - time.monotonic()) / 4)
+                await service.forwarder.wait_for_room(part.blocks, wait_until - time.monotonic())
             statuses[start:stop] = await _store_slice(service, part, region, sources, deadline, is_connected)
     finally:
         region.release()

@@ -13,7 +13,7 @@ import pytest
 import xxhash
 
 from p2pkv import memfd
-from p2pkv.agent.cache import loads
+from p2pkv.agent.cache import loads, writer
 from p2pkv.agent.cache.gets import BlockGet
 from p2pkv.agent.cache.loads import RegionLoad
 from p2pkv.agent.cache.regions import MappedRegion
@@ -212,6 +212,26 @@ async def test_region_stays_mapped_between_store_slices(bench: Bench, monkeypatc
     await asyncio.sleep(0)
     await bench.region.close()
     assert storing.done() and mapped == [True, True]
+
+
+async def test_slices_of_a_store_share_one_limit_on_waiting(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    waits: list[float] = []
+
+    async def wait_for_room(blocks: Chain, timeout_s: float) -> None:
+        waits.append(max(0.0, timeout_s))
+
+    monkeypatch.setattr(writer, "SLICE_BLOCKS", 1)
+    monkeypatch.setattr(writer, "time", SimpleNamespace(monotonic=lambda: sum(waits)))
+    monkeypatch.setattr(bench.service, "forwarder", SimpleNamespace(wait_for_room=wait_for_room))
+    batch = StoreBatch.of(Chain.of(bench.namespace, KEYS))
+    await store_blocks(bench.service, batch, bench.region, range(SLOTS), 100.0, lambda: True)
+    assert sum(waits) == 25.0
+
+
+async def test_read_that_cannot_fit_waits_without_listing_blocks(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DramStore, "evictable", lambda *_: pytest.fail("each waiting read polls this"))
+    bench.service.borrowed_reads.on_fetch_started(SIZE, 1.0)
+    assert bench.service.borrowed_reads.should_wait(bench.namespace, 6_000, 1.0)
 
 
 async def test_load_copies_local_blocks_and_places_fetched_ones(bench: Bench) -> None:
