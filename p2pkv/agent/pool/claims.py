@@ -28,6 +28,8 @@ COPY_BLOCKS_MAX: Final = 1 << 21
 HOLDERS_MAX: Final = 8
 ARRIVING_MAX: Final = 64
 """Number of prompts at which those whose blocks have not arrived are dropped. Each store checks all of them."""
+LATE_CLAIM_S: Final = 60.0
+"""Time in seconds for which a peer's claims are ignored after a claim to it has failed. That one may still arrive."""
 
 
 class _Copy(NamedTuple):
@@ -68,6 +70,7 @@ class Claims:
         self._blocks = 0
         self._running = False
         self._in_flight: Chain | None = None
+        self._ignored_until: dict[int, float] = {}  # by node
 
     def add(self, prefix: Chain, hot: int) -> None:
         """Record that this node keeps a prefix that peers hold too. It replaces the shorter prefixes of its prompt."""
@@ -95,6 +98,8 @@ class Claims:
     def give_up(self, node: int, claim: Claim) -> Chain | None:
         """Mark a peer's claimed blocks as borrowed and return them, except hot ones and those of other prompts."""
         if (advisor := self._eviction.pooled(claim.namespace)) is None:
+            return None
+        if node in self._ignored_until and self._eviction.clock() < self._ignored_until[node]:
             return None
         chain = Chain.of(claim.namespace, claim.hashes)
         first = max(claim.hot, self._hot.depth(chain), advisor.shared_depth(chain))
@@ -135,4 +140,10 @@ class Claims:
                     await self._peers.request(node, Claim(kept.namespace, list(kept.hashes), copy.hot))
                 except P2PKVError:
                     self._stats.failed_requests += 1
+                    self._ignore(node)
                 self._in_flight = None
+
+    def _ignore(self, node: int) -> None:
+        now = self._eviction.clock()
+        self._ignored_until = {each: until for each, until in self._ignored_until.items() if until > now}
+        self._ignored_until[node] = now + LATE_CLAIM_S

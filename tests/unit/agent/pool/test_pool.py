@@ -18,7 +18,7 @@ from p2pkv.agent.tiers.quotas import Quotas
 from p2pkv.bench.harness.trace import Request
 from p2pkv.bench.sim import virtual_time
 from p2pkv.bench.sim.pool import Cell, Node, TimedCell, replay
-from p2pkv.errors import Busy, InvalidArgument, PeerUnavailable
+from p2pkv.errors import Busy, DeadlineExceeded, InvalidArgument, PeerUnavailable
 from p2pkv.index.chain import Chain
 from p2pkv.store.base import PAGE_BYTES
 from p2pkv.wire.pool import AskPrice, Claim, Collect, Collected, Keep, Offer
@@ -127,6 +127,26 @@ async def test_claims_that_cross_leave_an_owner(monkeypatch: pytest.MonkeyPatch)
         await cell.serve(Request(1.0, prompt(1, 30)), at)
     await other.request(1, AskPrice(other.namespace, False))
     await cell.settle()
+    assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [0, 30]
+
+
+async def test_claim_that_arrives_after_its_timeout_leaves_an_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    cell = Cell(2, BLOCKS)
+    other, claimant = cell.nodes
+    deliver, delayed = claimant.request, list[msgspec.Struct]()
+
+    async def request(node: int, message: msgspec.Struct) -> msgspec.Struct:
+        delayed.append(message)
+        raise DeadlineExceeded("peer did not answer in time")
+
+    monkeypatch.setattr(claimant, "request", request)
+    for at in (0, 1):
+        await cell.serve(Request(1.0, prompt(1, 30)), at)
+    await other.request(1, AskPrice(other.namespace, False))
+    await cell.settle()
+    (claim,) = delayed
+    await other.request(1, claim)
+    await deliver(0, claim)
     assert [owned(node, prompt(1, 30)) for node in cell.nodes] == [0, 30]
 
 
