@@ -105,7 +105,7 @@ class Home:
     async def on_collect(self, node: int, collect: Collect) -> Collected:
         """Pull the blocks that the policy wants, and report which of the requested blocks this node owns."""
         advisor, namespace, hashes = self._advisor(node, collect.namespace), collect.namespace, collect.hashes
-        wanted = list(compress(hashes, advisor.tracks(Chain.of(namespace, hashes))))
+        wanted = list(compress(hashes, advisor.wants(Chain.of(namespace, hashes))))
         if self._reuse is not None:
             self._reuse.add(namespace, list(compress(hashes, collect.reused)))
         admitted = self._intake.admit(self._layout(node, namespace), wanted, BY_PRICE)

@@ -147,6 +147,8 @@ class Node:
 
     async def request(self, node: int, message: msgspec.Struct) -> msgspec.Struct:
         """Run a peer's handler for a request."""
+        while self._cell.nodes[node].eviction.busy:  # a real peer's policy runs while the request travels
+            await asyncio.sleep(0)
         response = self._cell.nodes[node].pool.handlers[type(message)](self.number, message)
         return await response if inspect.isawaitable(response) else response
 

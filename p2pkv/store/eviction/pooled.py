@@ -9,11 +9,12 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import compress
+from itertools import compress, islice
 from typing import Final, NamedTuple, cast
 
 from p2pkv.index.chain import Chain
 from p2pkv.index.hashing import KEY_BYTES
+from p2pkv.ranges import Ranges
 from p2pkv.store.base import slot_bytes_for
 from p2pkv.store.dram import BORROWED_KEPT_ONE_IN, DramStore
 from p2pkv.store.eviction.advisor import EvictionAdvisor, Room
@@ -166,6 +167,19 @@ class PooledAdvisor(EvictionAdvisor):
     def tracks(self, chain: Chain) -> bytes:
         """Return a byte per block: 1 if the policy keeps it, or will keep it when it arrives."""
         return self._tracked.keeps(chain.keys)
+
+    def wants(self, chain: Chain) -> bytes:
+        """Return the result of :meth:`tracks`, with 1 also for awaited blocks that fit in the eviction queue.
+
+        The policy often selects a forwarded prompt at once, although it is worth more than the blocks queued before.
+        """
+        wanted = bytearray(self.tracks(chain))
+        if 0 in wanted and self._tracked.rejected:
+            room, keys = self.room(chain.namespace), chain.unpacked
+            kept = self._dram.present(chain.namespace, list(compress(chain.hashes, wanted))).count(0)
+            rejected = (at for at in Ranges.where(wanted, 0) if self._tracked.is_rejected(keys[at]))
+            Ranges.of(list(islice(rejected, max(0, room.free + room.queued - kept)))).fill(wanted, 1)
+        return bytes(wanted)
 
     def price(self, namespace: int, blocks: int, now: float) -> float:
         """Return the mean value of what ``blocks`` more blocks would displace. A spare slot has no value."""

@@ -353,6 +353,17 @@ async def test_unsolicited_and_malformed_requests_store_nothing() -> None:
     assert not receiver.store.count(receiver.namespace)
 
 
+async def test_accepted_prompt_is_collected_although_it_is_the_next_victim() -> None:
+    cell = Cell(2, BLOCKS)
+    sender, receiver = cell.nodes
+    for name in range(2, 21):
+        await cell.serve(Request(100.0, prompt(name, 20)), 1)
+    sender.put(blocks := hashes(prompt(1, 80)))
+    assert (await sender.request(1, Offer(sender.namespace, blocks, [(80, 1, 80, 1, 0.0, 50.0, False)]))).accepted
+    assert all((await sender.request(1, Collect(sender.namespace, blocks))).owned)
+    assert 0 in receiver.eviction.pooled(receiver.namespace).tracks(Chain.of(receiver.namespace, blocks))
+
+
 async def test_offer_beyond_the_tenants_quota_is_declined(monkeypatch: pytest.MonkeyPatch) -> None:
     cell = Cell(2, BLOCKS)
     sender, receiver = cell.nodes
