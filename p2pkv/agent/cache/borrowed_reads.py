@@ -33,7 +33,7 @@ class BorrowedReads:
     def should_wait(self, namespace: int, blocks: int, now: float) -> bool:
         """Return whether fetching this many blocks would evict owned ones while other reads occupy spare slots."""
         store, core = self._store, self._store.core
-        if now >= self._wait_until:
+        if now >= self._wait_until or not (self._fetching_bytes or store.stats().pinned_bytes):
             return False
         live, free, _ = core.room(namespace)
         needed = blocks + self._fetching_bytes // max(1, store.block_bytes(namespace)) - free
